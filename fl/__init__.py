@@ -8,7 +8,7 @@ import sys
 
 from fl.system import deprecation
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 # Keep __init__.pyi, which type checkers read, in step with this table.
 _EXPORTS = {

@@ -64,7 +64,7 @@ class ImageSource:
         if not name or "/" in tag or tag == "latest" or "@" in self.reference:
             raise ConfigError(
                 f"images.reference is {self.reference!r}, must have a tag other than latest",
-                hint="registry.example.org/fl-site:0.2.0",
+                hint="registry.example.org/fl-site:0.3.0",
             )
 
 

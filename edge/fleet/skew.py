@@ -1,8 +1,14 @@
-"""The version skew policy that ``fl fleet`` enforces: sites may be one minor version behind or ahead of the centre."""
+"""The version skew policy that ``fl fleet`` enforces.
+
+Sites may be one minor version behind or ahead of the centre, and a centre of 0.3 also supports sites of 0.1.
+"""
 
 from __future__ import annotations
 
 import re
+
+_ALSO_SUPPORTED = {((0, 3), (0, 1))}
+"""The versions of a centre and a site that work together although they are further apart."""
 
 
 def problem(centre: str, site: str) -> str:
@@ -19,7 +25,7 @@ def problem(centre: str, site: str) -> str:
         return f"{centre if centre_parts is None else site} is not a valid version"
     if centre_parts[0] != site_parts[0]:
         return f"the centre is {centre} and the site {site}: the major versions differ"
-    if abs(centre_parts[1] - site_parts[1]) > 1:
+    if abs(centre_parts[1] - site_parts[1]) > 1 and (centre_parts, site_parts) not in _ALSO_SUPPORTED:
         return f"the centre is {centre} and the site {site}: they may differ by at most one minor version"
     return ""
 

@@ -8,6 +8,7 @@ import yaml
 from edge.fleet import schema, skew
 from edge.fleet.config import Fleet, WaveConfig
 from edge.fleet.waves import select_sites, waves_of
+from fl import __version__
 from fl.config.yaml import read_yaml
 from fl.errors import ConfigError
 from tests.support.fleet import made
@@ -132,6 +133,9 @@ def test_sites_are_selected_by_id_or_label():
     [
         ("0.2.0", "0.1.0", True),
         ("0.1.0", "0.2.0", True),
+        (__version__, "0.1.0", True),
+        (__version__, "0.2.0", True),
+        ("0.1.0", "0.3.0", False),
         ("0.4.0", "0.3.9", True),
         ("0.4.0", "0.5.0", True),
         ("0.4.0", "0.2.0", False),
@@ -139,7 +143,7 @@ def test_sites_are_selected_by_id_or_label():
         ("x", "0.1.0", False),
     ],
 )
-def test_versions_one_minor_apart_are_compatible(centre, site, fits):
+def test_released_sites_and_versions_one_minor_apart_are_compatible(centre, site, fits):
     assert (skew.problem(centre, site) == "") is fits
 
 

@@ -8,9 +8,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
     pod-security.kubernetes.io/enforce: restricted
     pod-security.kubernetes.io/audit: restricted
     pod-security.kubernetes.io/warn: restricted
@@ -26,9 +26,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -46,9 +46,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -107,9 +107,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -152,9 +152,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   podSelector: {}
   policyTypes: [Ingress, Egress]
@@ -169,9 +169,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -203,9 +203,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   hard:
     limits.memory: "64Gi"
@@ -224,9 +224,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   limits:
     - type: Container
@@ -246,9 +246,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 automountServiceAccountToken: false
 ---
 # Source: fl-site/templates/tasks.yaml
@@ -262,9 +262,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 automountServiceAccountToken: false
 ---
 # Source: fl-site/templates/secret.yaml
@@ -278,9 +278,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -296,9 +296,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 data:
   site.toml: |
     gateways = ["fl.example.org:8443"]
@@ -315,7 +315,7 @@ data:
     warm_apps = 3
   pods.toml: |
     allow_without_rbac = false
-    image = "localhost/fl-site-torch:0.2.0"
+    image = "localhost/fl-site-torch:0.3.0"
     image_pull_policy = "IfNotPresent"
     image_pull_secrets = []
     namespace = "fl-tasks"
@@ -347,9 +347,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -371,9 +371,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 rules:
   - apiGroups: [""]
     resources: [secrets]
@@ -391,9 +391,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 rules:
   - apiGroups: [""]
     resources: [pods]
@@ -419,9 +419,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -441,9 +441,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -464,9 +464,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   type: ClusterIP
   # Lets helm test reach a site that is not approved and report the reason.
@@ -491,9 +491,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   replicas: 1
   revisionHistoryLimit: 5
@@ -511,12 +511,12 @@ spec:
         app.kubernetes.io/name: fl-site
         app.kubernetes.io/instance: fl
         app.kubernetes.io/component: site
-        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/version: "0.3.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: fl-site-0.2.0
+        helm.sh/chart: fl-site-0.3.0
         fedfleet.dev/site: "clinic-1"
       annotations:
-        checksum/config: 7b66d180ba9909c5e6c6124ba95e0e565577b2851cb3e09bb8b8602c2797e728
+        checksum/config: be3b2a05fc0cda0f8b60f71a5b994e944aeb366eb50a4ab17af0d60bf0d03a20
     spec:
       serviceAccountName: fl-fl-site
       # The site needs the token to store its identity in a Secret and to create task pods.
@@ -536,7 +536,7 @@ spec:
       initContainers:
         # Fails if the site lacks required permissions or if RBAC is disabled.
         - name: check-cluster
-          image: localhost/fl-site:0.2.0
+          image: localhost/fl-site:0.3.0
           imagePullPolicy: IfNotPresent
           command: [fl, site, check-cluster, /etc/fedfleet/site/pods.toml]
           env:
@@ -567,7 +567,7 @@ spec:
               mountPath: /tmp
         # Restores the identity from the Secret, or enrols with a new join token. Only this container mounts the token.
         - name: enrol
-          image: localhost/fl-site:0.2.0
+          image: localhost/fl-site:0.3.0
           imagePullPolicy: IfNotPresent
           command:
             - sh
@@ -623,7 +623,7 @@ spec:
               mountPath: /tmp
       containers:
         - name: site
-          image: localhost/fl-site:0.2.0
+          image: localhost/fl-site:0.3.0
           imagePullPolicy: IfNotPresent
           command: [fl, site, run, --home, /var/lib/fedfleet/site]
           env:
@@ -734,9 +734,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -758,7 +758,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-site:0.2.0
+      image: localhost/fl-site:0.3.0
       imagePullPolicy: IfNotPresent
       command:
         - python
@@ -801,9 +801,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -825,7 +825,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-site:0.2.0
+      image: localhost/fl-site:0.3.0
       imagePullPolicy: IfNotPresent
       command: [fl, site, check-cluster, /etc/fedfleet/site/pods.toml]
       env:

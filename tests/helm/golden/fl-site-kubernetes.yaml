@@ -8,9 +8,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
     pod-security.kubernetes.io/enforce: restricted
     pod-security.kubernetes.io/audit: restricted
     pod-security.kubernetes.io/warn: restricted
@@ -26,9 +26,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -46,9 +46,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -109,9 +109,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -156,9 +156,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   podSelector: {}
   policyTypes: [Ingress, Egress]
@@ -173,9 +173,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -207,9 +207,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   hard:
     limits.memory: "64Gi"
@@ -228,9 +228,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   limits:
     - type: Container
@@ -250,9 +250,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 automountServiceAccountToken: false
 ---
 # Source: fl-site/templates/tasks.yaml
@@ -266,9 +266,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 automountServiceAccountToken: false
 ---
 # Source: fl-site/templates/secret.yaml
@@ -282,9 +282,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -300,9 +300,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 data:
   site.toml: |
     gateways = ["fl.example.org:8443"]
@@ -319,7 +319,7 @@ data:
     warm_apps = 3
   pods.toml: |
     allow_without_rbac = false
-    image = "localhost/fl-site-torch:0.2.0"
+    image = "localhost/fl-site-torch:0.3.0"
     image_pull_policy = "IfNotPresent"
     image_pull_secrets = []
     namespace = "fl-tasks"
@@ -351,9 +351,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -374,9 +374,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 rules:
   - apiGroups: [""]
     resources: [secrets]
@@ -394,9 +394,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 rules:
   - apiGroups: [""]
     resources: [pods]
@@ -422,9 +422,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -444,9 +444,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -467,9 +467,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   type: ClusterIP
   # Lets helm test reach a site that is not approved and report the reason.
@@ -494,9 +494,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   replicas: 1
   revisionHistoryLimit: 5
@@ -514,12 +514,12 @@ spec:
         app.kubernetes.io/name: fl-site
         app.kubernetes.io/instance: fl
         app.kubernetes.io/component: site
-        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/version: "0.3.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: fl-site-0.2.0
+        helm.sh/chart: fl-site-0.3.0
         fedfleet.dev/site: "clinic-1"
       annotations:
-        checksum/config: 7b66d180ba9909c5e6c6124ba95e0e565577b2851cb3e09bb8b8602c2797e728
+        checksum/config: be3b2a05fc0cda0f8b60f71a5b994e944aeb366eb50a4ab17af0d60bf0d03a20
     spec:
       serviceAccountName: fl-fl-site
       # The site needs the token to store its identity in a Secret and to create task pods.
@@ -539,7 +539,7 @@ spec:
       initContainers:
         # Fails if the site lacks required permissions or if RBAC is disabled.
         - name: check-cluster
-          image: localhost/fl-site:0.2.0
+          image: localhost/fl-site:0.3.0
           imagePullPolicy: IfNotPresent
           command: [fl, site, check-cluster, /etc/fedfleet/site/pods.toml]
           env:
@@ -570,7 +570,7 @@ spec:
               mountPath: /tmp
         # Restores the identity from the Secret, or enrols with a new join token. Only this container mounts the token.
         - name: enrol
-          image: localhost/fl-site:0.2.0
+          image: localhost/fl-site:0.3.0
           imagePullPolicy: IfNotPresent
           command:
             - sh
@@ -626,7 +626,7 @@ spec:
               mountPath: /tmp
       containers:
         - name: site
-          image: localhost/fl-site:0.2.0
+          image: localhost/fl-site:0.3.0
           imagePullPolicy: IfNotPresent
           command: [fl, site, run, --home, /var/lib/fedfleet/site]
           env:
@@ -737,9 +737,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -761,7 +761,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-site:0.2.0
+      image: localhost/fl-site:0.3.0
       imagePullPolicy: IfNotPresent
       command:
         - python
@@ -804,9 +804,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -828,7 +828,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-site:0.2.0
+      image: localhost/fl-site:0.3.0
       imagePullPolicy: IfNotPresent
       command: [fl, site, check-cluster, /etc/fedfleet/site/pods.toml]
       env:

@@ -8,9 +8,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
     pod-security.kubernetes.io/enforce: restricted
     pod-security.kubernetes.io/audit: restricted
     pod-security.kubernetes.io/warn: restricted
@@ -26,9 +26,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -46,9 +46,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -113,9 +113,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -164,9 +164,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   podSelector: {}
   policyTypes: [Ingress, Egress]
@@ -181,9 +181,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -215,9 +215,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   hard:
     limits.memory: "64Gi"
@@ -236,9 +236,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   limits:
     - type: Container
@@ -258,9 +258,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 automountServiceAccountToken: false
 ---
 # Source: fl-site/templates/tasks.yaml
@@ -274,9 +274,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 automountServiceAccountToken: false
 ---
 # Source: fl-site/templates/secret.yaml
@@ -290,9 +290,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -308,9 +308,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 data:
   site.toml: |
     gateways = ["fl.example.org:8443"]
@@ -328,7 +328,7 @@ data:
   pods.toml: |
     allow_without_rbac = false
     assigned_ids = true
-    image = "localhost/fl-site-torch:0.2.0"
+    image = "localhost/fl-site-torch:0.3.0"
     image_pull_policy = "IfNotPresent"
     image_pull_secrets = []
     namespace = "fl-tasks"
@@ -360,9 +360,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -383,9 +383,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 rules:
   - apiGroups: [""]
     resources: [secrets]
@@ -403,9 +403,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 rules:
   - apiGroups: [""]
     resources: [pods]
@@ -431,9 +431,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -453,9 +453,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -476,9 +476,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   type: ClusterIP
   # Lets helm test reach a site that is not approved and report the reason.
@@ -503,9 +503,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
 spec:
   replicas: 1
   revisionHistoryLimit: 5
@@ -523,12 +523,12 @@ spec:
         app.kubernetes.io/name: fl-site
         app.kubernetes.io/instance: fl
         app.kubernetes.io/component: site
-        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/version: "0.3.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: fl-site-0.2.0
+        helm.sh/chart: fl-site-0.3.0
         fedfleet.dev/site: "clinic-1"
       annotations:
-        checksum/config: 525eb462a21b52241201bce517747b3e116983e770526aeabf584d9983f086a7
+        checksum/config: a71cab3d32315e29cb9f0a5cd051c6191fbaabe23e2ab12d2aefebfacb019b44
     spec:
       serviceAccountName: fl-fl-site
       # The site needs the token to store its identity in a Secret and to create task pods.
@@ -545,7 +545,7 @@ spec:
       initContainers:
         # Fails if the site lacks required permissions or if RBAC is disabled.
         - name: check-cluster
-          image: localhost/fl-site:0.2.0
+          image: localhost/fl-site:0.3.0
           imagePullPolicy: IfNotPresent
           command: [fl, site, check-cluster, /etc/fedfleet/site/pods.toml]
           env:
@@ -576,7 +576,7 @@ spec:
               mountPath: /tmp
         # Restores the identity from the Secret, or enrols with a new join token. Only this container mounts the token.
         - name: enrol
-          image: localhost/fl-site:0.2.0
+          image: localhost/fl-site:0.3.0
           imagePullPolicy: IfNotPresent
           command:
             - sh
@@ -632,7 +632,7 @@ spec:
               mountPath: /tmp
       containers:
         - name: site
-          image: localhost/fl-site:0.2.0
+          image: localhost/fl-site:0.3.0
           imagePullPolicy: IfNotPresent
           command: [fl, site, run, --home, /var/lib/fedfleet/site]
           env:
@@ -743,9 +743,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -764,7 +764,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-site:0.2.0
+      image: localhost/fl-site:0.3.0
       imagePullPolicy: IfNotPresent
       command:
         - python
@@ -807,9 +807,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.2.0
+    helm.sh/chart: fl-site-0.3.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -828,7 +828,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-site:0.2.0
+      image: localhost/fl-site:0.3.0
       imagePullPolicy: IfNotPresent
       command: [fl, site, check-cluster, /etc/fedfleet/site/pods.toml]
       env:
