@@ -75,6 +75,7 @@ def task_settings(task: Mapping[str, Any]) -> dict[str, Any]:
     """Return a ``[task]`` table without the pooled statistics that ``fl.workflows.standardisation`` adds to it.
 
     They are recognised by name and shape, so that a custom task's option of the same name stays in the scope.
+    The values in ``split_categories`` count as categories, because the site compares its records with both.
     """
 
     def is_statistic(key: str, value: Any) -> bool:
@@ -82,7 +83,13 @@ def task_settings(task: Mapping[str, Any]) -> dict[str, Any]:
             return all(isinstance(numbers, list) and all(map(_is_number, numbers)) for numbers in value.values())
         return key in ("target_mean", "target_std") and _is_number(value)
 
-    return {key: value for key, value in task.items() if not is_statistic(key, value)}
+    settings = {key: value for key, value in task.items() if not is_statistic(key, value)}
+    for entry in settings.pop("split_categories", ()) if task.get("name") == "tabular" else ():
+        categories = settings["categories"] = dict(settings.get("categories", {}))
+        for column, values in entry.items():
+            merged = {_canonical(value): value for value in (*categories.get(column, ()), *values)}
+            categories[column] = list(merged.values())
+    return settings
 
 
 def _is_number(value: Any) -> bool:

@@ -32,6 +32,7 @@ from fl.protocol.approval import is_pending
 from fl.protocol.hours import WINDOW_CHANGED, first_overlap_s, next_s
 from fl.protocol.operations import CountClasses, FetchBase, Initialise, Ping, RunQuery, computes, operation_of
 from fl.protocol.port import (
+    _SPLIT_CATEGORIES,
     HASH_SPLIT,
     HOLDOUT,
     Amendable,
@@ -45,7 +46,7 @@ from fl.protocol.port import (
 )
 from fl.runfile import RoundConfig
 from fl.system.text import counted
-from fl.tasks.fingerprints import OLDER_RELEASE, STABLE, UNCHECKED
+from fl.tasks.fingerprints import CONTENT, OLDER_RELEASE, STABLE, UNCHECKED
 
 T = TypeVar("T")
 
@@ -157,6 +158,12 @@ class Exchange:
             warnings.append(
                 data_checks.split_warning(site, fingerprint, self.split, self._lineage, earlier_fingerprints)
             )
+            has_own_split = self.agreed.get("split_categories") not in (None, [self.agreed.get("categories")])
+            if has_own_split and fingerprint.startswith(CONTENT) and _SPLIT_CATEGORIES not in reply.capabilities:
+                warnings.append(
+                    "the site runs a release before 0.3.0, which ignores task.split_categories, "
+                    f"{data_checks.OVERLAP} after its upgrade; upgrade it, and train a new model"
+                )
         is_training = state.initialised is not None or self.is_fitting
         if (
             not is_training

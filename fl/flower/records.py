@@ -38,6 +38,8 @@ BRIEF = "brief"
 SPLIT, DATA = "split", "data"
 """In a request: the train/evaluation split method. In a reply: the site's capabilities, the fingerprint of its data,
 and its warnings. Earlier releases ignore both, and split by position."""
+_SPLIT_CATEGORIES = "split_categories"
+"""In a request: this option of ``tabular``. It is outside the job, where sites before 0.3.0 would refuse it."""
 MAX_WARNING_LENGTH = 500
 PACK_BYTES = 4 << 20
 """Maximum size of a pack of several arrays, which is Flower's chunk size."""
@@ -86,7 +88,11 @@ def encode_job(
         split: The train/evaluation split method.
         state: The version of its state that the site must use, if the run has site state.
     """
-    request = ConfigRecord({"job": json.dumps(dataclasses.asdict(job)), SPLIT: split})
+    fields = dataclasses.asdict(job)
+    split_categories = fields["task"].pop(_SPLIT_CATEGORIES, None) if job.task.get("name") == "tabular" else None
+    request = ConfigRecord({"job": json.dumps(fields), SPLIT: split})
+    if split_categories:
+        request[_SPLIT_CATEGORIES] = json.dumps(split_categories)
     if files:
         request[FILES] = request[BRIEF] = True
     if rounding:
@@ -109,6 +115,8 @@ def decode_job(content: RecordDict) -> tuple[Job, Arrays | None, bytes]:
     """
     try:
         fields = json.loads(str(content.config_records["request"]["job"]))
+        if split_categories := content.config_records["request"].get(_SPLIT_CATEGORIES):
+            fields["task"][_SPLIT_CATEGORIES] = json.loads(str(split_categories))
         job = Job(request=Request(**fields["request"]), task=fields["task"], training=fields["training"])
         layout = read_layout(content, "request")
     except (KeyError, TypeError, ValueError) as err:

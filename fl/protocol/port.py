@@ -21,12 +21,23 @@ NOT_FINITE = "not finite "
 
 HASH_SPLIT, FROZEN_BASE, EXACT_QUERIES = "hash-split", "frozen-base", "exact-queries"
 PRIVATE_CLASSES, HOLDOUT, ROW_COUNT, ANALYSES = "private-classes", "holdout", "row-count", "analyses"
+_SPLIT_CATEGORIES = "split-categories"
 CAPABILITIES = frozenset(
-    {HASH_SPLIT, HOLDOUT, FROZEN_BASE, EXACT_QUERIES, PRIVATE_CLASSES, SITE_STATE, ROW_COUNT, ANALYSES}
+    {
+        HASH_SPLIT,
+        HOLDOUT,
+        FROZEN_BASE,
+        EXACT_QUERIES,
+        PRIVATE_CLASSES,
+        SITE_STATE,
+        ROW_COUNT,
+        ANALYSES,
+        _SPLIT_CATEGORIES,
+    }
 )
 """What this release can do beyond 0.1.0: split by hash or by ``[holdout]``, answer ``FetchBase``, answer queries of
-version 2, apply class weights and count scores under differential privacy, keep site state, count rows, and
-answer the sums of analyses."""
+version 2, apply class weights and count scores under differential privacy, keep site state, count rows,
+answer the sums of analyses, and apply ``task.split_categories``."""
 
 Phase = Literal["initialise", "train", "evaluate", "secagg", "measure"]
 

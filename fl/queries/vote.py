@@ -15,13 +15,16 @@ from fl.config.toml import read_toml
 from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.metrics.diagnostic import TABLE_OF
-from fl.metrics.thresholds import bounds_of
+from fl.metrics.thresholds import _loss_correction, bounds_of
 from fl.queries.base import HEAD, Query
 from fl.queries.evaluation import evaluate_model
 from fl.tasks.base import Site, Task
 from fl.tasks.training import TrainingConfig
 
 log = logging.getLogger(__name__)
+
+_MAX_STD_RATIO = 2.0
+"""How far ``target_std`` may exceed the site's own. It is wider than for a gate, because sites differ."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -61,13 +64,20 @@ class Vote(Query):
         own = set(training.metrics or ()).difference(pooled.of_classes(training.metrics or ()))
         if known:
             asked += pooled.with_tables([name for name in bounds if name in TABLE_OF and name not in own])
+        has_builtin_loss = type(task).loss.__module__ == "fl.tasks.builtin.tabular"
+        checks_unit = "loss" in bounds and not known and has_builtin_loss and getattr(task, "target_std", 1) != 1
+        asked += ["r2"] * checks_unit
         found = evaluate_model(task, site, training, model, digest=self.model, asked=list(dict.fromkeys(asked)))
         if not found.num_examples:
             raise TaskError(f"site {site.id} has no examples for evaluation", public=True)
+        metrics = dict(found.metrics)
+        if checks_unit and (factor := _loss_correction(metrics, found.num_examples, max_ratio=_MAX_STD_RATIO)) > 1:
+            log.info("target_std is too large for this site's targets, so the loss is relative to their variance")
+            metrics["loss"] *= factor
         missed = [
-            f"{name} is {found.metrics.get(name, 'not available')}, must be {bound.in_words()}"
+            f"{name} is {metrics.get(name, 'not available')}, must be {bound.in_words()}"
             for name, bound in bounds.items()
-            if not bound.holds(found.metrics.get(name))
+            if not bound.holds(metrics.get(name))
         ]
         log.info("vote on model %s: %s", self.model[:16], f"no: {'; '.join(missed)}" if missed else "yes")
         return np.array([*self.head(found.num_examples, None), not missed], np.int64)

@@ -13,7 +13,9 @@ from fl.data.identities import NON_READER_OPTIONS
 from fl.tasks import registry
 
 MODEL_OPTIONS: Mapping[str, frozenset[str]] = {
-    "tabular": frozenset({"hidden", "normalisation", "missing", "scale", "shares", "target_mean", "target_std"}),
+    "tabular": frozenset(
+        {"hidden", "normalisation", "missing", "scale", "shares", "target_mean", "target_std", "split_categories"}
+    ),
     "digits": frozenset({"network", "hidden", "normalisation", "centred"}),
     "images": frozenset({"width", "normalisation", "size", "channels", "window", "ground"}),
     "text": frozenset({"rank", "alpha", "lora_factors", "target_modules", "dtype"}),
@@ -60,6 +62,11 @@ def data_differences(first: Mapping[str, Any], second: Mapping[str, Any], *, is_
     """Return the differing keys that prevent a comparison; errors as for ``differences``."""
     allowed = model_options(first, is_private=is_private)
     return [key for key in differences(first, second) if key not in allowed]
+
+
+def _split_categories(task: Mapping[str, Any]) -> Any:
+    """Return the categories by which a ``[task]`` table without ``group`` identifies a row."""
+    return (task.get("split_categories") or [task.get("categories", {})])[0]
 
 
 def with_overrides(task: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:

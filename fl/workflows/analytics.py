@@ -29,7 +29,7 @@ from fl.errors import FLError, RunError, TooFewSitesError
 from fl.journal import events
 from fl.metrics import pooled, risk_scores
 from fl.protocol.operations import CheckData, Ping
-from fl.protocol.port import EXACT_QUERIES, ROW_COUNT, Failure
+from fl.protocol.port import _SPLIT_CATEGORIES, EXACT_QUERIES, ROW_COUNT, Failure
 from fl.queries import Evaluation, ExactEvaluation, Moments, Query, Readiness, RowCount, Statistics, Vote, suppression
 from fl.queries.legacy import MomentsV1
 from fl.queries.noised import NoisedEvaluation, NoisedStatistics
@@ -55,6 +55,9 @@ BlockingProblem = Literal["refused", "unreadable"] | None
 
 RESULT, RECEIPT = "measured.json", "vote-receipt.json"
 
+_OWN_UNITS = "each model's loss is in units of its own target_std; compare mae or rmse instead"
+_CLASSES_HINT = 'promote the model through a gate without [against], and train with data.classes = "listed"'
+
 
 @dataclasses.dataclass(slots=True)
 class Participation:
@@ -76,6 +79,9 @@ class Participation:
         """Return the ready sites that only support version 1 of the queries."""
         return [site for site in self.ready if EXACT_QUERIES not in self.capabilities[site]]
 
+    def _without_split_categories(self) -> list[str]:
+        return sorted(site for site in self.ready if _SPLIT_CATEGORIES not in self.capabilities[site])
+
     def min_cells(self) -> dict[str, int]:
         """Return the threshold of each site in the result that suppresses small counts."""
         reported = {site: self.ready[site].get("min_cell") for site in self.sites}
@@ -92,7 +98,8 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
     """
     section = config.measure
     assert section
-    analytics = Analytics(exchange, config, credentials)
+    linger_s = LINGER_S if config.round.linger_s is None else config.round.linger_s
+    analytics = Analytics(exchange, config, credentials, linger_s=linger_s)
     if section.models or config.holdout:  # already the data check must find the right files and rows
         split = _query_split(config, _split_of(Path(section.models[0])) if section.models else data_checks.HASH)
         if not holdout_of(split).is_default:
@@ -167,6 +174,7 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
     # "agreed" holds the overrides of [task] that all sites then use, such as feature scales and classes.
     min_cells = answers.min_cells()
     agreed = standardisation.from_moments(config.data, config.task, result["columns"], is_suppressed=bool(min_cells))
+    agreed |= _stable_split(exchange, config.task, agreed, answers)
     result = suppression.mark(result, min_cells) | {"agreed": agreed}
     log.info(
         "computed statistics of %d rows at %d sites%s",
@@ -175,6 +183,31 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
         list_reasons(answers.without),
     )
     return analytics.write(Moments.kind, result, answers)
+
+
+def _stable_split(
+    exchange: Exchange, task: Mapping[str, Any], agreed: Mapping[str, Any], answers: Participation
+) -> dict[str, Any]:
+    """Return the override with which the split does not depend on the categories that were found."""
+    if task["name"] != "tabular" or task.get("group") or "categories" not in agreed:
+        return {}
+    wanted = comparison._split_categories(task)
+    if wanted != agreed["categories"] and (outdated := answers._without_split_categories()):
+        wanted = agreed["categories"]
+        if _is_hashed(exchange.split):
+            exchange.warn(f"the categories that were found decide which rows are held out; {_upgrade_hint(outdated)}")
+    return {"split_categories": [wanted]} if wanted != agreed["categories"] or "split_categories" in task else {}
+
+
+def _upgrade_hint(sites: Sequence[str]) -> str:
+    more = f" and {len(sites) - 5} more" if len(sites) > 5 else ""
+    return f"upgrade {', '.join(sites[:5])}{more} to fedfleet 0.3.0, or set task.group"
+
+
+def _is_hashed(split: str) -> bool:
+    """Whether a row's identity decides whether it is evaluated on."""
+    holdout = holdout_of(split)
+    return split != data_checks.POSITION and bool(holdout.folds or holdout.hashed_fraction not in (None, 1))
 
 
 class Analytics:
@@ -195,6 +228,10 @@ class Analytics:
         self._exchange, self._config, self._journal = exchange, config, exchange.journal
         self.aggregator = Aggregator(exchange, config, credentials, linger_s)
         self._personalised = personalised
+        self._common_rows: dict[Path, dict[str, Any]] = {}
+        """For each compared model, the override that restricts it to the rows that the other model also held out."""
+        self._outdated: list[str] = []
+        """The sites of a comparison that ignore ``task.split_categories``."""
         if personalised:
             self.aggregator.label = "personalised"
         # A training run sends queries before its first round and after its last.
@@ -353,7 +390,51 @@ class Analytics:
                 "so their results are not comparable: they do not share an evaluation set"
             )
         prepare = partial(self._evaluation_query, metrics, classes, set(answers.legacy_sites()))
-        return list(self.run(EvaluateModels(files, prepare), answers).value["models"])
+        self._outdated = answers._without_split_categories()
+        tasks = [self._task_of(file) for file in files]
+        if len(files) > 1 and self._splits_by_categories(files[0]) and not self._category_obstacle(tasks):
+            self._restrict_to_common_rows(files, tasks)
+        try:
+            models = list(self.run(EvaluateModels(files, prepare), answers).value["models"])
+        except TooFewSitesError as err:
+            if problem := _class_problem(tasks):
+                raise TooFewSitesError(f"{problem}; {_CLASSES_HINT}; {err.message}") from err
+            raise
+        for model, file, task in zip(models, files, tasks, strict=True):
+            if directions := self._config.evaluation.directions:
+                model["directions"] = dict(directions)
+            if task.get("target_std", 1) != 1 and not task.get("classes"):
+                with ArrayFile(file) as opened:
+                    is_computed = "target_std" in standardisation.of_model(opened)
+                # A custom loss need not be a squared error, and a private one is clipped in its own unit.
+                is_mse = task["name"] == "tabular" and not self._config.privacy
+                model["loss_unit"] = {"target_std": task["target_std"], "is_computed": is_computed, "is_mse": is_mse}
+        return models
+
+    def _task_of(self, file: Path) -> dict[str, Any]:
+        return comparison.with_overrides(self._config.task, self._overrides(file))
+
+    def _splits_by_categories(self, file: Path) -> bool:
+        return not self._config.task.get("group") and _is_hashed(self._split_for(_split_of(file)))
+
+    def _category_obstacle(self, tasks: Sequence[Mapping[str, Any]]) -> str:
+        """Return the remedy if the sites cannot evaluate models with these categories on the same rows."""
+        splits = {json.dumps(comparison._split_categories(task), sort_keys=True) for task in tasks}
+        if len(splits) == 1 and all(task.get("categories") == tasks[0].get("categories") for task in tasks):
+            return ""
+        if self._config.task["name"] != "tabular" or self._config.privacy or len(splits) > 2:
+            return 'train both with task.group, or with data.categories = "listed"'
+        return _upgrade_hint(self._outdated) if self._outdated else ""
+
+    def _restrict_to_common_rows(self, files: Sequence[Path], tasks: Sequence[Mapping[str, Any]]) -> None:
+        splits = [comparison._split_categories(task) for task in tasks]
+        for file, own in zip(files, splits, strict=True):
+            if other := next((split for split in splits if split != own), None):
+                self._common_rows[file] = {"split_categories": [own, other]}
+                self._exchange.warn(
+                    "the models were split by different categories, so they are compared only on the rows that both "
+                    "held out, which may be few"
+                )
 
     def comparability(self, files: Sequence[Path], models: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         """Return the keys of an evaluation's result that say why its models were not evaluated on the same examples."""
@@ -363,14 +444,16 @@ class Analytics:
         used, is_private = self._split_for(used), bool(self._config.privacy)
         if problem := next(filter(None, (data_checks.comparison_problem(other, used) for other in others)), ""):
             return {"incomparable": problem}
-        first, *tasks = (comparison.with_overrides(self._config.task, self._overrides(file)) for file in files)
-        if any(task.get("target_std", 1) != first.get("target_std", 1) for task in tasks):
-            self._exchange.warn("each model's loss is in units of its own target_std; compare mae or rmse instead")
-        identifies_rows = "categories" not in comparison.model_options(first, is_private=is_private)
-        if identifies_rows and any(task.get("categories") != first.get("categories") for task in tasks):
+        tasks = [self._task_of(file) for file in files]
+        if any(task.get("target_std", 1) != tasks[0].get("target_std", 1) for task in tasks):
+            self._exchange.warn(_OWN_UNITS)
+        if problem := _class_problem(tasks):
+            self._exchange.warn(problem)
+            return {"incomparable": problem, "hint": _CLASSES_HINT}
+        if self._splits_by_categories(files[0]) and (hint := self._category_obstacle(tasks)):
             problem = "the models have different categories, which decide whether a row is held out"
-            self._exchange.warn(f"{problem}, so they do not share an evaluation set; set task.group")
-            return {"incomparable": problem}
+            self._exchange.warn(f"{problem}, so they do not share an evaluation set; {hint}")
+            return {"incomparable": problem, "hint": hint}
         has_one_split = all(self._split_for(other) == used for other in others)
         if has_one_split and not is_private and any(model["rows"] != models[0]["rows"] for model in models):
             self._exchange.warn("the models were evaluated on different numbers of examples; the data may have changed")
@@ -410,7 +493,7 @@ class Analytics:
 
     def _prepare_model(self, file: Path) -> str:
         """Apply a model's options and split method at the sites, and return the digest of its parameters."""
-        self._exchange.amend(self._overrides(file))
+        self._exchange.amend(self._overrides(file) | self._common_rows.get(file, {}))
         with ArrayFile(file) as model:
             if self._config.measure:  # a run that evaluates its own model has chosen the split already
                 if local := local_names(dict(model.layout.entries)):
@@ -438,6 +521,13 @@ class Analytics:
         own, section = _query_split(self._config, trained), self._config.measure
         common = _query_split(self._config, _split_of(Path(section.models[0]))) if section and section.models else own
         return own if data_checks.may_overlap(trained, common) else common
+
+
+def _class_problem(tasks: Sequence[Mapping[str, Any]]) -> str:
+    """Name a class of the first model that another lacks. A site with that class cannot evaluate the other model."""
+    first, *others = (classes if isinstance(classes := task.get("classes"), list | tuple) else () for task in tasks)
+    new = [name for name in first if any(name not in classes for classes in others)]
+    return f"the baseline has no output for the class {new[0]}" if new else ""
 
 
 def _query_split(config: RunConfig, trained: str) -> str:

@@ -18,7 +18,7 @@ from fl.runfile import DataSection
 
 HEADER = "fedfleet.task"
 """Key in the header of a model's file; its value is JSON."""
-KEYS = frozenset({"scale", "shares", "categories", "classes", "target_mean", "target_std"})
+KEYS = frozenset({"scale", "shares", "categories", "split_categories", "classes", "target_mean", "target_std"})
 """The keys of ``[task]`` that a model file may override."""
 
 

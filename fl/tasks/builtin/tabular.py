@@ -25,7 +25,7 @@ from fl.tasks import shards
 from fl.tasks.base import Site, weighted_cross_entropy
 from fl.tasks.builtin import tabular_summary, tabular_survey
 from fl.tasks.builtin.tabular_data import MAX_SCALED_TARGET, TabularData
-from fl.tasks.builtin.tabular_split import split_rows
+from fl.tasks.builtin.tabular_split import _check_split_categories, split_rows
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -52,8 +52,17 @@ class Tabular(TabularData):
     normalisation: Literal["batch"] | None = None
     """``batch`` adds batch normalisation to each hidden layer, as FedBN needs. Unset: no normalisation."""
 
+    split_categories: tuple[dict[str, Any], ...] | None = None
+    """The ``categories`` that identify a row for the split, as a list of one table. Unset: the model's own.
+
+    ``data.categories = "found"`` sets it to the listed values. A comparison of two models may add the other model's
+    table, and then evaluates only on the rows that both hold out.
+    """
+
     def __post_init__(self) -> None:
         super().__post_init__()
+        if self.split_categories is not None:
+            _check_split_categories(self, self.split_categories)
         if self.normalisation and not self.hidden:
             raise ConfigError("task.normalisation is set, but task.hidden has no layer", hint="hidden = [32]")
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from typing import Any
+
 import numpy as np
 
 from fl.arrays import I64
@@ -10,6 +13,7 @@ from fl.data.holdout import holdout_of
 from fl.data.identities import COPIES, U64, Identities
 from fl.data.tables import holdout_rows
 from fl.data.tables.words import normalise
+from fl.errors import ConfigError
 from fl.tasks import shards
 from fl.tasks.base import Site
 from fl.tasks.builtin.tabular_data import TabularData
@@ -27,16 +31,35 @@ def split_rows(task: TabularData, table: tables.Table, rows: I64, site: Site) ->
         TaskError: If a column cannot be read, or there is no row to train on.
     """
     key = site.split_column(task.group)
-
-    def identify() -> Identities:
-        return of_group(table, key, rows) if key else _of_values(task, table, rows, site)
-
     groups = table.keys(key)[rows] if key and site.split == "position" else None
     holdout = holdout_of(site.split)
     needed: shards.Part = "evaluation" if holdout.fraction == 1 else "training"
     is_test = holdout_rows.is_test(table, holdout, rows)
-    parts = shards.select(len(rows), site, needed, where=table.path, groups=groups, keys=identify, is_test=is_test)
+
+    def select(categories: Mapping[str, Any]) -> dict[shards.Part, I64]:
+        def identify() -> Identities:
+            return of_group(table, key, rows) if key else _of_values(task, table, rows, site, categories)
+
+        return shards.select(len(rows), site, needed, where=table.path, groups=groups, keys=identify, is_test=is_test)
+
+    # A private run releases the size of each set, and that of an intersection would depend on the records.
+    own, *others = (None if site.secret else getattr(task, "split_categories", None)) or [{}]
+    held_out_by_others = [select(categories)["evaluation"] for categories in others]
+    parts = select(own)  # last, because the last split determines the fingerprint
+    for held_out in held_out_by_others:
+        parts["evaluation"] = np.intersect1d(parts["evaluation"], held_out)
     return {part: rows[indices] for part, indices in parts.items()}
+
+
+def _check_split_categories(task: TabularData, entries: Sequence[Mapping[str, Any]]) -> None:
+    """Allow at most two tables, because intersecting more would narrow the evaluation set down to single rows."""
+    has_columns = all(entry.keys() == task.categories.keys() for entry in entries)
+    has_lists = all(values and isinstance(values, list | tuple) for entry in entries for values in entry.values())
+    if not (1 <= len(entries) <= 2 and has_columns and has_lists):
+        raise ConfigError(
+            "task.split_categories must have one or two tables that list values for each column of task.categories",
+            hint='leave it out: data.categories = "found" sets it',
+        )
 
 
 def of_group(table: tables.Table, column: str, rows: I64) -> Identities:
@@ -46,11 +69,16 @@ def of_group(table: tables.Table, column: str, rows: I64) -> Identities:
     return Identities(identities.of_keys(names).hashes_N[places], "stable")
 
 
-def _of_values(task: TabularData, table: tables.Table, rows: I64, site: Site) -> Identities:
+def _of_values(
+    task: TabularData, table: tables.Table, rows: I64, site: Site, categories: Mapping[str, Any]
+) -> Identities:
     """Identify rows by their features; a numeric target is included, because it distinguishes equal features."""
     is_whole = len(rows) == table.num_rows
     names = sorted(task.columns)
-    read = (task.read_column(table, name) for name in names)
+    read = (
+        table.choices(name, categories[name], warns=False) if name in categories else task.read_column(table, name)
+        for name in names
+    )
     hashes_N = identities.hash_columns(
         (column_values if is_whole else column_values[rows] for column_values in read), len(rows)
     )
