@@ -551,7 +551,9 @@ class Engine:
         )
 
     def _best_to_keep(self) -> int | None:
-        best = best_round(self.state, self.config.evaluation.best_by) if self.config.journal.keep_best else None
+        if not self.config.journal.keep_best:
+            return None
+        best = best_round(self.state, self.config.evaluation.best_by, directions=self.config.evaluation.directions)
         return best.round if best else None
 
 
