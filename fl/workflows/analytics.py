@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from fl import seeding
-from fl.aggregation import cohort, data_checks
+from fl.aggregation import cohort, data_checks, private
 from fl.aggregation.aggregator import LINGER_S, Aggregator, Sum
 from fl.aggregation.exchange import Exchange
 from fl.aggregation.transport import list_reasons
@@ -106,7 +106,8 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
             exchange.use_split(split, data_checks.Lineage.of(Path(section.models[0])) if section.models else None)
     analytics.runner.await_sites()
     if section.wait_for_sites:
-        exchange.await_sites("the query", returning=config.round.sites or section.count_sites or ())
+        returning = config.round.sites or section.count_sites or section.selected_sites or ()
+        exchange.await_sites("the query", returning=returning)
     blocking_problem: dict[str, BlockingProblem] = {"readiness": "refused", "statistics": "unreadable"}
     asked = analytics.sample_cohort(exchange.online(), section.cohort or 1.0)
     min_sites = max(
@@ -143,6 +144,8 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
         result = analytics.vote(Path(section.models[0]), answers)
     else:
         result = analytics.describe(answers)
+    if section.selected_sites:
+        result["selected"] = list(section.selected_sites)
     return analytics.write(section.question, result, answers)
 
 
@@ -401,6 +404,9 @@ class Analytics:
                 raise TooFewSitesError(f"{problem}; {_CLASSES_HINT}; {err.message}") from err
             raise
         for model, file, task in zip(models, files, tasks, strict=True):
+            if self._config.privacy and private._lacks_accuracy(self._journal.state):
+                model["metrics"].pop("accuracy", None)
+                model["noise"].pop("accuracy", None)
             if directions := self._config.evaluation.directions:
                 model["directions"] = dict(directions)
             if task.get("target_std", 1) != 1 and not task.get("classes"):

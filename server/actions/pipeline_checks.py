@@ -7,6 +7,7 @@ execution repeats the checks of its runs with the author's permissions at that t
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -18,11 +19,13 @@ from fl.runfile import RunConfig
 from fl.tasks import comparison, registry
 from server.actions.context import ActionContext
 from server.actions.runs import RunActions
-from server.gates import plan
+from server.gates import _preflight, plan
 from server.gates.queries import TrainedModel
 from server.settings.gate import Gate
 from server.settings.pipeline import MAX_DEFINITION_BYTES, PipelineConfig, located, to_json
 from server.store.audit import Actor
+from server.store.tables import Model
+from server.views.datasets import _selected_sites
 from server.views.models import find_alias
 
 
@@ -52,7 +55,7 @@ def check(context: ActionContext, author: Actor, project: str, definition: Mappi
         with located("run"):
             run = runs.validate(author, config.run or {}, project)
         try:
-            runs.select_sites(run, project, config.sites)
+            run = runs.select_sites(run, project, config.sites)
         except ConfigError as err:  # sites may enrol later
             warnings.append(f"{err.message}, so an execution would fail now")
         if warning := scaling_warning(run.to_dict()):
@@ -70,6 +73,7 @@ def check(context: ActionContext, author: Actor, project: str, definition: Mappi
     if run is not None:
         warnings += _warm_start_warnings(config, run, models.get(config.warm_start or ""))
         warnings += _gate_warnings(gate, run, models.get(config.baseline or "")) if gate else ()
+        warnings += _site_warnings(context, project, gate, run, next(iter(models.values()), None)) if gate else ()
     return Checked(config, _epsilon(config, run, gate), tuple(warnings))
 
 
@@ -135,7 +139,7 @@ def _monitored_run(model: TrainedModel | None, alias: str, gate: Gate, warnings:
 
 
 def _warm_start_warnings(config: PipelineConfig, run: RunConfig, parent: TrainedModel | None) -> Iterator[str]:
-    if parent and not parent.row.app and (keys := comparison.differences(run.task, parent.run_file["task"])):
+    if parent and not parent.row.app and (keys := comparison.differences(run.task, _written_task(parent))):
         yield (
             f"warm_start: {parent.label} ({config.warm_start}) was trained with another "
             f"{names([f'task.{key}' for key in keys])}; training fails if its parameters no longer fit"
@@ -144,16 +148,36 @@ def _warm_start_warnings(config: PipelineConfig, run: RunConfig, parent: Trained
         yield "warm_start: a model's ε is the sum of its own and that of every model that it continues from"
 
 
+def _written_task(model: TrainedModel) -> dict[str, Any]:
+    """Return a model's ``[task]`` without the key that an execution may have added."""
+    return comparison.with_overrides(model.run_file["task"], {"split_categories": None})
+
+
 def _gate_warnings(gate: Gate, run: RunConfig, baseline: TrainedModel | None) -> Iterator[str]:
     measured = {*pooled.MEAN_METRICS, *(run.evaluation.metrics or ())}
     for table, metric, _ in gate.bounds():
         if metric not in measured:
             yield f"gate: {table}.{metric} is not in the run's evaluation.metrics, so the gate may fail to find it"
+    if gate.against and run.data and run.data.classes == "found":
+        yield 'gate: [against] fails once a class appears that the baseline lacks; set data.classes = "listed"'
     if gate.against and baseline:
         try:
             plan.check_baseline(run, baseline)
         except ConfigError as err:
             yield f"gate: {err.message}, so an execution would fail now"
+
+
+def _site_warnings(
+    context: ActionContext, project: str, gate: Gate, run: RunConfig, earlier: TrainedModel | None
+) -> Iterator[str]:
+    """Yield the warnings that depend on the number of sites, and on their examples as of an earlier model."""
+    with context.store.read() as session:
+        sites = len(_selected_sites(session, run.run.dataset, project, run.round.sites))
+        provenance = json.loads(session.get_one(Model, earlier.row.number).provenance or "{}") if earlier else {}
+    if isinstance(gate.min_sites, int) and gate.min_sites > sites:
+        yield f"gate: min_sites is {gate.min_sites}, but the pipeline selects {sites}, so no model would pass now"
+    for warning in _preflight.warnings(gate, run, sites=sites, examples=provenance.get("examples"), compares=True):
+        yield f"gate: {warning}"
 
 
 def _epsilon(config: PipelineConfig, run: RunConfig | None, gate: Gate | None) -> float | None:

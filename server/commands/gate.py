@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -12,10 +13,13 @@ import typer
 
 from fl import console
 from fl.errors import AliasMovedError, ConfigError, RefusedError
+from fl.runfile import RunConfig, SecAggSection
+from server.client.errors import CentreTooOldError
 from server.commands import data_client, model_client
+from server.gates import _preflight
 from server.gates import verdicts as gate_verdicts
 from server.gates.plan import plan
-from server.gates.queries import DEFAULT_SCOPE, Scope
+from server.gates.queries import DEFAULT_SCOPE, Scope, TrainedModel
 from server.gates.verdicts import Verdict as Verdict
 from server.settings.gate import Gate as Gate
 from server.settings.gate import Votes as Votes
@@ -56,9 +60,24 @@ def check_gate(
     baseline = None
     if against is not None:
         baseline = model_client.trained(client, model_client.find_baseline(client, against, model, scope.project))
-    runs = plan(gate, model_client.trained(client, model), baseline, secagg=secagg, scope=scope)
+    trained = model_client.trained(client, model)
+    runs = plan(gate, trained, baseline, secagg=secagg, scope=scope)
+    if trained.run_file:
+        compares = baseline is not None and baseline.row.number != model.number
+        _warn_before_queries(client, gate, trained, secagg=secagg, compares=compares)
     results = {name: data_client.run_query(client, config, project=scope.project) for name, config in runs.items()}
     return gate_verdicts.judge(gate, model, results)
+
+
+def _warn_before_queries(client: Client, gate: Gate, model: TrainedModel, *, secagg: bool, compares: bool) -> None:
+    config, sites, examples = RunConfig.from_dict(model.run_file), 0, None
+    if config.privacy:
+        config = dataclasses.replace(config, secagg=config.secagg or (SecAggSection() if secagg else None))
+        with contextlib.suppress(CentreTooOldError):
+            data = client.model_card(str(model.row.number)).data
+            sites, examples = len(data.sites), data.examples
+    for warning in _preflight.warnings(gate, config, sites=sites, examples=examples, compares=compares):
+        console.warn(warning)
 
 
 def enforce(verdicts: list[Verdict], model: str, *, as_json: bool) -> None:

@@ -110,7 +110,8 @@ def _is_run_or_gate(tables: Mapping[str, Any]) -> bool:
         return not isinstance(tables.get("run"), str) and _PIPELINE_ONLY_KEYS.isdisjoint(tables)
     has_thresholds = all(
         isinstance(table, Mapping) and not any(isinstance(value, str) for value in table.values())
-        for table in tables.values()
+        for key, table in tables.items()
+        if key != "min_sites"
     )
     return bool(tables) and tables.keys() <= _GATE_KEYS and has_thresholds
 

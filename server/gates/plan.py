@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fl.arrays import ArrayFile
 from fl.config import load
 from fl.errors import ConfigError
 from fl.runfile import MeasureSection, RunConfig
-from fl.tasks.comparison import with_overrides
+from fl.tasks.comparison import _split_categories, with_overrides
+from fl.workflows import standardisation
+from server.gates import _units
 from server.gates.queries import (
     DEFAULT_SCOPE,
     Scope,
@@ -72,11 +77,44 @@ def plan(
         runs[EVALUATION] = model_query(
             "evaluation", compared, sites=sites, secagg=secagg, scope=scope, unattended=unattended
         )
+        has_loss = any(name == "loss" for _, name, _ in gate.bounds())
+        if has_loss and any(_units.may_be_computed(RunConfig.from_dict(one.run_file)) for one in compared):
+            runs[EVALUATION] = _with_r2(runs[EVALUATION])
     if baseline:
         check_baseline(RunConfig.from_dict(model.run_file), baseline, model.label)
     if gate.votes:
         runs[VOTE] = model_query("vote", [model], sites=sites, secagg=secagg, scope=scope, unattended=unattended)
+    if gate.worst_site or gate.min_sites:  # a slow site is waited for, because it would fail every such gate
+        runs = {name: _until_deadline(query) for name, query in runs.items()}
     return runs
+
+
+def _with_r2(query: RunConfig) -> RunConfig:
+    """Also ask for R², which relates the loss to the variance of the evaluation targets."""
+    if query.privacy:
+        return query
+    metrics = tuple(dict.fromkeys([*(query.evaluation.metrics or ()), "r2"]))
+    training = dataclasses.replace(query.training, metrics=None)
+    evaluation = dataclasses.replace(query.evaluation, metrics=metrics)
+    return dataclasses.replace(query, training=training, evaluation=evaluation)
+
+
+def _until_deadline(query: RunConfig) -> RunConfig:
+    rounds = query.round
+    deadline_s = rounds.deadline_max_s if rounds.deadline_s == "auto" else rounds.deadline_s
+    return dataclasses.replace(query, round=dataclasses.replace(rounds, linger_s=deadline_s))
+
+
+def _with_split_of(config: RunConfig, baseline: TrainedModel) -> RunConfig:
+    """Make a run hold out its baseline's rows, if the categories that the baseline found decided them."""
+    task, finds_categories = config.task, config.data and config.data.categories == "found"
+    if not finds_categories or config.run.initial_model or task.keys() & {"group", "split_categories"}:
+        return config
+    with ArrayFile(Path(baseline.row.path)) as file:
+        split = _split_categories(with_overrides(baseline.run_file["task"], standardisation.of_model(file)))
+    if split == _split_categories(task):
+        return config
+    return dataclasses.replace(config, task={**task, "split_categories": [split]})
 
 
 def check_baseline(config: RunConfig, baseline: TrainedModel, subject: str = "the run's model") -> None:

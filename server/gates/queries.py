@@ -97,7 +97,9 @@ def as_query(
         run=dataclasses.replace(config.run, name=name, initial_model=None),
         training=config.training,  # the batch size, the device and the loss
         round=rounds,
-        evaluation=EvaluationConfig(metrics=config.evaluation.metrics, split=config.evaluation.split),
+        evaluation=EvaluationConfig(
+            metrics=config.evaluation.metrics, split=config.evaluation.split, directions=config.evaluation.directions
+        ),
         holdout=config.holdout,
         secagg=secure,
         privacy=config.privacy,

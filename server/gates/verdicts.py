@@ -9,9 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 from fl.config import share_or_count
 from fl.errors import ConfigError, RunError
+from fl.metrics import is_better_higher
 from fl.metrics.thresholds import Bound
 from fl.report import formatting
-from fl.report.result import worst_site
+from fl.system.text import counted
+from fl.workflows.analytics import _OWN_UNITS
+from server.gates import _units
+from server.gates._coverage import OFFLINE, Coverage, lacking, without_value
+from server.gates._preflight import SIGMAS
 from server.gates.plan import EVALUATION, VOTE
 from server.gates.queries import SPLIT_HINT
 from server.settings.gate import Gate, Votes
@@ -34,10 +39,14 @@ class Verdict:
     words: str
     warnings: tuple[str, ...] = ()
     """Reasons to doubt the value, such as an evaluation set that may contain training examples."""
+    missing_sites: tuple[str, ...] = ()
+    """The selected sites that the value does not include."""
+    noise: float | None = None
+    """The standard deviation of the privacy noise on the value."""
 
     def to_dict(self) -> dict[str, Any]:
         """Convert to JSON-compatible data."""
-        return dataclasses.asdict(self) | {"warnings": list(self.warnings)}
+        return dataclasses.asdict(self) | {"warnings": list(self.warnings), "missing_sites": list(self.missing_sites)}
 
 
 def judge(gate: Gate, model: ModelRow, results: Mapping[str, Mapping[str, Any]]) -> list[Verdict]:
@@ -57,21 +66,30 @@ def judge(gate: Gate, model: ModelRow, results: Mapping[str, Mapping[str, Any]])
         check_has_examples(found)
     if len(found["models"]) > 1:
         _check_same_examples(found)
-    verdicts = []
+    models, verdicts = found["models"], []
+    # A centre before 0.3.0 warns of different units, but does not report them.
+    has_units = _OWN_UNITS not in found.get("warnings", ()) or any("loss_unit" in entry for entry in models)
+    warnings = [warning for warning in found.get("warnings", ()) if warning != _OWN_UNITS]
     for where, name, bound in gate.bounds():
-        verdict = _verdict(model, found["models"], where, name, bound)
-        warnings = () if where == "centre" else tuple(found.get("warnings", ()))
-        is_finite = verdict.found is not None and math.isfinite(verdict.found)
-        verdicts.append(dataclasses.replace(verdict, found=verdict.found if is_finite else None, warnings=warnings))
+        verdict = _verdict(model, models, where, name, bound, has_units)
+        if where != "centre":
+            verdict = dataclasses.replace(verdict, warnings=(*warnings, *verdict.warnings))
+        if where != "centre" and verdict.words != NO_BASELINE:
+            coverage = Coverage.of(found, without_value(models[0], name, needs_each=where == "worst_site"))
+            needed = coverage.needed(gate.min_sites) if gate.min_sites or where == "worst_site" else 0
+            verdict = _with_coverage(verdict, coverage, needed)
+        verdicts.append(verdict)
     if gate.votes:
-        verdicts.append(_votes_verdict(gate.votes, results[VOTE]))
+        verdicts.append(_votes_verdict(gate.votes, results[VOTE], gate.min_sites))
     return verdicts
 
 
 def describe_failures(verdicts: Sequence[Verdict]) -> str:
     """Describe the thresholds that are not met in one line; empty if the model passes."""
-    failed = (verdict for verdict in verdicts if not verdict.holds)
-    return "; ".join(f"{item.where}.{item.metric} is {item.words}, must be {item.wanted}" for item in failed)
+    failed = [
+        f"{item.where}.{item.metric} is {item.words}, must be {item.wanted}" for item in verdicts if not item.holds
+    ]
+    return "; ".join(failed) + lacking(site for item in verdicts for site in item.missing_sites) if failed else ""
 
 
 def check_has_examples(found: Mapping[str, Any]) -> None:
@@ -82,7 +100,9 @@ def check_has_examples(found: Mapping[str, Any]) -> None:
 
 def _check_same_examples(found: Mapping[str, Any]) -> None:
     if problem := found.get("incomparable"):
-        raise ConfigError(f"the model and its baseline cannot be compared: {problem}", hint=SPLIT_HINT)
+        raise ConfigError(
+            f"the model and its baseline cannot be compared: {problem}", hint=found.get("hint", SPLIT_HINT)
+        )
     if found.get("has_data_changed"):
         raise RunError(
             "the model and its baseline were evaluated on different numbers of examples",
@@ -90,50 +110,103 @@ def _check_same_examples(found: Mapping[str, Any]) -> None:
         )
 
 
-def _votes_verdict(votes: Votes, found: Mapping[str, Any]) -> Verdict:
-    """Count the votes. A queried site that did not vote counts as a no."""
-    non_voters = len(found["without"])
-    total, yes = len(found["sites"]) + non_voters, found["yes"]
+def _with_coverage(verdict: Verdict, coverage: Coverage, needed: int) -> Verdict:
+    """Name the missing sites, and fail a verdict of fewer than ``needed`` sites."""
+    missing, has_enough = tuple(coverage.missing), coverage.num_present >= needed
+    return dataclasses.replace(
+        verdict,
+        wanted=verdict.wanted + ("" if has_enough else f" with {counted(needed, 'site')} (min_sites)"),
+        holds=verdict.holds and has_enough,
+        warnings=(*verdict.warnings, *coverage.warnings()),
+        missing_sites=missing,
+    )
+
+
+def _votes_verdict(votes: Votes, found: Mapping[str, Any], min_sites: float | None) -> Verdict:
+    """Count the votes. A selected site that did not vote counts as a no, unless ``min_sites`` lets it be offline."""
+    coverage = Coverage.of(found, {})
+    non_voters = sum(not min_sites or reason != OFFLINE for reason in coverage.missing.values())
+    total, yes = coverage.num_present + non_voters, found["yes"]
     needed = share_or_count(votes.at_least, total)
-    text = f"{yes} of {total}" + (f", {non_voters} without a vote" if non_voters else "")
-    return Verdict(
+    verdict = Verdict(
         where="votes",
         metric="yes",
         wanted=f"at least {needed}",
         found=yes,
         holds=yes >= needed,
-        words=text,
+        words=f"{yes} of {total}" + (f", {non_voters} without a vote" if non_voters else ""),
         warnings=tuple(found.get("warnings", ())),
     )
+    return _with_coverage(verdict, coverage, coverage.needed(min_sites) if min_sites else 0)
 
 
-def _verdict(model: ModelRow, models: list[Mapping[str, Any]], where: str, name: str, bound: Bound) -> Verdict:
-    def verdict(value: float | None, suffix: str = "", *, holds: bool | None = None) -> Verdict:
-        text = suffix if holds else formatting.decimals(value) + suffix
-        is_within = bound.holds(value) if holds is None else holds
-        return Verdict(where=where, metric=name, wanted=bound.in_words(), found=value, holds=is_within, words=text)
-
+def _verdict(
+    model: ModelRow, models: list[Mapping[str, Any]], where: str, name: str, bound: Bound, has_units: bool
+) -> Verdict:
+    failed = Verdict(
+        where=where, metric=name, wanted=bound.in_words(), found=None, holds=False, words=formatting.NOT_FINITE
+    )
+    if where == "against" and len(models) < 2:
+        return dataclasses.replace(failed, holds=True, words=NO_BASELINE)
+    factor = _units.correction(models[0]) if name == "loss" and models else 1.0
+    if factor > 1:
+        failed = dataclasses.replace(failed, warnings=(_units.inflation_warning(models[0]),))
     if where == "centre":
         setting = "the strategy's evaluate_fn" if model.app else "evaluation.centre_every"
-        otherwise = f"was not measured at the centre, see {setting}"
-        return verdict(_metric_value(model.metrics.get("centre", {}), name, otherwise))
-    if where == "against" and len(models) < 2:
-        return verdict(None, NO_BASELINE, holds=True)
-    value = _metric_value(
-        models[0]["metrics"], name, f"is not among this model's metrics: {', '.join(models[0]['metrics'])}"
-    )
+        value = _metric_value(model.metrics.get("centre", {}), name, f"was not measured at the centre, see {setting}")
+        return _with_value(failed, bound, value * factor)
+    metrics, noise = models[0]["metrics"], models[0].get("noise", {}).get(name)
+    value = _metric_value(metrics, name, f"is not among this model's metrics: {', '.join(metrics)}")
     if cause := models[0].get("undefined", {}).get(name):
-        return dataclasses.replace(verdict(None), words=f"undefined: {cause}")
+        return dataclasses.replace(failed, words=f"undefined: {cause}")
     if where == "sites":
-        return verdict(value)
-    if where == "against":
-        other = _metric_value(models[1]["metrics"], name, "is not among the other model's metrics")
-        return verdict(None if value is None or other is None else value - other)
-    site, worst = worst_site(name, models[0]["sites"])
-    return verdict(worst, f", {site}")
+        return _with_value(failed, bound, value * factor, noise=noise)
+    if where == "worst_site":
+        if not (worst := _worst_site(models[0], name, bound)):
+            return dataclasses.replace(failed, words="not available for any single site")
+        verdict = _with_value(failed, bound, worst[1] * factor)
+        return dataclasses.replace(verdict, words=f"{verdict.words}, {worst[0]}")
+    other = _metric_value(models[1]["metrics"], name, "is not among the other model's metrics")
+    if name == "loss":
+        if not (has_units and (factors := _units.to_baseline(*models))):
+            return dataclasses.replace(failed, words=f"not comparable ({_OWN_UNITS})")
+        value, other = value * factors[0], other * factors[1]
+    noise = noise and math.hypot(noise, models[1]["noise"].get(name, 0.0))
+    return _with_value(failed, bound, value - other, noise=noise, magnitude=max(abs(value), abs(other)))
 
 
-def _metric_value(metrics: Mapping[str, float | None], name: str, otherwise: str) -> float | None:
+def _worst_site(model: Mapping[str, Any], name: str, bound: Bound) -> tuple[str, float] | None:
+    """Return the worst site and its value. A bound with one end states the metric's direction."""
+    skipped = without_value(model, name, needs_each=True)
+    values = {
+        site: _metric_value(one["metrics"], name, "") for site, one in model["sites"].items() if site not in skipped
+    }
+    is_higher_better = bound.at_most is None or (
+        bound.at_least is not None and is_better_higher(name, directions=model.get("directions"))
+    )
+    sign = 1 if is_higher_better else -1
+    return min(values.items(), key=lambda item: sign * item[1] if math.isfinite(item[1]) else -math.inf, default=None)
+
+
+def _with_value(
+    failed: Verdict, bound: Bound, value: float, *, noise: float | None = None, magnitude: float = 0.0
+) -> Verdict:
+    """Complete a verdict with a value, unless that is not finite."""
+    if not math.isfinite(value):
+        return failed
+    holds, words, warnings = bound.holds(value, magnitude=magnitude), formatting.decimals(value), failed.warnings
+    if bound.holds(float(words)) != holds:  # four decimals would contradict the verdict
+        words = f"{value:.8g}"
+    if noise:
+        words += f" ± {SIGMAS * noise:.2g} (privacy noise)"
+        if any(end is not None and abs(value - end) < SIGMAS * noise for end in (bound.at_least, bound.at_most)):
+            subject = f"{failed.where}.{failed.metric}"
+            warnings += (f"{subject} is within the privacy noise of its threshold, so chance may have decided it",)
+    return dataclasses.replace(failed, found=value, holds=holds, words=words, warnings=warnings, noise=noise)
+
+
+def _metric_value(metrics: Mapping[str, float | None], name: str, otherwise: str) -> float:
     if name not in metrics:
         raise ConfigError(f"{name} {otherwise}")
-    return metrics[name]
+    value = metrics[name]
+    return math.nan if value is None else value

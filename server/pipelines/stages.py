@@ -23,6 +23,7 @@ from fl.runfile import RunConfig
 from fl.system.text import counted
 from server import journals
 from server.gates import plan, verdicts
+from server.gates._coverage import lacking
 from server.gates.queries import TrainedModel
 from server.pipelines import data_check
 from server.pipelines.submissions import Submitter, author_of
@@ -97,6 +98,7 @@ class Stages:
             config = dataclasses.replace(config, run=dataclasses.replace(config.run, initial_model=parent.row.path))
         if baseline := self._baseline():  # fail now, and not after the training
             plan.check_baseline(config, baseline)
+            config = plan._with_split_of(config, baseline)
         self._submit(config, "train", self._config.sites)
 
     def _take_model(self, runs: Mapping[str, Run]) -> None:
@@ -170,6 +172,10 @@ class Stages:
             return True
         return False
 
+    def _missing_sites(self) -> str:
+        checks = json.loads(self._execution.verdict or "[]")
+        return lacking(site for check in checks for site in check.get("missing_sites", ()))
+
     def _gated_aliases(self) -> dict[str, int | None]:
         return dict(json.loads(self._execution.gate_plan or "{}").get("aliases", {}))
 
@@ -209,18 +215,19 @@ class Stages:
         if not following:
             outcomes = {"train": "was trained", "gate": "passed the gate"}
             outcome = outcomes.get(execution.stage, f"was promoted to {self._config.promote}")
-            self._finish("succeeded", f"model {execution.model} {outcome}")
+            self._finish("succeeded", f"model {execution.model} {outcome}{self._missing_sites()}")
         elif following[0] != "release":
             self._enter(following[0])
         else:
             self._keep_counts()
             execution.state, execution.stage, execution.changed_s = "waiting_for_release", "release", self._now_s
-            execution.reason = f"model {execution.model} was promoted to {self._config.promote}"
+            execution.reason = f"model {execution.model} was promoted to {self._config.promote}{self._missing_sites()}"
             self._pipeline.failures = 0
             self._record("pipeline.waiting_for_release", model=execution.model, reason=execution.reason)
 
     def _finish(self, state: str, reason: str, *, suspends: bool = False) -> None:
-        if state in ("succeeded", "rejected"):
+        # After a rejection without some sites, the same data is worth another attempt.
+        if state == "succeeded" or (state == "rejected" and not self._missing_sites()):
             self._keep_counts()
         reason = printable(reason, MAX_REASON_CHARS)
         pipelines.finish_execution(self._session, self._execution, state, reason, now_s=self._now_s, suspends=suspends)

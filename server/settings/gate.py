@@ -18,7 +18,7 @@ class Votes:
     """The ``[votes]`` table."""
 
     at_least: int | float
-    """Sites that must vote yes: a fraction of those queried (``0.75``) or a count (``3``)."""
+    """Sites that must vote yes: a fraction of those selected (``0.75``) or a count (``3``)."""
 
     def __post_init__(self) -> None:
         check_share_or_count("votes.at_least", self.at_least)
@@ -42,6 +42,18 @@ class Gate:
 
     votes: Votes | None = None
     """How many owners must accept the model."""
+
+    min_sites: int | float | None = None
+    """Selected sites that the evaluation and the vote must include: a fraction (``0.75``) or a count (``3``).
+
+    Unset: ``worst_site`` needs all of them, pooled metrics need one, and an offline site's vote counts as no.
+    """
+
+    def __post_init__(self) -> None:
+        if self.min_sites is not None:
+            check_share_or_count("min_sites", self.min_sites)
+            if not (self.sites or self.worst_site or self.against or self.votes):
+                raise ConfigError("min_sites is set, but no threshold of the gate asks the sites", hint="leave it out")
 
     def bounds(self) -> Iterator[tuple[str, str, Bound]]:
         """Yield the table, metric and bound of each threshold.

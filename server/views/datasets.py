@@ -90,6 +90,26 @@ def sites_offering(session: Session, dataset: str, project: str, candidates: Col
     )
 
 
+def _selected_sites(
+    session: Session, dataset: str | None, project: str, candidates: Collection[str]
+) -> tuple[str, ...]:
+    """Return the enrolled sites that a run is meant for; arguments as for ``sites_offering``.
+
+    A site that reports no dataset is included, because its ``datasets.toml`` may only be invalid for the moment.
+    """
+    wanted = dataset or DEFAULT_DATASET
+
+    def may_offer(site: str, datasets: tuple[OfferedDataset, ...] | None) -> bool:
+        if datasets is None:
+            return wanted == DEFAULT_DATASET
+        return not datasets or any(offer.dataset == wanted for offer in offers_of(site, datasets, (project,)))
+
+    chosen = set(candidates)
+    return tuple(
+        site for site, found in _reported(session) if (not chosen or site in chosen) and may_offer(site, found)
+    )
+
+
 def check_app_dataset(session: Session, dataset: str, project: str) -> None:
     """Check that a Flower app, which samples from all sites, can use a dataset.
 

@@ -3,18 +3,25 @@
 import dataclasses
 import itertools
 import json
+import re
 from types import SimpleNamespace
 
+import numpy as np
+import pandas as pd
 import pytest
 
+from edge.approvals.scope import task_settings
 from fl.arrays import ArrayFile
 from fl.errors import ConfigError, RunError
+from fl.flower import records
 from fl.journal.checkpoint import model_path
+from fl.protocol.port import CAPABILITIES, Request
 from fl.runfile import RunConfig
 from fl.tasks import comparison, registry
 from fl.tasks.base import Site
 from fl.tasks.personalisation.site import evaluate
-from server.gates import plan, verdicts
+from fl.workflows import standardisation
+from server.gates import _preflight, plan, verdicts
 from server.gates.queries import TrainedModel
 from server.settings.gate import Gate
 from simulations.engine.secure import secure_federation
@@ -32,7 +39,20 @@ def trained(number, task=None, path="model.safetensors", **tables):
     return TrainedModel(row, RunConfig.from_dict({"task": TASK | (task or {}), **tables}).to_dict())
 
 
+class ReleasedSites(WorkingSites):
+    """Sites of 0.2.0, which never see ``task.split_categories``."""
+
+    def amend(self, agreed):
+        super().amend({**agreed, "split_categories": None})
+
+    def replies(self, timeout_s):
+        for reply in super().replies(timeout_s):
+            yield dataclasses.replace(reply, capabilities=CAPABILITIES - {"split-categories"})
+
+
 class Federation:
+    transport = WorkingSites
+
     def __init__(self, root):
         self.root, self._numbers = root, itertools.count(1)
         _, self.directories = write_tables(root, 150, 200, 250)
@@ -41,7 +61,7 @@ class Federation:
 
     def run(self, config, sites=None):
         journal = self.root / f"run-{next(self._numbers)}"
-        sites = sites or WorkingSites(config, self.directories, self.secure)
+        sites = sites or self.transport(config, self.directories, self.secure)
         serve(journal, config, sites, self.credentials if config.secagg else None)
         return journal
 
@@ -53,6 +73,19 @@ class Federation:
     def results(self, gate, model, baseline, **options):
         runs = plan.plan(gate, model, baseline, **options)
         return {name: answer(self.run(RunConfig.from_dict(config.to_dict()))) for name, config in runs.items()}
+
+    def write(self, make, name="patients.csv"):
+        for seed, directory in enumerate(self.directories.values()):
+            make(seed).to_csv(directory / name, index=False)
+
+    def held_out(self, model=None, **options):
+        """Return the evaluation rows of a model, or of a task with these options."""
+        if model:
+            with ArrayFile(self.root / model.row.path) as file:
+                options = model.run_file["task"] | standardisation.of_model(file)
+        task = registry.create("tabular", {key: value for key, value in (TASK | options).items() if key != "name"})
+        sites = (Site(name, path) for name, path in self.directories.items())
+        return {(site.id, row) for site in sites for row in task.source_rows(site, "evaluation")}
 
     def loss(self, model, split="hash"):
         """Evaluate a model directly with its own task; return the pooled loss and the number of examples."""
@@ -118,12 +151,171 @@ def test_a_baseline_of_an_earlier_release_is_evaluated_on_its_own_split_with_a_w
     assert "do not share an evaluation set" in against.warnings[0]
 
 
+WARDS = {"columns": ["age", "ward"], "yes_no": [], "categories": {"ward": ["stroke", "surgery", "burns", "medicine"]}}
+FOUND = {"data": {"categories": "found"}}
+
+
+def open_a_ward(federation):
+    federation.write(lambda seed: pd.concat([table(200, seed), table(60, seed + 9).assign(ward="stroke")]))
+
+
+def rows_compared(federation, model, baseline, **options):
+    results = federation.results(AGAINST, model, baseline, **options)
+    assert verdicts.judge(AGAINST, model.row, results)[0].holds
+    (rows,) = {one["rows"] for one in results["evaluation"]["models"]}
+    return rows
+
+
 @pytest.mark.variant
-def test_models_that_found_different_categories_are_not_compared(federation):
-    task = {"columns": ["age", "ward"], "yes_no": [], "categories": {"ward": ["none", "surgery", "medicine"]}}
-    model, baseline = federation.train(task, data={"categories": "found"}), federation.train(task)
-    with pytest.raises(ConfigError, match="different categories"):
-        verdicts.judge(AGAINST, model.row, federation.results(AGAINST, model, baseline))
+@pytest.mark.parametrize("secagg", [False, True])
+def test_the_categories_found_do_not_decide_which_rows_are_held_out(federation, secagg):
+    baseline = federation.train(WARDS, **FOUND)
+    open_a_ward(federation)
+    model, listed = federation.train(WARDS, **FOUND), federation.held_out(**WARDS)
+    assert federation.held_out(model) == federation.held_out(baseline) == listed
+    assert rows_compared(federation, model, baseline, secagg=secagg) == len(listed)
+
+
+@pytest.mark.variant
+def test_a_stored_model_keeps_its_split_and_is_never_compared_on_its_training_rows(federation):
+    federation.transport = ReleasedSites
+    stored = federation.train(WARDS, **FOUND)
+    open_a_ward(federation)
+    with pytest.raises(ConfigError, match="different categories") as refusal:
+        rows_compared(federation, federation.train(WARDS, **FOUND), stored)
+    assert refusal.value.hint.startswith("upgrade site-1, site-2, site-3")
+
+    federation.transport = WorkingSites
+    old_rows = federation.held_out(**WARDS | {"categories": {"ward": ["surgery", "medicine"]}})
+    warm = federation.train(WARDS, run={"initial_model": stored.row.path}, **FOUND)
+    assert federation.held_out(stored) == federation.held_out(warm) == old_rows
+    model = federation.train(WARDS, **FOUND)
+    assert rows_compared(federation, model, stored) == len(old_rows & federation.held_out(**WARDS)) < len(old_rows)
+    of_pipeline = federation.train(plan._with_split_of(RunConfig.from_dict(model.run_file), stored).task, **FOUND)
+    assert federation.held_out(of_pipeline) == old_rows
+    assert rows_compared(federation, of_pipeline, stored) == len(old_rows)
+
+
+@pytest.mark.variant
+def test_categories_do_not_matter_for_a_test_file_even_at_released_sites(federation):
+    federation.transport, tables = ReleasedSites, FOUND | {"holdout": {"file": "test.csv"}}
+    federation.write(lambda seed: table(30, seed + 20), "test.csv")
+    baseline = federation.train(WARDS, **tables)
+    open_a_ward(federation)
+    assert rows_compared(federation, federation.train(WARDS, **tables), baseline) == 90
+
+
+def test_split_categories_are_hidden_from_released_sites_and_covered_by_the_approval():
+    task = TASK | WARDS | {"split_categories": [{"ward": ["surgery"]}]}
+    job = records.Job(request=Request(phase="train", round=1, attempt=1, seed=0), task=task, training={})
+    content = records.encode_job(job, None)
+    assert json.loads(content["request"]["job"])["task"] == TASK | WARDS
+    assert records.decode_job(content)[0] == job
+    assert task_settings(task) == task_settings(TASK | WARDS)
+    assert "hiv" in task_settings(task | {"split_categories": [{"ward": ["hiv"]}]})["categories"]["ward"]
+
+
+@pytest.mark.parametrize("entries", [[], [{"age": [1]}], [{"ward": "icu"}], [{"ward": ["icu"]}] * 3])
+def test_invalid_split_categories_are_refused(entries):
+    with pytest.raises(ConfigError, match="split_categories must have one or two tables"):
+        registry.create("tabular", WARDS | {"target": "urgent", "split_categories": entries})
+
+
+@pytest.mark.variant
+@pytest.mark.parametrize("sites", [1, 3])
+def test_a_class_that_the_baseline_lacks_is_named(federation, sites):
+    task, data = {"classes": ["no", "maybe", "yes"]}, {"classes": "found"}
+    baseline = federation.train(task, data=data)
+    federation.write(lambda seed: table(100, seed).replace({"urgent": {"yes": "maybe" if seed < sites else "yes"}}))
+    with pytest.raises((ConfigError, RunError), match="the baseline has no output for the class maybe"):
+        rows_compared(federation, federation.train(task, data=data), baseline)
+
+
+def stays(seed, in_hours=0):
+    rng = np.random.default_rng(seed)
+    age = rng.integers(20, 90, 200)
+    days = (2 + age / 15 + rng.normal(0, 0.5, 200)) * np.where(np.arange(200) < in_hours, 24, 1)
+    return pd.DataFrame({"age": age, "days": days})
+
+
+STAYS = {"target": "days", "classes": [], "columns": ["age"], "yes_no": [], "hidden": []}
+
+
+@pytest.mark.variant
+@pytest.mark.parametrize("secagg", [False, True])
+def test_outliers_that_inflate_the_unit_of_the_loss_pass_no_threshold_and_no_vote(federation, secagg):
+    tables = {"data": {"scale": "all"}, "holdout": {"file": "test.csv"}}
+    tables["training"] = {"epochs": 5, "learning_rate": 0.1}
+    federation.write(lambda seed: stays(seed + 10), "test.csv")
+    federation.write(stays)
+    good = federation.train(STAYS, **tables)
+    federation.write(lambda seed: stays(seed, in_hours=10))
+    bad = federation.train(STAYS, **tables)
+    for site in federation.secure.values():
+        (site.directory / "policy.toml").write_text("[vote]\nloss = { at_most = 0.5 }\n")
+    test = pd.concat(stays(seed + 10) for seed in range(3))
+
+    def squared_error(model):
+        with ArrayFile(federation.root / model.row.path) as file:
+            unit, (weight, bias) = (
+                standardisation.of_model(file),
+                (file.arrays()[f"0.{key}"].item() for key in ("weight", "bias")),
+            )
+        predicted = (weight * (test.age - 50) / 30 + bias) * unit["target_std"] + unit["target_mean"]
+        return ((predicted - test.days) ** 2).mean()
+
+    limit = {"loss": {"at_most": 0.5}}
+    thresholds = {"sites": limit, "against": {"loss": {"at_most": 0}}, "votes": {"at_least": 1}}
+    gate = Gate.from_dict(thresholds | ({} if secagg else {"worst_site": limit}))
+    results = federation.results(gate, bad, good, secagg=secagg)
+    assert results["evaluation"]["models"][0]["metrics"]["loss"] < 0.5
+    found = {one.where: one for one in verdicts.judge(gate, bad.row, results)}
+    assert not any(one.holds for one in found.values())
+    assert found["sites"].found == pytest.approx(squared_error(bad) / test.days.var(ddof=0), rel=1e-4)
+    variance = pd.concat(map(stays, range(3))).days.var()
+    assert found["against"].found == pytest.approx((squared_error(bad) - squared_error(good)) / variance, rel=1e-4)
+    back = verdicts.judge(gate, good.row, federation.results(gate, good, bad, secagg=secagg))
+    assert all(one.holds for one in back)
+    assert back[0].found == pytest.approx(squared_error(good) / variance, rel=1e-4)
+
+
+@pytest.mark.variant
+def test_losses_with_a_written_target_std_are_compared_in_the_baselines_unit(federation):
+    federation.write(stays)
+    model, baseline = federation.train(STAYS | {"target_std": 100.0}), federation.train(STAYS)
+    (against,) = verdicts.judge(AGAINST, model.row, federation.results(AGAINST, model, baseline))
+    assert against.found == pytest.approx(federation.loss(model)[0] * 100**2 - federation.loss(baseline)[0], rel=1e-5)
+
+
+@pytest.mark.variant
+def test_private_losses_that_were_clipped_in_different_units_do_not_pass(federation):
+    federation.write(stays)
+    model, baseline = (federation.train(STAYS | {"target_std": std}, **PRIVATE) for std in (0.1, 5.0))
+    (against,) = verdicts.judge(AGAINST, model.row, federation.results(AGAINST, model, baseline))
+    assert (against.holds, against.words.startswith("not comparable")) == (False, True)
+
+
+@pytest.mark.variant
+def test_class_weights_and_per_site_scaling_do_not_change_the_unit_of_the_loss(federation):
+    model, baseline = federation.train({"scale": {}}, training={"class_weights": [0.01, 0.05]}), federation.train()
+    (against,) = verdicts.judge(AGAINST, model.row, federation.results(AGAINST, model, baseline))
+    unweighted = trained(9, {"scale": {}}, model.row.path)
+    assert against.found == pytest.approx(federation.loss(unweighted)[0] - federation.loss(baseline)[0], abs=1e-6)
+
+
+@pytest.mark.variant
+@pytest.mark.parametrize("tables", [PRIVATE, {"privacy": {"epsilon": 1.0}, "secagg": {}}], ids=["local", "distributed"])
+def test_the_noise_of_a_private_verdict_is_stated_and_was_predicted(federation, tables):
+    gate = Gate(against={"accuracy": {"at_least": 0.01}})
+    model, baseline = federation.train(**tables), federation.train(**tables)
+    results = federation.results(gate, model, baseline)
+    (against,), first = verdicts.judge(gate, model.row, results), results["evaluation"]["models"][0]
+    assert against.noise == pytest.approx(2**0.5 * first["noise"]["accuracy"])
+    assert against.words.endswith(f"± {1.96 * against.noise:.2g} (privacy noise)")
+    config = RunConfig.from_dict(model.run_file)
+    (warning,) = _preflight.warnings(gate, config, sites=3, examples=4 * first["rows"], compares=True)
+    assert float(re.search(r"±([0-9.]+)", warning)[1]) == pytest.approx(1.96 * against.noise, abs=0.0051)
+    assert not list(_preflight.warnings(gate, config, sites=3, examples=10**6, compares=True))
 
 
 @pytest.mark.variant

@@ -73,6 +73,18 @@ def test_a_worse_model_of_another_architecture_is_rejected_and_not_trained_again
     assert centre.execute().state == "skipped"
 
 
+def test_worst_site_needs_an_enrolled_site_that_is_offline_unless_min_sites_allows_fewer(centre):
+    for site in (*centre.sites, "cork"):
+        members.join(centre.centre, site)
+    gate, run = {"worst_site": PASSES["sites"]}, RUN | {"round": {"rejoin_s": 0}}
+    centre.apply(**FULL | {"gate": gate}, run=run)
+    rejected = centre.execute()
+    assert (rejected.state, centre.alias()) == ("rejected", None)
+    assert rejected.reason.endswith("must be at least 0.8 with 3 sites (min_sites); the verdict lacks cork")
+    centre.apply(**FULL | {"gate": gate | {"min_sites": 2}}, run=run)
+    assert centre.execute().reason == "model 2 was promoted to production; the verdict lacks cork"
+
+
 def test_a_pipeline_without_training_records_the_deployed_models_accuracy(centre):
     centre.apply(model="production", gate=PASSES)
     assert centre.execute().reason.startswith("project heart has no alias production")

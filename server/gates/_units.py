@@ -1,0 +1,52 @@
+"""Converts the losses of regression models, each in units of its own ``target_std``, for a gate's thresholds."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from fl.metrics.thresholds import _loss_correction
+from fl.runfile import RunConfig
+
+MAX_STD_RATIO = 1.25
+"""How far a computed ``target_std`` may exceed the standard deviation of the evaluation targets."""
+
+Evaluated = Mapping[str, Any]
+"""One model's entry in the result of an evaluation."""
+
+
+def may_be_computed(config: RunConfig) -> bool:
+    """Whether the unit of a run's loss may come from training data: its own, or that of its initial model."""
+    if config.task["name"] != "tabular" or config.task.get("classes") or config.privacy:
+        return False
+    is_written = config.task.keys() & {"target_mean", "target_std"}
+    return bool(config.run.initial_model or (config.data and config.data.scale == "all" and not is_written))
+
+
+def correction(model: Evaluated) -> float:
+    """Return the factor for a model's loss: 1, unless its training data has inflated ``target_std``."""
+    unit = model.get("loss_unit", {})
+    if not (unit.get("is_computed") and unit.get("is_mse")):
+        return 1.0
+    return _loss_correction(model["metrics"], model["rows"], max_ratio=MAX_STD_RATIO)
+
+
+def to_baseline(model: Evaluated, baseline: Evaluated) -> tuple[float, float] | None:
+    """Return the factors that express both losses in the baseline's unit; ``None`` if they cannot be converted."""
+    ratio = target_std(model) / target_std(baseline)
+    if ratio != 1 and not all(entry.get("loss_unit", {}).get("is_mse", True) for entry in (model, baseline)):
+        return None
+    return ratio * ratio * correction(baseline), correction(baseline)
+
+
+def target_std(model: Evaluated) -> float:
+    """Return the value by which a model's targets are divided."""
+    return float(model.get("loss_unit", {}).get("target_std", 1))
+
+
+def inflation_warning(model: Evaluated) -> str:
+    """Explain a ``correction`` above 1."""
+    return (
+        f"the model's target_std is {target_std(model):.3g}, {correction(model) ** 0.5:.1f} times that of the "
+        "evaluation targets, so the gate divides its loss by their variance; check the training targets for outliers"
+    )

@@ -1,0 +1,86 @@
+"""Verdicts on results that are written by hand: ties, and missing sites."""
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from fl.errors import ConfigError
+from server.gates.verdicts import describe_failures, judge
+from server.settings.gate import Gate
+
+ROW = SimpleNamespace(app=None, metrics={})
+
+
+def entry(value, name="accuracy", **sites):
+    return {"rows": 100, "metrics": {name: value}, "sites": {site: entry(one, name) for site, one in sites.items()}}
+
+
+def verdict(gate, *models, **found):
+    found = {"rows": 100, "models": list(models), "sites": list(models[0]["sites"]), "without": {}} | found
+    (only,) = judge(Gate.from_dict(gate), ROW, {"evaluation": found})
+    return only
+
+
+@pytest.mark.parametrize("precision", [np.float32, np.float64])
+def test_a_tie_passes_and_one_example_in_a_million_less_does_not(precision):
+    for correct in range(1, 100, 3):
+        old, new, less = (entry(float(precision(count / 100))) for count in (correct, correct + 1, correct + 0.9999))
+        assert verdict({"sites": {"accuracy": {"at_least": correct / 100, "at_most": correct / 100}}}, old).holds
+        assert verdict({"against": {"accuracy": {"at_least": 0.01, "at_most": 0.01}}}, new, old).holds
+        missed = verdict({"against": {"accuracy": {"at_least": 0.01}}}, less, old)
+        assert (missed.holds, float(missed.words) < 0.01) == (False, True)
+
+
+def test_rounding_does_not_hide_a_tiny_threshold_or_a_tiny_metric():
+    assert not verdict({"against": {"accuracy": {"at_least": 1e-9}}}, entry(0.9), entry(0.9)).holds
+    assert not verdict({"against": {"mae": {"at_most": 0}}}, entry(2e-12, "mae"), entry(1e-12, "mae")).holds
+
+
+@pytest.mark.parametrize(
+    ("table", "min_sites", "holds"),
+    [
+        ("worst_site", None, False),
+        ("worst_site", 2, True),
+        ("worst_site", 0.7, False),
+        ("sites", None, True),
+        ("against", 1.0, False),
+    ],
+)
+@pytest.mark.parametrize("cause", ["is not online", "has no column age", "has no evaluation example"])
+def test_a_verdict_names_a_missing_site_and_needs_min_sites(table, min_sites, holds, cause):
+    model, without = entry(0.9, a=0.9, b=0.9), {"other-project": "refused"}
+    if "column" in cause:
+        without["c"] = cause
+    elif "example" in cause:
+        model["sites"]["c"] = {"rows": 0, "metrics": {}}
+    gate = {table: {"accuracy": {"at_least": 0}}} | ({"min_sites": min_sites} if min_sites else {})
+    found = verdict(gate, model, model, selected=["a", "b", "c"], without=without)
+    assert (found.holds, found.missing_sites) == (holds, ("c",))
+    assert found.warnings == (f"the verdict covers 2 of 3 sites, without c; c: {cause}",)
+    assert describe_failures([found]).endswith("the verdict lacks c") != holds
+
+
+def test_a_site_where_the_metric_is_undefined_is_missing_only_for_worst_site():
+    model, bound = entry(0.9, "auroc", a=0.9, b=None), {"auroc": {"at_least": 0.8}}
+    model["sites"]["b"]["undefined"] = {"auroc": "the evaluation set has no positive case"}
+    worst, pooled = verdict({"worst_site": bound}, model), verdict({"sites": bound}, model)
+    assert (worst.holds, worst.missing_sites, pooled.holds, pooled.missing_sites) == (False, ("b",), True, ())
+
+
+def test_the_bound_says_which_site_is_worst():
+    found = verdict({"worst_site": {"regret": {"at_most": 2}}}, entry(2, "regret", a=1, b=3))
+    assert (found.holds, found.words) == (False, "3.0000, b")
+
+
+@pytest.mark.parametrize(("more", "holds"), [({}, False), ({"min_sites": 2}, True), ({"min_sites": 3}, False)])
+def test_a_vote_is_not_unanimous_without_an_offline_site(more, holds):
+    vote = {"yes": 2, "sites": ["a", "b"], "without": {}, "selected": ["a", "b", "c"]}
+    (found,) = judge(Gate.from_dict({"votes": {"at_least": 1.0}} | more), ROW, {"vote": vote})
+    assert (found.holds, found.missing_sites) == (holds, ("c",))
+
+
+@pytest.mark.parametrize(("table", "value"), [("sites", 0), ("sites", 1.5), ("sites", True), ("centre", 2)])
+def test_an_invalid_or_useless_min_sites_is_refused(table, value):
+    with pytest.raises(ConfigError, match="min_sites"):
+        Gate.from_dict({table: {"loss": {"at_most": 1}}, "min_sites": value})
