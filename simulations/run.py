@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import logging
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -25,12 +26,17 @@ from fl.journal.state import Record
 from fl.queries.evaluation import SelfEvaluating
 from fl.report.summary import sums_done
 from fl.runfile import RunConfig
+from fl.runfile._effects import with_task_directions
+from fl.runfile._written import written_of
 from fl.system.extras import import_torch
-from fl.tasks.base import Site
+from fl.tasks._outline import of_task
+from fl.tasks.base import Site, Task
 from fl.worker.owner_policy import SIMULATED
 from fl.worker.worker import Worker
 from fl.workflows.central_evaluation import centre_evaluation
 from fl.workflows.training import Engine
+from simulations import _effects
+from simulations._inputs import Inputs
 from simulations.engine.choose import choose, recorded, write
 from simulations.engine.executors import ExecutorFactory
 from simulations.engine.log_filter import deduplicated_logs
@@ -41,7 +47,7 @@ from simulations.engine.work import Executor, Job, Model
 from simulations.engine.worker_spec import WorkerSpec
 from simulations.engine.worker_spec import create_task as create_task
 from simulations.outcome import SimulatedRun
-from simulations.scenario import Scenario
+from simulations.scenario import Scenario, _with_stored_keys
 from simulations.world.clock import NO_DEADLINE_S, VirtualTime
 from simulations.world.pooled import PooledTask
 from simulations.world.population import PopulationConfig
@@ -51,6 +57,8 @@ from simulations.world.simulated import build
 if TYPE_CHECKING:
     from fl.aggregation.secure import Credentials
     from fl.worker.secagg import SecureSite
+
+_log = logging.getLogger(__name__)
 
 MAX_IN_MEMORY_BYTES = 16 << 20
 """If a round's updates total less than this, they are kept in memory and never written to disk."""
@@ -90,7 +98,7 @@ def simulate(
     what: Scenario | RunConfig,
     directory: Path,
     *,
-    sites: int = 3,
+    sites: int | None = None,
     data: Path | None = None,
     search_path: Path | None = None,
     exact: bool = False,
@@ -107,9 +115,9 @@ def simulate(
     Args:
         what: A scenario, or a run file's configuration.
         directory: The journal directory. It is created if it does not exist, and resumed if it does.
-        sites: For a run file: the number of sites, which are named as in a local federation.
-        data: For a run file: a directory with one data directory per site, named after the site. By default each site
-            gets a partition of the task's dataset.
+        sites: The number of sites. By default a scenario's ``population.sites``, and 3 for a run file.
+        data: A directory with one data directory per site, named after the site. By default a scenario's
+            ``population.data``; without it, each site gets a partition of the task's dataset.
         search_path: Where to look for a task or a strategy that is named by an import path.
         exact: Give results that are bit-identical to deployed sites with the same kind of CPU.
         progress: Called after each round, or after each sum of an analysis.
@@ -120,7 +128,8 @@ def simulate(
         ray_gpus: GPUs per Ray worker: 0, 1 or a fraction. By default it follows from ``training.device``.
 
     Returns:
-        The run's final state. For an analysis, its ``analysis_result()`` has the estimates.
+        The run's final state. For an analysis, its ``analysis_result()`` has the estimates. Its ``warnings``, which
+        are also logged, name the settings without effect, and code or data that changed since a stored run started.
 
     Raises:
         ConfigError: If the scenario cannot be simulated.
@@ -129,11 +138,11 @@ def simulate(
         FLError: As ``Engine.run`` does.
     """
     ray = RayOptions.of(ray_address, ray_gpus)
-    scenario = what if isinstance(what, Scenario) else _scenario_from_run_file(what, sites, data)
+    scenario = _scenario_of(what, sites, data)
     config = scenario.run_config() if isinstance(what, Scenario) else what
     if config.analysis and ray:
         raise ConfigError("an analysis is simulated in this process, not on Ray", hint="leave --ray-address out")
-    task = create_task(config, search_path)
+    task = own_task = create_task(config, search_path)
     world, task = build(scenario, task)
     spec = WorkerSpec(config, search_path, world.attackers, pooled=task.members if isinstance(task, PooledTask) else ())
     if not isinstance(task, SelfEvaluating):
@@ -159,6 +168,10 @@ def simulate(
                 "the noise cannot be disabled, because this run needs individual site updates",
                 hint="try it with fedavg or fedavgm",
             )
+    inputs = Inputs.of(scenario, own_task, search_path, noise=noise)
+    warnings = [*_effects.warnings(scenario, own_task, is_on_ray=bool(ray)), *inputs.warnings]
+    if note := _effects.privacy_note(scenario):
+        _log.warning("note: %s", note)  # Python shows no lower level by default
     with contextlib.ExitStack() as stack:
         stack.enter_context(deduplicated_logs())
         actors = None
@@ -167,7 +180,9 @@ def simulate(
 
             actors = stack.enter_context(site_actors(ray, scenario, spec, len(world.population)))
         virtual = VirtualTime(_resumes_at_s(directory)) if world.is_timed else None
-        journal = stack.enter_context(_open(directory, config, virtual))
+        journal = stack.enter_context(_open(directory, config, virtual, own_task))
+        config = _with_stored_keys(config, RunConfig.from_dict(load_config(directory)))
+        _warn(journal, inputs, warnings)
         if progress:
             journal.listener = ProgressReporter(journal, progress, virtual)
         credentials, secure = _with_keys(config, world.population.names, stack)
@@ -236,12 +251,36 @@ def simulate(
         return SimulatedRun.in_directory(engine.run(), directory)
 
 
-def _scenario_from_run_file(config: RunConfig, sites: int, data: Path | None) -> Scenario:
-    """Convert a run file to a scenario with the sites of a local federation."""
-    return Scenario(config=config, population=PopulationConfig(sites=sites, data=str(data) if data else None))
+def _scenario_of(what: Scenario | RunConfig, sites: int | None, data: Path | None) -> Scenario:
+    """Apply the arguments of ``simulate``. A run file gets the sites of a local federation."""
+    if isinstance(what, Scenario):
+        given = {"population.sites": sites, "population.data": str(data) if data else None}
+        changes = {key: value for key, value in given.items() if value is not None}
+        return what.changed(changes) if changes else what
+    population = PopulationConfig(data=str(data)) if data else PopulationConfig(sites=3)
+    population = population if sites is None else dataclasses.replace(population, sites=sites)
+    return Scenario(config=what, population=population)._with_written(written_of(what))
 
 
-def _open(directory: Path, config: RunConfig, virtual: VirtualTime | None) -> Journal:
+def _warn(journal: Journal, inputs: Inputs, warnings: Sequence[str]) -> None:
+    """Record or compare the inputs, and report all warnings. A completed journal is not changed."""
+    state = journal.state
+    if state.initialised or state.sums or state.measured:
+        warnings = [*warnings, *inputs.changes(journal.directory)]
+    else:
+        inputs.record(journal.directory)
+    if is_complete := state.status == "completed":
+        _log.warning("note: the run in %s is already complete; returning its stored result", journal.directory)
+    for warning in warnings:
+        _log.warning("warning: %s", warning)
+    new = tuple(warning for warning in warnings if warning not in state.warnings)
+    if is_complete:
+        state.warnings += new
+    elif new:
+        journal.append(events.DataChecked(warnings=new))
+
+
+def _open(directory: Path, config: RunConfig, virtual: VirtualTime | None, task: Task) -> Journal:
     """Open the journal, creating it if it does not exist.
 
     Raises:
@@ -253,9 +292,11 @@ def _open(directory: Path, config: RunConfig, virtual: VirtualTime | None) -> Jo
         "held_limit_bytes": 0 if config.journal.keep_updates else MAX_IN_MEMORY_BYTES,
     }
     if not directory.exists():
+        config = with_task_directions(config, of_task(task))
         # An empty table marks the journal of a run file as simulated.
         return Journal.create(directory, {**config.to_dict(), "simulation": config.simulation or {}}, **keep)
     known = RunConfig.from_dict(load_config(directory))  # fills in keys that were added by later releases
+    config = _with_stored_keys(config, known)
     if _run_identity(json.loads(json.dumps(known.to_dict()))) != _run_identity(
         json.loads(json.dumps(config.to_dict()))
     ):

@@ -21,7 +21,10 @@ from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS, load_config
 from fl.metrics.thresholds import Interval
 from fl.runfile import RunConfig, options, privacy_defaults
+from fl.runfile._effects import with_task_directions
+from fl.runfile._written import Written, dotted_keys, keys_in, written_of
 from fl.system.text import counted
+from fl.tasks._outline import Outline
 from fl.tasks.base import Task
 from simulations import sweep_axes
 from simulations.engine.choose import recorded
@@ -80,6 +83,12 @@ class Variant:
     settings: Mapping[str, Any]
     seed: int
     scenario: Scenario
+
+
+class _Defaulted(dict[str, Any]):
+    """``Scenario.defaulted``, with the keys that the file did set. Both survive copies of the scenario."""
+
+    _written: Written = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -168,6 +177,7 @@ class Scenario:
         """
         tables = dict(tables)
         tables |= tables.pop(SIMULATION, None) or {}
+        written = keys_in(tables)
         added = [field.name for field in dataclasses.fields(cls) if field.name not in ("config", "defaulted")]
         for key in tables:
             if key not in RUN_TABLES and key not in added:
@@ -183,9 +193,15 @@ class Scenario:
             if key in tables:
                 tables[key] = _entries(key, kind, tables[key])
         scenario = load(cls, {"config": config, **tables, "sweep": Sweep.from_dict(sweep), "defaulted": defaulted})
+        scenario = scenario._with_written(written)
         if scenario.sweep:
             scenario.variants()  # report invalid sweep keys before any run starts
         return scenario
+
+    def _with_written(self, written: Written) -> Scenario:
+        defaulted = _Defaulted(self.defaulted)
+        defaulted._written = written
+        return dataclasses.replace(self, defaulted=defaulted)
 
     @classmethod
     def from_file(cls, path: Path) -> Scenario:
@@ -282,9 +298,20 @@ class Scenario:
             table, _, name = key.rpartition(".")
             if _lookup(tables, key) == value:  # unless a program has replaced it since
                 del (tables[table] if table else tables)[name]
+        known = written_of(self.defaulted)
+        written = dict(known or {})
+        if written.get("personalisation.method") == "none":  # its other keys apply again if the method changes
+            kept = {key.partition(".")[2]: written[key] for key in written if key.startswith("personalisation.")}
+            tables.setdefault("personalisation", kept)
         for key, value in settings.items():
+            if key == "personalisation" and value in ({}, "none"):
+                value = {"method": "none"}
             sweep_axes.put(tables, key, copy.deepcopy(value))
-        return self.from_dict(tables)
+            if key == "secagg.clip":
+                tables["secagg"].pop("clip_grows", None)
+            written = {name: old for name, old in written.items() if not name.startswith(f"{key}.")}
+            written.update(dotted_keys(key, value))
+        return self.from_dict(tables)._with_written(None if known is None else written)
 
     def variants(self) -> list[Variant]:
         """Return the runs of the sweep, or a single run if there is no sweep.
@@ -338,6 +365,14 @@ def is_simulation(directory: Path) -> bool:
         JournalError: If it is not a journal, or its configuration was changed.
     """
     return bool(load_config(directory).get(SIMULATION))
+
+
+def _with_stored_keys(config: RunConfig, stored: RunConfig) -> RunConfig:
+    """Adopt the keys that fedfleet added to a journal's configuration, so that they do not count as changed."""
+    if config.secagg and stored.secagg:
+        secagg = dataclasses.replace(config.secagg, clip_grows=stored.secagg.clip_grows)
+        config = dataclasses.replace(config, secagg=secagg)
+    return with_task_directions(config, Outline(directions=stored.evaluation.directions or {}))
 
 
 def _lookup(tables: Mapping[str, Any], key: str) -> Any:

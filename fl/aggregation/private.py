@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl import seeding
 from fl.config import load, to_dict
+from fl.data.data_warnings import _NO_ACCURACY
 from fl.errors import ConfigError
 from fl.journal import events
 from fl.metrics.risk_scores import NOISED_BINS
@@ -43,6 +44,11 @@ def terms_of(config: RunConfig) -> Terms | None:
         class_weights=weights if isinstance(weights, tuple) else None,
         score_bins=NOISED_BINS if config.evaluation.metrics else None,
     )
+
+
+def _lacks_accuracy(state: RunState) -> bool:
+    """Whether a site has reported that the task has no accuracy, so that its place in the sums holds only noise."""
+    return any(_NO_ACCURACY in warnings for warnings in (state.warnings, *state.data_warnings.values()))
 
 
 def guaranteed_noisy_sites(config: RunConfig, sites: int) -> int:

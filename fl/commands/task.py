@@ -26,6 +26,7 @@ from fl.runfile import RunConfig, options
 from fl.system.files import check_exists
 from fl.system.text import counted
 from fl.tasks import Site, Task, TrainingConfig, available, create, hub
+from fl.tasks._outline import of_task
 from fl.tasks.summary import DataSummary, check_data
 from fl.tasks.trainer.loop import CentralResult, centralised
 
@@ -248,11 +249,17 @@ def _read(name: str) -> tuple[Task, TrainingConfig, Site]:
     """The task, ``[training]`` and a site with the split method of a run file or scenario; for a name, the defaults."""
     path = Path(name)
     if not name.endswith(".toml") and "/" not in name:
-        return create(name, {}, search_path=Path.cwd()), TrainingConfig(), Site("local")
+        return _checked(create(name, {}, search_path=Path.cwd())), TrainingConfig(), Site("local")
     config = RunConfig.from_dict({key: table for key, table in read_toml(path).items() if key not in SIMULATION_TABLES})
     site = Site("local", split=config.holdout.as_split() if config.holdout else config.evaluation.split or "hash")
     table = hub.with_downloaded_models(config.task, path.parent)
-    return create(table["name"], options(table), search_path=path.parent), config.training, site
+    return _checked(create(table["name"], options(table), search_path=path.parent)), config.training, site
+
+
+def _checked(task: Task) -> Task:
+    for warning in of_task(task).warnings:
+        console.warn(warning)
+    return task
 
 
 def _facts(result: CentralResult) -> dict[str, Any]:

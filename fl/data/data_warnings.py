@@ -15,6 +15,9 @@ from collections.abc import Iterator
 
 log = logging.getLogger(__name__)
 
+_NO_ACCURACY = "the model's outputs have no accuracy; set privacy.metric_limits = { loss = 5.0 }"
+"""Tells the centre that a private sum has zeros for the accuracy. It depends on the task, and not on any record."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DataWarning:

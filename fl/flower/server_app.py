@@ -31,8 +31,9 @@ from fl.flower.strategy_factory import create_aggregator
 from fl.journal import checkpoint, events, spool
 from fl.journal.event_log import Journal, load_config
 from fl.report.scaling import scaling_warning
-from fl.runfile import RunConfig
+from fl.runfile import RunConfig, _effects
 from fl.system import log_records, state_directory
+from fl.tasks._outline import of_source
 from fl.workflows.central_evaluation import PRIVATE_LOG, centre_evaluation
 from fl.workflows.training import CentreEvaluation, Engine
 
@@ -59,6 +60,7 @@ def main(grid: Grid, context: Context) -> None:
         tables = config.to_dict()
         if warning := scaling_warning(tables):  # also for runs that were submitted in the dashboard or through the API
             log.warning("%s", warning)
+        _warn_about_settings(config, journal)
         sites = GridSites(
             grid,
             tables["task"],
@@ -78,6 +80,16 @@ def main(grid: Grid, context: Context) -> None:
             credentials=_credentials(config, str(run_config.get("secagg", ""))),
         ).run()
     sites.close()
+
+
+def _warn_about_settings(config: RunConfig, journal: Journal) -> None:
+    """Journal the settings without effect, so that the dashboard and the report show them too."""
+    name, directory = config.task["name"], journal.directory
+    files = uploads.load(directory) or plugins.local_module_files(name, directory / plugins.MODULES_DIRECTORY)
+    for warning in _effects.warnings(config, of_source(name, files)):
+        if warning not in journal.state.warnings and not journal.state.ended:
+            log.warning("%s", warning)
+            journal.append(events.DataChecked(warnings=(warning,)))
 
 
 def _check_models_exist(config: RunConfig, journal: Journal) -> None:

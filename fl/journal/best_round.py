@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections.abc import Mapping
 
 from fl.journal.state import RunState
 from fl.metrics import is_better_higher, main_metric
@@ -20,7 +21,9 @@ class BestRound:
     """Where the value was measured: ``sites`` or ``centre``."""
 
 
-def best_round(state: RunState, metric: str | None = None) -> BestRound | None:
+def best_round(
+    state: RunState, metric: str | None = None, *, directions: Mapping[str, str] | None = None
+) -> BestRound | None:
     """Return the evaluated round with the best value of a metric, by default the loss. Ties go to the later round.
 
     The sites' evaluation decides if there is one, so that the centre's data remains an independent test set. A
@@ -31,7 +34,7 @@ def best_round(state: RunState, metric: str | None = None) -> BestRound | None:
         names = {name for entry in rounds.values() for event in entry.evaluated.values() for name in event.metrics}
         metric = main_metric("loss", names) or main_metric("accuracy", names)
     metric = metric or "loss"
-    sign = 1 if is_better_higher(metric) else -1
+    sign = 1 if is_better_higher(metric, directions=directions) else -1
     for at in ("sites", "centre"):
         values = (
             (entry.evaluated[at].metrics.get(metric, math.nan), number)

@@ -60,11 +60,12 @@ def files(directory: Path) -> Iterator[SnapshotFile]:
         JournalError: If the directory is not a journal, or is damaged.
         BusyError: If rounds are committed faster than their files can be opened.
     """
-    best_by = load_config(directory).get("evaluation", {}).get("best_by")
+    evaluation = load_config(directory).get("evaluation", {})
     reader = Reader(directory)
     state = RunState.of(reader.more())
     for _ in range(MAX_ATTEMPTS):
-        log_bytes, committed, best = reader.offset, state.committed_rounds, best_round(state, best_by)
+        log_bytes, committed = reader.offset, state.committed_rounds
+        best = best_round(state, evaluation.get("best_by"), directions=evaluation.get("directions"))
         rounds = {committed, best.round if best else committed}
         sums = sorted((directory / spool.SUMS).glob("*"))
         folders = [directory, *(round_directory(directory, number) for number in rounds)]

@@ -9,9 +9,23 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterable, Mapping
-from typing import Literal
+from typing import Any, Literal
 
 Metrics = Mapping[str, float]
+
+_PERSONALISED = "personalised_"
+
+_KNOWN_DIRECTIONS = {
+    **dict.fromkeys(("accuracy", "balanced_accuracy", "f1", "auroc", "auprc"), "higher"),
+    **dict.fromkeys(("sensitivity", "specificity", "r2", "c_index"), "higher"),
+    **dict.fromkeys(("loss", "mse", "rmse", "mae", "brier", "calibration_error", "perplexity", "deviance"), "lower"),
+}
+"""The metrics that fedfleet defines. The direction of any other is declared, or else guessed."""
+
+_COST = re.compile(
+    r"loss|error|perplexity|mse|mae|brier|deviance|mape|msle|entropy|hausdorff|distance"
+    r"|(?<![a-z])(err|nll|bce|ece|wer|cer|fpr|fnr|mase|crps|hd95)(?![a-z])"
+)
 
 
 def weighted_mean(reports: Iterable[tuple[int, Metrics]]) -> dict[str, float]:
@@ -38,10 +52,43 @@ def weighted_mean(reports: Iterable[tuple[int, Metrics]]) -> dict[str, float]:
     return {name: sums[name] / weights[name] for name in sorted(sums)}
 
 
-def is_better_higher(metric: str) -> bool:
-    """Whether a higher value of a metric is better, judged by its name."""
-    is_cost = any(word in metric for word in ("loss", "error", "perplexity", "mse", "mae", "brier", "deviance"))
-    return metric.endswith("accuracy") or not is_cost
+def is_better_higher(metric: str, *, directions: Mapping[str, str] | None = None) -> bool:
+    """Whether a higher value of a metric is better: as declared, or else judged by its name.
+
+    Args:
+        metric: The metric's name.
+        directions: A run's ``evaluation.directions``.
+    """
+    if direction := _direction(metric, directions):
+        return direction == "higher"
+    return metric.lower().endswith("accuracy") or not _COST.search(metric.lower())
+
+
+def _direction(metric: str, directions: Mapping[str, str] | None) -> str | None:
+    known = {**_KNOWN_DIRECTIONS, **(directions or {})}
+    return known.get(metric) or known.get(metric.removeprefix(_PERSONALISED))
+
+
+def _declared_directions(config: Mapping[str, Any]) -> Mapping[str, str]:
+    """Return the directions in a run's stored configuration, which include those of its task."""
+    return (config.get("evaluation") or {}).get("directions") or {}
+
+
+def _guessed_direction(metric: str, directions: Mapping[str, str] | None) -> str | None:
+    """Return ``higher`` or ``lower`` if only the metric's name suggests its direction."""
+    if _direction(metric, directions) or main_metric("loss", [metric]) or main_metric("accuracy", [metric]):
+        return None
+    return "higher" if is_better_higher(metric) else "lower"
+
+
+def _guess_warning(metric: str, directions: Mapping[str, str] | None) -> str | None:
+    """Return a warning if a metric's direction is a guess."""
+    if not (guess := _guessed_direction(metric, directions)):
+        return None
+    return (
+        f"the direction of {metric} is unknown, and guessed from its name: {guess} is better; "
+        f'set evaluation.directions.{metric.removeprefix(_PERSONALISED)} to "lower" or "higher"'
+    )
 
 
 def main_metric(kind: Literal["loss", "accuracy"], names: Iterable[str]) -> str | None:

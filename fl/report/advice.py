@@ -8,6 +8,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import Literal
 
+from fl.metrics import _declared_directions
 from fl.report.condition import remedy
 from fl.report.facts import Facts
 from fl.report.formatting import (
@@ -287,7 +288,8 @@ def _best_round_concerns(facts: Facts) -> Iterator[Concern]:
             break
     else:
         return
-    last, (choose, word) = max(curve), (max, "highest") if is_better_higher(name) else (min, "lowest")
+    is_higher = is_better_higher(name, directions=_declared_directions(facts.config))
+    last, (choose, word) = max(curve), (max, "highest") if is_higher else (min, "lowest")
     number = choose(reversed(curve), key=curve.__getitem__)
     if abs(curve[last] - curve[number]) > DEGRADATION_THRESHOLD * abs(curve[number]):
         rate = "learning rate" if facts.run.app else "training.learning_rate"

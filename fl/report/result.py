@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl.errors import ConfigError, JournalError
+from fl.metrics import _guessed_direction
 from fl.report import data, formatting
 from fl.system.text import counted
 
@@ -90,13 +91,17 @@ def evaluation_table(found: Mapping[str, Any], labels: Sequence[str]) -> ResultT
     """Return the pooled metrics of each model, and the worst site if per-site metrics are available."""
     columns, rows = ["metric"], {name: [name] for result in found["models"] for name in result["metrics"]}
     for label, result in zip(labels, found["models"], strict=True):
+        directions = result.get("directions")
         is_many = len(result["sites"]) >= MIN_SITES_FOR_WORST_TENTH
         columns += [label, *["worst tenth"] * is_many, *["worst site"] * bool(result["sites"])]
         for name, cells in rows.items():
             if name in result["metrics"]:
                 cells.append(with_margin(name, result))
-                site, worst = worst_site(name, result["sites"])
-                cells += [formatting.decimals(worst_tenth(name, result["sites"]))] if is_many else []
+                site, worst = worst_site(name, result["sites"], directions=directions)
+                tenth = worst_tenth(name, result["sites"], directions=directions)
+                guess = _guessed_direction(name, directions)
+                site += f" (guessing that {guess} is better)" if site and guess else ""
+                cells += [formatting.decimals(tenth)] if is_many else []
                 cells += [f"{formatting.decimals(worst)}, {site}"] if site else []
             cells += [""] * (len(columns) - len(cells))
     return ResultTable(columns, list(rows.values()))
@@ -106,7 +111,7 @@ def site_table(result: Mapping[str, Any]) -> ResultTable:
     """Return each site's metrics in one model's unmasked evaluation, worst first by the main metric."""
     names, sites = list(result["metrics"]), result["sites"]
     main = "accuracy" if "accuracy" in names else next(iter(names), "")
-    order = dict.fromkeys([*(site for site, _ in _worst_first(main, sites)), *sites])
+    order = dict.fromkeys([*(site for site, _ in _worst_first(main, sites, result.get("directions"))), *sites])
     rows = [(site, f"{sites[site]['rows']:,}", *(_value(name, sites[site]) for name in names)) for site in order]
     return ResultTable(["site", "examples", *names], rows)
 
@@ -152,14 +157,18 @@ def privacy_note(found: Mapping[str, Any]) -> str:
     return f"the sites have spent {guarantee}; counts are of {found['protects']}s{noise}"
 
 
-def worst_site(name: str, sites: Mapping[str, Mapping[str, Any]]) -> tuple[str, float | None]:
+def worst_site(
+    name: str, sites: Mapping[str, Mapping[str, Any]], *, directions: Mapping[str, str] | None = None
+) -> tuple[str, float | None]:
     """Return the site where a metric is worst, and its value. A non-finite value counts as worst."""
-    return next(iter(_worst_first(name, sites)), ("", None))
+    return next(iter(_worst_first(name, sites, directions)), ("", None))
 
 
-def worst_tenth(name: str, sites: Mapping[str, Mapping[str, Any]]) -> float | None:
+def worst_tenth(
+    name: str, sites: Mapping[str, Mapping[str, Any]], *, directions: Mapping[str, str] | None = None
+) -> float | None:
     """Return the mean of a metric over the worst tenth of the sites; ``None`` if it is not finite there."""
-    ranked = _worst_first(name, sites)
+    ranked = _worst_first(name, sites, directions)
     values = [value for _, value in ranked[: math.ceil(len(ranked) / 10)]]
     return None if not values or None in values else math.fsum(values) / len(values)
 
@@ -170,13 +179,15 @@ def _value(name: str, result: Mapping[str, Any]) -> str:
     return formatting.decimals(result["metrics"][name]) if name in result["metrics"] else formatting.NOTHING
 
 
-def _worst_first(name: str, sites: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, Any]]:
+def _worst_first(
+    name: str, sites: Mapping[str, Mapping[str, Any]], directions: Mapping[str, str] | None
+) -> list[tuple[str, Any]]:
     values = [
         (site, result["metrics"][name])
         for site, result in sites.items()
         if name in result["metrics"] and name not in result.get("undefined", ())
     ]
-    sign = 1 if formatting.is_better_higher(name) else -1
+    sign = 1 if formatting.is_better_higher(name, directions=directions) else -1
     return sorted(values, key=lambda item: -math.inf if item[1] is None else sign * item[1])
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl import console
 from fl.errors import RunError
+from fl.metrics import _guessed_direction
 from fl.metrics.diagnostic import Tables
 from fl.report import formatting
 from fl.report.personalisation import Personalisation, personalisation
@@ -41,6 +42,8 @@ class BestRound:
     """Whether its model is still on disk."""
     model: str
     """The model's file, relative to the journal; empty for a Flower app's round other than the last."""
+    guessed_direction: str | None = None
+    """``higher`` or ``lower``, if only the metric's name suggests which is better."""
 
     @property
     def how_to_keep(self) -> str:
@@ -48,7 +51,8 @@ class BestRound:
         return KEEP_BEST if self.model else "only a Flower app's final model is stored"
 
     def __str__(self) -> str:
-        return f"{self.metric} {formatting.metric(self.metric, self.value)} at the {self.where}"
+        guess = f" (guessing that {self.guessed_direction} is better)" if self.guessed_direction else ""
+        return f"{self.metric} {formatting.metric(self.metric, self.value)} at the {self.where}{guess}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -100,7 +104,10 @@ class RunSummary:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the summary as a dictionary."""
-        return dataclasses.asdict(self)
+        found = dataclasses.asdict(self)
+        if self.best and not self.best.guessed_direction:
+            del found["best"]["guessed_direction"]
+        return found
 
     def format_metric(self, name: str, value: float | None) -> str:
         """Format a metric like ``formatting.metric``, but show an undefined metric as ``undefined``."""
@@ -188,8 +195,8 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
     from fl.report.missing_sites import missing_sites, not_evaluated
     from fl.report.scaling import scaling_warning
 
-    best = None
-    if found := best_round(state, None if state.is_app else config.get("evaluation", {}).get("best_by")):
+    best, evaluation = None, {} if state.is_app else config.get("evaluation", {})
+    if found := best_round(state, evaluation.get("best_by"), directions=evaluation.get("directions")):
         model = model_path(journal, found.round)
         has_file = not state.is_app or found.round in state.completed_models
         best = BestRound(
@@ -199,6 +206,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
             where=found.at,
             kept=has_file and model.is_file(),
             model=str(model.relative_to(journal)) if has_file else "",
+            guessed_direction=_guessed_direction(found.metric, evaluation.get("directions")),
         )
     evaluations = (event for entry in state.rounds.values() for event in entry.evaluated.values())
     missing = missing_sites(state, config, journal)

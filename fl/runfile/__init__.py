@@ -15,7 +15,7 @@ from fl.data.holdout import Holdout
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.privacy.section import PrivacySection
-from fl.runfile import analysis_rules, privacy_defaults, privacy_rules
+from fl.runfile import _written, analysis_rules, privacy_defaults, privacy_rules
 from fl.runfile.sections import (
     AnalysisSection,
     DataSection,
@@ -28,7 +28,7 @@ from fl.runfile.sections import (
     SecAggSection,
 )
 from fl.tasks import comparison, registry
-from fl.tasks.personalisation.config import PersonalisationConfig
+from fl.tasks.personalisation.config import METHODS_BY_KEY, PersonalisationConfig
 from fl.tasks.training import TrainingConfig
 
 __all__ = [
@@ -50,7 +50,7 @@ __all__ = [
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class RunConfig:
+class RunConfig(_written.RemembersKeys):
     """A run file."""
 
     task: dict[str, Any]
@@ -283,7 +283,8 @@ class RunConfig:
         training = values.get("training")
         if isinstance(training, Mapping) and "personalisation" in training:
             raise ConfigError("training.personalisation is not a run file key", hint="use the table [personalisation]")
-        config = load(cls, privacy_defaults.resolve(values))
+        config = load(cls, privacy_defaults.resolve(_without_disabled(values)))
+        object.__setattr__(config, "_written", _written.keys_in(values))
         if config.analysis:
             analysis_rules.check_written(values)
         return config
@@ -302,6 +303,17 @@ class RunConfig:
         tables = to_dict(self)
         tables["training"].pop("personalisation", None)  # the sites' copy of its own table
         return tables
+
+
+def _without_disabled(tables: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Remove a ``[personalisation]`` whose method is ``none``, which sites do not know, after checking its keys."""
+    table = tables.get("personalisation")
+    if not (isinstance(table, Mapping) and table.get("method") == "none"):
+        return tables
+    for key, value in table.items():
+        method = METHODS_BY_KEY.get(key, ("ditto",))[0]
+        load(PersonalisationConfig, {key: value, "method": method}, table="personalisation")
+    return {name: value for name, value in tables.items() if name != "personalisation"}
 
 
 def options(table: Mapping[str, Any]) -> dict[str, Any]:

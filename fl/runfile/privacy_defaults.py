@@ -7,9 +7,11 @@ these keys, so loading it again changes nothing. ``docs/design/privacy.md`` desc
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from typing import Any
 
+from fl.config.overrides import flattened
 from fl.tasks import registry
 
 ROUNDS = 100
@@ -47,6 +49,19 @@ def resolve(tables: Mapping[str, Any]) -> Mapping[str, Any]:
         resolved["training"] = {"learning_rate": 1.0, **training}
         resolved["privacy"] = {"clip": clip, **privacy}
     return resolved
+
+
+def _describe(resolved: Mapping[str, Any], written: Mapping[str, Any] | None) -> str | None:
+    """Name the defaults that ``[privacy]`` selected, given a loaded run file and the dotted keys that its file has."""
+    privacy = resolved.get("privacy")
+    if written is None or not privacy or privacy["protects"] == "site" or resolved.keys() & {"measure", "analysis"}:
+        return None
+    keys = ["run.rounds"]
+    if not written.keys() & {"strategy.name", "training.learning_rate"}:
+        keys += ["strategy.name", "strategy.server_learning_rate", "training.learning_rate", "privacy.clip"]
+    values = flattened(resolved)
+    selected = [f"{key} = {json.dumps(values[key])}" for key in keys if key in values and key not in written]
+    return f"[privacy] selected the defaults {', '.join(selected)}" if selected else None
 
 
 def _model_kind(task: Mapping[str, Any]) -> str:

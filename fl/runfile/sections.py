@@ -162,6 +162,10 @@ class EvaluationConfig:
     best_by: str | None = None
     """The evaluation metric that selects the best round; unset: ``loss``."""
 
+    directions: dict[str, str] | None = None
+    """Whether ``"lower"`` or ``"higher"`` values of a custom metric are better, such as ``{ mape = "lower" }``. It
+    overrides the task's ``metric_directions``. Unset: the direction is guessed from the name, and shown as a guess."""
+
     split: Literal["hash", "position"] | None = None
     """How sites choose their evaluation examples: by a hash of each example's identity, or by position as earlier
     releases did. Unset: the method of ``run.initial_model`` if there is one, otherwise ``hash``."""
@@ -170,6 +174,13 @@ class EvaluationConfig:
         check_range("evaluation.sites_every", self.sites_every, at_least=0)
         check_share_or_count("evaluation.cohort", self.cohort)
         check_range("evaluation.centre_every", self.centre_every, at_least=0)
+        for name, direction in (self.directions or {}).items():
+            if direction not in ("lower", "higher"):
+                raise ConfigError(f'evaluation.directions.{name} is {direction!r}, must be "lower" or "higher"')
+
+
+class _Default(float):
+    """A default value, which can be told apart from the same number written by the user."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -182,8 +193,14 @@ class SecAggSection:
     suite: str = AES_SUITE
     """Cipher suite; the one with ChaCha20 is for processors without AES instructions."""
 
-    clip: float = 1.0
-    """Maximum absolute value of an element of a site's update. Larger values are clipped and counted."""
+    clip: float = _Default(1.0)
+    """Maximum absolute change of a parameter at one site in one round. Larger values are clipped, with a warning.
+
+    Unless the key is written, this is the range of the first round, and a tensor's range grows with its updates.
+    """
+
+    clip_grows: bool | None = None
+    """Set by fedfleet in a stored configuration, to record that the run file did not write ``clip``."""
 
     l2_clip: float = 0.0
     """Bound on the L2 norm of one site's update, applied before ``clip``; 0 disables it."""
@@ -201,6 +218,9 @@ class SecAggSection:
     """Timeout, in seconds, of each protocol stage that does not include training."""
 
     def __post_init__(self) -> None:
+        grows = isinstance(self.clip, _Default) if self.clip_grows is None else self.clip_grows
+        object.__setattr__(self, "clip_grows", (grows and self.clip == 1) or None)
+        object.__setattr__(self, "clip", float(self.clip))
         profile_named(self.profile)
         if self.suite not in SUITES:
             raise unknown("secagg.suite", self.suite, SUITES)
@@ -314,6 +334,9 @@ class MeasureSection:
     count_sites: tuple[str, ...] | None = None
     """With ``counts = "rounded"``: count only at these sites if all of them are ready, so that a masked sum can be
     compared with an earlier one."""
+
+    selected_sites: tuple[str, ...] | None = None
+    """The enrolled sites that an evaluation or vote is meant for, online or not. The centre sets it at submission."""
 
     def __post_init__(self) -> None:
         if (self.question in ("evaluation", "vote")) != bool(self.models):

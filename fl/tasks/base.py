@@ -48,7 +48,7 @@ import dataclasses
 import inspect
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -78,6 +78,12 @@ class Task(abc.ABC):
 
     Subclass it as a frozen dataclass whose fields are the options of ``[task]``, and implement ``model``,
     ``train_data`` and ``evaluation_data``. The other methods have defaults for classification.
+    """
+
+    metric_directions: ClassVar[Mapping[str, str]] = {}
+    """Whether ``"lower"`` or ``"higher"`` values of each custom metric are better, such as ``{"mape": "lower"}``.
+
+    Write it as a literal, because the centre reads it without importing the task.
     """
 
     @abc.abstractmethod
@@ -182,13 +188,16 @@ class Task(abc.ABC):
     def metrics(self, outputs: Any, targets: Any) -> Mapping[str, float]:
         """Return metrics as means over a batch; by default the accuracy. The training loop adds ``loss``.
 
+        The default has an accuracy only for integer targets and at least two class scores on axis 1. A single output
+        has none, because it may be a logit, a probability or a regression.
+
         A value may also be a scalar tensor. That is faster on a GPU, because ``.item()`` synchronises it at each step.
 
         Args:
             outputs: The model's last output during ``loss``, detached.
             targets: The targets of the same batch.
         """
-        return {"accuracy": (outputs.argmax(dim=1) == targets).float().mean().item()}
+        return {name: values.mean().item() for name, values in _default_metrics(outputs, targets).items()}
 
     def record_metrics(self, outputs: Any, targets: Any) -> Mapping[str, Tensor]:
         """Return per-example metrics, which differential privacy clips one by one; by default the accuracy.
@@ -202,7 +211,7 @@ class Task(abc.ABC):
         """
         if type(self).metrics is not Task.metrics:
             return {}
-        return {"accuracy": (outputs.argmax(dim=1) == targets).float()}
+        return _default_metrics(outputs, targets)
 
     def check_private(self) -> None:  # noqa: B027  # most tasks have nothing to refuse
         """Reject options that make one example's features depend on other examples, which breaks differential privacy.
@@ -410,6 +419,23 @@ class Task(abc.ABC):
             f"the task {type(self).__name__} cannot divide data among sites",
             hint="implement its labels and write_shard methods, or give each site its own data directory",
         )
+
+
+def _default_metrics(outputs: Any, targets: Any) -> dict[str, Tensor]:
+    """Return each example's accuracy if there is one. Only types and shapes decide that, so all batches agree."""
+    from torch import Tensor
+
+    if not (isinstance(outputs, Tensor) and isinstance(targets, Tensor)) or targets.is_floating_point():
+        return {}
+    if outputs.ndim < 2 or outputs.shape[1] < 2:
+        return {}
+    predicted = outputs.argmax(dim=1, keepdim=targets.ndim == outputs.ndim)
+    if predicted.shape != targets.shape:
+        return {}
+    hits = (predicted == targets).float()
+    if hits.ndim > 1:  # a label per pixel or token, where a negative one is padding
+        hits = hits.flatten(1).sum(1) / (targets >= 0).flatten(1).sum(1).clamp(min=1)
+    return {"accuracy": hits}
 
 
 def overrides(task: Task, method: str) -> bool:

@@ -30,8 +30,10 @@ from fl.journal.app_run import BUNDLE, AppRun
 from fl.journal.event_log import load_config
 from fl.protocol.study import DEFAULT_DATASET, check_study
 from fl.runfile import RunConfig
+from fl.runfile._effects import with_task_directions
 from fl.system import state_directory
 from fl.system.files import storage_error, write_atomic
+from fl.tasks._outline import of_source
 from fl.tasks.frozen import check_complete
 from server import journals
 from server.actions.authorisation import (
@@ -55,7 +57,7 @@ from server.scheduler.states import DELETED, State, Trigger, next_state
 from server.store import audit
 from server.store.audit import Actor
 from server.store.tables import Run, Site
-from server.views.datasets import check_app_dataset, sites_offering
+from server.views.datasets import _selected_sites, check_app_dataset, sites_offering
 from server.views.page import Visible, check_not_deleted
 
 
@@ -118,6 +120,7 @@ class RunActions:
                 f"task.name is {task!r}, and its module was not submitted",
                 hint="put the module next to the run file, and submit both with fl run start FILE",
             )
+        config = with_task_directions(config, of_source(task, upload or files))
         journal = journals.create(self._runs_dir(), config)
         with _removed_on_failure(journal):
             plugins.write_files(
@@ -176,6 +179,11 @@ class RunActions:
         if sites:
             chosen = dataclasses.replace(config.round, sites=self._sites_with_labels(sites, config.round.sites))
             config = dataclasses.replace(config, round=chosen)
+        if config.measure and config.measure.models:
+            with self._context.store.read() as session:
+                selected = _selected_sites(session, config.run.dataset, project, config.round.sites)
+            measure = dataclasses.replace(config.measure, selected_sites=selected or None)
+            config = dataclasses.replace(config, measure=measure)
         if config.run.dataset:
             with self._context.store.read() as session:
                 offering = sites_offering(session, config.run.dataset, project, config.round.sites)

@@ -43,7 +43,9 @@ def up(
     ] = None,
     data: Annotated[Path | None, typer.Option(help="Dataset to partition; default: the task's own.")] = None,
     split: Annotated[str, typer.Option(help="Partitioning: iid, dirichlet, label or quantity.")] = "iid",
-    alpha: Annotated[float, typer.Option(help="Dirichlet concentration; smaller is more non-IID.")] = 0.5,
+    alpha: Annotated[
+        float | None, typer.Option(help="Concentration of --split dirichlet; smaller is more non-IID; default: 0.5.")
+    ] = None,
     seed: Annotated[int, typer.Option(help="Seed of the partitioning.")] = 1,
     node_config: Annotated[
         str | None, typer.Option(metavar="KEY=VALUE…", help="Extra entries for the apps' context.node_config.")
@@ -80,6 +82,14 @@ def up(
         raise ConfigError("--site-column needs --task, and replaces --split", hint="--task run.toml")
     what = counted(sites, "site") if site_column is None else f"a site for each value of {site_column}"
     console.say(f"starting a SuperLink and {what} in {home}")
+    given = {"--data": data, "--split": split != "iid", "--alpha": alpha is not None, "--seed": seed != 1}
+    for option in filter(given.get, given if task is None else ()):
+        console.warn(f"{option} has no effect: without --task, no data is partitioned")
+    if task is not None and alpha is not None and split != "dirichlet":
+        kind = "by --site-column" if site_column else "IID" if split == "iid" else split
+        console.warn(f"--alpha has no effect: the split is {kind}; --alpha needs --split dirichlet")
+    if site_column is not None and sites != 3:
+        console.warn("--sites has no effect: --site-column names the sites")
     with console.busy("importing Flower"):
         from fl.data.partitioning import SplitConfig
         from server.flower.fab import parse_overrides
@@ -93,7 +103,7 @@ def up(
             task=name,
             options=task_options,
             source=data,
-            split=SplitConfig(kind=split, alpha=alpha),  # type: ignore[arg-type]  # checked by SplitConfig
+            split=SplitConfig(kind=split, alpha=0.5 if alpha is None else alpha),  # type: ignore[arg-type]  # checked by SplitConfig
             seed=seed,
             search_path=search_path,
             site_column=site_column,
@@ -145,8 +155,9 @@ def _read_task(task: str) -> tuple[str, Mapping[str, Any], Path | None, Holdout 
         return task, {}, Path.cwd() if ":" in task else None, None
     from fl.runfile import RunConfig, options
     from fl.tasks import hub
+    from server.commands._settings import review
 
-    path = Path(task)
+    review(path := Path(task))
     config = RunConfig.from_file(path)
     table = hub.with_downloaded_models(config.task, path.resolve().parent)
     return table["name"], options(table), path.resolve().parent, config.holdout

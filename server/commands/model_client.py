@@ -50,7 +50,11 @@ def evaluate(
     check_has_examples(found)
     for entry in found["models"]:
         entry["margins"] = result.margins(entry)
-        entry["worst_tenth"] = {name: worst_tenth(name, entry["sites"]) for name in entry["metrics"] if entry["sites"]}
+        entry["worst_tenth"] = {
+            name: worst_tenth(name, entry["sites"], directions=entry.get("directions"))
+            for name in entry["metrics"]
+            if entry["sites"]
+        }
     return models, found
 
 

@@ -105,7 +105,7 @@ def start(
             f"there is no federation {federation}", hint=f"omit --federation; the only one is {FEDERATION}"
         )
     from server import journals
-    from server.commands import run_client
+    from server.commands import _settings, run_client
 
     # Validate before connecting.
     config = None
@@ -113,6 +113,7 @@ def start(
         config = journals.read_run_file(file, for_centre=True, is_local=uses_local_federation(home, server))
         config = journals.with_study(config, dataset, purpose)
     parse_overrides(options)
+    printed = _settings.review(file) if file else []
     with required_client(home, server, token_file, ca) as client:
         if app_directory is not None:
             name = run_client.start_app(
@@ -144,7 +145,7 @@ def start(
                 note=note,
                 idempotency_key=idempotency_key,
             )
-        run_client.follow(client, name, _journals(home, server), follow=follow, as_json=as_json)
+        run_client.follow(client, name, _journals(home, server), follow=follow, as_json=as_json, printed=printed)
 
 
 @app.command()

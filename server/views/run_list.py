@@ -18,6 +18,7 @@ from sqlalchemy import Select, case, func, select
 from sqlalchemy.orm import Session
 
 from fl.errors import InputError
+from fl.metrics import _declared_directions
 from fl.report.formatting import names
 from server.scheduler.states import states_named
 from server.store.tables import MetricSummary, Run
@@ -129,7 +130,7 @@ def runs(
     _choice("value", value, ("last", "best"))
     wanted = RunFilter(state=state, project=project, text=text, category=category, tags=tags, visible=visible)
     key = find_metric(session, sort, wanted) if sort else ""
-    is_descending = (_choice("order", order, ("asc", "desc")) or default_order(key)) == "desc"
+    is_descending = (_choice("order", order, ("asc", "desc")) or _best_first(session, key, wanted)) == "desc"
     query = _by_metric(key, value, is_descending, after) if key else _by_submission(is_descending, after)
     # Only the keys are sorted, because a run's row holds its whole configuration.
     found = session.execute(wanted.apply(query).limit(limit + 1)).all()
@@ -210,10 +211,28 @@ def find_metric(session: Session, metric: str, wanted: RunFilter) -> str:
     )
 
 
-def default_order(key: str) -> str:
+def default_order(key: str, *, direction: str | None = None) -> str:
     """Return the order that puts the best run first, or the newest if ``key`` is empty."""
-    is_cost = key and (not run_metrics.prefers_highest(key) or run_metrics.name_of(key) == "epsilon")
+    is_cost = key and (
+        not run_metrics.prefers_highest(key, direction=direction) or run_metrics.name_of(key) == "epsilon"
+    )
     return "asc" if is_cost else "desc"
+
+
+def _best_first(session: Session, key: str, wanted: RunFilter) -> str:
+    """Return ``default_order`` for the direction of the newest matching run that declares one."""
+    if not key:
+        return default_order(key)
+    declaring = wanted.apply(select(Run)).where(_declares(key, "higher") | _declares(key, "lower"))
+    newest = session.scalar(declaring.order_by(Run.number.desc()).limit(1))
+    declared = _declared_directions(newest.run_file) if newest else {}
+    return default_order(key, direction=declared.get(run_metrics.name_of(key)))
+
+
+def _declares(key: str, direction: str) -> Any:
+    """Match the text of the stored run file, because the two databases have different JSON operators."""
+    pair = json.dumps({run_metrics.name_of(key): direction})[1:-1]
+    return (Run.kind == "run") & Run.config.contains('"directions": {') & Run.config.contains(pair, autoescape=True)
 
 
 def _by_submission(is_descending: bool, after: str) -> Select[*tuple[Any, ...]]:
@@ -228,7 +247,8 @@ def _by_metric(key: str, value: str, is_descending: bool, after: str) -> Select[
     place, _, name = key.partition("/")
     column: Any = case((func.abs(MetricSummary.last) <= sys.float_info.max, MetricSummary.last))
     if value == "best":
-        column = MetricSummary.highest if run_metrics.prefers_highest(key) else MetricSummary.lowest
+        is_highest = ~_declares(key, "lower") if run_metrics.prefers_highest(key) else _declares(key, "higher")
+        column = case((is_highest, MetricSummary.highest), else_=MetricSummary.lowest)
     is_metric = (MetricSummary.run == Run.number) & (MetricSummary.place == place) & (MetricSummary.name == name)
     query = select(Run.number, column).outerjoin(MetricSummary, is_metric)
     query = query.order_by((column.desc() if is_descending else column.asc()).nulls_last(), Run.number.desc())
@@ -257,13 +277,14 @@ def _parse_cursor(after: str) -> tuple[float | None, int]:
 def _values(run: Run, stored: Sequence[MetricSummary]) -> dict[str, MetricValues]:
     is_finite = all(math.isfinite(row.last) for row in stored)
     summary = None if is_finite else run_condition.summary_of(run)
-    values = {}
+    values, declared = {}, _declared_directions(run.run_file)
     for row in stored:
         key = f"{row.place}/{row.name}"
         values[key] = MetricValues(
             last=run_metrics.finite(row.last),
             last_round=row.round,
-            best=row.highest if run_metrics.prefers_highest(key) else row.lowest,
+            best=row.highest if run_metrics.prefers_highest(key, direction=declared.get(row.name)) else row.lowest,
+            direction=declared.get(row.name),
             is_undefined=summary is not None and row.name in summary.undefined_in_any_round,
         )
     return {key: values[key] for key in sorted(values, key=run_metrics.display_order)}

@@ -10,7 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Collection, Iterable
 
-from fl.metrics import is_better_higher, main_metric
+from fl.metrics import _guessed_direction, is_better_higher, main_metric
 from fl.report import formatting
 
 PLACES = ("sites", "centre", "training")
@@ -31,12 +31,16 @@ class MetricValues:
     """The best finite value in the sense of ``prefers_highest``; ``None`` if there is none."""
     is_undefined: bool = False
     """Whether a value is missing because the evaluation set does not define it, and not because the model diverged."""
+    direction: str | None = None
+    """``higher`` or ``lower``, if the run declares which is better."""
 
     def text(self, key: str, value: str) -> str:
         """Format the ``last`` or ``best`` value of the metric ``key``."""
         number = self.best if value == "best" else self.last
         if number is not None:
-            return formatting.metric(name_of(key), number)
+            is_guess = value == "best" and not self.direction and name_of(key) != "epsilon"
+            guess = is_guess and _guessed_direction(name_of(key), None)
+            return formatting.metric(name_of(key), number) + (f" (guess: {guess} is better)" if guess else "")
         if self.last is not None:  # only a Flower app's initial model has been evaluated
             return formatting.NOTHING
         return formatting.UNDEFINED if self.is_undefined else formatting.NOT_FINITE
@@ -47,9 +51,9 @@ def name_of(key: str) -> str:
     return key.partition("/")[2]
 
 
-def prefers_highest(key: str) -> bool:
+def prefers_highest(key: str, *, direction: str | None = None) -> bool:
     """Return whether a metric's best value is its highest. The privacy loss accumulates, so its highest is reported."""
-    return is_better_higher(name_of(key))
+    return direction == "higher" if direction else is_better_higher(name_of(key))
 
 
 def finite(value: float | None) -> float | None:

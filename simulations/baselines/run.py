@@ -103,6 +103,7 @@ def _test(plan: Plan, directory: Path, outcomes: Mapping[str, Outcome | Failed])
     """Test the completed runs. An arm with a failed run is dropped, because its other seeds are a biased sample."""
     from fl.report.formatting import names as listed
     from fl.report.summary import group_by_message
+    from fl.runfile._effects import NO_EFFECT
     from simulations.baselines import evaluation, notes, results
     from simulations.baselines.plan import FEDERATED
     from simulations.outcome import Outcome
@@ -115,7 +116,9 @@ def _test(plan: Plan, directory: Path, outcomes: Mapping[str, Outcome | Failed])
     for trial in plan.trials:
         name, outcome = trial.variant.name, outcomes[trial.variant.name]
         if isinstance(outcome, Outcome):
-            warnings[name] = outcome.summary.warning_lines()
+            # The other arms turn evaluation and the federation off themselves, which leaves settings without effect.
+            found = outcome.summary.warning_lines()
+            warnings[name] = [line for line in found if trial.arm == FEDERATED or NO_EFFECT not in line]
             try:
                 for arm, site, tested in evaluation.evaluate_trial(plan, trial, outcome.directory, names):
                     tests[arm][trial.variant.seed][site].append(tested)

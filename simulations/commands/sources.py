@@ -16,8 +16,11 @@ from fl.config.toml import parse_toml
 from fl.errors import ConfigError, InputError, JournalError, UnreachableError
 from fl.journal.app_run import AppRun
 from fl.journal.event_log import EVENTS, Journal, load_config, load_state
+from fl.runfile._effects import with_task_directions
 from fl.system.files import timestamped_path
+from fl.tasks._outline import of_task
 from simulations import scenario as scenarios
+from simulations.engine.worker_spec import create_task
 from simulations.scenario import Scenario
 from simulations.world.population import PopulationConfig, read_fleet, site_paths
 
@@ -200,7 +203,10 @@ def prepared_journal(scenario: Scenario, directory: Path, *, search_path: Path) 
         name = scenario.config.task["name"]
         modules = plugins.module_files(name, search_path) if ":" in name else {}
         modules |= plugins.local_module_files(scenario.config.strategy["name"], search_path)
-        Journal.create(directory, scenario.run_config().to_dict()).close()
+        config = scenario.run_config()
+        if ":" in name:
+            config = with_task_directions(config, of_task(create_task(config, search_path)))
+        Journal.create(directory, config.to_dict()).close()
         plugins.write_files(modules, directory / plugins.MODULES_DIRECTORY)
     try:
         yield
@@ -213,6 +219,7 @@ def prepared_journal(scenario: Scenario, directory: Path, *, search_path: Path) 
 def differences(original: Scenario, scenario: Scenario) -> list[str]:
     """Return the names of the tables that differ, ignoring those that do not affect the result."""
     ignored = ("sweep", "engine", "journal", "scenario")
+    scenario = dataclasses.replace(scenario, config=scenarios._with_stored_keys(scenario.config, original.config))
     original_tables, other = original.to_dict(), scenario.to_dict()
     return sorted(
         key

@@ -106,12 +106,15 @@ def run_variants(
     Raises:
         JournalError: If the directory contains something other than these runs.
     """
+    from simulations._effects import privacy_note
     from simulations.commands import sources
 
-    results = _complete(variants, directory)
+    results = _complete(variants, directory, search_path)
     runs = {variant.name: _run(variant, directory, search_path) for variant in variants if variant.name not in results}
     if results and not quiet:
         console.say(f"{len(results)} of {len(variants)} runs are already complete")
+    for note in () if quiet else filter(None, dict.fromkeys(privacy_note(variant.scenario) for variant in variants)):
+        console.say(f"note: {note}")
     sources.warn_about_scaling(run.scenario for run in runs.values())
     if ray is None:  # otherwise with the first journal, so that a wrong address leaves nothing behind
         directory.mkdir(parents=True, exist_ok=True)
@@ -137,14 +140,17 @@ def parse_seeds(text: str) -> list[int]:
     return found
 
 
-def _complete(variants: Sequence[Variant], directory: Path) -> dict[str, Outcome | Failed]:
-    """Return the outcomes of the runs that have already completed.
+def _complete(variants: Sequence[Variant], directory: Path, search_path: Path) -> dict[str, Outcome | Failed]:
+    """Return the outcomes of the runs that have already completed, with a warning in those that are stale.
 
     Raises:
         JournalError: If the directory contains something other than this sweep.
     """
     from fl.journal.event_log import EVENTS, load_state
+    from simulations import _effects
+    from simulations._inputs import Inputs
     from simulations.commands import sources
+    from simulations.engine.worker_spec import create_task
     from simulations.outcome import Outcome
     from simulations.scenario import Scenario
 
@@ -164,6 +170,10 @@ def _complete(variants: Sequence[Variant], directory: Path) -> dict[str, Outcome
             )
         state = load_state(place)
         if state.status == "completed":
+            task = create_task(variant.scenario.config, search_path)
+            stale = Inputs.of(variant.scenario, task, search_path).changes(place)
+            settings = _effects.warnings(variant.scenario, task, is_on_ray=True)  # for journals of earlier releases
+            state.warnings = list(dict.fromkeys([*stale, *state.warnings, *settings]))
             found[variant.name] = Outcome.of(place, state, variant.scenario)
     return found
 
@@ -241,6 +251,7 @@ def _report_results(
     if len(failed) < len(variants):
         from simulations.report import analyses
         from simulations.report.comparison import compare
+        from simulations.report.concerns import _direction, _personalised
         from simulations.report.find import find
         from simulations.report.tables import comparison_table
 
@@ -250,8 +261,10 @@ def _report_results(
         if are_analyses := analyses.are_analyses(found.trials):
             console.print_text(analyses.as_text(analyses.fitted(found.trials), console.out.width))
         else:
-            table = comparison_table(compare(found))
+            table = comparison_table(comparison := compare(found))
             console.print_table(table.columns, table.rows)
+            for concern in (*_personalised(comparison), *_direction(comparison)):
+                console.say(f"note: {concern.what}: {concern.why}")
         warnings = {
             name: [*outcome.summary.warning_lines(), *undefined_phrases(outcome.summary.undefined)]
             for name, outcome in results.items()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import logging
 import os
 import signal
 import sys
@@ -146,6 +147,7 @@ def _work(cores: frozenset[int], pipe: Connection) -> None:
     if cores:
         pin_to_cpus(cores)
         os.environ[CPU_LIMIT_VARIABLE] = str(len(cores))  # for systems without CPU affinity
+    logging.getLogger(simulate.__module__).disabled = True  # the sweep reports these warnings once for all runs
     signal.signal(signal.SIGTERM, _exit_on_signal)
     while True:
         run: Run = pipe.recv()

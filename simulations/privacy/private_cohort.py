@@ -21,6 +21,7 @@ from fl import disclosure, seeding
 from fl.aggregation.overrides import site_options
 from fl.aggregation.plain import Collected
 from fl.arrays import Arrays
+from fl.data import data_warnings
 from fl.errors import ConfigError, RunError, TaskError
 from fl.journal import checkpoint, events, spool
 from fl.journal.checkpoint import BlockAggregator
@@ -110,12 +111,15 @@ class BatchedCohort:
             return Collected(f"{lost} of {len(opened.cohort)} sites dropped, at most {allowed} may", ())
         if len(survivors) < opened.quorum:
             return Collected(because, survivors)
-        with checkpoint.open_model(engine.journal) as model:
+        with checkpoint.open_model(engine.journal) as model, data_warnings.collect() as warnings:
             try:
                 grid = self._terms.grid(model.layout.size + self._terms.metric_elements, sites=most, noisy_sites=noisy)
                 layout, summed = model.layout, self._sum(request, model.arrays(), survivors)
             except (ConfigError, TaskError) as err:
                 raise RunError(f"round {opened.round}: {err.message}", hint=err.hint) from err
+        for warning in warnings:
+            is_sent = warning.public == data_warnings._NO_ACCURACY
+            (engine.exchange.warn if is_sent else data_warnings.log_once)(warning.message)
         std = grid.sigma / grid.scale * (1 if self._terms.mode == "central" else math.sqrt(len(survivors)))
         total = seeding.generator(opened.seed, "noise", opened.attempt).normal(summed.vector_P, std * self._noise)
         rate = training_config_for(request, self._config.training).learning_rate

@@ -13,7 +13,7 @@ from fl.report.formatting import is_share, labelled, names
 from simulations.report.analyses import are_analyses
 from simulations.report.find import Found
 from simulations.report.reach import Reached, best_common, reached
-from simulations.report.trial import Fairness, Trial, badness
+from simulations.report.trial import Fairness, Trial, _comparable, _directions_of, badness
 from simulations.report.variants import Stat, Variant, metrics_of, place_of, variants
 
 
@@ -89,7 +89,10 @@ class Comparison:
         if metric is None:
             return None
         ranked = [line for line in self.lines if metric in line.final and math.isfinite(line.final[metric].mean)]
-        return min(ranked, key=lambda line: badness(metric, line.final[metric].mean), default=None)
+        directions = _directions_of(self.trials)
+        return min(
+            ranked, key=lambda line: badness(metric, line.final[metric].mean, directions=directions), default=None
+        )
 
 
 def compare(found: Found, *, metric: str | None = None, target: float | None = None) -> Comparison:
@@ -108,7 +111,7 @@ def compare(found: Found, *, metric: str | None = None, target: float | None = N
             "these runs are analyses, which have no rounds to compare",
             hint="fl sim compare shows their results side by side, and fl report DIR writes the report of one",
         )
-    all_variants = variants(found.trials)
+    all_variants = variants(_comparable(found.trials))
     trials = [trial for variant in all_variants for trial in variant.trials]
     known = metrics_of(trials)
     if metric is not None and metric not in known:

@@ -6,12 +6,14 @@ import dataclasses
 import shlex
 from collections.abc import Iterator, Sequence
 
+from fl.metrics import _guess_warning
 from fl.report import formatting
 from fl.report.advice import Concern, advice, summary_concerns
 from fl.report.formatting import names, plural
 from fl.report.summary import split_warning
+from simulations.outcome import PERSONALISED
 from simulations.report.comparison import Comparison
-from simulations.report.trial import Trial
+from simulations.report.trial import Trial, _directions_of
 
 ENDED_EARLY = ("failed", "stopped")
 
@@ -22,19 +24,40 @@ def concerns(comparison: Comparison) -> list[Concern]:
         *_runs(comparison),
         *_summaries(comparison.trials),
         *_metrics(comparison),
-        *_personalised(comparison.trials),
+        *_personalised(comparison),
+        *_direction(comparison),
     ]
     levels = ("error", "warning", "note")
     return sorted(found, key=lambda concern: levels.index(concern.level))
 
 
-def _personalised(trials: Sequence[Trial]) -> Iterator[Concern]:
+def _direction(comparison: Comparison) -> Iterator[Concern]:
+    if not (metric := comparison.metric) or metric == "epsilon":
+        return
+    what = f"the ranking by {metric} may be reversed"
+    if guess := _guess_warning(metric, _directions_of(comparison.trials)):
+        yield Concern(level="warning", what=what, why=guess)
+    elif {trial._directions.get(metric) for trial in comparison.found.trials} >= {"lower", "higher"}:
+        yield Concern(level="warning", what=what, why="the runs declare opposite directions, and the newest decides")
+
+
+def _personalised(comparison: Comparison) -> Iterator[Concern]:
     """Say which models the metrics of personalised runs describe, because that differs between methods."""
+    trials, has_metrics = comparison.trials, f"{PERSONALISED}loss" in comparison.metrics
+    if has_metrics and not all(trial.facts.summary.personalisation for trial in trials):
+        yield Concern(
+            level="note",
+            what=f"without personalisation, the {PERSONALISED} metrics are those of the global model",
+            why="every site then uses that model",
+        )
+    if (comparison.metric or "").startswith(PERSONALISED):
+        return
+    elsewhere = f", as {PERSONALISED}{comparison.metric}" if has_metrics else ""
     for found in {found.method: found for trial in trials if (found := trial.facts.summary.personalisation)}.values():
         yield Concern(
             level="warning" if found.has_global_model else "note",
             what=f"the metrics of runs with {found.title} are those of the {found.evaluated_in_rounds}",
-            why="their personalised models are evaluated only after the last round"
+            why=f"their personalised models are evaluated only after the last round{elsewhere}"
             if found.has_global_model
             else "their global model lacks the sites' local layers",
             do="fl report RUN shows the personalised models, overall and per site",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import numpy as np
@@ -14,7 +14,7 @@ from fl.report import formatting
 from fl.report.charts import ROUNDS, Band, Chart, Series, XAxis, lines
 from fl.report.facts import Place
 from fl.report.formatting import is_better_higher
-from simulations.report.trial import Point, badness
+from simulations.report.trial import Point, _directions_of, badness
 from simulations.report.variants import Stat, Variant
 
 MAX_CURVES = 8
@@ -69,11 +69,11 @@ class Panel:
         chart = lines(self.title, self.columns, self.series, text, along=self.along)
         return dataclasses.replace(chart, note="; ".join(filter(None, [chart.note, self.note])))
 
-    def without_diverged(self) -> Panel:
+    def without_diverged(self, *, directions: Mapping[str, str] | None = None) -> Panel:
         """Return the panel without diverged loss values, which would flatten all other curves."""
         initial_values = [next(value for value in curve.values if value is not None) for curve in self.series]
         limit = DIVERGENCE_FACTOR * float(np.median(initial_values))
-        if is_better_higher(self.metric) or limit <= 0:
+        if is_better_higher(self.metric, directions=directions) or limit <= 0:
             return self
         kept = [_below(curve, limit) for curve in self.series]
         truncated = [curve.name for curve, clipped in zip(self.series, kept, strict=True) if curve != clipped]
@@ -105,7 +105,8 @@ def panels(drawn: PlottedVariants, place: Place, metric: str) -> tuple[Panel, ..
     found.append(
         Panel(metric, place, TRAFFIC_AXIS, *_interpolated(present, place, metric, lambda point: point.size_bytes))
     )
-    return tuple(panel.without_diverged() for panel in found)
+    directions = _directions_of(trial for _, variant in present for trial in variant.trials)
+    return tuple(panel.without_diverged(directions=directions) for panel in found)
 
 
 def plotted_variants(variants: Sequence[Variant], place: Place, metric: str) -> PlottedVariants:
@@ -115,7 +116,7 @@ def plotted_variants(variants: Sequence[Variant], place: Place, metric: str) -> 
 
         def rank(variant: Variant) -> float:
             last = Stat.of(trial.final(place, metric) for trial in variant.trials)
-            return badness(metric, last.mean) if last else math.inf
+            return badness(metric, last.mean, directions=_directions_of(variant.trials)) if last else math.inf
 
         best = sorted(measured, key=rank)[:MAX_CURVES]
         measured = [candidate for candidate in measured if candidate in best]
@@ -136,7 +137,7 @@ def spread(variant: Variant, metric: str) -> Chart | None:
         [float(value) for value in column]
         for column in np.array([np.quantile(pooled[number], QUANTILES) for number in rounds]).T
     )
-    worst = p10 if badness(metric, 0) > badness(metric, 1) else p90
+    worst = p10 if is_better_higher(metric, directions=_directions_of(variant.trials)) else p90
     series = [
         Series("spread", "median site", p50, [
             Band(low, high, "at all sites"), Band(p10, p90, "at 80 % of the sites"), Band(p25, p75, "at 50 % of them"),

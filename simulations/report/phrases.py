@@ -65,7 +65,7 @@ def of_metric(name: str, stat: Stat | None, *, of: int | None = None) -> str:
 
 def final(line: VariantSummary, name: str) -> str:
     """A variant's final value of a metric; if it is undefined with one seed, it has no mean."""
-    if any(name in trial.facts.summary.undefined for trial in line.variant.trials):
+    if any(name.removeprefix("personalised_") in trial.facts.summary.undefined for trial in line.variant.trials):
         return formatting.UNDEFINED
     return of_metric(name, line.final.get(name), of=len(line.variant.seeds))
 

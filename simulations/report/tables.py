@@ -10,11 +10,13 @@ from functools import partial
 from fl.report import formatting
 from fl.report.summary import BestRound
 from fl.report.view import Table
+from fl.runfile._effects import NO_EFFECT
+from simulations.outcome import PERSONALISED
 from simulations.report import phrases
 from simulations.report.comparison import Comparison
 from simulations.report.concerns import run_name
 from simulations.report.reach import THRESHOLDS, reached
-from simulations.report.variants import Stat, text_of
+from simulations.report.variants import Stat, Variant, text_of
 
 MAX_METRICS = 6
 """Metrics that have a column and charts of their own."""
@@ -67,7 +69,8 @@ def variant_table(comparison: Comparison) -> Sortable:
 def comparison_table(comparison: Comparison) -> Table:
     """Return the short table for the terminal, with the cost to reach the target instead of the total cost."""
     metric = comparison.metric
-    metrics = [metric] if metric and metric in comparison.metrics else []
+    wanted = dict.fromkeys((metric, f"{PERSONALISED}{metric}", f"{PERSONALISED}loss"))
+    metrics = [name for name in wanted if name and name in comparison.metrics]
     columns = [
         "variant",
         "seeds",
@@ -75,6 +78,7 @@ def comparison_table(comparison: Comparison) -> Table:
         "worst decile",
         "rounds",
         *(f"{name} to reach" for name in COST_COLUMNS),
+        "no effect",
     ]
     rows = []
     for line in comparison.lines:
@@ -86,8 +90,20 @@ def comparison_table(comparison: Comparison) -> Table:
             phrases.of_metric(str(metric), line.worst_decile, of=seeds),
             phrases.over_seeds(line.rounds, phrases.number),
             *phrases.costs(line.reached, of=seeds),
+            _without_effect(line.variant),
         ))  # fmt: skip
     return without_empty(Table(tuple(columns), tuple(rows)))
+
+
+def _without_effect(variant: Variant) -> str:
+    """Name a variant's settings that had no effect, with the cause of those that distinguish it or its partition."""
+    warnings = (warning.partition(NO_EFFECT) for warning in variant.trials[0].facts.summary.run_warnings)
+    phrases = [
+        f"{key}: {cause.partition(';')[0]}" if key in variant.settings or key.startswith("split.") else key
+        for key, _, cause in warnings
+        if cause
+    ]
+    return "; ".join(phrases) or formatting.NOTHING
 
 
 def without_empty(table: Table) -> Table:

@@ -12,10 +12,12 @@ import numpy as np
 
 from fl.config import load
 from fl.journal.event_log import read
+from fl.journal.events import Personalised
+from fl.metrics import Metrics, _declared_directions
 from fl.report.facts import Answer, Facts, Place, Round
 from fl.report.formatting import is_better_higher
 from fl.report.gather import gather
-from simulations.outcome import Expected, figures_of
+from simulations.outcome import PERSONALISED, Expected, figures_of
 from simulations.scenario import SIMULATION, AboutSection
 from simulations.world.attacks import Attackers, HostileConfig
 from simulations.world.faults import FaultConfig
@@ -97,6 +99,10 @@ class Trial:
         return _seed(self.facts)
 
     @property
+    def _directions(self) -> Mapping[str, str]:
+        return _declared_directions(self.facts.config)
+
+    @property
     def is_finished(self) -> bool:
         """Whether the run completed."""
         return self.facts.run.status == "completed"
@@ -117,7 +123,10 @@ class Trial:
         undefined = self.facts.summary.undefined_in_any_round
         for point in self.points:
             values = (
-                value for metrics in point.metrics.values() for name, value in metrics.items() if name not in undefined
+                value
+                for metrics in point.metrics.values()
+                for name, value in metrics.items()
+                if name.removeprefix(PERSONALISED) not in undefined
             )
             if not all(map(math.isfinite, values)):
                 return point.round
@@ -146,7 +155,9 @@ class Trial:
         if number is None:
             return None
         values = self.spread(number, metric)
-        ranked = sorted(values, key=lambda site: (badness(metric, values[site]), site), reverse=True)
+        ranked = sorted(
+            values, key=lambda site: (badness(metric, values[site], directions=self._directions), site), reverse=True
+        )
         last = ranked[: math.ceil(DECILE * len(ranked))]
         return Fairness(
             round=number,
@@ -158,11 +169,52 @@ class Trial:
         )
 
 
-def badness(metric: str, value: float) -> float:
+def badness(metric: str, value: float, *, directions: Mapping[str, str] | None = None) -> float:
     """Return a sort key for a metric value: higher is worse, and non-finite values are worst."""
     if not math.isfinite(value):
         return math.inf
-    return -value if is_better_higher(metric) else value
+    return -value if is_better_higher(metric, directions=directions) else value
+
+
+def _directions_of(trials: Iterable[Trial]) -> dict[str, str]:
+    """Return the directions that any of the runs declares; the newest run decides a conflict."""
+    ordered = sorted(trials, key=lambda trial: trial.facts.run.started)
+    return {name: direction for trial in ordered for name, direction in trial._directions.items()}
+
+
+def _comparable(trials: Sequence[Trial]) -> list[Trial]:
+    """Give runs the same directions and, if any is personalised, all of them ``personalised_`` metrics.
+
+    Without personalisation, each site uses the global model, so the metrics are those of its last evaluation there.
+    """
+    directions, found = _directions_of(trials), []
+    is_personalised = any(trial.facts.summary.personalisation for trial in trials)
+    for trial in trials:
+        if directions != trial._directions:
+            evaluation = {**trial.facts.config.get("evaluation", {}), "directions": directions}
+            facts = dataclasses.replace(trial.facts, config={**trial.facts.config, "evaluation": evaluation})
+            trial = dataclasses.replace(trial, facts=facts)
+        if is_personalised and trial.points and trial.is_finished and not trial.facts.summary.personalisation:
+            last = trial.points[-1]
+            trial = _with_personalised(trial, last.metrics.get("sites", {}), trial.at_sites.get(last.round, {}))
+        found.append(trial)
+    return found
+
+
+def _with_personalised(trial: Trial, overall: Metrics, by_site: Mapping[str, Metrics]) -> Trial:
+    """Add metrics with the prefix ``personalised_`` to the last round."""
+    if not (overall and trial.points):
+        return trial
+
+    def merged(known: Metrics, personalised: Metrics) -> Metrics:
+        return {**known, **{PERSONALISED + name: value for name, value in personalised.items()}}
+
+    *earlier, last = trial.points
+    last = dataclasses.replace(last, metrics={**last.metrics, "sites": merged(last.metrics.get("sites", {}), overall)})
+    sites = dict(trial.at_sites.get(last.round, {}))
+    sites |= {site: merged(sites.get(site, {}), metrics) for site, metrics in by_site.items()}
+    at_sites = {**trial.at_sites, last.round: sites} if sites else trial.at_sites
+    return dataclasses.replace(trial, points=(*earlier, last), at_sites=at_sites)
 
 
 def read_trial(directory: Path) -> Trial:
@@ -177,7 +229,7 @@ def read_trial(directory: Path) -> Trial:
     figures = figures_of(records, is_timed=_is_timed(tables))
     answers = [answer for entry in facts.rounds for answer in entry.answers]
     sessions = facts.run.sessions
-    return Trial(
+    trial = Trial(
         directory=directory,
         facts=dataclasses.replace(facts, rounds=(), sites=(), initialisation=()),
         points=tuple(_points(facts.rounds)),
@@ -187,6 +239,8 @@ def read_trial(directory: Path) -> Trial:
         is_timed=_is_timed(tables),
         wall_s=sum((session.updated - session.started).total_seconds() for session in sessions),
     )
+    event = next((record.event for record in reversed(records) if isinstance(record.event, Personalised)), None)
+    return _with_personalised(trial, event.metrics, event.site_metrics) if event else trial
 
 
 def _seed(facts: Facts) -> int:

@@ -19,6 +19,7 @@ IGNORED_KEYS = (
     "run.seed",
     "run.name",
     "evaluation.best_by",
+    "evaluation.directions",
     "journal",
     "simulation.engine",
     "simulation.scenario",
@@ -126,7 +127,8 @@ def text_of(value: Any) -> str:
 def metrics_of(trials: Sequence[Trial]) -> list[str]:
     """Every metric that any of the runs measured anywhere: accuracy, loss, then by name."""
     found = {name for trial in trials for point in trial.points for place in point.metrics.values() for name in place}
-    return sorted(found, key=lambda name: (name != "accuracy", name != "loss", name))
+    first = ("accuracy", "loss", "personalised_accuracy", "personalised_loss")
+    return sorted(found, key=lambda name: (*(name != other for other in first), name))
 
 
 def place_of(trials: Sequence[Trial], metric: str) -> Place | None:
@@ -202,8 +204,10 @@ def _selector(key: str, differing: Collection[str]) -> str | None:
     """The differing setting that decides whether a key applies: ``strategy.name`` for ``strategy.tau``."""
     if key == "training.metrics" and "evaluation.metrics" in differing:  # a copy of it
         return "evaluation.metrics"
-    if _last(key) in SELF_DESCRIBING_KEYS:
+    if _last(key) in SELF_DESCRIBING_KEYS or key == "personalisation.method":
         return None
+    if key.startswith("personalisation.") and "personalisation.method" in differing:
+        return "personalisation.method"
     parts = key.split(".")
     tables = (".".join(parts[:length]) for length in range(1, len(parts)))
     candidates = (name for table in tables for name in (table, *(f"{table}.{word}" for word in SELF_DESCRIBING_KEYS)))
@@ -227,6 +231,8 @@ def _short(key: str) -> str:
 def _phrase(key: str, shown: str, value: Any) -> str:
     if key in FEATURES:
         return key if value else f"no {key}"
+    if value is None and key == "personalisation.method":
+        return "no personalisation"
     if value is None:
         return f"no {key.partition('.')[0] if _last(key) in SELF_DESCRIBING_KEYS else shown}"
     return (

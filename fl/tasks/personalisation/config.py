@@ -26,7 +26,8 @@ class PersonalisationConfig:
 
     method: Literal["fedbn", "fedper", "ditto", "finetune"]
     """``fedbn`` keeps the normalisation layers local, and ``fedper`` keeps ``local_layers`` local. ``ditto`` trains a
-    second model at each site, regularised towards the global one. ``finetune`` trains the final model at each site."""
+    second model at each site, regularised towards the global one. ``finetune`` trains the final model at each site.
+    ``none`` turns the table off, for example in a sweep."""
 
     local_layers: tuple[str, ...] | None = None
     """For ``fedper``: the layers or tensors to keep local, as names or glob patterns of ``state_dict()`` keys, such as

@@ -17,7 +17,7 @@ from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.metrics.diagnostic import TABLE_OF
-from fl.tasks.base import Task
+from fl.tasks.base import Task, overrides
 from fl.tasks.trainer import batches
 
 if TYPE_CHECKING:
@@ -231,7 +231,11 @@ class LossAndMetrics:
                 torch.no_grad(),
                 torch.autocast(self._device_type, torch.bfloat16, enabled=self._is_bfloat16),
             ):
-                self._model(self._inputs)
+                try:
+                    self._model(self._inputs)
+                except (NotImplementedError, TypeError):  # a model without a usable ``forward`` has only its loss
+                    if overrides(self._task, "metrics") or self._of_classes or self._of_numbers or self._ratios:
+                        raise
         return self._outputs
 
     def _remember(self, outputs: Any) -> None:

@@ -39,6 +39,7 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 
 from fl import disclosure
 from fl.arrays import F64, I64, Arrays
+from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import risk_scores
 from fl.privacy.noise import clip_to_unit_norm
@@ -160,7 +161,7 @@ def _default_metric_names(task: Task, table: Mapping[str, Any]) -> Iterable[str]
     """Return the names that ``record_metrics`` of ``Task`` or of a built-in task computes."""
     if table["name"] == "text":  # for text generation, the outputs below would have the wrong shape
         return ["accuracy"]
-    return task.record_metrics(torch.zeros(1, 1), torch.zeros(1, dtype=torch.int64))
+    return task.record_metrics(torch.zeros(1, 2), torch.zeros(1, dtype=torch.int64))
 
 
 def check_unit(protects: str, *, has_patients: bool) -> None:
@@ -372,12 +373,16 @@ def _sum_metrics(
 ) -> RecordSum:
     with _prepared(task, arrays, records.dataset, training, seed) as (model, device):
         model.eval()
+        has_default_metrics = not (overrides(task, "metrics") or overrides(task, "record_metrics"))
 
         def measure(inputs: Any, targets: Any) -> list[Tensor]:
             batch = (inputs, targets)
             found = {"loss": task.loss(model, *batch)}
             if limits.keys() - found.keys():
                 found |= task.record_metrics(batches.detached(model(batch[0])), batch[1])
+            if "accuracy" in limits.keys() - found.keys() and has_default_metrics:
+                data_warnings.warn(data_warnings._NO_ACCURACY, public=data_warnings._NO_ACCURACY)
+                found["accuracy"] = torch.zeros_like(found["loss"])
             _check_metric_names(task, limits, found)
             return [found[name].reshape(()) for name in limits]
 

@@ -48,6 +48,8 @@ class Means:
         counts_K = np.asarray(batch.counts) * is_last_K
         number = len(counts_K)
         self._numbers_K[:number] += counts_K
+        has_labels = batch.targets.ndim == 2 and not batch.targets.is_floating_point()
+        self._is_default &= has_labels and outputs.ndim == 3 and outputs.size(-1) > 1  # otherwise the task decides
         if losses_K is None and self._is_default and isinstance(batch.in_loss, float) and is_last_K.all():
             self._buffered.append((outputs, batch.targets))
             self._buffered_bytes += outputs.nbytes

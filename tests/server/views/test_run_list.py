@@ -181,3 +181,18 @@ def test_summaries_follow_ingested_and_replaced_values(places, tmp_path):
         found = session.get_one(MetricSummary, (1, "training", "loss"))
         assert (found.lowest, found.highest) == (sorted(values)[1], 9.0)
     store.close()
+
+
+def test_a_declared_direction_decides_the_best_value_and_the_order(places):
+    made, config = Store(places()), json.dumps({"evaluation": {"directions": {"gap": "lower"}}})
+    with made.write() as session:
+        for number, (low, high) in enumerate([(2.0, 3.0), (1.0, 9.0), (4.0, 5.0)], start=1):
+            session.add(rooms.a_run(f"run-{number}", number=number, config=config, state="completed"))
+            session.flush()
+            session.add(
+                MetricSummary(run=number, place="sites", name="gap", round=2, last=high, lowest=low, highest=high)
+            )
+    with made.read() as session:
+        found = run_list.runs(session, 0.0, sort="gap", value="best").items
+    made.close()
+    assert [run.metrics["sites/gap"].best for run in found] == [1.0, 2.0, 4.0]

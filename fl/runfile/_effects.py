@@ -1,0 +1,367 @@
+"""Finds the keys of a run file that have no effect in their context.
+
+Every key is either in a rule of ``RULES`` or in ``ALWAYS``, and a test fails for a new key that is in neither.
+``simulations._effects`` adds the tables of a scenario. A key is checked if the file has it or, in a stored
+configuration that has all keys, if it differs from its default.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+from fl.config import DOCUMENTED_KEYS
+from fl.metrics import _guess_warning, pooled
+from fl.runfile import RunConfig
+from fl.tasks._outline import Outline
+
+NO_EFFECT = " has no effect: "
+"""Separates a warning's key from its cause."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Context:
+    """What decides whether a key has an effect. Indexing gives a dotted key's value, or ``None``."""
+
+    tables: Mapping[str, Any]
+    task: Outline = dataclasses.field(default_factory=Outline)
+
+    def __getitem__(self, key: str) -> Any:
+        table, _, name = key.partition(".")
+        section = self.tables.get(table)
+        if not name:
+            return section
+        return section.get(name) if isinstance(section, Mapping) else getattr(section, name, None)
+
+    def is_task(self, *names: str) -> bool:
+        """Whether the task is one of these, or without names any built-in one."""
+        return self["task.name"] in names if names else ":" not in self["task.name"]
+
+    @property
+    def takes_one_step(self) -> bool:
+        """Whether a round is one private full-batch step, and no fine-tuning follows."""
+        return self["privacy.protects"] in ("record", "patient") and not self["personalisation"]
+
+    @property
+    def evaluates_at_sites(self) -> bool:
+        """Whether the sites evaluate any round's model."""
+        if self["holdout.is_empty"]:
+            return False
+        return bool(self["privacy.protects"] != "site" if self["privacy"] else self["evaluation.sites_every"])
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Rule:
+    """A context in which some keys, separated by spaces, have no effect."""
+
+    keys: str
+    applies: Callable[[Context], object]
+    cause: str
+    fix: str = "leave it out"
+
+
+def _unread(method: str, keys: str, *readers: str) -> Iterator[Rule]:
+    """Yield the rules for keys of ``[training]`` that a task must read itself once it overrides a method."""
+    for key in keys.split():
+
+        def applies(c: Context, key: str = key) -> bool:
+            # A task that calls the inherited method, or passes the whole table on, may use any key.
+            may_read = c.task.attributes & {key, method, *readers, "asdict", "to_dict"}
+            return method in c.task.members and not may_read and c["privacy.protects"] in (None, "site")
+
+        yield Rule(f"training.{key}", applies, f"the task has its own {method} method", "read the key there")
+
+
+def _is_everyone(cohort: float) -> bool:
+    return isinstance(cohort, float) and cohort == 1
+
+
+RULES = (
+    Rule("simulation", lambda c: True, "only a scenario describes simulated sites", "use fl sim run"),
+    Rule(
+        "personalisation.local_layers personalisation.ditto_lambda personalisation.epochs "
+        "personalisation.learning_rate",
+        lambda c: not c["personalisation"],
+        'personalisation.method is "none"',
+    ),
+    # [training]
+    Rule(
+        "training.momentum training.batch_size",
+        lambda c: c.takes_one_step,
+        "with [privacy], a round is one step on all records",
+    ),
+    Rule(
+        "training.precision",
+        lambda c: c.takes_one_step and c["training.precision"] == "bfloat16" and not c["evaluation.centre_every"],
+        "with [privacy], gradients are float32",
+    ),
+    Rule(
+        "training.momentum",
+        lambda c: c["training.optimiser"] != "sgd" and "momentum" not in c.task.attributes,
+        "only the optimiser sgd uses it",
+    ),
+    *_unread("optimiser", "optimiser learning_rate momentum weight_decay"),
+    *_unread("fit", "optimiser learning_rate momentum weight_decay", "optimiser"),
+    *_unread("fit", "epochs max_batches max_gradient_norm class_weights proximal_mu"),
+    Rule(
+        "training.cpu_threads",
+        lambda c: c["training.device"] not in ("auto", "cpu") and not c["engine"],
+        "training.device is not the CPU",
+    ),
+    Rule(
+        "training.proximal_mu",
+        lambda c: c["strategy.name"] == "fedprox" or c["round.work"] == "equal_time",
+        'the strategy fedprox and round.work = "equal_time" replace it',
+        "set strategy.proximal_mu of fedprox",
+    ),
+    Rule(
+        "training.schedule training.final_learning_rate training.decay_factor training.decay_rounds",
+        lambda c: c["run.rounds"] - (c["training.warmup_rounds"] or 0) <= (c["training.decay_rounds"] or 1),
+        "the run ends before the learning rate first decays",
+        "raise run.rounds",
+    ),
+    # [strategy]
+    Rule(
+        "strategy.proximal_mu",
+        lambda c: (
+            c["strategy.name"] == "fedprox" and "fit" in c.task.members and "proximal_mu" not in c.task.attributes
+        ),
+        "the task has its own fit method",
+        "read training.proximal_mu there",
+    ),
+    # [round]
+    Rule(
+        "round.deadline_max_s",  # it also limits the wait for the replies to a query
+        lambda c: c["round.deadline_s"] != "auto" and not (c["analysis"] or c["secagg"] or c["data"]),
+        "round.deadline_s is fixed",
+    ),
+    Rule(
+        "round.deadline_min_s round.deadline_factor",
+        lambda c: c["round.deadline_s"] != "auto",
+        "round.deadline_s is fixed",
+    ),
+    Rule(
+        "round.over_selection",
+        lambda c: _is_everyone(c["round.cohort"]),
+        "all sites are selected anyway",
+        "lower round.cohort",
+    ),
+    Rule(
+        "round.linger_s",
+        lambda c: _is_everyone(c["round.quorum"]),
+        "the quorum is the whole cohort",
+        "lower round.quorum",
+    ),
+    # [evaluation]
+    Rule(
+        "evaluation.sites_every",
+        lambda c: c["privacy.protects"] in ("record", "patient") and c["evaluation.sites_every"] != 1,
+        "with [privacy], every update carries the metrics of privacy.metric_limits",
+    ),
+    Rule(
+        "evaluation.sites_every",
+        lambda c: c["evaluation.sites_every"] and not c.evaluates_at_sites,
+        'sites do not evaluate without a test set, or with privacy.protects = "site"',
+    ),
+    Rule("evaluation.cohort", lambda c: not c.evaluates_at_sites, "the sites do not evaluate"),
+    Rule(
+        "evaluation.cohort",
+        lambda c: c["secagg"] or c["privacy"],
+        "with [secagg] or [privacy], the sites that train also evaluate",
+        "set round.cohort",
+    ),
+    Rule(
+        "evaluation.best_by evaluation.metrics journal.keep_best",
+        lambda c: not (c.evaluates_at_sites or c["evaluation.centre_every"] or c["analysis"]),
+        "no round is evaluated",
+        "set evaluation.sites_every or evaluation.centre_every",
+    ),
+    Rule(
+        "evaluation.metrics",
+        lambda c: c["analysis"] and c["holdout.is_empty"],
+        "the analysis has no test set",
+        "set holdout.fraction",
+    ),
+    # [secagg] and [privacy]
+    Rule(
+        "secagg.clip secagg.weight_cap secagg.metrics",
+        lambda c: c["privacy"],
+        "a private sum has its own bounds, weights and metrics",
+    ),
+    Rule(
+        "secagg.weight_cap",
+        lambda c: c["strategy.name"] == "scaffold" and c["secagg.weight_cap"],
+        "the strategy scaffold gives all sites the same weight",
+    ),
+    Rule("privacy.max_dropouts", lambda c: not c["secagg"], "it applies to the masked sums of [secagg]"),
+    Rule(
+        "privacy.spare_rounds",
+        lambda c: c["analysis"] and not c["secagg"],
+        "an analysis repeats only a masked sum",
+    ),
+    Rule(
+        "privacy.metric_limits",
+        lambda c: c["privacy.protects"] == "site" and c["privacy.metric_limits"],
+        'with privacy.protects = "site", sites report no metrics',
+    ),
+    Rule(
+        "privacy.query_epsilon",
+        lambda c: c["privacy.protects"] == "site" or c["privacy.mode"] == "central",
+        "site-level and central privacy allow no queries",
+    ),
+    Rule(
+        "privacy.rounds_each",
+        lambda c: c["privacy.rounds_each"] > c["run.rounds"],
+        "the run has fewer rounds",
+    ),
+    # [data] and [analysis]
+    Rule("data.min_count", lambda c: c["data.categories"] != "found", 'it needs data.categories = "found"'),
+    Rule("data.cohort", lambda c: not c["data.needs_query"], "[data] computes nothing", 'set data.scale = "all"'),
+    Rule(
+        "data.categories data.min_count",
+        lambda c: c["data.categories"] == "found" and not c["task.categories"],
+        "task.categories is empty",
+    ),
+    Rule("data.classes", lambda c: c["data.classes"] == "found" and not c["task.classes"], "task.classes is empty"),
+    Rule(
+        "analysis.confidence",
+        lambda c: c.is_task("gbdt") or (c.is_task("glm", "cox") and c["task.ridge"]),
+        "boosted trees and penalised estimates have no confidence intervals",
+    ),
+    # [task]
+    Rule("task.hidden", lambda c: c.is_task("digits") and c["task.network"] == "linear", "the network is linear"),
+    Rule(
+        "task.centre",
+        lambda c: c.is_task() and not c["evaluation.centre_every"],
+        "the centre does not evaluate",
+        "set evaluation.centre_every",
+    ),
+    Rule(
+        "task.target_mean task.target_std",
+        lambda c: c.is_task("tabular") and c["task.classes"],
+        "with task.classes, the task is not a regression",
+    ),
+    Rule(
+        "task.shares",
+        lambda c: c.is_task("tabular") and c["task.missing"] != "mean",
+        "missing values are not imputed",
+        'set task.missing = "mean"',
+    ),
+    Rule(
+        "task.split_categories",
+        lambda c: c.is_task("tabular") and (c["task.group"] or c["privacy"]),
+        "with task.group or [privacy], a row's values do not decide its set",
+    ),
+    Rule(
+        "task.year_cutoff",
+        lambda c: c.is_task() and not (c["task.dates"] or c["holdout.since"]),
+        "no column is read as a date",
+        "list it in task.dates",
+    ),
+    Rule(
+        "task.target task.missing_target task.missing_values",
+        lambda c: c.is_task("text") and not c["task.classes"],
+        "without task.classes, the task is text generation",
+        "set task.classes",
+    ),
+    Rule(
+        "task.bins_per_sum",
+        lambda c: c.is_task("gbdt") and c["task.bins_per_sum"] > (c["task.bins"] or 256),
+        "task.bins is smaller",
+    ),
+)
+"""The first rule that applies to a key gives its warning."""
+
+ALWAYS = {
+    "run": "name rounds seed initial_model send_frozen purpose site_state",
+    "training": "device warmup_rounds metrics personalisation",
+    "personalisation": "method",
+    "round": "cohort min_online quorum attempts wait_s work encoding sites",
+    "evaluation": "centre_every directions split",
+    "holdout": "fraction column values since file folder folds fold",
+    "secagg": "profile suite clip_grows l2_clip max_dropout_fraction",
+    "privacy": "epsilon delta protects mode clip",
+    "journal": "keep_updates keep_models",
+    "data": "scale",
+    "analysis": "min_cell quorum",
+    "measure": "question models metrics cohort quorum model_options wait_for_sites counts count_sites selected_sites",
+    "strategy": "server_learning_rate server_momentum tau second_moment_start beta_1 beta_2 bias_correction "
+    "trimmed_fraction control_clip num_malicious_sites num_selected_sites max_iterations smoothing weighted",
+    "task": "network centred normalisation classes size channels width window ground group frames exclude label_file "
+    "file_column label_column columns categories dates yes_no separator decimal header value_map censored totals_row "
+    "scale missing base text prompt prompt_template chat max_tokens rank alpha lora_factors target_modules dtype ridge "
+    "robust stratified family offset exposure site_effects by step until time event trees depth learning_rate bins "
+    "min_leaf l2 growth",
+}
+"""By table, the keys that are used wherever loading accepts them, although their effect may depend on the data."""
+
+
+def tables_of(config: Any) -> dict[str, Any]:
+    """Return the fields of a run file or scenario by name."""
+    return {field.name: getattr(config, field.name) for field in dataclasses.fields(config)}
+
+
+def ineffective(context: Context, written: Mapping[str, Any] | None, rules: Iterable[Rule]) -> list[str]:
+    """Return a warning for each key that is set and has no effect.
+
+    Args:
+        context: The loaded tables.
+        written: The values in the file by dotted key, if they are known.
+        rules: The rules to apply.
+    """
+    found: dict[str, str] = {}
+    for rule in rules:
+        for key in rule.keys.split():
+            table, _, name = key.partition(".")
+            scopes = {key: context}
+            if isinstance(entries := context[table], tuple):  # an array of tables: each entry is checked on its own
+                scopes = {
+                    f"{table}.{number}.{name}": Context({**context.tables, table: entry, "entries": entries})
+                    for number, entry in enumerate(entries)
+                }
+            for shown, scope in scopes.items():
+                is_off = (written or {}).get(f"{table}.method") == "none"
+                is_written = (written or {}).get(shown) and (scope[key] or is_off)  # a program may have unset it
+                if (is_written or _is_changed(scope[table], name)) and rule.applies(scope):
+                    found.setdefault(shown, f"{shown}{NO_EFFECT}{rule.cause}; {rule.fix}")
+    return list(found.values())
+
+
+def _is_changed(section: Any, key: str) -> bool:
+    if not dataclasses.is_dataclass(section):
+        return bool(section and (not key or section.get(key)))
+    field = next(field for field in dataclasses.fields(section) if DOCUMENTED_KEYS.get(field.name, field.name) == key)
+    value = getattr(section, field.name)
+    default = field.default_factory() if callable(field.default_factory) else field.default
+    is_count_of_one = isinstance(default, float) and type(value) is int and key == "cohort"
+    return is_count_of_one or (value != default and bool(value or default))
+
+
+def warnings(
+    config: RunConfig,
+    task: Outline,
+    written: Mapping[str, Any] | None = None,
+    *,
+    tables: Mapping[str, Any] | None = None,
+    rules: Iterable[Rule] = RULES,
+) -> list[str]:
+    """Return all warnings about a run's settings and its task's class. ``tables`` are those that a scenario adds."""
+    if config.measure:  # a query reuses the run file of a training run
+        return []
+    loaded = {**tables_of(config), **(tables or {})}
+    if config.evaluation.metrics == pooled.defaults(config.task):  # the task's default
+        loaded["evaluation"] = dataclasses.replace(config.evaluation, metrics=None)
+    found = [*ineffective(Context(loaded, task), written, rules), *task.warnings]
+    evaluation = with_task_directions(config, task).evaluation
+    if evaluation.best_by and (guess := _guess_warning(evaluation.best_by, evaluation.directions)):
+        found.append(f"evaluation.best_by: {guess}")
+    return found
+
+
+def with_task_directions(config: RunConfig, task: Outline) -> RunConfig:
+    """Add the task's directions to the run file's, so that readers of the journal do not need the task."""
+    if not task.directions or config.analysis:
+        return config
+    directions = {**task.directions, **(config.evaluation.directions or {})}
+    return dataclasses.replace(config, evaluation=dataclasses.replace(config.evaluation, directions=directions))

@@ -1,0 +1,179 @@
+"""What a custom task's class declares: its methods, and the directions of its metrics.
+
+The centre has no torch and never imports uploaded code, so it reads the source (``of_source``). A process that has
+created the task inspects the class (``of_task``), which also works in a notebook.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import dataclasses
+import difflib
+import functools
+import importlib.util
+import inspect
+import sys
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from types import CodeType, FunctionType
+from typing import Any
+
+from fl.config.names import printable
+from fl.tasks.base import Task
+
+DIRECTIONS = "metric_directions"
+
+OWN_PACKAGES = ("fl", "simulations", "server", "edge")
+
+SYNONYMS = {
+    **dict.fromkeys(("configure_optimizers", "get_optimizer", "make_optimizer"), "optimiser"),
+    **dict.fromkeys(("criterion", "loss_fn", "loss_function", "compute_loss", "training_step"), "loss"),
+    **dict.fromkeys(("eval_data", "val_data", "validation_data", "test_data"), "evaluation_data"),
+    **dict.fromkeys(("compute_metrics", "evaluate"), "metrics"),
+    "train": "fit",
+}
+"""The names that other frameworks give to the methods of ``Task``."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Outline:
+    """The names that a task's own classes define, its valid directions, and warnings about both."""
+
+    members: frozenset[str] = frozenset()
+    attributes: frozenset[str] = frozenset()
+    """The names that its code reads."""
+    directions: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    warnings: tuple[str, ...] = ()
+
+
+def custom_classes(task: Task) -> list[type]:
+    """Return the classes of a task that fedfleet does not provide, the most derived first."""
+    provided = (*OWN_PACKAGES, "abc", "typing", "builtins")
+    return [cls for cls in type(task).__mro__ if cls.__module__.partition(".")[0] not in provided]
+
+
+def names_in(code: CodeType) -> Iterator[str]:
+    """Yield the global names and attributes that a function uses, including its nested functions."""
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from names_in(constant)
+
+
+def referenced(function: FunctionType) -> Iterator[Any]:
+    """Yield the values that a function reads from its module, from other custom modules, and from its closure."""
+    names = list(dict.fromkeys(names_in(function.__code__)))
+    for value in (function.__globals__[name] for name in names if name in function.__globals__):
+        yield value
+        if inspect.ismodule(value) and _is_custom(value.__name__):
+            yield from (vars(value)[name] for name in names if name in vars(value))
+    for cell in function.__closure__ or ():
+        with contextlib.suppress(ValueError):  # not assigned yet
+            yield cell.cell_contents
+
+
+def definitions(roots: Iterable[Any]) -> Iterator[Any]:
+    """Yield the classes and functions outside of libraries that are reachable from some, in a fixed order."""
+    waiting, seen = list(roots), set[int]()
+    for value in waiting:
+        if isinstance(value, property | functools.cached_property | classmethod | staticmethod | functools.partial):
+            waiting += [getattr(value, name, None) for name in ("fget", "func", "__func__")]
+        elif callable(value) and id(value) not in seen:
+            seen.add(id(value))
+            waiting.append(inspect.getattr_static(value, "__wrapped__", None))
+            if isinstance(value, type | FunctionType) and _is_custom(value.__module__):
+                yield value
+                waiting += [*vars(value).values(), *value.__bases__] if isinstance(value, type) else referenced(value)
+
+
+def _is_custom(module: str | None) -> bool:
+    if not module or module.partition(".")[0] in (*OWN_PACKAGES, *sys.stdlib_module_names):
+        return False
+    return module == "__main__" or "-packages" not in (getattr(sys.modules.get(module), "__file__", None) or "")
+
+
+def of_task(task: Task, *methods: str) -> Outline:
+    """Inspect a task's class. With ``methods``, ``attributes`` has only the names that these use, also indirectly."""
+    classes, options = custom_classes(task), {field.name for field in dataclasses.fields(task)}
+    members = [(name, member) for cls in classes for name, member in vars(cls).items()]
+    used, before = set(methods), -1
+    while len(used) > before:
+        before, roots = len(used), [member for name, member in members if name in used or not methods]
+        functions = filter(inspect.isfunction, [*roots, *definitions(roots)])
+        used.update(name for function in functions for name in names_in(function.__code__))
+    return _outline([vars(cls).keys() - options for cls in classes], used, task.metric_directions)
+
+
+def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
+    """Read the class ``module:Class`` from its modules, by relative path, without executing them."""
+    try:
+        trees = {
+            path.removesuffix(".py").replace("/", "."): ast.parse(content)
+            for path, content in files.items()
+            if path.endswith(".py")
+        }
+        module, _, class_name = name.partition(":")
+        nodes = list(_class_and_bases(trees, module, class_name, set()))
+    except (SyntaxError, ValueError, ImportError, RecursionError, MemoryError):  # the sites report invalid code
+        return Outline()
+    classes = [dict(_members(node)) for node in nodes]
+    declared = next((members[DIRECTIONS] for members in classes if DIRECTIONS in members), None)
+    try:
+        directions = {} if declared is None else ast.literal_eval(declared)
+    except (ValueError, TypeError, RecursionError):
+        directions = None
+    used = {node.attr for tree in trees.values() for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
+    return _outline(classes, used, directions)
+
+
+def _class_and_bases(
+    trees: Mapping[str, ast.Module], module: str, name: str, seen: set[tuple[str, str]]
+) -> Iterator[ast.ClassDef]:
+    module = module if module in trees else f"{module}.__init__"
+    if module not in trees or (module, name) in seen:
+        return
+    seen.add((module, name))
+    first, _, rest = name.partition(".")
+    for node in reversed(trees[module].body):
+        if isinstance(node, ast.ClassDef) and node.name == name:
+            yield node
+            for base in node.bases:
+                yield from _class_and_bases(trees, module, ast.unparse(base), seen)
+            return
+        for alias in node.names if isinstance(node, ast.ImportFrom) else ():
+            if isinstance(node, ast.ImportFrom) and (alias.asname or alias.name) == first:
+                source = importlib.util.resolve_name("." * node.level + (node.module or ""), module.rpartition(".")[0])
+                name = ".".join(filter(None, (source, alias.name, rest)))
+    module, _, name = name.rpartition(".")
+    yield from _class_and_bases(trees, module, name, seen)
+
+
+def _members(node: ast.ClassDef) -> Iterator[tuple[str, ast.AST]]:
+    """Yield a class's methods and class variables, but not its options."""
+    for statement in node.body:
+        match statement:
+            case ast.FunctionDef(name=name):
+                yield name, statement
+            case ast.Assign(targets=[ast.Name(id=name)], value=value):
+                yield name, value
+            case ast.AnnAssign(target=ast.Name(id=name), value=ast.expr() as value) if name == DIRECTIONS:
+                yield name, value
+
+
+def _outline(classes: Sequence[Collection[str]], used: Collection[str], directions: object) -> Outline:
+    known, warnings = [name for name in vars(Task) if not name.startswith("_")], []
+    for members in classes:
+        for name in sorted(members):
+            if name.startswith("_") or name.isupper() or name in known or name in used:
+                continue
+            close = [SYNONYMS[name]] if name in SYNONYMS else difflib.get_close_matches(name.lower(), known, 1, 0.8)
+            if close and close[0] not in members:
+                warnings.append(f"the task defines {name}, which is never used; did you mean {close[0]}?")
+    items = directions.items() if isinstance(directions, Mapping) else ()
+    valid = {name: way for name, way in items if way in ("lower", "higher") and name == printable(str(name))}
+    if valid != directions:
+        warnings.append(
+            f'the task\'s {DIRECTIONS} must be a literal dict of "lower" or "higher", such as {{"mape": "lower"}}; '
+            "anything else in it is ignored"
+        )
+    return Outline(frozenset[str]().union(*classes), frozenset(used), valid, tuple(dict.fromkeys(warnings)))

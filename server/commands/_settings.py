@@ -1,0 +1,23 @@
+"""Prints what a run file's author should know before the run: settings without effect, and selected defaults."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from fl import console
+from fl.config import plugins
+from fl.runfile import RunConfig, _effects, privacy_defaults
+from fl.runfile._written import written_of
+from fl.tasks._outline import of_source
+
+
+def review(path: Path) -> list[str]:
+    """Print the notes and warnings about a run file, and return the printed lines."""
+    config = RunConfig.from_file(path)
+    name, written = config.task["name"], written_of(config)
+    task = of_source(name, plugins.local_module_files(name, path.resolve().parent))
+    lines = [f"note: {note}"] if (note := privacy_defaults._describe(config.to_dict(), written)) else []
+    lines += [f"warning: {warning}" for warning in _effects.warnings(config, task, written)]
+    for line in lines:
+        console.say(line)
+    return lines

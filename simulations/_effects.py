@@ -1,0 +1,170 @@
+"""Finds the keys of a scenario that have no effect in their context; see ``fl.runfile._effects``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from fl.runfile import _effects, privacy_defaults
+from fl.runfile._effects import Context, Rule
+from fl.runfile._written import written_of
+from fl.tasks import _outline
+from fl.tasks.base import Task
+from simulations.scenario import Scenario
+from simulations.world.population import read_fleet
+
+SPLIT = "split.kind split.alpha split.labels_per_site split.exponent split.minimum"
+
+
+def _split_rules() -> Iterator[Rule]:
+    keys = {"dirichlet": "split.alpha", "label": "split.labels_per_site", "quantity": "split.exponent"}
+    for chosen in ("iid", *keys):
+
+        def applies(c: Context, chosen: str = chosen) -> object:
+            return c["split.kind"] == chosen
+
+        cause = "the split is IID" if chosen == "iid" else f'split.kind is "{chosen}"'
+        for kind, key in keys.items():
+            if kind != chosen:
+                yield Rule(key, applies, cause, f'{key} needs split.kind = "{kind}"')
+
+
+def _samples(c: Context) -> object:
+    entries = read_fleet(Path(c["population.fleet"])).values() if c["population.fleet"] else ()
+    return c["population.examples"] or any("examples" in entry for entry in entries)
+
+
+RULES = (
+    Rule("run.dataset", lambda c: True, "simulated sites have no named datasets", "population.data sets their data"),
+    Rule(
+        "round.deadline_s round.deadline_min_s round.deadline_max_s round.deadline_factor round.linger_s "
+        "round.rejoin_s secagg.stage_deadline_s",
+        lambda c: not c["is_timed"],
+        "nothing takes time in this simulation",
+        "add [[devices]] or [[links]]",
+    ),
+    Rule(
+        "round.count_late",
+        lambda c: not (c["is_timed"] or c["round.over_selection"]),
+        "no update is late in this simulation",
+        "add [[devices]] or [[links]]",
+    ),
+    Rule(
+        "round.open_for_s",
+        lambda c: not any(device.hours for device in c["devices"]),
+        "no simulated site has a training window",
+        "set devices.hours",
+    ),
+    # [population] and [split]
+    Rule(
+        "task.path",
+        lambda c: c.is_task() and c["population.data"] and not (c.is_task("images") and not c["task.classes"]),
+        "population.data replaces the task's dataset",
+    ),
+    Rule(
+        "population.sites",
+        lambda c: c["population.fleet"] or c["population.data"] or c["population.column"],
+        "population.fleet, population.data or population.column names the sites",
+        "population.include chooses among them",
+    ),
+    Rule(
+        "population.seed",
+        lambda c: not (c["split"] or c["devices"] or c["links"] or c["hostile"] or _samples(c)),
+        "nothing is assigned to the sites at random",
+        "add [split]",
+    ),
+    Rule(SPLIT, lambda c: c["population.data"], "each site has its own data in population.data"),
+    Rule(SPLIT, _samples, "each site samples its own examples", "population.label_alpha makes them non-IID"),
+    *_split_rules(),
+    # [[devices]], [[links]] and [faults]
+    Rule("devices.share", lambda c: len(c["entries"]) == 1 != c["devices.share"], "all sites get the only device"),
+    Rule("links.share", lambda c: len(c["entries"]) == 1 != c["links.share"], "all sites get the only link"),
+    Rule(
+        "devices.utc_offset_h",
+        lambda c: len(set(c["devices"].by_hour())) == 1,
+        "the availability is the same in every hour",
+    ),
+    Rule(
+        "faults.straggler_share faults.straggler_factor faults.jitter",
+        lambda c: not c["devices"],
+        "training takes no simulated time",
+        "add [[devices]]",
+    ),
+    Rule(
+        "faults.straggler_factor",
+        lambda c: not c["faults.straggler_share"],
+        "no site is a straggler",
+        "set faults.straggler_share",
+    ),
+    # [[hostile]]
+    Rule("hostile.factor", lambda c: c["hostile.kind"] in ("label_flip", "free_rider"), "this attack has no factor"),
+    Rule("hostile.source", lambda c: c["hostile.kind"] != "label_flip", "only label_flip uses it"),
+    Rule(
+        "hostile.target",
+        lambda c: (
+            c["hostile.kind"] != "backdoor" and (c["hostile.kind"] != "label_flip" or c["hostile.source"] is None)
+        ),
+        "only backdoor, and label_flip with a source, use it",
+    ),
+    Rule("hostile.marked_share", lambda c: c["hostile.kind"] != "backdoor", "only backdoor uses it"),
+    Rule(
+        "hostile.from_round",
+        lambda c: c["hostile.from_round"] > 1 and not c["hostile.changes_update"],
+        "data is poisoned from the first round",
+    ),
+    Rule(
+        "hostile.kind",
+        lambda c: c["hostile.from_round"] > c["run.rounds"] and c["hostile.kind"] not in ("label_flip", "backdoor"),
+        "the run ends before the attack starts",
+        "lower hostile.from_round",
+    ),
+    # [engine]
+    Rule(
+        "engine.mode",
+        lambda c: c["engine.mode"] in ("pool", "vectorised") and (c["privacy"] or c["round.work"] == "equal_time"),
+        'with [privacy] or round.work = "equal_time", the sites run in this process',
+    ),
+    Rule(
+        "engine.workers engine.width engine.compile",
+        lambda c: c["privacy"] or c["analysis"] or c["round.work"] == "equal_time",
+        'in an analysis, with [privacy] or with round.work = "equal_time", the sites run in this process',
+    ),
+    Rule(
+        "engine.mode engine.width engine.compile",
+        lambda c: c["engine.mode"] == "vectorised" and (c["secagg"] or c["round.encoding"] not in (None, "float32")),
+        "masked and 16-bit updates are not vectorised",
+    ),
+    Rule(
+        "engine.width engine.compile",
+        lambda c: c["engine.mode"] in ("sequential", "pool"),
+        'it needs engine.mode = "vectorised"',
+    ),
+    Rule(
+        "engine.workers",
+        lambda c: c["engine.mode"] == "sequential" and c["engine.workers"] > 1 and not c["is_on_ray"],
+        'engine.mode is "sequential"',
+    ),
+    *_effects.RULES,
+)
+
+ALWAYS = {
+    "population": "examples label_alpha fleet data column include pooled",
+    "devices": "name samples_per_s watts availability hours",
+    "links": "name down_mbit_s up_mbit_s latency_ms",
+    "faults": "dropout crash",
+    "hostile": "share",
+    "scenario": "title description expect",
+    "sweep": "seeds axes",
+}
+
+
+def warnings(scenario: Scenario, task: Task, *, is_on_ray: bool = False) -> list[str]:
+    """Return all warnings about a scenario's settings and its task's class."""
+    tables = {**_effects.tables_of(scenario), "is_timed": scenario.is_timed, "is_on_ray": is_on_ray}
+    written = written_of(scenario.defaulted)
+    return _effects.warnings(scenario.config, _outline.of_task(task), written, tables=tables, rules=RULES)
+
+
+def privacy_note(scenario: Scenario) -> str | None:
+    """Name the defaults that ``[privacy]`` selected."""
+    return privacy_defaults._describe(scenario.config.to_dict(), written_of(scenario.defaulted))

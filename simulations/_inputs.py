@@ -1,0 +1,245 @@
+"""Digests of the code and data of a simulation, which reveal a stale result and sites with identical data.
+
+The configuration in a journal only names the task and its data. ``inputs.json`` next to it has their digests from the
+start of the run, and they are compared whenever the journal is reused.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import dataclasses
+import hashlib
+import inspect
+import io
+import json
+import os
+import sys
+import weakref
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from types import CodeType
+from typing import Any
+
+from fl.config import plugins
+from fl.data import data_warnings
+from fl.errors import ConfigError
+from fl.journal.event_log import EVENTS
+from fl.queries.evaluation import SelfEvaluating
+from fl.report.formatting import names
+from fl.system.files import write_atomic
+from fl.tasks import _outline, fingerprints
+from fl.tasks.base import Task
+from fl.tasks.site import use_site
+from simulations.engine.process import is_fork_safe, run_in_child
+from simulations.scenario import Scenario
+from simulations.world.population import site_paths
+
+FILE = "inputs.json"
+
+MAX_SITES, MAX_EXAMPLES = 16, 256
+"""A custom task's datasets are read at this many sites; of one that loads examples one by one, this many are read."""
+
+MAX_READ_BYTES = 64 << 20
+"""Beyond this many bytes of a path, a file is represented by its size and modification time."""
+
+SUBJECTS = {
+    "task": "the task's code",
+    "strategy": "the strategy's code",
+    "files": "the data",
+    "datasets": "the data",
+    "initial_model": "the initial model",
+    "sites": "the number of sites",
+    "noise": "the argument noise",
+}
+
+_first_sources: weakref.WeakKeyDictionary[type, str] = weakref.WeakKeyDictionary()
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Inputs:
+    """A run's digests by key of ``SUBJECTS``, and the warnings that computing them gave."""
+
+    digests: Mapping[str, str]
+    warnings: tuple[str, ...]
+
+    @classmethod
+    def of(cls, scenario: Scenario, task: Task, search_path: Path | None, *, noise: bool = True) -> Inputs:
+        """Compute the digests, without changing the task's state."""
+        config, population, warnings = scenario.config, scenario.population, list[str]()
+        folders = site_paths(Path(population.data)) if population.data else {}
+        by_site = {site: _path_digest(path) for site, path in folders.items() if site in (population.include or [site])}
+        paths = [value for field in dataclasses.fields(task) if isinstance(value := getattr(task, field.name), Path)]
+        paths += [Path(population.fleet)] if population.fleet else []
+        digests = {"files": _digest([by_site, *map(_path_digest, paths)]), "noise": str(noise or not config.privacy)}
+        if population.is_numbered:
+            digests["sites"] = str(population.sites)
+        if config.run.initial_model and (model := Path(config.run.initial_model)).exists():
+            digests["initial_model"] = _path_digest(model)
+        if ":" in (strategy := config.strategy["name"]):
+            module = plugins.import_module(strategy, "strategy", search_path, ConfigError)
+            if isinstance(found := getattr(module, strategy.partition(":")[2], None), type):
+                digests["strategy"] = _code_digest(found, warnings)
+        if _outline.custom_classes(task):
+            digests["task"] = _code_digest(type(task), warnings)
+            datasets = _dataset_digests(scenario, task)
+            digests |= {"datasets": _digest(datasets.items())} if datasets else {}
+            by_site = {site: trained for site, (trained, _) in datasets.items() if trained}
+            if leaking := [site for site, (_, tested) in datasets.items() if tested in by_site.values()]:
+                warnings.append(
+                    f"the evaluation set of {names(leaking, 3)} is identical to a training set, so the metrics are "
+                    "those of training data; return held-out examples from evaluation_data"
+                )
+        first_with: dict[str, str] = {}
+        copies = [site for site, digest in by_site.items() if first_with.setdefault(digest, site) != site]
+        if copies and not population.examples:  # sampled sites may coincide
+            same = [site for site, digest in by_site.items() if digest == by_site[copies[0]]]
+            fix = "use the argument site in train_data" if "task" in digests else "check population.data"
+            warnings.append(f"{names(same, 3)} have identical training data; {fix}")
+        return cls(digests, tuple(dict.fromkeys(warnings)))
+
+    def record(self, directory: Path) -> None:
+        """Store the digests in a journal."""
+        write_atomic(directory / FILE, json.dumps(self.digests, indent=2, sort_keys=True) + "\n")
+
+    def changes(self, directory: Path) -> list[str]:
+        """Return a warning if a journal's rounds were computed from other inputs, or if that is unknown."""
+        try:
+            stored = dict(json.loads((directory / FILE).read_bytes()))
+        except (OSError, ValueError, TypeError):
+            return ["the journal has no digests of its code and data, so its stored result may be stale"]
+        changed = list({SUBJECTS[key]: 0 for key, digest in self.digests.items() if stored.get(key, digest) != digest})
+        what = f"{' and '.join(changed)} changed since this run started"
+        return [f"the stored result is stale: {what}; use a new directory to run it again"] if changed else []
+
+
+def _digest(parts: Iterable[object]) -> str:
+    return hashlib.sha256(repr(list(parts)).encode()).hexdigest()
+
+
+# ---- data ----
+
+
+def _path_digest(root: Path) -> str:
+    """Digest a file, or a directory without its hidden entries and journals."""
+    paths, parts, left_bytes, seen = [root], list[object](), MAX_READ_BYTES, set[str]()
+    for folder, folders, files in os.walk(root, followlinks=True):
+        if EVENTS in files or (real := os.path.realpath(folder)) in seen:
+            folders.clear()
+            continue
+        seen.add(real)
+        folders[:] = sorted(name for name in folders if not name.startswith((".", "__")))
+        paths += [Path(folder, name) for name in sorted(files) if not name.startswith(".")]
+    for path in filter(os.path.isfile, paths):
+        with contextlib.suppress(OSError):  # the run reports a file that it needs and cannot read
+            status = path.stat()
+            left_bytes -= status.st_size
+            content = hashlib.sha256(path.read_bytes()).digest() if left_bytes >= 0 else status.st_mtime_ns
+            parts.append((str(path.relative_to(root)), status.st_size, content))
+    return _digest(parts)
+
+
+def _dataset_digests(scenario: Scenario, task: Task) -> dict[str, tuple[str, str]]:
+    """Digest the first sites' training and evaluation sets in a fork, because reading may change the task's state."""
+    if isinstance(task, SelfEvaluating) or not is_fork_safe():
+        return {}
+    import torch
+
+    from fl.tasks.trainer.determinism import deterministic
+    from simulations.engine.equivalence import WRITERS
+
+    if _outline.of_task(task, "train_data", "evaluation_data").attributes & WRITERS:  # a fork shares the files
+        return {}
+
+    def read() -> dict[str, tuple[str, str]]:
+        found = {}
+        with (
+            contextlib.redirect_stdout(io.StringIO()),
+            contextlib.redirect_stderr(io.StringIO()),
+            data_warnings.collect(),
+            deterministic(0, torch.device("cpu"), cpu_threads=1),
+        ):
+            population = scenario.create_population(task)
+            for name in population.names[:MAX_SITES]:
+                with contextlib.suppress(Exception), use_site(site := population.site(name)):  # the site reports it
+                    found[name] = _dataset_digest(task.train_data(site)), _dataset_digest(task.evaluation_data(site))
+        return found
+
+    try:
+        return run_in_child(read)
+    except (EOFError, OSError, AssertionError):  # the task ended the child, or this process may not have one
+        return {}
+
+
+def _dataset_digest(dataset: Any) -> str:
+    import torch
+    from torch.utils.data import Subset, TensorDataset
+
+    from fl.tasks.trainer.determinism import deterministic
+
+    if not (size := len(dataset)):
+        return ""
+    if type(dataset) is Subset and type(dataset.dataset) is TensorDataset:
+        dataset = TensorDataset(*dataset.dataset[torch.as_tensor(dataset.indices)])
+    if type(dataset) is TensorDataset:
+        return fingerprints._digest(dataset)
+    with deterministic(0, torch.device("cpu"), cpu_threads=1):  # the same random transforms for every dataset
+        indices = range(0, size, -(-size // MAX_EXAMPLES))
+        return _digest([size, *(fingerprints._digest([dataset[index]]) for index in indices)])
+
+
+# ---- code ----
+
+
+def _code_digest(cls: type, warnings: list[str]) -> str:
+    """Digest the source files behind a class, and those of its definitions that a notebook or script holds."""
+    definitions = list(_outline.definitions([cls]))
+    sources: dict[str, bytes] = {}
+    for name in {definition.__module__ for definition in definitions} - {"__main__"}:
+        if file := getattr(sys.modules.get(name), "__file__", None):
+            _add_sources(Path(file).parents[name.count(".") + file.endswith("__init__.py")], name, sources)
+    on_disk = _digest(sorted(sources.items()))
+    if (imported := _first_sources.setdefault(cls, on_disk)) != on_disk:
+        warnings.append(
+            f"the code of {cls.__module__}:{cls.__name__} changed after it was imported, and Python still runs the old "
+            "code; restart Python, or use importlib.reload"
+        )
+    in_memory = (definition for definition in definitions if definition.__module__ not in sources)
+    return _digest([imported, on_disk, *(part for definition in in_memory for part in _content(definition))])
+
+
+def _add_sources(root: Path, module: str, sources: dict[str, bytes]) -> None:
+    """Add a module, and the modules below the same directory that it imports."""
+    stem = root.joinpath(*module.split("."))
+    path = next((path for path in (stem / "__init__.py", Path(f"{stem}.py")) if path.is_file()), None)
+    if path is None or module in sources or module.partition(".")[0] in _outline.OWN_PACKAGES:
+        return
+    with contextlib.suppress(OSError, SyntaxError, ValueError):
+        sources[module] = path.read_bytes()
+        for node in ast.walk(ast.parse(sources[module])):
+            imported = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
+            if isinstance(node, ast.ImportFrom):
+                package = ".".join(filter(None, (*path.relative_to(root).parts[: -node.level], node.module)))
+                imported = [package, *(f"{package}.{alias.name}" for alias in node.names)]
+            for name in filter(None, imported):
+                _add_sources(root, name, sources)
+
+
+def _content(value: Any) -> Iterator[object]:
+    """Yield the instructions and constants of a definition, without its position in a file or cell."""
+    parts: Iterable[Any] = ()
+    if isinstance(value, CodeType):
+        yield value.co_code, value.co_names
+        parts = value.co_consts
+    elif inspect.isfunction(value):
+        read = [found for found in _outline.referenced(value) if not callable(found)]
+        parts = (value.__code__, value.__defaults__, value.__kwdefaults__, *read)
+    elif isinstance(value, type):
+        parts = [part for pair in vars(value).items() if not pair[0].startswith("__") for part in pair]
+    elif isinstance(value, frozenset | set):
+        yield sorted(repr(list(_content(part))) for part in value)
+    elif isinstance(value, str | bytes | int | float | tuple | list | dict):
+        with contextlib.suppress(TypeError, ValueError):  # only plain data: a cache of tensors is not code
+            yield json.dumps(value) if value or not isinstance(value, list | dict) else ""
+    for part in parts:
+        yield from () if callable(part) else filter(None, _content(part))

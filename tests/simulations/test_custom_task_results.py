@@ -1,0 +1,199 @@
+"""Custom tasks that are not classifiers, that declare directions, or that change between two runs."""
+
+import sys
+import types
+
+import pytest
+import torch
+
+from fl.runfile import RunConfig
+from fl.tasks import _outline, registry
+from simulations import Scenario, simulate
+from simulations.commands.sweep import run_variants
+from simulations.outcome import Outcome
+from simulations.report.comparison import compare
+from simulations.report.find import find
+from simulations.report.tables import comparison_table
+
+SOURCE = """
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+from fl import Task
+
+WIDTH, ROWS = 2, torch.randn(16, 24, 2, generator=torch.Generator().manual_seed(1))
+
+class Signs(Task):
+    def model(self):
+        return nn.Linear(2, WIDTH)
+    def part(self, number):
+        return TensorDataset(ROWS[number], (ROWS[number, :, 0] > 0).long())
+    def train_data(self, site):
+        return self.part(site.partition_id)
+    def evaluation_data(self, site):
+        return self.part(8 + site.partition_id)
+
+class OneOutput(Signs):
+    def model(self):
+        return nn.Linear(2, 1)
+    def loss(self, model, x, y):
+        return ((model(x)[:, 0] - y) ** 2).mean()
+
+class Gap(OneOutput):
+    metric_directions = {"gap": "lower"}
+    def metrics(self, outputs, targets):
+        return {"gap": ((outputs[:, 0] - targets) ** 2).mean().item()}
+
+class Careless(Gap):
+    def part(self, number):
+        return super().part(0)
+    def optimizer(self, parameters, training): ...
+"""
+
+
+@pytest.fixture
+def notebook(monkeypatch):
+    """A module without a file."""
+    module = types.ModuleType("signs")
+    monkeypatch.setitem(sys.modules, "signs", module)
+    exec(SOURCE, vars(module))
+    return vars(module)
+
+
+def scenario_of(name, module="signs", **tables):
+    base = {"task": {"name": f"{module}:{name}"}, "run": {"rounds": 4}, "population": {"sites": 3}}
+    return Scenario.from_dict(base | {"engine": {"mode": "sequential"}} | tables)
+
+
+SCORES = torch.tensor([[2.0, 1.0], [0.0, 1.0], [0.0, 1.0], [3.0, 1.0]])
+LABELS = torch.tensor([0, 1, 1, 1])
+
+
+@pytest.mark.parametrize(
+    ("outputs", "targets", "accuracy"),
+    [
+        (SCORES, LABELS, 0.75),
+        (SCORES, LABELS[:, None], 0.75),
+        (SCORES.T[None], LABELS[None], 0.75),
+        (SCORES.T[None], torch.tensor([[0, 1, -100, -100]]), 1.0),
+        (SCORES[:, :1], LABELS, None),
+        (SCORES[:, 0], LABELS, None),
+        (SCORES, SCORES, None),
+        (SCORES, LABELS.float(), None),
+        (SCORES[:2], torch.eye(2).long(), None),
+        ((SCORES, SCORES), LABELS, None),
+        (SCORES, {"label": LABELS}, None),
+    ],
+)
+def test_only_class_scores_with_labels_have_an_accuracy(notebook, outputs, targets, accuracy):
+    assert notebook["Signs"]().metrics(outputs, targets).get("accuracy") == accuracy
+
+
+@pytest.mark.variant
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {},
+        {"engine": {"mode": "vectorised"}},
+        {"secagg": {}},
+        {"secagg": {}, "privacy": {"epsilon": 8}},
+        {"privacy": {"epsilon": 8, "mode": "local"}},
+        {"privacy": {"epsilon": 8, "mode": "local"}, "engine": {}},
+    ],
+)
+def test_a_task_with_only_its_own_loss_reports_only_that(notebook, tmp_path, tables):
+    entry = simulate(scenario_of("OneOutput", **tables), tmp_path / "run").round(2)
+    assert list(entry.evaluated["sites"].metrics) == ["loss"]
+    assert "accuracy" not in entry.committed.metrics
+
+
+@pytest.mark.variant
+@pytest.mark.parametrize(("declared", "best", "worst"), [({}, min, max), ({"gap": "higher"}, max, min)])
+def test_a_direction_decides_the_kept_model_and_the_worst_site(notebook, tmp_path, declared, best, worst):
+    evaluation, journal = {"best_by": "gap", "directions": declared}, {"keep_best": True, "keep_models": 1}
+    scenario = scenario_of("Gap", evaluation=evaluation, journal=journal)
+    state = simulate(scenario, tmp_path / "run")
+    gaps = {number: state.round(number).evaluated["sites"].metrics["gap"] for number in range(1, 5)}
+    found = Outcome.of(state.directory, state, scenario).summary.best
+    assert (found.round, found.kept, found.guessed_direction) == (best(gaps, key=gaps.get), True, None)
+    assert len(list(state.directory.glob("rounds/*/model.safetensors"))) == len({found.round, 4})
+    [line] = compare(find([state.directory]), metric="gap").lines
+    assert line.worst_decile.mean == worst(it.metrics["gap"] for it in state.round(4).evaluation.landed.values())
+    assert simulate(scenario, tmp_path / "run").warnings == []
+
+
+def test_a_guessed_direction_is_shown_as_a_guess(notebook, tmp_path):
+    del notebook["Gap"].metric_directions
+    state = simulate(scenario := scenario_of("Gap", evaluation={"best_by": "gap"}), tmp_path / "run")
+    assert "set evaluation.directions.gap" in state.warnings[0]
+    assert "guessing that higher is better" in str(Outcome.of(state.directory, state, scenario).summary.best)
+
+
+@pytest.mark.parametrize("header", ["from .base import Careless as B", "from pack.base import Careless as B"])
+def test_the_centre_reads_from_the_source_what_the_class_declares(notebook, header):
+    files = {"pack/base.py": SOURCE.encode(), "pack/__init__.py": f"{header}\nclass Mine(B): ...".encode()}
+    for outline in (_outline.of_source("pack:Mine", files), _outline.of_task(registry.create("signs:Careless", {}))):
+        assert outline.directions == {"gap": "lower"}
+        assert outline.warnings == ("the task defines optimizer, which is never used; did you mean optimiser?",)
+
+
+def test_identical_datasets_give_warnings(notebook, tmp_path):
+    _, leak, copies = simulate(scenario_of("Careless"), tmp_path / "run").warnings
+    assert "is identical to a training set" in leak
+    assert "site-1, site-2, site-3 have identical training data" in copies
+
+
+@pytest.mark.variant
+@pytest.mark.parametrize(
+    ("cell", "changed"),
+    [
+        ("\n\n" + SOURCE, None),
+        (SOURCE.replace("2, WIDTH)", "2, WIDTH, bias=False)"), "the task's code"),
+        ("WIDTH = 3", "the task's code"),
+        ("ROWS[2, 5, 1] = 0", "the data"),
+    ],
+    ids=["same", "method", "constant", "data"],
+)
+def test_a_stored_result_says_what_changed_in_a_notebook(notebook, tmp_path, caplog, cell, changed):
+    simulate(scenario_of("Signs"), tmp_path / "run")
+    exec(cell, notebook)
+    warnings = simulate(scenario_of("Signs"), tmp_path / "run").warnings
+    assert "returning its stored result" in caplog.text
+    assert [f"stale: {changed} changed" in warning for warning in warnings] == [True] * bool(changed)
+
+
+@pytest.mark.variant
+def test_a_corrected_table_makes_a_stored_result_stale(tmp_path):
+    (table := tmp_path / "rows.csv").write_text("a,y\n" + "".join(f"{row},{row % 2}\n" for row in range(90)))
+    task = {"name": "tabular", "path": str(table), "columns": ["a"], "target": "y", "classes": [0, 1]}
+    assert simulate(scenario_of("", task=task), tmp_path / "run").warnings == []
+    table.write_text(table.read_text().replace("44,0", "44,1"))
+    assert "stale: the data changed" in simulate(scenario_of("", task=task), tmp_path / "run").warnings[0]
+
+
+@pytest.mark.variant
+def test_a_sweep_compares_personalised_models_and_notices_an_edited_helper_module(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "swept.py").write_text(SOURCE + "import swept_helper")
+    (tmp_path / "swept_helper.py").write_text("A = 1")
+    sweep = {"personalisation": [{}, {"method": "finetune"}]}
+    variants = scenario_of("Signs", "swept", sweep=sweep, faults={"straggler_factor": 2}).variants()
+    results = run_variants(variants, tmp_path / "runs", tmp_path, jobs=1, quiet=True)
+    plain, tuned = (results[variant.name].figures for variant in variants)
+    comparison = compare(find([tmp_path / "runs"]), metric="personalised_loss")
+    assert {line.variant.label: line.final["personalised_loss"].mean for line in comparison.lines} == {
+        "no personalisation": plain["loss"],
+        "method finetune": tuned["personalised_loss"],
+    }
+    assert [row[-1] for row in comparison_table(comparison).rows] == ["faults.straggler_factor"] * 2
+    (tmp_path / "swept_helper.py").write_text("A = 2")
+    for outcome in run_variants(variants, tmp_path / "runs", tmp_path, jobs=1, quiet=True).values():
+        assert "stale: the task's code changed" in outcome.summary.run_warnings[0]
+
+
+@pytest.mark.variant
+def test_an_explicit_number_of_sites_applies(notebook, tmp_path):
+    assert len(simulate(scenario_of("Signs"), tmp_path / "scenario", sites=5).trained) == 5
+    config = RunConfig.from_dict({"task": {"name": "signs:Signs"}, "run": {"rounds": 1}})
+    assert len(simulate(config, tmp_path / "run").trained) == 3
+    assert "the number of sites" in simulate(config, tmp_path / "run", sites=5).warnings[0]
