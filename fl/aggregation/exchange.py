@@ -108,6 +108,8 @@ class Exchange:
         self._only = frozenset(config.sites)
         self.on_late_reply: Callable[[Reply], bool] = lambda reply: False
         """Called for each late reply; returns whether it counts as the site's update for the open round."""
+        self.screen: Callable[[Reply], Reply] = lambda reply: reply
+        """Called for each reply before it is used; it may add warnings, or turn the reply into a failure."""
         self._checked_s, self._open_checks = -math.inf, Counter[str]()
         self.agreed: Mapping[str, Any] = {}
         """Overrides of the run file's ``[task]`` that all sites apply; see ``fl.workflows.standardisation``."""
@@ -380,7 +382,7 @@ class Exchange:
             self.journal.clock.sleep(seconds)
             return
         for reply in self.sites.replies(seconds):
-            self._handle_other(self._unless_outdated(reply))
+            self._handle_other(self._unless_outdated(self.screen(reply)))
 
     def _unless_outdated(self, reply: Reply) -> Reply:
         """Turn the result of a site that ignores ``[holdout]``, and so splits by position, into a failure."""
@@ -559,7 +561,7 @@ class Exchange:
             left_s = (window.left_s if waiting else 0.0) if read_until_s is None else read_until_s - clock.unix_time()
             if left_s <= 0:
                 return
-            for reply in map(self._unless_outdated, self.sites.replies(min(clock.poll_s, left_s))):
+            for reply in map(self._unless_outdated, map(self.screen, self.sites.replies(min(clock.poll_s, left_s)))):
                 if reply.request is not request and reply.request != request:
                     if self._handle_other(reply) and request.phase == "train":
                         waiting.discard(reply.site)

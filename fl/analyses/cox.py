@@ -163,6 +163,7 @@ class Cox(TimeToEvent):
         concordant, comparable = diagnostics["pairs"]
         summary: dict[str, Any] = {"events": events, "log_likelihood": -solution.loss}
         notes = [
+            *self._event_notes(has_censoring=events < diagnostics.rows),
             "Stratified by site: each site has its own baseline hazard. Tied times use Efron's approximation.",
             "The C-index compares rows of the same site. It describes the fitted rows, so it is optimistic.",
         ]

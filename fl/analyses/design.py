@@ -240,8 +240,10 @@ class Basis:
 
     def notes(self, solution: Solution) -> list[str]:
         """Return notes on dropped terms, replaced reference levels and numerical accuracy."""
-        is_aliased_T = solution.is_aliased_P[len(solution.is_aliased_P) - len(self) :]
-        within = "" if len(solution.is_aliased_P) > len(self) else ", or constant, within sites"
+        intercepts = len(solution.is_aliased_P) - len(self)
+        is_near_T = solution._nearly_aliased()[intercepts:]
+        is_aliased_T = solution.is_aliased_P[intercepts:] & ~is_near_T
+        within = "" if intercepts else ", or constant, within sites"
         present = {*self.terms, *self.references}
         absent = [term for term in self.design.terms if term not in present]
         dropped = {
@@ -252,6 +254,12 @@ class Basis:
             ],
         }
         notes = [f"Dropped as aliased, {reason}: {', '.join(names)}." for reason, names in dropped.items() if names]
+        if near := [name for name, is_near in zip(self.names, is_near_T, strict=True) if is_near]:
+            notes.append(
+                f"Dropped as nearly, but not exactly, collinear with earlier terms{within}: {', '.join(near)}. The "
+                "full model may fit better. Centring a column before taking its powers or products, as in year - 2015, "
+                "lets such terms be estimated."
+            )
         notes += [
             f"The first level of {term.column} has no rows, so {term.name} is the reference."
             for term in self.references

@@ -23,6 +23,7 @@ from fl.analyses.glm_options import GLMOptions
 from fl.analyses.steps import Fit, FitOptions, Step, Total
 from fl.arrays import F64
 from fl.data import tables
+from fl.data.tables import _yes_no
 from fl.errors import RunError
 from fl.system.text import counted
 
@@ -235,7 +236,7 @@ def _summarise(problem: _Problem, solution: newton.Solution) -> dict[str, Any]:
 def _describe_model(problem: _Problem) -> Iterator[str]:
     task = problem.task
     if task.family == "binomial":
-        yield f"The event is {task.target} = {tables.as_text(task.classes[1])}."
+        yield _yes_no.describe(task.target, task.value_map, task.classes)
     if task.exposure:
         yield f"Rates are per unit of {task.exposure}, whose logarithm is the offset."
     if task.offset:

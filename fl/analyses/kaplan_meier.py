@@ -141,14 +141,27 @@ class KaplanMeier(TimeToEvent):
                 for name, rows, events, curve in zip(names, rows_G, events_G, curves, strict=True)
             ],
         }
-        notes = [self._grid_note(), *self._group_notes(rows_G, events_G)]
+        bounds = [curve.median_from not in (None, curve.medians["median"]) for curve in curves]
+        if any(bounds):
+            for row, is_bound in zip(found["groups"], bounds, strict=True):
+                row["note"] = "median is an upper bound" if is_bound else ""
+        notes = [self._grid_note(), *self._event_notes(has_censoring=bool(censored_GT.any()))]
+        if censored_GT[:, -1].any() and not censored_GT[:, :-1].any():
+            notes.append(f"No row is censored before {self.until:.15g}.")
+        notes += self._group_notes(rows_G, events_G)
         if any(curve.is_merged for curve in curves):
             notes += _output_control_notes(options.min_cell)
         notes += [
             f"The median{self._in_group(name)} lies between {curve.median_from:.15g} and the value shown, because "
             f"fewer than {options.min_cell} events lie on one side of it."
+            for name, curve, is_bound in zip(names, curves, bounds, strict=True)
+            if is_bound
+        ]
+        notes += [
+            f"Survival{self._in_group(name)} is exactly 0.5 at the median, which is the first time with a survival of "
+            "at most 0.5. R reports the midpoint between that time and the next event."
             for name, curve in zip(names, curves, strict=True)
-            if curve.median_from is not None
+            if any(abs(row["survival"] - 0.5) <= 1e-12 for row in curve.rows)
         ]
         if len(names) > 1:
             pooled = log_rank.chi_squared_test(*log_rank.sums_of_counts(events_GT, at_risk_GT))
@@ -178,7 +191,9 @@ class KaplanMeier(TimeToEvent):
         """Return curves and medians without bands or tests. The noise takes the place of output control."""
         estimates = private_survival.estimate_curves(self._title(), self.grid(), self.group_names(), sum_P, noise)
         weighted = ["If patients are protected, all rows of a patient together count as one."] if self.group else []
-        return dataclasses.replace(estimates, notes=[self._grid_note(), *weighted, *estimates.notes])
+        return dataclasses.replace(
+            estimates, notes=[self._grid_note(), *self._event_notes(), *weighted, *estimates.notes]
+        )
 
     def _title(self) -> str:
         return f"Kaplan-Meier estimate of the time to {self.event}" + (f", by {self.by}" if self.by else "")

@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.analyses import distributions
+from fl.analyses.time_grid import _merge_ties
 from fl.arrays import F64
 
 RANK_TOLERANCE = 1e-10
@@ -31,6 +32,7 @@ def sums_of_counts(events_GT: npt.NDArray[Any], at_risk_GT: npt.NDArray[Any]) ->
 
 def sums_of_rows(time_N: F64, is_event_N: npt.NDArray[np.bool_], group_N: F64, groups: int) -> tuple[F64, F64]:
     """As ``sums_of_counts``, from the exact times of one stratum."""
+    time_N = _merge_ties(time_N)
     times_T = np.unique(time_N[is_event_N])
     events_GT, at_risk_GT = np.zeros((2, groups, len(times_T)), np.int32)
     for group in range(groups):

@@ -85,6 +85,16 @@ class Solution:
         """The number of estimated parameters."""
         return int((~self.is_aliased_P).sum())
 
+    def _nearly_aliased(self) -> npt.NDArray[np.bool_]:
+        """Return a mask of the dropped parameters that are not exact combinations of the others.
+
+        A pivot is the square of a term's independent part, and so is lost in rounding errors long before its score is.
+        """
+        gradient_P, hessian_PP = self.last.gradient_P, self.last.hessian_PP
+        score_P = gradient_P - hessian_PP @ (self.covariance_PP @ gradient_P)
+        is_near_P: npt.NDArray[np.bool_] = score_P**2 > 1e-22 * np.diag(hessian_PP).max(initial=1)
+        return self.is_aliased_P & is_near_P
+
 
 def fields(parameters: int) -> dict[str, Field]:
     """Return the fields of one evaluation."""
@@ -175,7 +185,7 @@ def minimise(
         raise RunError(
             f"{_leading(names, is_needed_P.astype(np.float64))} cannot be estimated accurately: nearly collinear with "
             "other terms, or dominated by a few rows",
-            hint="remove such columns or set task.ridge; fl data describe RUN.toml shows extreme values",
+            hint="centre or remove such columns, or set task.ridge; fl data describe RUN.toml shows extreme values",
         )
     covariance_PP = np.zeros_like(first.hessian_PP)
     covariance_PP[block] = inverse_AA

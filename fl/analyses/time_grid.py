@@ -19,7 +19,21 @@ MAX_GROUPS, MAX_INTERVALS = 50, 100_000
 """``MAX_INTERVALS`` limits the intervals of all groups together."""
 
 TOLERANCE = 1e-12
-"""A time within this relative distance of a grid time is that time, although 2.1 / 0.3 is above 7 in floating point."""
+"""``until`` is a multiple of ``step`` within this relative distance, because 2.1 / 0.3 is above 7 in floating point."""
+
+_TIED = 2.0**-26
+"""Times within this relative distance, 1.5e-8 as in R, are equal. A computed duration has rounding errors."""
+
+
+def _merge_ties(time_N: F64) -> F64:
+    """Replace times that differ only by rounding errors with the earliest of them."""
+    times, places_N = np.unique(time_N, return_inverse=True)
+    if len(times) < 2:
+        return time_N
+    scales = np.maximum(times[1:], times[len(times) // 2] / 1000)  # the error of a difference does not vanish at 0
+    is_first = np.append(True, np.diff(times) > _TIED * scales)
+    merged_N: F64 = times[is_first][np.cumsum(is_first) - 1][places_N]
+    return merged_N
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -73,7 +87,7 @@ class TimeGrid:
             steps_N = np.minimum(time_N / self.step, self.shape[2])
             nearest_N = np.rint(steps_N)
             is_float32 = time_N == (nearest_N * self.step).astype(np.float32)  # as Parquet and Stata files may store it
-        is_on_grid = (np.abs(steps_N - nearest_N) <= TOLERANCE * nearest_N) | is_float32
+        is_on_grid = (np.abs(steps_N - nearest_N) <= _TIED * np.maximum(nearest_N, 0.001)) | is_float32
         indices_N: I64 = np.where(is_on_grid, nearest_N, np.ceil(steps_N)).astype(np.int64)
         return indices_N
 

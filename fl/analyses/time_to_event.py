@@ -6,6 +6,7 @@ import dataclasses
 
 from fl.analyses.base import Analysis
 from fl.analyses.rows import Rows, TableSource
+from fl.data.tables import _yes_no
 from fl.errors import ConfigError, TaskError
 
 
@@ -51,3 +52,11 @@ class TimeToEvent(Analysis):
                 hint="correct it, or list it in task.missing_values if it is a code for an unknown time",
                 public=True,
             )
+
+    def _event_notes(self, *, has_censoring: bool = True) -> list[str]:
+        notes = [_yes_no.describe(self.event, self.value_map)]
+        if not has_censoring:
+            notes.append(
+                f"No row is censored. If that is unexpected, check the codes of {self.event} and task.value_map."
+            )
+        return notes

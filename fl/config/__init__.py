@@ -74,7 +74,7 @@ def load(cls: type[T], values: Mapping[str, Any], *, table: str = "") -> T:
     arguments = {}
     for key in values:
         if key not in fields and key not in documented:
-            raise unknown("key", dotted(table, key), [dotted(table, name) for name in documented])
+            raise _unknown_key(table, str(key), sorted(documented))
     for key, value in values.items():
         name = documented.get(key, key)
         if name != key and name in values:
@@ -115,6 +115,17 @@ def unknown(kind: str, name: str, known: Iterable[str]) -> ConfigError:
     close_matches = difflib.get_close_matches(name, known, n=1, cutoff=0.6)
     hint = f"did you mean {close_matches[0]}?" if close_matches else f"known: {', '.join(known) or 'none'}"
     return ConfigError(f"unknown {kind} {name}", hint=hint)
+
+
+def _unknown_key(table: str, key: str, known: list[str]) -> ConfigError:
+    """Like ``unknown``, but compare the keys without their table's name, which would make all of them similar."""
+    parts = set(key.lower().split("_")) - {"s"}
+    related = [name for name in known if parts & {*name.split("_"), "".join(word[:1] for word in name.split("_"))}]
+    close = difflib.get_close_matches(key.lower(), known, 1, 0.65) or difflib.get_close_matches(key, related, 1, 0)
+    names = ", ".join(dotted(table, name) for name in close or known) or "none"
+    return ConfigError(
+        f"unknown key {dotted(table, key)}", hint=f"did you mean {names}?" if close else f"known: {names}"
+    )
 
 
 def dotted(table: str, key: str) -> str:

@@ -1,8 +1,9 @@
-"""Converts the values of a request to graph inputs, one value at a time, without pyarrow or pandas.
+"""Converts the values of a request to graph inputs, with the code that reads tables.
 
-Categories, yes/no words, missing-value codes and value maps go through the functions that training uses. A request has
-no file format that could settle a notation, so numbers need a decimal point and dates must be ISO 8601. No error
-quotes a value, because errors are logged and sent to clients.
+Categories and yes/no values go through the functions that training uses. Numbers and dates in text go through
+``RowReader``, as the cells of a JSON file do in ``fl model predict``. A request with only typed numbers and ISO 8601
+dates has no notation to resolve, and needs no pyarrow. No error quotes a value, because errors are logged and sent to
+clients.
 
 Shape letters: N rows, T tokens.
 """
@@ -10,10 +11,12 @@ Shape letters: N rows, T tokens.
 from __future__ import annotations
 
 import datetime
+import functools
 import io
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -23,6 +26,9 @@ from fl.data.column_mapping import SiteTask
 from fl.data.images import decoding, dicom
 from fl.data.images.pixels import MemoryFile, Source
 from fl.data.tables import days, words
+from fl.data.tables.batches import Batch
+from fl.data.tables.features import read_feature
+from fl.data.tables.row_reader import RowReader
 from fl.data.tables.rules import ColumnRules
 from fl.data.texts import normalise_text
 from fl.errors import InputError, TaskError
@@ -39,12 +45,23 @@ _FORMATS = {"PNG": ".png", "JPEG": ".jpg", "TIFF": ".tif", "BMP": ".bmp", "GIF":
 _FORMATS |= {"PPM": ".ppm", "JPEG2000": ".jp2", "AVIF": ".avif"}
 """The formats that Pillow may try on a request. Some of its others run external programs."""
 
-_NUMBER = re.compile(r"[-+]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?", re.ASCII)
+_MAX_CELL_CHARS = 256
+"""The longest number or date. The patterns of dates take quadratic time."""
+
+_NOT_A = {
+    "number": "has a value that is not a number",
+    "date": "has a value that is not an ISO 8601 date, such as 2024-03-01, or a date in another known format",
+}
+_TABLE_ERROR = re.compile(r"request: column (.*?) holds .* in row (\d+), which (could|is not finite|)", re.DOTALL)
 _ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d(?:[T ]\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d(?::?\d\d)?)?)?", re.ASCII)
 
 
 class _InvalidValueError(Exception):
     """A value that an input does not accept. The argument completes "input NAME …"."""
+
+
+class _NotationError(Exception):
+    """A number or date that only ``RowReader`` can parse."""
 
 
 class Encoder:
@@ -60,6 +77,8 @@ class Encoder:
 
     def __init__(self, schema: Schema, tokenizer: str | None) -> None:
         self._schema, self._names = schema, frozenset(schema.names)
+        scalars = [spec.name for spec in schema.inputs if spec.kind in SCALAR_KINDS]
+        self._rules = {name: schema.reader.rules(name, SiteTask()) for name in scalars}
         self._parsers = {spec.name: self._parser(spec) for spec in schema.inputs if spec.kind != "tensor"}
         has_text = any(spec.kind == "text" for spec in schema.inputs)
         self._tokenizer = _load_tokenizer(tokenizer or "", schema.settings) if has_text else None
@@ -68,6 +87,12 @@ class Encoder:
         """See ``Predictor.encode``."""
         if columns.keys() != self._names:
             raise self._wrong_names(columns)
+        try:
+            return self._encode(columns, {})
+        except _NotationError:
+            return self._encode(columns, self._read_as_table(columns))
+
+    def _encode(self, columns: Mapping[str, Any], read: Mapping[str, list[float]]) -> Arrays:
         encoded: Arrays = {}
         first, rows = self._schema.names[0], None
         for spec in self._schema.inputs:
@@ -75,7 +100,9 @@ class Encoder:
                 values: Any = encode_tensor(spec, columns[spec.name])
                 encoded[spec.name] = values
             else:
-                values = self.parse(spec, columns[spec.name])
+                values = read.get(spec.name) or _parse_each(
+                    spec, self._parsers[spec.name], self._cells(spec, columns[spec.name])
+                )
                 if spec.kind == "text":
                     encoded |= self.tokenise(values)
                 else:
@@ -99,33 +126,63 @@ class Encoder:
 
     def parse(self, spec: Input, values: Any, first_row: int = 1) -> list[Any]:
         """Parse the values of one input that is not a tensor."""
+        try:
+            return _parse_each(spec, self._parsers[spec.name], self._cells(spec, values, first_row), first_row)
+        except _NotationError:
+            return self._read_as_table({spec.name: values}, first_row)[spec.name]
+
+    def _cells(self, spec: Input, values: Any, first_row: int = 1) -> Sequence[Any]:
+        """Return an input as one Python value for each row."""
+        rules = self._rules.get(spec.name)
+        has_codes = bool(rules and len(rules._codes))
         if isinstance(values, np.ndarray):
             if values.ndim != 1 and values.shape[1:] != (1,):
                 raise InputError(f"input {spec.name} has the shape {list(values.shape)}, but needs one value per row")
-            values = (values.astype("datetime64[us]") if values.dtype.kind == "M" else values).ravel().tolist()
+            values = (values.astype("datetime64[us]") if values.dtype.kind == "M" else values).ravel()
+            values = values if has_codes and values.dtype.char in "ef" else values.tolist()
         elif not isinstance(values, list | tuple):
             raise InputError(f"input {spec.name} must be a list with one value per row")
-        parse = self._parsers[spec.name]
-        is_required = spec.kind in SCALAR_KINDS and not spec.is_optional
-        parsed: list[Any] = []
+        cells = list(values)
+        for narrow in {*map(type, cells)} & {np.float16, np.float32} if has_codes else ():
+            rows = [row for row, cell in enumerate(cells) if type(cell) is narrow]
+            wide, is_ambiguous = self._rules[spec.name]._widen(np.array([cells[row] for row in rows]))
+            if is_ambiguous.any():
+                what = f"has a rounded code that fits two categories in row {first_row + rows[is_ambiguous.argmax()]}"
+                raise InputError(f"input {spec.name} {what}", hint="send it as BYTES, INT64 or FP64")
+            for row, value in zip(rows, wide.tolist(), strict=True):
+                cells[row] = value
+        return cells
+
+    def _read_as_table(self, columns: Mapping[str, Any], first_row: int = 1) -> dict[str, list[float]]:
+        """Parse all numbers and dates together, because one column can confirm the notation of another."""
+        require("pyarrow", extra="serving")
+        reader = RowReader(path=Path("request"), rules=self._rules, factors={}, decimal=self._schema.settings.decimal)
+        specs = {s.name: s for s in self._schema.inputs if s.kind in ("number", "date") and s.name in columns}
+        read = {}
         try:
-            for value in values:
-                result = parse(value)
-                if is_required and result != result:
-                    raise _InvalidValueError("has a missing value, which this model does not impute,")
-                if spec.is_positive and result <= 0:
-                    raise _InvalidValueError("has a number that is not above 0")
-                parsed.append(result)
-        except _InvalidValueError as err:
-            raise InputError(f"input {spec.name} {err} in row {first_row + len(parsed)}") from None
-        return parsed
+            for name, spec in specs.items():
+                cells = [
+                    _table_cell(spec, cell, row) for row, cell in enumerate(self._cells(spec, columns[name]), first_row)
+                ]
+                batch = Batch(columns={name: cells}, kept={}, rows=first_row + np.arange(len(cells)))
+                convert = functools.partial(read_feature, column=name, kind=spec.kind, origin=spec.origin)
+                read[name] = _parse_each(spec, float, reader.read(batch, name, convert).tolist(), first_row)
+            reader.finish()
+        except TaskError as err:
+            found = _TABLE_ERROR.match(err.message)
+            spec, cause = (specs.get(found[1], spec), found[3]) if found else (spec, "")
+            what = {"could": f"has an ambiguous {spec.kind}", "is not finite": "has a number that is not finite"}
+            problem = what.get(cause, _NOT_A[spec.kind]) + (f" in row {found[2]}" if found else "")
+            hint = "send numbers as FP64, and dates as 2024-03-01" if cause == "could" else None
+            raise InputError(f"input {spec.name} {problem}", hint=hint) from None
+        return read
 
     def _parser(self, spec: Input) -> Callable[[Any], Any]:
         if spec.kind == "text":
             return self._parse_text
         if spec.kind == "image":
             return lambda value: _parse_image(spec, self._schema.settings, value)
-        rules = self._schema.reader.rules(spec.name, SiteTask())
+        rules = self._rules[spec.name]
         if spec.kind == "number":
             return _number_parser(rules)
         return _date_parser(spec, rules) if spec.kind == "date" else _choice_parser(spec, rules)
@@ -199,6 +256,34 @@ def decode_image(
     return np.asarray(np.rint(values) if spec.dtype == "uint8" else values, spec.dtype)
 
 
+def _parse_each(spec: Input, parse: Callable[[Any], Any], values: Sequence[Any], first_row: int = 1) -> list[Any]:
+    """Parse values, and check that the model accepts them."""
+    is_required = spec.kind in SCALAR_KINDS and not spec.is_optional
+    parsed: list[Any] = []
+    try:
+        for value in values:
+            result = parse(value)
+            if is_required and result != result:
+                raise _InvalidValueError("has a missing value, which this model does not impute,")
+            if spec.is_positive and result <= 0:
+                raise _InvalidValueError("has a number that is not above 0")
+            parsed.append(result)
+    except _InvalidValueError as err:
+        raise InputError(f"input {spec.name} {err} in row {first_row + len(parsed)}") from None
+    return parsed
+
+
+def _table_cell(spec: Input, value: Any, row: int) -> Any:
+    """Return a number or date as a cell that Arrow can hold."""
+    try:
+        value = _scalar(value)
+        if isinstance(value, str) and len(value := value.strip()) > _MAX_CELL_CHARS:
+            raise _InvalidValueError(_NOT_A[spec.kind])
+    except _InvalidValueError as err:
+        raise InputError(f"input {spec.name} {err} in row {row}") from None
+    return str(value).encode(errors="backslashreplace").decode() if isinstance(value, str | datetime.date) else value
+
+
 def _scalar(value: Any) -> Any:
     """Return a value as a string, a number, a date or ``None``."""
     if isinstance(value, np.generic):
@@ -216,25 +301,15 @@ def _scalar(value: Any) -> Any:
 def _number_parser(rules: ColumnRules) -> Callable[[Any], float]:
     codes = rules.number_codes
 
-    def parse_other(value: Any) -> float:
-        if value is None or isinstance(value, int | float):
-            try:
-                return math.nan if value is None else float(value)
-            except OverflowError:
-                return math.inf
-        text = str(value).strip()
-        if _NUMBER.fullmatch(text):
-            return float(text)
-        if words.is_missing(text):
-            return math.nan
-        raise _InvalidValueError("has a value that is not a number")
-
     def parse(value: Any) -> float:
         if type(value) is not float:
             value = _scalar(value)
-            if isinstance(value, str) and (word := value.strip().lower()) in codes:
-                return codes[word]
-            value = parse_other(value)
+            if not (value is None or isinstance(value, int | float)):
+                raise _NotationError
+            try:
+                value = math.nan if value is None else float(value)
+            except OverflowError:
+                value = math.inf
         if math.isinf(value):
             raise _InvalidValueError("has a number that is not finite")
         return codes.get(value, value) if codes else value  # type: ignore[no-any-return]
@@ -275,10 +350,11 @@ def _date_parser(spec: Input, rules: ColumnRules) -> Callable[[Any], float]:
         text = None if given is None else rules.recode(given)
         if text is None or words.is_missing(text):
             return math.nan
-        is_known_format = text != given or _ISO_DATE.fullmatch(text)
-        day, time_us, _ = days.parse(text, None) if is_known_format else days.Parsed(math.inf)
+        if not _ISO_DATE.fullmatch(text):
+            raise _NotationError
+        day, time_us, _ = days.parse(text, None)
         if math.isinf(day) or math.isnan(time_us):
-            raise _InvalidValueError("has a value that is not an ISO 8601 date, such as 2024-03-01,")
+            raise _InvalidValueError(_NOT_A["date"])
         if math.isnan(day) or day in missing_days:
             return math.nan
         return float((int(day) - origin) * days.DAY_US + int(time_us)) / days.DAY_US

@@ -44,6 +44,14 @@ RESOLUTION = 0.5
 MARGIN = 4.0
 """The space for tick labels on either side of a plot with rows, in per cent."""
 
+_POINT_SPACING = 4.0
+"""At most one end of a merged period is drawn in each stretch of this many SVG units."""
+
+_MERGED_NOTE = (
+    "Times are merged into periods, so survival and its interval are exact only at the points. Dashed lines only join "
+    "them: between two points, survival can have any value between theirs. ≤ gives an earlier number at risk."
+)
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PlotRow:
@@ -155,7 +163,7 @@ def survival_groups(found: Row) -> list[dict[str, list[Row]]]:
 
 
 def survival(found: Row) -> list[SurvivalPlot]:
-    """Lay out the survival curves as steps with confidence bands. The size does not grow with the number of times."""
+    """Lay out the survival curves as steps with bands, or as points with intervals if times are merged into periods."""
     parts = survival_groups(found)
     end = max((rows[-1]["time"] for groups in parts for rows in groups.values()), default=0)
     plots = [_survival_plot(found, groups, end if end > 0 else 1) for groups in parts]
@@ -166,24 +174,39 @@ def survival(found: Row) -> list[SurvivalPlot]:
     return plots
 
 
+def _is_merged(found: Row) -> bool:
+    return any(OUTPUT_CONTROL in str(note) for note in found["notes"])
+
+
+def _time_axis(end: float) -> Axis:
+    return Axis(0, end, charts.LEFT + 6, charts.WIDTH - charts.RIGHT - 6)
+
+
+def _period_ends(rows: Sequence[Row], end: float) -> list[Row]:
+    """Return the rows of a merged curve that are drawn as points."""
+    return _thin(rows, _time_axis(end), _POINT_SPACING)
+
+
 def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> SurvivalPlot:
-    x = Axis(0, end, charts.LEFT + 6, charts.WIDTH - charts.RIGHT - 6)
+    x = _time_axis(end)
     y = Axis(0, 1, charts.HEIGHT - charts.BOTTOM, charts.TOP)
     times = _round_values(0, end, density=1.5)
     everything = sorted((row for rows in groups.values() for row in rows), key=lambda row: row["time"])
     columns = [row["time"] for row in _thin(everything, x, 4 * RESOLUTION)]
-    is_merged = any(OUTPUT_CONTROL in str(note) for note in found["notes"])
+    is_merged = _is_merged(found)
+    notes = [str(note) for note in found["notes"] if "are rounded up to multiples of" in str(note)]
     bands, lines, at_risk, tooltips, sentences = [], [], [], [], []
     for key, (name, rows) in zip(GROUP_KEYS, groups.items(), strict=False):
-        drawn = _thin(rows, x, RESOLUTION)
-        lines.append(Shape("line", key, _path(_steps(drawn, "survival", x, y))))
-        if any(row["lower"] is not None for row in drawn):
-            outline = [*_steps(drawn, "upper", x, y), *reversed(_steps(drawn, "lower", x, y))]
-            bands.append(Shape("band", key, _path(outline) + "z"))
+        line, *band = (
+            _as_points(key, _period_ends(rows, end), x, y)
+            if is_merged
+            else _as_steps(key, _thin(rows, x, RESOLUTION), x, y)
+        )
+        lines.append(line)
+        bands += band
         own = [row["time"] for row in rows]
         at_risk.append((key, name, tuple(_at_risk(rows, time, is_merged=is_merged) for time in times)))
-        latest = [bisect.bisect_right(own, time) - 1 if time <= own[-1] else -1 for time in columns]
-        tooltips.append((key, name, [_survival_text(rows[index]) if index >= 0 else "" for index in latest]))
+        tooltips.append((key, name, [_survival_at(rows, time, is_merged=is_merged) for time in columns]))
         sentences.append(f"{name}: {_survival_text(rows[-1])} at time {time_text(own[-1])}.")
     title = "Survival probability" + (f" ({interval_heading(found)})" if bands else "") + " by time"
     chart = Chart(
@@ -194,9 +217,35 @@ def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> Surv
         shapes=(*bands, *lines),
         legend=tuple((key, name) for key, name, _ in at_risk),
         hover={"x": [x(t) for t in columns], "head": [f"time {time_text(t)}" for t in columns], "rows": tooltips},
-        note="Times are merged into periods, so ≤ gives an earlier number at risk." if is_merged else "",
+        note=" ".join(notes + [_MERGED_NOTE] * is_merged),
     )
     return SurvivalPlot(chart, tuple(at_risk), tuple(times), end)
+
+
+def _as_steps(key: str, rows: Sequence[Row], x: Axis, y: Axis) -> list[Shape]:
+    """Return a curve, followed by its band if it has one."""
+    line = Shape("line", key, _path(_steps(rows, "survival", x, y)))
+    outline = [*_steps(rows, "upper", x, y), *reversed(_steps(rows, "lower", x, y))]
+    return [line, Shape("band", key, _path(outline) + "z")] if any(row["lower"] is not None for row in rows) else [line]
+
+
+def _as_points(key: str, rows: Sequence[Row], x: Axis, y: Axis) -> list[Shape]:
+    """Return joined points, followed by their intervals. Steps would be too high until the end of each period."""
+    points = tuple((x(row["time"]), y(row["survival"])) for row in rows)
+    line = Shape("line dashed", key, _path([(x(0), y(1)), *points]), points)
+    known = [row for row in rows if None not in (row["lower"], row["upper"])]
+    bars = "".join(_path([(x(row["time"]), y(row[side])) for side in ("lower", "upper")]) for row in known)
+    return [line, Shape("line whiskers", key, bars)] if bars else [line]
+
+
+def _survival_at(rows: Sequence[Row], time: float, *, is_merged: bool) -> str:
+    """Format the survival at a time; within a merged period, its range."""
+    if time > rows[-1]["time"]:
+        return ""
+    after = bisect.bisect_right(rows, time, key=lambda row: row["time"])
+    if is_merged and not (after and rows[after - 1]["time"] == time):
+        return f"between {rows[after]['survival']:.3f} and {rows[after - 1]['survival'] if after else 1:.3f}"
+    return _survival_text(rows[after - 1]) if after else ""
 
 
 def _at_risk(rows: Sequence[Row], time: float, *, is_merged: bool) -> str:

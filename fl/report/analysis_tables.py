@@ -361,6 +361,7 @@ def _median(row: Row) -> tuple[str, str]:
     if not row["rows"]:
         return formatting.NOTHING, formatting.NOTHING
     median, lower, upper = ("not reached" if row[key] is None else time_text(row[key]) for key in COLUMNS["groups"][3:])
+    median = "≤" * (row.get("note") == "median is an upper bound") + median
     return median, lower if row["median_lower"] is None else f"{lower} to {upper}"
 
 

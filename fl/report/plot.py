@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import io
+import textwrap
 from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
@@ -160,7 +161,7 @@ def _row_plot(figure: Figure, plot: analysis_charts.RowPlot) -> None:
 
 
 def _survival(figure: Figure, found: Row) -> None:
-    plots = analysis_charts.survival(found)
+    plots, is_merged = analysis_charts.survival(found), analysis_charts._is_merged(found)
     heights = [height for plot in plots for height in (3.6, 0.2 * len(plot.at_risk))]
     figure.set_size_inches(7, sum(heights) + 1.2 * len(plots))
     grid = figure.add_gridspec(len(heights), height_ratios=heights)
@@ -168,13 +169,18 @@ def _survival(figure: Figure, found: Row) -> None:
         axes, table = figure.add_subplot(grid[2 * i]), figure.add_subplot(grid[2 * i + 1])
         lines, labels = [], [_shorten(name, 24) for name in groups]
         for y, (key, name, counts) in enumerate(plot.at_risk):
-            times = [0, *(row["time"] for row in groups[name])]
+            rows = analysis_charts._period_ends(groups[name], plot.end) if is_merged else groups[name]
+            times = [0, *(row["time"] for row in rows)]
             curve, lower, upper = (
-                [1, *(row["survival"] if row[column] is None else row[column] for row in groups[name])]
+                [1, *(row["survival"] if row[column] is None else row[column] for row in rows)]
                 for column in ("survival", "lower", "upper")
             )
-            lines += axes.step(times, curve, where="post", color=COLOURS[key])
-            axes.fill_between(times, lower, upper, step="post", color=COLOURS[key], alpha=0.13, linewidth=0)
+            if is_merged:
+                lines += axes.plot(times, curve, "o--", color=COLOURS[key], lw=0.8, ms=3.5, markevery=slice(1, None))
+                axes.vlines(times, lower, upper, color=COLOURS[key], alpha=0.45, linewidth=1)
+            else:
+                lines += axes.step(times, curve, where="post", color=COLOURS[key])
+                axes.fill_between(times, lower, upper, step="post", color=COLOURS[key], alpha=0.13, linewidth=0)
             for time, count in zip(plot.times, counts, strict=True):
                 table.text(time, y, count, ha="center", va="center")
         limits = (-0.04 * plot.end, 1.02 * plot.end)
@@ -184,7 +190,7 @@ def _survival(figure: Figure, found: Row) -> None:
         table.set(xlim=limits, ylim=(len(groups) - 0.5, -0.5), xticks=[], frame_on=False)
         table.set_yticks(range(len(groups)), labels)
         table.tick_params(length=0)
-        table.set_xlabel(plot.chart.note, fontsize=7, color="dimgrey")
+        table.set_xlabel(textwrap.fill(printable(plot.chart.note), 110), fontsize=7, color="dimgrey")
         table.set_title("Number at risk", loc="left", fontsize=9)
 
 

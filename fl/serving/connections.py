@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import time
 
-from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
+from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
 from fl.serving.app import Message, Receive, Send, respond
 from fl.serving.protocol import Response
+from fl.system._http import NoUpgradeProtocol
 
 MAX_HEAD_BYTES = 64 * 1024
 
 
-class BoundedProtocol(HttpToolsProtocol):
+class BoundedProtocol(NoUpgradeProtocol):
     """One HTTP/1.1 connection. Subclasses set the limits, and the server calls ``enforce_deadline`` regularly.
 
     The deadline runs whenever the server waits for the client, and never while a request is in the queue.

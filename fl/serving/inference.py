@@ -127,7 +127,8 @@ class Engine:
         score = _score(predictor, request)
         if score.failure:
             raise _failure(model, version, predictor, request, score)
-        response = version.schema.respond(request, score.outputs, model.name, version.number)
+        unknown = _count_unknown(version, score.encoded)
+        response = version.schema.respond(request, score.outputs, model.name, version.number, unknown=unknown)
         job.rows = request.rows
         _count(version, score)
         if version is model.serving:
@@ -199,6 +200,19 @@ def _count(version: ModelVersion, score: _Score) -> None:
     counters.server_errors += score.failure == "error"
     counters.non_finite += score.failure == "non_finite"
     counters.requests += 1
+
+
+def _count_unknown(version: ModelVersion, encoded: Arrays) -> list[str]:
+    """Count the rows whose category was read as "other", and return the names of these inputs."""
+    names = []
+    for spec in version.manifest.inputs:
+        if spec.kind == "category" and (rows := int(np.count_nonzero(encoded[spec.name] == len(spec.values)))):
+            if not (earlier := version.unknown_categories.get(spec.name, 0)):
+                what = "has values that are not among the model's categories; they count as other"
+                log.warning("version %d of model %s: input %r %s", version.number, version.name, spec.name, what)
+            version.unknown_categories = version.unknown_categories | {spec.name: earlier + rows}
+            names.append(spec.name)
+    return names
 
 
 def _failure(

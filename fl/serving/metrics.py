@@ -77,13 +77,18 @@ class Metrics:
         loaded = GaugeMetricFamily(f"{PREFIX}model_loaded", "Whether a version is in memory.", labels=labels)
         active = GaugeMetricFamily(f"{PREFIX}model_active", "Whether a version answers requests.", labels=labels)
         counters = {key: CounterMetricFamily(PREFIX + key, doc, labels=labels) for key, doc in VERSION_COUNTERS.items()}
+        unknown = CounterMetricFamily(
+            f"{PREFIX}unknown_categories", "Rows whose category counted as other.", labels=[*labels, "input"]
+        )
         for model in self._repository.models.values():
             for version in model.versions:
                 values = [model.name, str(version.number)]
                 loaded.add_metric(values, version.predictor is not None)
                 active.add_metric(values, version is model.serving)
+                for name, count in version.unknown_categories.items():
+                    unknown.add_metric([*values, name], count)
                 for key, family in counters.items():
                     family.add_metric(values, getattr(version.counters, key))
-        yield from (requests, rows, durations, loaded, active, *counters.values())
+        yield from (requests, rows, durations, loaded, active, unknown, *counters.values())
         yield GaugeMetricFamily(f"{PREFIX}queue_length", "Requests that wait or run.", self._engine.queue_length)
         yield from PROCESS_COLLECTOR.collect()

@@ -10,7 +10,7 @@ import dataclasses
 import itertools
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import numpy as np
@@ -148,8 +148,16 @@ class Schema:
             raise RequestError(f"the body has {len(binary) - offset} bytes of binary data that belong to no input")
         return Request(request_id, columns, rows, self._requested_outputs(document))
 
-    def respond(self, request: Request, outputs: Mapping[str, NDArray[Any]], name: str, version: int) -> Response:
-        """Build the response with the requested outputs, which must be finite."""
+    def respond(
+        self,
+        request: Request,
+        outputs: Mapping[str, NDArray[Any]],
+        name: str,
+        version: int,
+        *,
+        unknown: Collection[str] = (),
+    ) -> Response:
+        """Build the response from finite outputs. ``unknown`` names the inputs that had unlisted categories."""
         tensors, parts = [], []
         for output, is_binary in request.outputs.items():
             values, datatype = outputs[output], self._outputs[output][0]
@@ -163,9 +171,11 @@ class Schema:
                 data = values.ravel().tolist()
                 tensor["data"] = list(map(str, data)) if datatype == "BYTES" else data
             tensors.append(tensor)
-        document = {"model_name": name, "model_version": str(version), "outputs": tensors}
+        document: dict[str, Any] = {"model_name": name, "model_version": str(version), "outputs": tensors}
         if request.id is not None:
             document["id"] = request.id
+        if unknown:  # the protocol allows no list as a parameter
+            document["parameters"] = {"unknown_categories": ", ".join(unknown)}
         head = _dumps(document).encode()
         if not parts:
             return Response(head)
@@ -268,10 +278,23 @@ def _from_json(tensor: dict[str, Any], spec: Input, shape: list[int]) -> Column:
     if spec.kind == "image":
         return [_from_base64(value, spec, row) for row, value in enumerate(data, 1)]
     if spec.kind != "tensor":
-        return _check_strings(data, spec) if str in types else data
+        return _check_strings(data, spec) if str in types else _as_declared(data, tensor["datatype"], types)
     if str in types:
         raise _invalid(spec, "has a string in place of a number")
     return np.array(data, dtype=None if types in ({int}, {bool}) else np.float64).reshape(shape)
+
+
+def _as_declared(data: list[Any], datatype: str, types: set[type]) -> Column:
+    """Return numbers that the client has rounded to FP16 or FP32 in that type, so that rounded codes are recognised."""
+    if datatype not in ("FP16", "FP32") or bool in types:
+        return data
+    wide = np.array(data, np.float64)
+    with np.errstate(over="ignore"):
+        narrow = wide.astype(DTYPES[datatype])
+    # Value by value, so that a row's reading does not depend on the other rows.
+    return [
+        rounded if is_exact else given for given, rounded, is_exact in zip(data, narrow, narrow == wide, strict=True)
+    ]
 
 
 def _from_base64(value: Any, spec: Input, row: int) -> bytes:

@@ -49,6 +49,8 @@ class ModelVersion:
         self.state: Literal["loading", "ready", "failed"] = "loading"
         self.error = ""
         self.counters = status.Counters()
+        self.unknown_categories: dict[str, int] = {}
+        """By input: the rows with an unlisted category. It is replaced whole, because a scrape reads it."""
         self.drift: drift.Collector | None = None
         self.predictor: Predictor | None = None
         self._lock = threading.Lock()

@@ -11,6 +11,7 @@ from typing import Any
 
 from fl.config import load, plugins, unknown
 from fl.errors import ConfigError, TaskError
+from fl.tasks import _unsupported
 from fl.tasks.base import Task
 
 BUILT_IN = {
@@ -51,6 +52,8 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | None = 
         is_near = error.hint is not None and error.hint.startswith("did you mean")
         more = "" if is_near else "; a custom task is written as my_module:MyTask"
         raise ConfigError(error.message, hint=f"{error.hint}{more}")
+    if name in ANALYSES:
+        _unsupported.check_keys(name, options, [field.name for field in dataclasses.fields(cls)])
     task = load(cls, options, table="task")
     return _resolve_paths(task, search_path) if search_path else task
 

@@ -137,5 +137,6 @@ class FixedCohortRunner(Runner):
         shortfall = f", but {f'only {able}' if able else 'none'} can take part" if able < self._needed else ""
         return TooFewSitesError(
             f"the analysis needs {counted(self._needed, 'site')}{shortfall}{detail}",
-            hint="fix the cause, or choose the sites with round.sites or analysis.quorum",
+            hint="fix the cause"
+            + (", or choose the sites with round.sites or analysis.quorum" if able else " and start again"),
         )

@@ -54,6 +54,7 @@ from fl.runfile import RunConfig
 from fl.system.text import counted
 from fl.tasks.frozen import base_of, local_names
 from fl.workflows import analytics, class_counts, complete_model, personalisation, standardisation
+from fl.workflows._value_checks import ValueChecks
 from fl.workflows.modes import mode_for
 
 if TYPE_CHECKING:
@@ -128,6 +129,7 @@ class Engine:
         try:
             if self.config.measure:
                 return self._measure()
+            self.exchange.screen = ValueChecks(self.config, self.state)
             if self.config.analysis:
                 return self._analyse()
             self._choose_split()

@@ -25,6 +25,7 @@ from fastapi import FastAPI
 
 from fl.errors import BusyError, ConfigError, FLError
 from fl.system import log_records, state_directory
+from fl.system._http import NoUpgradeProtocol
 from fl.system.files import write_atomic
 from server import web
 from server.actions import Actions, recovery, users
@@ -292,6 +293,7 @@ class _Server(uvicorn.Server):
             access_log=False,
             log_level="warning",
             lifespan="off",
+            http=NoUpgradeProtocol,
             ws="none",
             proxy_headers=False,
             server_header=False,

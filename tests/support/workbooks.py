@@ -2,7 +2,7 @@
 
 import datetime
 import zipfile
-from xml.sax.saxutils import escape
+from xml.sax.saxutils import escape, quoteattr
 
 MAIN = 'xmlns="http://schemas.openxmlformats.org/spreadsheetml/2006/main"'
 LINKS = "http://schemas.openxmlformats.org/package/2006/relationships"
@@ -10,8 +10,8 @@ OFFICE = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
 TYPES = "http://schemas.openxmlformats.org/package/2006/content-types"
 
 
-def write_workbook(path, **sheets):
-    """Write sheets, each a list of rows of texts, numbers, booleans, dates and ``None``."""
+def write_workbook(path, number_format="0", **sheets):
+    """Write sheets, each a list of rows of texts, numbers, booleans, dates, ``None``, and ``(7,)`` in the format."""
     names = list(enumerate(sheets, start=1))
     targets = [("worksheet", f"worksheets/sheet{number}.xml") for number, _ in names] + [("styles", "styles.xml")]
     links = "".join(
@@ -28,7 +28,8 @@ def write_workbook(path, **sheets):
         + "".join(f'<sheet name="{escape(name)}" sheetId="{number}" r:id="r{number}"/>' for number, name in names)
         + "</sheets></workbook>",
         # The second format shows a number as a day.
-        "xl/styles.xml": f'<styleSheet {MAIN}><cellXfs><xf numFmtId="0"/><xf numFmtId="14"/></cellXfs></styleSheet>',
+        "xl/styles.xml": f'<styleSheet {MAIN}><numFmts><numFmt numFmtId="164" formatCode={quoteattr(number_format)}/>'
+        '</numFmts><cellXfs><xf numFmtId="0"/><xf numFmtId="14"/><xf numFmtId="164"/></cellXfs></styleSheet>',
     }
     for number, name in names:
         rows = "".join(f"<row>{''.join(map(_cell, row))}</row>" for row in sheets[name])
@@ -42,6 +43,8 @@ def write_workbook(path, **sheets):
 def _cell(value):
     if value is None:
         return "<c/>"
+    if isinstance(value, tuple):
+        return f'<c s="2"><v>{value[0]}</v></c>'
     if isinstance(value, bool):
         return f'<c t="b"><v>{int(value)}</v></c>'
     if isinstance(value, datetime.date):

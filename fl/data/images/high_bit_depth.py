@@ -31,6 +31,8 @@ def upright(image: Image) -> Image:
     """Load an image and apply its EXIF orientation."""
     from PIL import ImageOps
 
+    # With a file name, Pillow maps an uncompressed TIFF into memory in its rotated size, which scrambles the pixels.
+    vars(image)["filename"] = ""
     image.load()  # Pillow rotates a TIFF itself when it loads it
     return ImageOps.exif_transpose(image) if image.getexif().get(ORIENTATION, 1) != 1 else image
 

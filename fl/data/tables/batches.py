@@ -18,7 +18,8 @@ from typing import Any
 import numpy as np
 
 from fl.arrays import I64
-from fl.data.tables import files, header, json_records, notation, ragged_rows, readstat, words, workbook
+from fl.data import data_warnings
+from fl.data.tables import _padded, files, header, json_records, notation, ragged_rows, readstat, words, workbook
 from fl.data.tables.csv_format import CsvFormat, detect_format, is_gzip, open_bytes
 from fl.data.tables.rules import Request
 from fl.errors import TaskError
@@ -144,8 +145,19 @@ def _statistics_file(path: Path, request: Request, keep: Sequence[str] | None) -
 
 
 def _workbook(path: Path, request: Request, keep: Sequence[str] | None) -> Iterator[Batch]:
-    _, names, rows, _ = workbook.read_sheet(path, request)
-    return _from_rows(Selection.of(path, names, request.columns, keep), rows, len(rows), usual=None)
+    sheet, names, rows, _, (top, left) = workbook._read_sheet(path, request)
+    selection = Selection.of(path, names, request.columns, keep)
+    numeric = [name for name, at in selection.kept.items() if any(type(row[at]) in (int, float) for row in rows)]
+    shown = _padded.read(path, sheet) if numeric else {}
+    if shown is None:
+        what = "number formats cannot be read, so IDs that are stored as numbers lose their leading zeros"
+        data_warnings.warn(f"{path}: {what}; if column {', '.join(numeric[:5])} has any, save it as .xlsx", public=what)
+    elif shown:
+        # The kept cells are copied, because a kept column can also be an input, which is read by its value.
+        for number, row in enumerate(rows, top):
+            row += [shown.get((number, left + at), row[at]) for at in selection.kept.values()]
+        selection = Selection(selection.columns, {name: at for at, name in enumerate(selection.kept, len(names))})
+    return _from_rows(selection, rows, len(rows), usual=None)
 
 
 def _json(path: Path, request: Request, keep: Sequence[str] | None) -> Iterator[Batch]:

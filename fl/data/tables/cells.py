@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -33,4 +34,11 @@ def to_arrow(cells: Sequence[Any], *, is_number: bool) -> Any:
             datetime.datetime.combine(moment, midnight) if type(moment) is datetime.date else moment for moment in known
         ]
         return pa.array(times, pa.timestamp("us"))
-    return pa.array([as_text(cell) for cell in cells], pa.string())
+    return pa.array([_unambiguous_text(cell) if is_number else as_text(cell) for cell in cells], pa.string())
+
+
+def _unambiguous_text(cell: Any) -> str | None:
+    """Format a cell. The number 1.234 must not become a text that a table with decimal commas reads as 1234."""
+    if type(cell) is float and re.fullmatch(r"-?[1-9]\d{0,2}\.\d{3}", str(cell)):
+        return f"{cell}e-3".replace(".", "")
+    return as_text(cell)

@@ -23,6 +23,9 @@ HEADER_HINT = "list the names of all its columns, in order, in task.header"
 _VALUE = re.compile(r"[-+]?[.,]?\d[-\d.,/: eET+]*")
 """A number or a date, which is rarely the name of a column."""
 
+_FORMULA = re.compile(r"\w(?::|\s*(?:\*\*?|\^|##)\s*)\w|^(?:I|C|log\w*|exp|sqrt|poly|[nb]s|rcs|factor|strata)\(")
+"""A term of a model formula, such as ``year:age`` or ``log(crp)``."""
+
 
 def best(rows: Iterable[tuple[int, Sequence[str]]], wanted: Sequence[str]) -> tuple[int, Sequence[str], int]:
     """Find the row with the most wanted names. Return its index, its names and the number of matches."""
@@ -101,6 +104,9 @@ def _no_column(
     prefixes = (f"{normalise(site_names[0])}___", f"{normalise(site_names[0])} (choice=")
     if boxes := [name for name in named if normalise(name).startswith(prefixes)]:
         hint = f"it is a REDCap checkbox field: list {', '.join(boxes)} in task.columns and task.yes_no"
+    elif any(_FORMULA.search(name) for name in missing):
+        hint = "formulas are not supported, so a product or other derived term must be a column of each site's table"
+        public += f"; {hint}"
     else:
         hint = str(unknown("column", site_names[0], named).hint)
         if not has_some and hint.startswith("known"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -80,8 +81,17 @@ def read_cells(
         if replacements := _labels_to_use(labels.get(name, {}), request.rules.get(column, ColumnRules())):
             values = [replacements.get(value, value) for value in values]
             labelled.append(column)
+        if column.startswith("\0"):  # a column that prediction only copies
+            values = _as_shown(values, metadata.original_variable_types.get(name) or "")
         found[column] = values
     return found, f"{form} with the value labels of {' and '.join(labelled)}" if labelled else form
+
+
+def _as_shown(values: list[Any], form: str) -> list[Any]:
+    """Apply a display format with leading zeros: ``N5`` in SPSS, ``Z5.`` in SAS, or ``%05.0f`` in Stata."""
+    if not (match := re.fullmatch(r"(?:N|Z|%0)(\d{1,2})(?:\.0?)?[fg]?", form)):
+        return values
+    return [f"{int(v):0{match[1]}}" if isinstance(v, int | float) and v % 1 == 0 else v for v in values]
 
 
 def _catalog(path: Path) -> Path | None:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
 import numpy as np
+import numpy.typing as npt
 
 from fl.arrays import F64
 from fl.data.tables import days, notation, words
@@ -105,6 +106,29 @@ class ColumnRules:
     def missing_days(self) -> list[float]:
         """The missing-value codes that are dates, as days since ``days.EPOCH``."""
         return [days.parse(str(source), None).day for source, replacement in self.recodings if replacement is None]
+
+    def _widen(self, values_N: npt.NDArray[Any]) -> tuple[F64, npt.NDArray[np.bool_]]:
+        """Convert float16 or float32 to float64, and restore the codes that the narrow type has rounded.
+
+        Returns:
+            The values, and a mask of those that could be either of two categories.
+        """
+        with np.errstate(over="ignore"):
+            rounded = self._codes.astype(values_N.dtype)
+        wide_N, is_ambiguous_N = values_N.astype(np.float64), np.zeros(values_N.shape, np.bool_)
+        for value in np.intersect1d(rounded[(rounded != self._codes) & np.isfinite(rounded)], values_N):
+            codes = self._codes[rounded == value]
+            wide_N[values_N == value] = codes[0]
+            if self.listed and len({self.recode(str(words.as_text(c)), is_number=True) for c in codes.tolist()}) > 1:
+                is_ambiguous_N |= values_N == value
+        return wide_N, is_ambiguous_N
+
+    @functools.cached_property
+    def _codes(self) -> F64:
+        """The numbers that the settings list or recode."""
+        named = (*self.listed, *(source for source, _ in self.recodings))
+        numbers = (words.number(str(words.as_text(value)), any_zeros=True) for value in named)
+        return np.unique(np.array([number for number in numbers if number is not None], np.float64))
 
     @functools.cached_property
     def _unique_recodings(self) -> list[tuple[words.Value, str | None]]:

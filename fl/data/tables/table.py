@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 from fl.arrays import F64, I64
 from fl.data import data_warnings
-from fl.data.tables import checks, days, notation, words
+from fl.data.tables import _yes_no, checks, days, notation, words
 from fl.data.tables.days import Order
 from fl.data.tables.rules import ColumnRules, Request
 from fl.errors import TaskError
@@ -69,6 +69,8 @@ class Table:
         self.factors: Mapping[str, float] = {}
         """Unit conversion factors of the columns whose unit differs from the run file's."""
         self._rows: I64 | None = None
+        self._site_rows: I64 | None = None
+        """In a table that several sites share: the rows whose codes are checked, so that the right site is named."""
         self._rules = {name: (rules or {}).get(name) or ColumnRules() for name in self._columns}
         self._has_settings = bool(rules)  # errors must not name settings that the calling task lacks
         # A task reads each column more than once, so texts are parsed and numbers are checked only the first time.
@@ -129,7 +131,7 @@ class Table:
 
         values, rules, factor = self._columns[column], self._rules[column], self.factors.get(column, 1.0)
         if not pa.types.is_string(values.type):
-            array = rules.recode_numbers(self._cast(column, values), None, factor)
+            array = rules.recode_numbers(self._cast(column, self._widened(column)), None, factor)
         else:
             if column not in self._parsed:
                 self._parsed[column] = self._parse_numbers(column)
@@ -177,13 +179,14 @@ class Table:
                 f"holds {self._cell(column, row)!r}",
                 f"which is {what}",
                 f"holds {what}",
-                hint="name the value in task.value_map or task.missing_values",
+                hint="name the value in task.value_map or task.missing_values; a map needs the codes of yes and of no",
                 is_hint_public=True,
             )
             self.reject(error)
             truths[truths == -1] = np.nan
         if self._rules[column].warns:
             checks.check_yes_no(self.path, column, filter(None, texts))
+        self._check_map(column, words.yes_no_value, is_yes_no=True)
         return truths
 
     def days(self, column: str, since: datetime.date, *, with_time: bool = False) -> F64:
@@ -404,7 +407,7 @@ class Table:
 
     def _distinct(self, column: str) -> tuple[list[str | None], I64]:
         """Return a column's distinct values as recoded strings (``None`` for null), and each row's index into them."""
-        encoded = _concatenated(self._columns[column]).dictionary_encode()
+        encoded = _concatenated(self._widened(column)).dictionary_encode()
         rules, is_number = self._rules[column], self._is_stored_as_number(column)
         texts = [words.as_text(value) for value in encoded.dictionary.to_pylist()]
         recoded = [None if text is None else rules.recode(text, is_number=is_number) for text in texts]
@@ -420,7 +423,37 @@ class Table:
                 if text is not None and not np.isnan(choice(text)):
                     counts[text] += count
             checks.check_categories(self.path, column, listed, counts, is_number=is_number)
+        if len(listed) == 2:
+            self._check_map(column, choice, is_yes_no=_yes_no.are_truths(listed))
         return _map_distinct(choice, texts, index)
+
+    def _check_map(self, column: str, meaning: Callable[[str], float], *, is_yes_no: bool) -> None:
+        """Warn if the value map of a two-valued column does not seem to fit the table's codes."""
+        rules, is_number = self._rules[column], self._is_stored_as_number(column)
+        if not any(replacement for _, replacement in rules.recodings):
+            return
+        values = self._widened(column) if self._site_rows is None else self._widened(column).take(self._site_rows)
+        texts = list(filter(None, map(words.as_text, values.unique().to_pylist())))
+        if is_yes_no and _yes_no.check_unnamed(self.path, column, rules, texts, is_number=is_number):
+            return
+        recoded = {words.number(text): rules.recode(text, is_number=is_number) for text in texts}
+        found = {code: meaning(new) for code, new in recoded.items() if new and meaning(new) in (0, 1)}
+        if rules.warns and None not in found and len(found) > 1 and len({*found.values()}) == 1:
+            _yes_no.warn_of_merge(self.path, column)
+
+    def _widened(self, column: str) -> Any:
+        """Return a column, with the codes restored that float16 or float32 has rounded."""
+        import pyarrow as pa
+
+        values, rules = self._columns[column], self._rules[column]
+        if values.type not in (pa.float16(), pa.float32()) or not (rules.listed or rules.recodings or rules.is_yes_no):
+            return values
+        wide_N, is_ambiguous_N = rules._widen(values.to_numpy(zero_copy_only=False))
+        if is_ambiguous_N.any():
+            place, what = int(np.argmax(is_ambiguous_N)), "holds a rounded code"
+            why, hint = "which could be either of two listed values", "export the column as text, integers or float64"
+            self.reject(self.refused(column, place, what, why, what, hint=hint, is_hint_public=True))
+        return pa.array(wide_N, mask=is_ambiguous_N | np.isnan(wide_N))
 
     def _dates(self, column: str) -> tuple[F64, F64]:
         """Return ``day`` and ``time_us`` of each row; see ``days.Parsed``."""

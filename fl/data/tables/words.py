@@ -8,6 +8,8 @@ import unicodedata
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+import numpy as np
+
 Value = str | int | float | bool
 """A value that a setting lists. A number matches any spelling of that number; a text matches only that text."""
 
@@ -108,6 +110,7 @@ def value_matcher(values: Sequence[Value], *, is_number: bool = False) -> Callab
         if by_value or not isinstance(value, str)
     )
     numbers.pop(None, None)
+    numbers = _unambiguous((near, index) for code, index in numbers.items() for near in _as_float32(code)) | numbers
     are_truths = {normalise(name) for name in names} == {"true", "false"}
 
     def find_index(text: str) -> int | None:
@@ -134,6 +137,13 @@ def category_indexer(values: Sequence[Value], *, is_number: bool = False) -> Cal
         return (math.nan if is_missing(text) else len(values)) if index is None else index
 
     return category_index
+
+
+def _as_float32(code: float) -> set[float]:
+    """Return what a code with decimals becomes on its way through float32: 38.9 is 38.900001525878906 or 38.9000015."""
+    if code.is_integer() or not math.isfinite(code) or (rounded := float(np.float32(code))).is_integer():
+        return set()
+    return {rounded, *(float(f"{rounded:.{digits}g}") for digits in (8, 9, 15, 16))}
 
 
 def _unambiguous(pairs: Iterable[tuple[Any, int]]) -> dict[Any, int]:

@@ -30,6 +30,11 @@ def read_sheet(path: Path, request: Request) -> tuple[str, list[str], list[list[
     Raises:
         TaskError: If it cannot be read, or not exactly one sheet has all the columns.
     """
+    return _read_sheet(path, request)[:4]
+
+
+def _read_sheet(path: Path, request: Request) -> tuple[str, list[str], list[list[Any]], int, tuple[int, int]]:
+    """As ``read_sheet``, followed by the row and the column of the first data cell in the sheet."""
     require("python_calamine", extra="tables")
     import python_calamine as calamine
 
@@ -37,10 +42,12 @@ def read_sheet(path: Path, request: Request) -> tuple[str, list[str], list[list[
     wanted = {normalise(name) for name in columns}
     best: tuple[int, str, int, list[str], list[list[Any]]] | None = None
     complete_sheets: list[str] = []
+    starts: dict[str, tuple[int, int]] = {}
     try:
         with calamine.CalamineWorkbook.from_path(str(path)) as workbook:
             for name in workbook.sheet_names:
-                rows = workbook.get_sheet_by_name(name).to_python()
+                content = workbook.get_sheet_by_name(name)
+                rows, starts[name] = content.to_python(), content.start or (0, 0)
                 heads = ((n, [as_text(cell) or "" for cell in row]) for n, row in enumerate(rows[: header.TITLE_ROWS]))
                 number, names, matches = header.best(heads, columns)
                 if matches == len(wanted):
@@ -67,4 +74,5 @@ def read_sheet(path: Path, request: Request) -> tuple[str, list[str], list[list[
         if len(rows[0]) != len(request.header):
             raise header.wrong_width(path, request.header, len(rows[0]))
         names, number, first = list(request.header), 0, 0
-    return sheet, names, rows[first:], sum(any(as_text(cell) for cell in row) for row in rows[:number])
+    titles = sum(any(as_text(cell) for cell in row) for row in rows[:number])
+    return sheet, names, rows[first:], titles, (starts[sheet][0] + first, starts[sheet][1])

@@ -16,7 +16,7 @@ from fl.arrays import F64, I64
 from fl.config import check_range, to_dict, unknown
 from fl.data import tables
 from fl.data.holdout import holdout_of
-from fl.data.tables import holdout_rows
+from fl.data.tables import _yes_no, holdout_rows
 from fl.data.tables.features import read_feature
 from fl.errors import ConfigError, TaskError
 from fl.tasks import shards
@@ -152,6 +152,7 @@ class TabularData(TableOptions):
         site.check_source()
         holdout = holdout_of(site.split)
         if site.data_dir is not None:
+            self._check_own_map(site)
             table = holdout_rows.open_site(self._reader(site), holdout, site.data_dir, site.id, site.task)
             return table, np.arange(table.num_rows)
         if self.path is None:
@@ -162,7 +163,14 @@ class TabularData(TableOptions):
             )
         table = holdout_rows.open_shared(self._reader(site), holdout, self.path)
         groups = None if self.group is None or site.examples is not None else table.keys(self.group)
-        return table, shards.partition(table.num_rows, site, groups=groups)
+        table._site_rows = rows = shards.partition(table.num_rows, site, groups=groups)
+        return table, rows
+
+    def _check_own_map(self, site: Site) -> None:
+        """Refuse a site's ambiguous yes/no map under differential privacy, where its warnings stay at the site."""
+        for column in site.task.value_map or () if site.secret or site.access.is_lenient else ():
+            if column in self.yes_no and (asked := _yes_no.question(column, self._reader().rules(column, site.task))):
+                raise TaskError(f"the site's own {asked}", public=True)
 
     def _read(self, path: Path) -> tables.Table:
         return self._reader().open(path)

@@ -11,6 +11,7 @@ from fl.analyses.concordance import count_pairs
 from fl.analyses.cox import Cox
 from fl.analyses.risk_sets import PartialLikelihood, RiskSets
 from fl.errors import ConfigError, RunError, TaskError
+from fl.tasks import registry
 from tests.support.analyses import divide, fit
 from tests.support.survival import SIZES, column, patients
 
@@ -179,3 +180,29 @@ def test_a_site_refuses_invalid_steps():
     for name in ("likelihood", "diagnostics"):
         with pytest.raises(TaskError, match="coefficients"):
             task.answer(Step(name, valid | {"coefficients": [0.0]}), rows)
+
+
+def test_times_that_differ_by_rounding_errors_are_tied():
+    data, task = patients(), Cox(time="time", event="died", columns=("age", "smoker"), robust=True)
+    computed = np.abs((data["age"] + data["time"] / 10 + 0.1) - data["age"] - 0.1)
+    assert len(set(computed)) > len(set(data["time"]))
+    noisy, exact = (fit(task, divide(data | {"time": time}, SIZES))[0].to_dict() for time in (computed, data["time"]))
+    assert noisy == exact
+    assert exact["notes"][0] == "The event is died = 1."
+
+
+@pytest.mark.parametrize(
+    ("key", "hint"),
+    [
+        ("weights", "repeat each row"),
+        ("entry", "landmark"),
+        ("ties", "Efron"),
+        ("formula", "a column of each site's table"),
+        ("frailty", "known: "),
+        ("evnet", "did you mean task.event?"),
+    ],
+)
+def test_an_option_that_does_not_exist_gets_its_workaround_and_no_unrelated_suggestion(key, hint):
+    with pytest.raises(ConfigError, match=f"unknown key task.{key}") as raised:
+        registry.create("cox", {"time": "time", "event": "died", "columns": ["age"], key: "x"})
+    assert hint in raised.value.hint

@@ -7,6 +7,7 @@ import pytest
 
 from fl.analyses import Rows, Step, newton
 from fl.analyses.design import MAX_TERMS
+from fl.analyses.glm import GLM
 from fl.analyses.linear import LinearModel
 from fl.errors import ConfigError, RunError, TaskError
 from fl.tasks import registry
@@ -305,3 +306,15 @@ def test_the_scope_counts_the_intercept_but_no_reference_level():
 def test_other_tensors_are_not_read_as_a_linear_model():
     with pytest.raises(TaskError, match="not those of a linear model"):
         LinearModel.from_arrays({"weight": np.zeros(3, np.float32)})
+
+
+@pytest.mark.parametrize("family", ["binomial", "gaussian", "poisson"])
+@pytest.mark.parametrize("rows", [200, 20_000])
+def test_a_nearly_collinear_term_is_told_from_an_exact_combination(family, rows):
+    rng = np.random.default_rng(0)
+    year, age = rng.integers(2012, 2021, rows), rng.normal(60, 9, rows).round(1)
+    columns = {"year": year, "year2": year**2, "year3": year**3, "age": age, "born": year - age}
+    task = GLM(target="y", columns=tuple(columns), family=family)
+    notes = " ".join(fit(task, divide(columns | {"y": rng.integers(0, 2, rows)}, [50, rows - 50]))[0].notes)
+    assert "Dropped as aliased, collinear with earlier terms: born." in notes
+    assert "nearly, but not exactly, collinear with earlier terms: year3. The full model may fit better. Centr" in notes

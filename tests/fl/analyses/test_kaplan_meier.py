@@ -8,7 +8,9 @@ from fl.analyses.kaplan_meier import KaplanMeier
 from fl.analyses.time_grid import TimeGrid
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, RunError, TaskError
+from fl.report.analysis import AnalysisResult
 from fl.tasks import Site
+from tests.support import analysis_results
 from tests.support.analyses import divide, fit, total_of
 from tests.support.survival import SIZES, column, patients
 
@@ -43,7 +45,8 @@ def test_a_multiple_of_the_step_keeps_its_time_and_any_later_time_is_rounded_up(
     grid, steps = TimeGrid(step, 100 * step, 1), np.arange(101)
     written = np.array([float(f"{step * number:.10g}") for number in steps])
     assert grid.indices(written.astype(dtype).astype(np.float64)).tolist() == steps.tolist()
-    assert grid.indices(written + 1e-9 * step).tolist() == (steps + 1).tolist()
+    assert grid.indices(written * (1 + 1e-8)).tolist() == steps.tolist()
+    assert grid.indices(written * (1 + 2e-8) + 1e-9 * step).tolist() == (steps + 1).tolist()
     assert [grid.time(number) for number in steps] == written.tolist()
     assert grid.indices(np.array([-0.0, 1e308])).tolist() == [0, 101]
 
@@ -195,3 +198,22 @@ def test_a_median_next_to_a_few_events_is_given_as_a_range():
     assert [(row["time"], row["events"], row["censored"]) for row in found["tables"]["survival"]] == [(8, 8, 4)]
     assert found["tables"]["groups"][0]["median"] == 8
     assert found["notes"][-1].startswith("The median lies between 0 and the value shown")
+
+
+@pytest.mark.parametrize("origin", [50, 2000])
+def test_the_rounding_errors_of_a_computed_duration_change_nothing(origin):
+    data = patients(decimals=1)
+    start = origin + data["age"].round(1)
+    computed = (start + data["time"]).round(1) - start
+    assert len(set(computed)) > len(set(data["time"]))
+    assert estimate(data | {"time": computed}, SIZES, step=0.1, **STAGES) == estimate(data, SIZES, step=0.1, **STAGES)
+
+
+def test_a_median_that_is_a_bound_is_marked_and_one_on_a_plateau_states_its_convention():
+    data = {"time": np.arange(1, 13), "died": [1] * 8 + [0] * 4}
+    merged = AnalysisResult(analysis_results.result(**estimate(data, min_cell=5)))
+    assert "≤8" in merged.to_text()
+    assert "median is an upper bound" in merged.to_csv("groups")
+    exact = estimate(data)
+    assert (exact["tables"]["groups"][0]["median"], "note" in exact["tables"]["groups"][0]) == (6, False)
+    assert "R reports the midpoint" in exact["notes"][-1]

@@ -131,3 +131,20 @@ def test_hostile_names_stay_text_in_html_and_svg():
     assert html.count("<script") == html.count('<script type="application/json">') == html.count("</script>") == 2
     assert html.count("<svg") == html.count("</svg>")
     assert all(name in Page(html).text for name in HOSTILE if name.isprintable())
+
+
+def test_merged_periods_are_drawn_as_exact_points_and_no_value_is_held_between_them():
+    times = np.ceil(np.random.default_rng(1).exponential(20, (2, 40)))
+    task = KaplanMeier(time="t", event="e", by="g", yes_no=("g",), step=1, until=200)
+    sites = analyses.divide({"t": times.ravel(), "e": np.ones(80), "g": np.repeat([0, 1], 40)}, [80])
+    (plot,) = analysis_charts.survival(results.result(**analyses.fit(task, sites)[0].to_dict()))
+    chart, bottom, top = plot.chart, plot.chart.y_ticks[0].at, plot.chart.y_ticks[-1].at
+    assert [shape.kind for shape in chart.shapes] == ["line whiskers"] * 2 + ["line dashed"] * 2
+    assert "exact only at the points" in chart.note
+    time_at = {x: float(head.split()[1]) for x, head in zip(chart.hover["x"], chart.hover["head"], strict=True)}
+    for own, line, (_, _, texts) in zip(times, chart.shapes[2:], chart.hover["rows"], strict=True):
+        for x, y in line.dots:  # without censoring, survival is the fraction that is still alive
+            assert (y - bottom) / (top - bottom) == pytest.approx((own > time_at[x]).mean(), abs=1e-3)
+        for time, text in zip(time_at.values(), texts, strict=True):
+            claimed = [float(number) for number in re.findall(r"\d\.\d+", text.partition("(")[0])] or [0]
+            assert claimed[0] <= (own > time).mean() <= claimed[-1]

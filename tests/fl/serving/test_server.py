@@ -203,3 +203,20 @@ def test_the_process_has_no_telemetry_and_no_heavy_imports_and_exits_cleanly(mod
     if is_module:
         heavy |= {"cryptography", "typer", "rich", "starlette", "yaml"}
     assert not heavy & set(out.partition("modules:")[2].split())
+
+
+def test_an_offer_to_upgrade_is_ignored_and_the_connection_stays_usable(model):
+    with running(file=model) as server:
+        plain = server.http.post(INFER, json=request())
+        body = plain.request.content
+        head = b"POST %s HTTP/1.1\r\nHost: a\r\nUpgrade: h2c\r\nConnection: Upgrade" % INFER.encode()
+        sized = b"\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
+        chunked = b"\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n%s\r\n0\r\n\r\n" % (len(body), body)
+        stream = head + sized + head + chunked + head + b", close" + sized
+        for size in (len(stream), 1):
+            with connect(server) as connection, connection.makefile("rb") as responses:
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                for start in range(0, len(stream), size):
+                    connection.sendall(stream[start : start + size])
+                received = responses.read()
+            assert received.count(b"HTTP/1.1 ") == received.count(plain.content) == 3

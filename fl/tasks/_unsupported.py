@@ -1,0 +1,34 @@
+"""Options that users of R, SAS and Stata look for in the built-in analyses, and what to do without them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from fl.errors import ConfigError
+
+_WORKAROUNDS = {
+    "weights weight weights_col case_weights freq freq_weights sample_weight trials": (
+        "rows cannot be weighted; for frequency weights, repeat each row in the sites' tables"
+    ),
+    "entry entry_col entry_time start stop time2 truncation": (
+        "all rows are at risk from time 0; for delayed entry, export the rows at risk at a landmark time, and count "
+        "task.time from there"
+    ),
+    "ties": "cox always uses Efron's approximation for tied times, as R does by default; leave the key out",
+    "formula terms interaction interactions splines transform": (
+        "list the terms in task.columns; a product or other derived term must be a column of each site's table"
+    ),
+    "strata stratify": "only sites can be strata; adjust for the column in task.columns, or fit each stratum alone",
+    "subset filter where": "export only these rows, or list a category's other values in task.missing_values",
+    "cluster cluster_col": "in glm and cox, task.group with task.robust gives clustered standard errors",
+    "link": "glm always uses the canonical link of task.family; leave the key out",
+    "reference ref": "the reference is the first value in task.categories",
+}
+
+
+def check_keys(name: str, keys: Iterable[str], known: Collection[str]) -> None:
+    """Refuse such an option with its workaround, instead of suggesting a key that only looks similar."""
+    for key in keys:
+        for spellings, workaround in _WORKAROUNDS.items():
+            if key in spellings.split() and key not in known:
+                raise ConfigError(f"unknown key task.{key}: this option does not exist in {name}", hint=workaround)
