@@ -22,7 +22,6 @@ import logging
 import os
 import re
 import shutil
-import sqlite3
 import tarfile
 import tempfile
 import time
@@ -38,14 +37,16 @@ from fl.journal.event_log import load_state
 from fl.system.files import storage_error, sync_directory, write_atomic
 from server import run_logs
 from server.home import Home
-from server.store import Store, copying, releases
-from server.store.backends import Backend, Postgres, SqliteFile, select_backend
+from server.store import Store, _upgrade, copying, releases
+from server.store.backends import Backend, Postgres, select_backend
 from server.store.database import REVISION
 
 log = logging.getLogger(__name__)
 
 FORMAT = 2
 """Format 2 adds ``runs/``. A backup without journals is still written as format 1."""
+_LAST_FORMAT_1_REVISION = "0005"
+"""Releases with a store up to this revision refuse format 2, but unpack the ``runs/`` of a format 1 backup."""
 METADATA, STORE = "backup.json", "store.db"
 INCLUDED = ("server.toml", "ca", "gateway", "secagg", "models")
 """Files and directories that are copied unchanged."""
@@ -68,7 +69,7 @@ class Listed:
 
 
 def write(home: Home, file: Path, *, journals: Journals = "none") -> list[Listed]:
-    """Write a backup. The centre may be running.
+    """Write a backup. The centre may be running. An older store keeps its revision, so its release can restore it.
 
     Args:
         home: The centre's state directory.
@@ -91,12 +92,13 @@ def write(home: Home, file: Path, *, journals: Journals = "none") -> list[Listed
         with os.fdopen(os.open(part, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as raw:
             with tempfile.TemporaryDirectory(dir=file.resolve().parent) as folder:
                 copy = Path(folder) / STORE
-                _copy_store(backend, copy)
+                revision = _copy_store(backend, copy)
                 listed = _journals(home.runs, journals)
                 facts = {
-                    "format": 1 if journals == "none" else FORMAT,
+                    "format": 1 if journals == "none" or revision <= _LAST_FORMAT_1_REVISION else FORMAT,
+                    "includes_journals": journals != "none",
                     "fedfleet": __version__,
-                    "step": REVISION,
+                    "step": revision,
                     "at_s": int(started_s),
                     "journals": [
                         {"name": entry.name, "status": entry.status, "rounds": entry.rounds} for entry in listed
@@ -157,7 +159,7 @@ def restore(
         if settings is not None:
             write_atomic(staged.config_file, settings)
         backend = select_backend(part / STORE, staged.config().store.url_file)
-        with contextlib.closing(Store(part / STORE)) as copied:
+        with contextlib.closing(Store(part / STORE, directories=())) as copied:  # the backup is the way back
             with copied.write() as session:
                 releases.skip_numbers(session, backup_age_s=time.time() - facts["at_s"])
             if adjust:
@@ -165,6 +167,8 @@ def restore(
         included = _mark_restored(staged.runs)
         _sync_tree(part)
         if isinstance(backend, Postgres):
+            with contextlib.closing(Store(backend, as_is=True)) as store:
+                copying.check_empty(store)  # before a migration, because it may be the store of an older centre
             with contextlib.closing(Store(part / STORE)) as copied, contextlib.closing(Store(backend)) as store:
                 copying.copy(copied, store)
             for file_of_store in part.glob(f"{STORE}*"):
@@ -232,19 +236,12 @@ def _extract(tar: tarfile.TarFile, directory: Path, file: Path) -> None:
             os.utime(target, (member.mtime, member.mtime))
 
 
-def _copy_store(backend: Backend, copy: Path) -> None:
-    if isinstance(backend, SqliteFile):
-        try:
-            with (
-                contextlib.closing(sqlite3.connect(backend.path)) as source,
-                contextlib.closing(sqlite3.connect(copy)) as to,
-            ):
-                source.backup(to)
-        except sqlite3.Error as err:
-            raise StorageError(f"cannot copy {backend.path}: {err}") from err
-        return
-    with contextlib.closing(Store(backend, upgrade=False)) as store, contextlib.closing(Store(copy)) as copied:
-        copying.copy(store, copied)
+def _copy_store(backend: Backend, copy: Path) -> str:
+    """Copy the store without migrating it, and return its revision."""
+    with contextlib.closing(Store(backend, upgrade=False, as_is=True)) as store, store.read() as session:
+        _upgrade.write_copy(backend, session.connection(), copy)
+    with contextlib.closing(Store(copy, as_is=True)) as copied:
+        return str(copied.revision())
 
 
 @contextlib.contextmanager

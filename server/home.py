@@ -6,6 +6,7 @@
     ca/              the keys of the certificate authority (``server.registry.ca``)
     gateway/         the gateway's key and certificate
     store.db         sites, certificates, tokens, counters (``server.store``)
+    store-0005.db    the store as it was before its migration from that revision
     secagg/          the roster and the centre's secure aggregation keys (``server.registry.roster``)
     superlink/       Flower's database and logs, and ``reach.json`` with SuperLink's address while it runs
     control/         the control plane's certificate and log
@@ -162,20 +163,24 @@ class Home:
         facts = {"address": address, "ca": self.relative(ca)}
         write_atomic(self.superlink / "reach.json", json.dumps(facts), mode=0o600)
 
-    def open_store(self, config: ServerConfig | None = None) -> Store:
+    def open_store(self, config: ServerConfig | None = None, *, as_is: bool = False) -> Store:
         """Open the store: SQLite in this directory, or the configured PostgreSQL database.
 
         Args:
             config: The configuration, if it is already loaded or not written yet.
+            as_is: Do not migrate an older store; see ``Store``.
 
         Raises:
+            BusyError: If the store needs a migration while an older centre is running.
             ConfigError: If the state directory is not initialised, or the store's URL is invalid.
             StorageError: If the store cannot be opened.
         """
         from server.store import Store
         from server.store.backends import select_backend
 
-        return Store(select_backend(self.store, (config or self.config()).store.url_file))
+        backend = select_backend(self.store, (config or self.config()).store.url_file)
+        directories = dict.fromkeys((path := self.path.resolve(), Home(path).root))
+        return Store(backend, as_is=as_is, directories=list(directories))
 
     def connect(self) -> Control:
         """Return a Control API client for this centre's SuperLink.

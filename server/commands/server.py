@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import sys
@@ -232,13 +233,15 @@ def backup(
     Writes one file, whether or not the centre is running. With --journals, runs can resume from it.
     """
     from server import backup as backups
+    from server.store import audit
 
     if journals not in JOURNALS:
         raise unknown("value of --journals", journals, JOURNALS)
     where = choose(home)
     listed = backups.write(where, file, journals=cast(backups.Journals, journals))
-    with open_actions(home) as (actions, actor):
-        actions.server.note(actor, "server.backup", state_directory.contract(str(file), where.root))
+    with contextlib.closing(where.open_store(as_is=True)) as store, store.write() as session:
+        actor = audit.Actor(who=operator(), via="cli")
+        audit.append(session, actor, "server.backup", state_directory.contract(str(file), where.root))
     included = [journal.name for journal in listed if journal.is_included]
     if as_json:
         console.print_json({"file": str(file), "journals": [journal.name for journal in listed], "included": included})
@@ -273,7 +276,8 @@ def restore(
         raise ConfigError("--suspend and --confirm exclude each other")
     where, metadata = choose(home), backups.read(file)
     # Scripts of earlier releases restore format 1 without a terminal, and expect a working centre.
-    suspend = suspend or (not is_confirmed and (sys.stdin.isatty() or metadata["format"] > 1))
+    has_journals = metadata.get("includes_journals", metadata["format"] > 1)
+    suspend = suspend or (not is_confirmed and (sys.stdin.isatty() or has_journals))
     listed = recovery.restore(file, where, Actor(who=operator(), via="cli"), suspend=suspend)
     included = [journal.name for journal in listed if journal.is_included]
     with open_actions(home) as (actions, _):

@@ -40,6 +40,8 @@ def up(home: HomeOption = None, log: Log = "auto", as_json: AsJson = False) -> N
     portable.require_linux("fl server up")
     from server.processes import supervisor
     from server.settings.control_plane import ControlPlaneConfig
+    from server.store._upgrade import revision_lock
+    from server.store.database import REVISION
 
     if log not in LOGS:
         raise unknown("value of --log", log, LOGS)
@@ -59,6 +61,7 @@ def up(home: HomeOption = None, log: Log = "auto", as_json: AsJson = False) -> N
             recipient.check_secret()
         lock = discovery.acquire_lock(where.path / "lock", hint="another fl server up is using this state directory")
         stack.callback(lock.release)
+        stack.enter_context(revision_lock(where.path, REVISION))
         group = stack.enter_context(Group(grace_s=discovery.GRACE_S, hold=[lock.fileno()]))
         group.erase(where.path / discovery.FEDERATION)
         combined_log.say(f"starting SuperLink and gateway in {where.path}")

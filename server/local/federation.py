@@ -49,7 +49,9 @@ from server.registry.registrar import Registrar, init_home
 from server.scheduler.recover import stop_unfinished
 from server.settings.gateway import GatewayConfig
 from server.settings.server import ControlConfig, EnrolmentConfig, ServerConfig
+from server.store._upgrade import revision_lock
 from server.store.backends import VARIABLE as STORE_URL
+from server.store.database import REVISION
 
 if TYPE_CHECKING:
     from fl.flower.wire.control import Control
@@ -295,7 +297,8 @@ class LocalFederation:
             gateway=GatewayConfig(listen=(address,)),
             control=ControlConfig(listen=f"{supervisor.HOST}:0"),
         )
-        init_home(centre, config, roster_authority=None)
+        with revision_lock(self.home, REVISION):
+            init_home(centre, config, roster_authority=None)
         if not centre.runs.exists():
             centre.runs.symlink_to(os.path.relpath(self.runs, centre.path))
         with contextlib.closing(Registrar(centre)) as registrar:

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
-
 import sqlalchemy as sa
-from sqlalchemy.orm import Session
 
 from fl.errors import ConfigError
-from server.store.backends import translated_errors
+from server.store import _upgrade
 from server.store.database import Store
 from server.store.tables import Base
 
-BATCH_SIZE = 1_000
+BATCH_SIZE = _upgrade.BATCH_SIZE
 """Number of rows held in memory at a time."""
 
 
@@ -30,14 +26,9 @@ def copy(source: Store, target: Store) -> None:
     """
     tables = Base.metadata.sorted_tables
     with source.read() as old, target.write() as new:
+        check_empty(target)
         for table in tables:
-            if new.execute(sa.select(sa.literal(1)).select_from(table).limit(1)).first():
-                raise ConfigError(
-                    f"{target.place.words} is not empty: there is a row in {table.name}",
-                    hint="use a database without tables",
-                )
-        for table in tables:
-            for rows in _batches(source, old, table):
+            for rows in _upgrade.batches(source.place, old.connection(), table):
                 new.execute(table.insert(), rows)
             number = table.autoincrement_column
             if number is not None and new.get_bind().dialect.name == "postgresql":
@@ -46,9 +37,13 @@ def copy(source: Store, target: Store) -> None:
                 new.execute(sa.select(sa.func.setval(sequence, sa.func.max(number))).select_from(table))
 
 
-def _batches(source: Store, session: Session, table: sa.Table) -> Iterator[list[dict[str, Any]]]:
-    """Yield a table's rows in batches, so that no statement approaches its deadline. Errors name the source."""
-    with translated_errors(source.place):
-        found = session.execute(sa.select(table), execution_options={"yield_per": BATCH_SIZE})
-        for rows in found.mappings().partitions():
-            yield [dict(row) for row in rows]
+def check_empty(store: Store) -> None:
+    """Raise ``ConfigError`` if a store of any revision has a row."""
+    with store.read() as session:
+        present = sa.inspect(session.connection()).get_table_names()
+        for table in Base.metadata.sorted_tables:
+            if table.name in present and session.execute(sa.select(sa.literal(1)).select_from(table).limit(1)).first():
+                raise ConfigError(
+                    f"{store.place.words} is not empty: there is a row in {table.name}",
+                    hint="use a database without tables",
+                )

@@ -9,8 +9,8 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ import sqlalchemy
 from sqlalchemy.orm import Session
 
 from fl.errors import ConfigError, StorageError
+from server.store import _upgrade
 from server.store.backends import Backend, SqliteFile, Watch, options, translated_errors
 from server.store.tables import Base
 
@@ -26,7 +27,7 @@ log = logging.getLogger(__name__)
 REVISION = "0011"
 """The latest schema revision in ``migrations/versions``."""
 
-MIGRATIONS = Path(__file__).parent / "migrations"
+MIGRATIONS = _upgrade.MIGRATIONS
 RETRY_S = 1.0
 SETUP_ERRORS = ("authentication", "password", "does not exist", "pg_hba.conf", "no such", "invalid", "certificate")
 """Words in connection errors that waiting does not fix. libpq gives connection errors no SQLSTATE."""
@@ -38,21 +39,37 @@ class Store:
     Args:
         place: The backend; a path means a SQLite file.
         upgrade: Whether to migrate the schema to the latest revision.
+        as_is: Open an older schema without migrating it, to copy it or to append to its audit log.
+        directories: The state directories that a centre with this store locks; by default that of a SQLite file.
+            A migration first copies the store to ``store-REVISION.db`` in the first one, if there is any.
 
     Raises:
+        BusyError: If the store needs a migration while an older centre is running.
         ConfigError: If the database is not a store, or its schema is newer or, without ``upgrade``, older.
-        StorageError: If it cannot be opened.
+        StorageError: If it cannot be opened, or copied before a migration.
     """
 
-    def __init__(self, place: Backend | Path, *, upgrade: bool = True) -> None:
+    def __init__(
+        self,
+        place: Backend | Path,
+        *,
+        upgrade: bool = True,
+        as_is: bool = False,
+        directories: Sequence[Path] | None = None,
+    ) -> None:
         self.place = SqliteFile(place) if isinstance(place, Path) else place
         self._thread_state = threading.local()
         self.engine = self.place.engine()
-        try:
-            with translated_errors(self.place):
-                self._migrate(upgrade)
-        except sqlalchemy.exc.DatabaseError as err:
-            raise ConfigError(f"{self.place.words} is not a fedfleet store: {err.orig}") from err
+        if directories is None:
+            directories = [self.place.path.parent] if isinstance(self.place, SqliteFile) else []
+        with ExitStack() as on_error:
+            on_error.callback(self.close)
+            try:
+                with translated_errors(self.place):
+                    self._check_schema(upgrade, as_is, directories)
+            except sqlalchemy.exc.DatabaseError as err:
+                raise ConfigError(f"{self.place.words} is not a fedfleet store: {err.orig}") from err
+            on_error.pop_all()
 
     @contextmanager
     def write(self) -> Iterator[Session]:
@@ -85,9 +102,7 @@ class Store:
     def revision(self) -> str | None:
         """Return the schema revision; ``None`` for an empty database."""
         with translated_errors(self.place), self.engine.connect() as connection:
-            if not sqlalchemy.inspect(connection).has_table("alembic_version"):
-                return None
-            return connection.exec_driver_sql("SELECT version_num FROM alembic_version").scalar()
+            return _upgrade.revision_of(connection)
 
     @contextmanager
     def _session(self, *, writes: bool) -> Iterator[Session]:
@@ -104,7 +119,7 @@ class Store:
         finally:
             self._thread_state.session = None
 
-    def _migrate(self, upgrade: bool) -> None:
+    def _check_schema(self, upgrade: bool, as_is: bool, directories: Sequence[Path]) -> None:
         found = self.revision()
         if found == REVISION:
             return
@@ -113,19 +128,31 @@ class Store:
                 f"{self.place.words} has schema revision {found}, but this fl supports only up to {REVISION}",
                 hint="install the newer fedfleet that wrote it",
             )
+        if as_is and found not in (None, "0001"):  # which has no audit log, and was never released
+            return
         if not upgrade:
             raise ConfigError(
                 f"{self.place.words} has schema revision {found or 0}, but this fl needs {REVISION}",
                 hint="use the fedfleet that wrote it, or start the centre once with this one",
             )
-        from alembic import command  # takes half a second to import, and is needed once per release
-        from alembic.config import Config
+        self._migrate(directories)
 
-        config = Config()
-        config.set_main_option("script_location", str(MIGRATIONS))
-        with self.engine.execution_options(**options(self.place, writes=True), migrates=True).begin() as connection:
-            config.attributes["connection"] = connection  # a second process waits here, then finds nothing to do
-            command.upgrade(config, "head")
+    def _migrate(self, directories: Sequence[Path]) -> None:
+        engine = self.engine.execution_options(**options(self.place, writes=True), migrates=True)
+        with ExitStack() as locks, engine.begin() as connection:
+            found = _upgrade.revision_of(connection)  # a second process waits for the first, then finds nothing to do
+            if found is not None and found < REVISION and directories:
+                for directory in directories:
+                    locks.enter_context(_upgrade.without_older_centre(directory, found, REVISION))
+                _upgrade.keep_copy(self.place, connection, copy := directories[0] / f"store-{found}.db")
+                log.warning(
+                    "migrating the store from revision %s to %s; %s is a copy that the older release can open "
+                    "(see docs/how-to/back-up-and-restore.md)",
+                    found,
+                    REVISION,
+                    copy,
+                )
+            _upgrade.migrate(connection, "head")
 
 
 def _is_outage(err: StorageError) -> bool:

@@ -245,7 +245,9 @@ def test_a_member_outside_the_state_directory_is_refused(centre, tmp_path):
 
 
 def test_a_backup_of_a_newer_fedfleet_is_refused(centre, tmp_path, monkeypatch):
-    monkeypatch.setattr(backup, "REVISION", "0999")
+    monkeypatch.setattr("server.store.database.REVISION", "0999")
+    with centre.registry.store.write() as session:
+        session.execute(sa.text("UPDATE alembic_version SET version_num = '0999'"))
     backup.write(centre.home, tmp_path / "b")
     monkeypatch.undo()
     with pytest.raises(ConfigError, match="was written by fedfleet"):

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import select, text
 
 from fl.errors import ConfigError, StorageError
-from server.store import Store, backends, copying, database
+from server.store import Store, _upgrade, backends, copying, database
 from server.store import postgres as driver
 from server.store.backends import from_url
 from server.store.rows import bump_revision
@@ -148,25 +148,24 @@ def test_a_migration_outlasts_the_deadlines_and_another_process_waits_for_it(
 def test_a_backup_outlasts_the_deadlines_and_a_failure_names_its_source(
     postgres, open_store, short_deadlines, tmp_path, monkeypatch
 ):
-    source, batches = open_store(postgres.database()), copying._batches
+    source, batches = open_store(postgres.database()), _upgrade.batches
     bump(source)
 
-    def slow_batches(store, session, table):
-        session.execute(text("SELECT pg_sleep(0.1)"))  # more than a second over all tables
-        return batches(store, session, table)
+    def slow_batches(place, connection, table):
+        connection.execute(text("SELECT pg_sleep(0.1)"))  # more than a second over all tables
+        return batches(place, connection, table)
 
-    monkeypatch.setattr(copying, "_batches", slow_batches)
+    monkeypatch.setattr(_upgrade, "batches", slow_batches)
     with contextlib.closing(Store(tmp_path / "a.db")) as target:
         copying.copy(source, target)
         assert revision(target) == 1
     with contextlib.closing(Store(tmp_path / "b.db")) as target, contextlib.ExitStack() as hang:
 
-        def hung_batches(store, session, table):
-            session.connection()
+        def hung_batches(place, connection, table):
             hang.enter_context(postgres.frozen())
-            return batches(store, session, table)
+            return batches(place, connection, table)
 
-        monkeypatch.setattr(copying, "_batches", hung_batches)
+        monkeypatch.setattr(_upgrade, "batches", hung_batches)
         with pytest.raises(StorageError, match=r"cannot use PostgreSQL .*no response"):
             copying.copy(source, target)
 
