@@ -19,7 +19,7 @@ class ConfiguresRounds(Protocol):
         """Prepare an opened round, and return the keys of ``[training]`` that it overrides. May be called again.
 
         Raises:
-            RunError: If the strategy fails, or sends something that no task would receive.
+            RunError: If the strategy fails.
         """
         ...
 

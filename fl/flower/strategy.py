@@ -22,9 +22,10 @@ from flwr.serverapp import strategy as flower_strategies
 from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvgM, FedXgbBagging, FedXgbCyclic, FedYogi, QFedAvg
 from flwr.serverapp.strategy import Strategy as FlowerStrategy
 
+from fl import console
 from fl.arrays import F32, Layout
 from fl.config import unknown
-from fl.errors import ConfigError, RunError
+from fl.errors import ConfigError, RunError, StorageError
 from fl.flower import records, strategy_config, strategy_state
 from fl.flower.wire.messages import ensure_identity
 from fl.journal import checkpoint, events
@@ -40,7 +41,13 @@ from fl.tasks.training import TrainingConfig
 OPTIMISERS = (FedAdagrad, FedAdam, FedAvgM, FedYogi)
 """Strategies with a server optimiser. Batch normalisation statistics are averaged instead of optimised."""
 TRIAL_ROUNDS = 100
-"""Number of rounds whose configuration is checked before a run."""
+"""Number of rounds whose configuration ``try_rounds`` checks."""
+_MAX_WARNINGS = 20
+"""A strategy may invent a key for every round or site."""
+_CLIENT_SIDE_CLIPPING = (
+    flower_strategies.DifferentialPrivacyClientSideFixedClipping,
+    flower_strategies.DifferentialPrivacyClientSideAdaptiveClipping,
+)
 _CONFIG = "train_config:"
 """Prefix of the saved keys of the ``train_config``, which a strategy may change from round to round."""
 
@@ -64,6 +71,7 @@ class FlowerAggregator:
         self._configured_round = 0
         self._overrides: dict[str, Any] = {}
         self._journal: Journal | None = None
+        self._warnings: set[str] = set()
 
     def minimum_updates(self) -> int:
         """Return the number of nodes that the strategy requires; with fewer, it would wait forever."""
@@ -94,19 +102,18 @@ class FlowerAggregator:
                 self._configure(records.encode_arrays(model.arrays()), nodes, number)
         return self._overrides
 
-    def try_rounds(self) -> None:
+    def try_rounds(self, *, config: RunConfig | None = None) -> None:
         """Call ``configure_train`` for a placeholder model, after which this object cannot be used for a run.
 
-        Raises:
-            ConfigError: If the strategy sends something that no task would receive.
+        Prints a warning about anything that would not reach the sites, in the rounds of ``config`` if it is given.
         """
+        self._training = config.training if config else self._training
+        rounds = min(config.run.rounds, TRIAL_ROUNDS) if config else TRIAL_ROUNDS
         logger = logging.getLogger("flwr")
         was_disabled, logger.disabled = logger.disabled, True
         try:
-            for number in range(1, TRIAL_ROUNDS + 1):
-                self._configure(ArrayRecord([np.zeros(1, np.float32)]), 1, number)
-        except ConfigError as err:
-            raise ConfigError(f"strategy {type(self.strategy).__name__}: {err.message}", hint=err.hint) from err
+            for number in range(1, rounds + 1):
+                self._configure(ArrayRecord([np.zeros(1, np.float32)]), 2, number)
         except Exception:  # it needs the real model or aggregation; each round is checked again
             return
         finally:
@@ -151,8 +158,18 @@ class FlowerAggregator:
         grid = cast(Grid, _StubGrid(max(nodes, self.minimum_updates())))
         sent = ArrayRecord(dict(model))  # a strategy may empty its record
         messages = list(self.strategy.configure_train(number, sent, self._train_config(), grid))
-        self._overrides = strategy_config.overrides_in(messages, model, self._training)
+        self._overrides = strategy_config.overrides_in(messages, model, self._training, warn=self._warn)
         self._configured_round = number
+
+    def _warn(self, text: str) -> None:
+        """Print and journal a warning, once."""
+        warning = f"strategy {type(self.strategy).__name__}: {text}"
+        if warning in self._warnings or len(self._warnings) >= _MAX_WARNINGS:
+            return
+        self._warnings.add(warning)
+        console.warn(warning)
+        if self._journal is not None and warning not in self._journal.state.warnings:
+            self._journal.append(events.DataChecked(warnings=(warning,)))
 
     def _train_config(self) -> ConfigRecord:
         if self._config is None:
@@ -197,6 +214,8 @@ class FlowerAggregator:
         where = f"round {number}: {type(self.strategy).__name__}"
         try:
             yield
+        except StorageError:
+            raise
         except ConfigError as err:
             raise RunError(f"{where}: {err.message}", hint=err.hint) from err
         except Exception as err:  # a strategy may raise anything
@@ -249,9 +268,16 @@ def create(module: ModuleType, class_name: str, arguments: Mapping[str, Any]) ->
         raise ConfigError(f"strategy {class_name} wraps another strategy", hint=hint)
     created = {key: _create_inner(value) if _is_inner(value) else value for key, value in arguments.items()}
     try:
-        return cls(**created)
+        strategy = cls(**created)
     except (TypeError, ValueError) as err:
         raise ConfigError(f"strategy {class_name}: {err}") from err
+    if any(isinstance(layer, _CLIENT_SIDE_CLIPPING) for _, layer in strategy_state.nested(strategy)):
+        raise ConfigError(
+            f"strategy {class_name}: configure_train sets 'clipping_norm', but no task clips, "
+            "so the noise gives no privacy",
+            hint="use server-side clipping or [privacy], or run the strategy in a Flower app with a clipping mod",
+        )
+    return strategy
 
 
 def _is_inner(value: Any) -> bool:
@@ -270,7 +296,7 @@ def _create_inner(table: Mapping[str, Any]) -> FlowerStrategy:
 
 
 def _prefixed(config: ConfigRecord) -> dict[str, Any]:
-    return {_CONFIG + key: value for key, value in config.items()}
+    return {_CONFIG + key: value for key, value in config.items() if not isinstance(value, bytes | list)}
 
 
 def _is_strategy(value: Any) -> bool:

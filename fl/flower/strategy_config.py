@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Message
@@ -37,16 +37,46 @@ def initial_config(training: TrainingConfig) -> ConfigRecord:
     return ConfigRecord({spelling: value for key, value in values.items() for spelling in (key, key.replace("_", "-"))})
 
 
-def overrides_in(messages: Sequence[Message], model: ArrayRecord, training: TrainingConfig) -> dict[str, Any]:
-    """Return the keys of ``[training]`` that a strategy's messages change.
+def overrides_in(
+    messages: Sequence[Message],
+    model: ArrayRecord,
+    training: TrainingConfig,
+    *,
+    warn: Callable[[str], None] | None = None,
+) -> dict[str, Any]:
+    """Return the keys of ``[training]`` that a strategy's messages change, to one valid value for all sites.
+
+    Anything else is discarded, and ``warn`` is called with a text that is the same in every round.
 
     Raises:
-        ConfigError: If the messages contain anything that would not reach the task.
+        ConfigError: Without ``warn``, if the messages contain anything that would not reach the task.
     """
-    found = [_overrides(message, model, training) for message in messages]
-    if any(overrides != found[0] for overrides in found):
-        raise ConfigError("configure_train sends each site another configuration", hint=_USE_AN_APP)
-    return found[0] if found else {}
+
+    def discard(what: str, hint: str) -> None:
+        text = f"configure_train {what}; this does not reach the sites"
+        if warn is None:
+            raise ConfigError(text, hint=hint)
+        warn(f"{text}: {hint}")
+
+    found = [_changes(message, model, training, discard) for message in messages]
+    overrides: dict[str, Any] = {}
+    for name in dict.fromkeys(name for changes in found for name in changes):
+        values, fallback = found[0].get(name, []), f"they use the run file's training.{name}"
+        if any(changes.get(name) != values for changes in found):
+            discard(f"sends each site another configuration of {name}", fallback)
+        elif len(values) > 1:
+            discard(f"sets training.{name} to two values, under two names", fallback)
+        else:
+            overrides[name] = values[0]
+    if _is_valid(overrides, training):  # some values are valid only together
+        return overrides
+    valid: dict[str, Any] = {}
+    for name, value in overrides.items():
+        if _is_valid({**valid, name: value}, training):
+            valid[name] = value
+        else:
+            discard(f"sets training.{name} to an invalid value", "in such a round, they use the run file's value")
+    return valid
 
 
 def check_overrides(overrides: Mapping[str, Any], training: TrainingConfig) -> None:
@@ -54,24 +84,32 @@ def check_overrides(overrides: Mapping[str, Any], training: TrainingConfig) -> N
     load(TrainingConfig, {**to_dict(training), **overrides}, table="training")
 
 
-def _overrides(message: Message, model: ArrayRecord, training: TrainingConfig) -> dict[str, Any]:
+def _is_valid(overrides: Mapping[str, Any], training: TrainingConfig) -> bool:
+    try:
+        check_overrides(overrides, training)
+    except ConfigError:
+        return False
+    return True
+
+
+def _changes(
+    message: Message, model: ArrayRecord, training: TrainingConfig, discard: Callable[[str, str], None]
+) -> dict[str, list[Any]]:
+    """Return the new values that a message has for each key of ``[training]``, under any of its names."""
     content = message.content
-    if content.metric_records or not all(_is_same(arrays, model) for arrays in content.array_records.values()):
-        raise ConfigError("configure_train sends records other than the model and a ConfigRecord", hint=_USE_AN_APP)
-    overrides: dict[str, Any] = {}
+    own = next((key for key, arrays in content.array_records.items() if _is_same(arrays, model)), None)
+    for key in (*content.array_records, *content.metric_records):
+        if key != own:
+            discard(f"sends records other than the model and a ConfigRecord ({key[:80]!r})", _USE_AN_APP)
+    changes: dict[str, list[Any]] = {}
     for record in content.config_records.values():
         for key, value in record.items():
             name = KEYS.get(key.replace("-", "_"))
             if name is None and key != SERVER_ROUND:
-                known = ", ".join(dict.fromkeys(KEYS.values()))
-                raise ConfigError(
-                    f"configure_train sets {key[:80]!r}, which no task receives",
-                    hint=f"a run file's strategy can set {known}; otherwise {_USE_AN_APP}",
-                )
-            if name and value != getattr(training, name) and overrides.setdefault(name, value) != value:
-                raise ConfigError(f"configure_train sets training.{name} to two values, under two names")
-    check_overrides(overrides, training)
-    return overrides
+                discard(f"sets {key[:80]!r}, which no task receives", _USE_AN_APP)
+            if name and value != getattr(training, name) and value not in changes.setdefault(name, []):
+                changes[name].append(value)
+    return changes
 
 
 def _is_same(arrays: ArrayRecord, model: ArrayRecord) -> bool:

@@ -12,7 +12,7 @@ from fl.config import plugins
 from fl.errors import ConfigError, FLError, RunError
 from fl.journal.checkpoint import BlockAggregator, StreamingAggregator
 from fl.protocol.operations import NOT_TRAINING
-from fl.runfile import options
+from fl.runfile import RunConfig, options
 from fl.strategies import registry
 from fl.strategies.base import Strategy, Update
 from fl.strategies.blockwise import AggregatedBlock
@@ -40,8 +40,13 @@ def create_aggregator(table: Mapping[str, Any], search_path: Path | None = None)
         return CustomStrategyAggregator(strategy)
     from fl.flower.strategy import FlowerAggregator, create
 
-    FlowerAggregator(create(module, class_name, options(table))).try_rounds()
     return FlowerAggregator(create(module, class_name, options(table)))
+
+
+def preview_warnings(config: RunConfig, search_path: Path | None) -> None:
+    """Print what a Flower strategy would send in vain, for the commands that check a run file without running it."""
+    if try_rounds := getattr(create_aggregator(config.strategy, search_path), "try_rounds", None):
+        try_rounds(config=config)
 
 
 def _check_site_options(strategy: Strategy, name: str) -> None:

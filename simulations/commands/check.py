@@ -33,12 +33,16 @@ def check(
 
 def _scenario(source: Source) -> dict[str, Any]:
     from fl.aggregation.secure import check_strategy
-    from fl.flower.strategy_factory import create_aggregator
+    from fl.flower.strategy_factory import create_aggregator, preview_warnings
+    from fl.report.formatting import names
+    from fl.report.summary import group_by_message
     from fl.runfile import options
     from fl.tasks import registry
+    from simulations import _effects
+    from simulations._inputs import Inputs
     from simulations.world.simulated import build
 
-    variants = source.scenario.variants()
+    variants, lines = source.scenario.variants(), dict[str, list[str]]()
     for variant in variants:
         scenario, config = variant.scenario.with_resolved_paths(source.directory), variant.scenario.config
         task = registry.create(
@@ -48,7 +52,13 @@ def _scenario(source: Source) -> dict[str, Any]:
         aggregator = create_aggregator(config.strategy, source.directory)
         if config.secagg:
             check_strategy(aggregator, config.strategy["name"])
+        note = _effects.privacy_note(scenario)
+        warnings = [*_effects.warnings(scenario, task), *Inputs.of(scenario, task, source.directory).warnings]
+        lines[variant.name] = [*([f"note: {note}"] if note else []), *(f"warning: {warning}" for warning in warnings)]
+    for group in group_by_message(lines):
+        console.say(group.message + (f" (in {names(group.sites, 2)})" if len(group.sites) < len(lines) else ""))
     first = source.scenario.config
+    preview_warnings(first, source.directory)
     sweep = {"runs": len(variants)} if len(variants) > 1 else {}
     if first.analysis:
         return {"task": first.task["name"], "sites": len(world.population.names)}

@@ -8,15 +8,17 @@ import numpy as np
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
+from fl import cli
 from fl.arrays import ArrayFile
-from fl.errors import ConfigError, RunError
+from fl.errors import ConfigError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events, spool
 from fl.journal.checkpoint import model_path
-from fl.journal.event_log import Journal, load_state, read
+from fl.journal.event_log import Journal, load_state
 from fl.workflows.training import Engine
 from tests.support.rounds.simulator import SiteSimulator, federation, run_config
 
+TO_EACH = 'return [Message(RecordDict({{"arrays": arrays, {}}}), node, "train") for node in grid.get_node_ids()]'
 FLOWER = "flwr.serverapp.strategy:"
 
 
@@ -136,26 +138,40 @@ def test_the_configuration_reaches_the_sites_also_after_a_resume(tmp_path, custo
     assert run(tmp_path / "resumed", config) == {3: expected[3]}
 
 
+@pytest.mark.variant
 @pytest.mark.parametrize(
     ("lines", "message"),
     [
         ('config["ditto"] = 0.1', "sets 'ditto', which no task receives"),
-        ('if server_round == 40:\n    config["ditto"] = 0.1', "sets 'ditto'"),
+        ('if server_round == 2:\n    config["ditto"] = 0.1', "sets 'ditto'"),
         ('config["lr"] = config["learning_rate"] = 0.0', "training.learning_rate"),
         ('config["lr"], config["learning_rate"] = 0.1, 0.2', "two values"),
         ("arrays = ArrayRecord([2 + arrays.to_numpy_ndarrays()[0]])", "records other than the model"),
+        ('config["salt"], config["ids"], config["best"] = b"x", [b"y"], float("inf")', "sets 'salt'"),
+        ('config["optimizer"] = "lion"', "training.optimiser to an invalid value"),
+        (TO_EACH.format('"extra": MetricRecord({"n": 1})'), "records other than the model"),
+        (TO_EACH.format('"config": ConfigRecord({"lr": 0.3 / node})'), "each site another configuration"),
     ],
 )
-def test_a_configuration_that_no_task_would_receive_is_refused_before_the_run(tmp_path, custom, lines, message):
-    with pytest.raises(ConfigError, match=message):
-        create_aggregator(custom(lines), tmp_path)
+def test_what_no_task_would_receive_is_discarded_with_one_warning(tmp_path, custom, capsys, lines, message):
+    assert run(tmp_path / "run", run_config(3, strategy=custom(lines))) == {1: {}, 2: {}, 3: {}}
+    (warning,) = (text for text in load_state(tmp_path / "run").warnings if message in text)
+    assert "does not reach the sites" in warning
+    assert capsys.readouterr().err.count(f"warning: {warning}") == 1
 
 
-def test_a_configuration_that_depends_on_the_real_model_fails_before_sites_train(tmp_path, custom):
-    config = run_config(strategy=custom('if list(arrays) != ["0"]:\n    config["ditto"] = 0.1'))
-    with pytest.raises(RunError, match="round 1: Custom: configure_train sets 'ditto'"):
-        run(tmp_path / "run", config)
-    assert not [record for record in read(tmp_path / "run") if isinstance(record.event, events.UpdateLanded)]
+def test_a_valid_setting_reaches_the_sites_next_to_a_discarded_one(tmp_path, custom):
+    config = run_config(1, strategy=custom('config["ditto"], config["lr"], config["epochs"] = 0.1, 0.3, -1'))
+    assert run(tmp_path / "run", config) == {1: {"learning_rate": 0.3}}
+
+
+@pytest.mark.variant
+@pytest.mark.parametrize("command", ["run", "sim"])
+def test_a_check_warns_about_the_rounds_of_the_run(tmp_path, custom, capsys, command):
+    name = custom('config[f"key-{server_round}"] = 1')["name"]
+    (tmp_path / "run.toml").write_text(f'[run]\nrounds = 2\n[task]\nname = "digits"\n[strategy]\nname = "{name}"')
+    assert cli.run([command, "check", str(tmp_path / "run.toml")]) == 0
+    assert capsys.readouterr().err.count("warning: strategy Custom: configure_train sets 'key-") == 2
 
 
 WRAPPER = {"noise_multiplier": 1.0, "clipping_norm": 1.0, "num_sampled_clients": 3}
