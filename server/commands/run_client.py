@@ -148,7 +148,9 @@ def start_app(
     return name
 
 
-def follow(client: Client, name: str, journals: Path | None, *, follow: bool, as_json: bool) -> None:
+def follow(
+    client: Client, name: str, journals: Path | None, *, follow: bool, as_json: bool, printed: Sequence[str] = ()
+) -> None:
     """Print a run's progress until it ends: its rounds, and a Flower app's log.
 
     Args:
@@ -157,6 +159,7 @@ def follow(client: Client, name: str, journals: Path | None, *, follow: bool, as
         journals: The directory of journals, if it is local.
         follow: Whether to wait for the run to end.
         as_json: Whether to print the outcome as JSON.
+        printed: Lines that were already shown, and are not repeated.
 
     Raises:
         RunError: See ``check_outcome``.
@@ -164,17 +167,19 @@ def follow(client: Client, name: str, journals: Path | None, *, follow: bool, as
         StorageError: If its store stays unavailable for ten minutes.
     """
     try:
-        _follow(client, name, journals, follow=follow, as_json=as_json)
+        _follow(client, name, journals, follow=follow, as_json=as_json, printed=printed)
     except (UnreachableError, StorageError) as err:
         hint = f"run {name} was not stopped; when the centre is available, follow it with: fl run resume {name}"
         raise type(err)(err.message, hint=hint) from err
 
 
-def _follow(client: Client, name: str, journals: Path | None, *, follow: bool, as_json: bool) -> None:
+def _follow(
+    client: Client, name: str, journals: Path | None, *, follow: bool, as_json: bool, printed: Sequence[str]
+) -> None:
     run = _retrying(lambda: client.run(name))
     row, summary, result = run.row, _summary(run, None), {}
     if follow:
-        shown = _Progress(client, name)
+        shown = _Progress(client, name, printed)
         if row.kind == "app":
             stream = sys.stderr if as_json else sys.stdout
 
@@ -192,6 +197,8 @@ def _follow(client: Client, name: str, journals: Path | None, *, follow: bool, a
         row, summary = run.row, _summary(run, None)
         for label, text in summary.rows(journals and journals / name):
             console.say(f"{label}: {text}")
+        if kept := run_tables.kept_model(run):
+            console.say(f"model: {kept}")
         for warning in summary.failure_lines():
             console.warn(warning)
         if query_result.is_analysis_run(run) and row.state == "completed":
@@ -455,9 +462,9 @@ def last_state(client: Client, name: str) -> RunState:
 class _Progress:
     """Prints each progress line of a run once."""
 
-    def __init__(self, client: Client, name: str) -> None:
+    def __init__(self, client: Client, name: str, printed: Sequence[str] = ()) -> None:
         self._client, self._name = client, name
-        self._printed: set[str] = set()
+        self._printed = set(printed)
         self._warnings, self._summary = NewWarnings(), RunSummary()
         self._sums_printed_at = float("-inf")
 

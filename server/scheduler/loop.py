@@ -36,6 +36,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Literal
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session
@@ -231,7 +232,7 @@ class Controller:
         elif end_event and end_event.status == "stopped":
             self.transitions.stop(run, end_event.reason)
         elif end_event:
-            self.transitions.move(run, "fail", end_event.reason)
+            self._abort(run, watched, "fail", end_event.reason)
         else:
             has_begun = seen.started_line >= run.from_line
             if has_begun and run.state == "starting":
@@ -283,12 +284,12 @@ class Controller:
 
     def _handle_crash(self, run: Run, watched: _Watched, reason: str) -> None:
         if disabled := watched.ingest.seen.resume_disabled:
-            self.transitions.move(run, "fail", f"{reason}, and the run cannot be resumed: {disabled}")
+            self._abort(run, watched, "fail", f"{reason}, and the run cannot be resumed: {disabled}")
             return
         done = watched.ingest.seen.committed.round if watched.ingest.seen.committed else 0
         crashes = 1 if done > watched.rounds else watched.crashes + 1
         if crashes >= MAX_CRASHES:
-            self.transitions.move(run, "fail", f"crashed {crashes} times in round {done + 1}, last cause: {reason}")
+            self._abort(run, watched, "fail", f"crashed {crashes} times in round {done + 1}, last cause: {reason}")
             return
         log.info("run %s was interrupted: %s", run.name, reason)
         self.transitions.move(run, "died", reason)
@@ -313,7 +314,20 @@ class Controller:
             self._wait_for_journal(run, watched)
             return
         self._ingest(run, watched)
-        self.transitions.move(run, "ended", run.reason)
+        self._abort(run, watched, "ended", run.reason)
+
+    def _abort(self, run: Run, watched: _Watched, trigger: Literal["fail", "ended"], reason: str) -> None:
+        """End a run that has not completed. Unless it is paused, register the model that a Flower app has stored."""
+        journal, seen, registered = self._journal(run), watched.ingest.seen, []
+
+        def register(session: Session, row: Run) -> None:
+            if watched.app and seen.final_model and row.state != "paused":
+                registered.append(models.register(session, row, journal, seen, now_s=self.now()))
+
+        self.transitions.move(run, trigger, reason, then=register)
+        for model in filter(None, registered):
+            models.detach(model, journal)
+            self.live.publish("model", str(model.number), project=run.project, run=run.name)
 
     def _complete(self, run: Run, watched: _Watched) -> None:
         journal, registered = self._journal(run), []
@@ -370,7 +384,7 @@ class Controller:
             self._complete(run, watched)  # a ServerApp that was presumed dead finished the run
             return
         if disabled := watched.ingest.seen.resume_disabled:
-            self.transitions.move(run, "fail", f"it cannot be resumed: {disabled}")
+            self._abort(run, watched, "fail", f"it cannot be resumed: {disabled}")
             return
         self._suspended.prepare(run)
         self._ingest(run, watched)

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
+import shutil
 from pathlib import Path
 
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
+from fl.aggregation.data_checks import Lineage
 from fl.errors import FLError
 from fl.journal.app_run import AppRun
 from fl.journal.best_round import best_round
@@ -21,6 +24,8 @@ from server.scheduler import model_cards
 from server.scheduler.ingest import JournalSummary
 from server.store import audit
 from server.store.tables import DeletedModel, Model, RoundReply, Run
+
+log = logging.getLogger(__name__)
 
 
 def register(session: Session, run: Run, journal: Path, seen: JournalSummary, *, now_s: float) -> Model | None:
@@ -41,6 +46,25 @@ def register(session: Session, run: Run, journal: Path, seen: JournalSummary, *,
     return model
 
 
+def detach(model: Model, journal: Path) -> None:
+    """Give the model of a run that may be resumed its own file in the registry, because a resume may replace it."""
+    source, folder = model_path(journal, model.round), Home(journal.parent.parent).models
+    target, part = folder / f"{model.number}.safetensors", folder / f".{model.number}.part"
+    if target.exists():
+        return
+    try:
+        folder.mkdir(mode=0o700, exist_ok=True)
+        Lineage.of(source).save(target)
+        try:
+            target.hardlink_to(source)
+        except OSError:  # another file system, or one without hard links
+            shutil.copyfile(source, part)
+            part.replace(target)
+    except (OSError, FLError) as err:
+        part.unlink(missing_ok=True)
+        log.warning("model %d stays only in its run's journal: %s", model.number, err)
+
+
 def _register_models(session: Session, run: Run, journal: Path, seen: JournalSummary, now_s: float) -> Model | None:
     if run.kind != "app" and seen.final_model:  # an analysis, which has no rounds
         return _register_round(session, run, journal, seen, seen.final_model, now_s)
@@ -54,7 +78,7 @@ def _register_models(session: Session, run: Run, journal: Path, seen: JournalSum
     config = run.run_file
     if config.get("journal", {}).get("keep_best"):
         state = load_state(journal)
-        best = best_round(state, config["evaluation"].get("best_by"))
+        best = best_round(state, config["evaluation"].get("best_by"), directions=config["evaluation"].get("directions"))
         if best and (committed := state.round(best.round).committed):
             _register_round(session, run, journal, seen, committed, now_s)
     return _register_round(session, run, journal, seen, seen.committed, now_s)
@@ -79,7 +103,10 @@ def _register_round(
     now_s: float,
 ) -> Model | None:
     number, path = committed.round, model_path(journal, committed.round)
-    found = session.scalar(select(Model).where(Model.run == run.number, Model.round == number))
+    same = select(Model).where(Model.run == run.number, Model.round == number)
+    if run.kind == "app":  # a failed run that is resumed may repeat its last round with another result
+        same = same.where(Model.digest == committed.model_digest[:64])
+    found = session.scalar(same)
     if found is not None or not path.is_file():
         return found
     task = run.run_file.get("task", {"app": run.app_digest})

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import re
 
-from sqlalchemy import select
+from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from server.store.tables import Model, Run
@@ -36,6 +36,5 @@ def origin_of(session: Session, path: str) -> Origin | None:
 
 def origin_in(session: Session, run: Run, number: int) -> Origin:
     """Return the origin of the model of a run's round."""
-    return Origin(
-        run, number, session.scalar(select(Model.number).where(Model.run == run.number, Model.round == number))
-    )
+    newest = select(func.max(Model.number)).where(Model.run == run.number, Model.round == number)
+    return Origin(run, number, session.scalar(newest))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import shlex
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -55,7 +55,7 @@ def run_app(
     sites = sites or SITES
     journal = out if backend == "ray" else _destination(directory, out)
     redirect = contextlib.redirect_stdout(sys.stderr) if as_json else contextlib.nullcontext()
-    with redirect:
+    with redirect, _naming_kept_model(journal):
         result = simulate_app(
             directory,
             sites=sites,
@@ -82,6 +82,19 @@ def run_app(
     if has_failed:
         hint = f"the tracebacks are above, and in {site_log}" if site_log else "see the errors above"
         raise RunError("every message to the sites failed", hint=hint)
+
+
+@contextlib.contextmanager
+def _naming_kept_model(journal: Path | None) -> Iterator[None]:
+    """Print where the model is if the app fails, or is interrupted, after one was stored."""
+    from fl.journal.checkpoint import MODEL
+
+    try:
+        yield
+    except (RunError, KeyboardInterrupt):
+        for path in journal.glob(f"rounds/*/{MODEL}") if journal else ():
+            console.say(f"the run did not complete, but its model is in {path}")
+        raise
 
 
 def _destination(directory: Path, out: Path | None) -> Path:
@@ -141,6 +154,8 @@ def _print(sites: int, result: AppResult, outcome: Outcome | None, site_log: Pat
     if site_log:
         facts.append(("sites' log", str(site_log)))
     console.print_table(["", ""], facts)
+    for warning in outcome.summary.run_warnings if outcome else ():
+        console.warn(warning)
     for partition, reasons in sorted(result.errors.items())[:MAX_WARNINGS]:
         console.say(f"warning: partition {partition} returned {len(reasons)} error replies: {reasons[0]}")
     if len(result.errors) > MAX_WARNINGS:

@@ -23,7 +23,7 @@ from pathlib import Path
 from flwr.app import Context, RecordDict
 
 from fl.errors import JournalError, RunError
-from fl.flower.apps import confined_child, confined_wire
+from fl.flower.apps import _app_copy, confined_child, confined_wire
 from fl.flower.apps.confined_calls import GridService
 from fl.flower.apps.grid import AppGrid
 from fl.journal.app_run import BUNDLE, FILES, REPLAY
@@ -32,7 +32,7 @@ from fl.system.files import storage_error
 from fl.workflows.confined import load_grants
 
 SCRATCH = Path(REPLAY, "scratch")
-"""The child's temporary files and unpacked app while it runs. They are below ``REPLAY``, which backups leave out."""
+"""The child's temporary files while it runs. They are below ``REPLAY``, which backups leave out."""
 CHANNELS = 32
 """How many of the app's threads can be in a Grid call at once."""
 CHECK_INTERVAL_S = 0.5
@@ -66,6 +66,8 @@ def run_confined(
 ) -> Context:
     """Run the bundle in a run's directory, and return the context with the app's final state.
 
+    ``context`` also gets the state of an app that raises an exception, because it may contain a model.
+
     Raises:
         RunError: If the app fails, exceeds a limit or cannot be confined.
         ProcessError: If the child is killed. Like a crash of this process, that should lead to a restart.
@@ -78,6 +80,7 @@ def run_confined(
         raise JournalError(f"cannot read {directory / BUNDLE}: {err.strerror}", hint="submit the app again") from err
     readable, service = load_grants(directory), GridService(grid, directory)
     with _directories(directory) as (files, scratch), contextlib.ExitStack() as stack:
+        stack.callback(_app_copy.remove_sources, bundle, files)  # after the child has ended
         with contextlib.ExitStack() as child_ends, contextlib.ExitStack() as parent_ends:
 
             def pipe(reader: contextlib.ExitStack, writer: contextlib.ExitStack) -> tuple[int, int]:
@@ -90,7 +93,12 @@ def run_confined(
             pipes = [(pipe(parent_ends, child_ends), pipe(child_ends, parent_ends)) for _ in range(CHANNELS)]
             channels = [(answers[0], calls[1]) for calls, answers in pipes]
             request = confined_child.Request(
-                bundle=bundle, directory=scratch / "app", run=grid.run, context=context, seed=seed, channels=channels
+                bundle=bundle,
+                directory=files / _app_copy.APP,
+                run=grid.run,
+                context=context,
+                seed=seed,
+                channels=channels,
             )
             child = confinement.start(
                 f"{confined_child.__name__}:main",
@@ -104,7 +112,10 @@ def run_confined(
             )
             supervisor = _Supervisor(stack.enter_context(child), service, (files, scratch), limits or Limits())
             parent_ends.pop_all()  # from here on, the thread that uses a pipe closes it
-        context.state = supervisor.run([(calls[0], answers[1]) for calls, answers in pipes], output[0])
+        try:
+            context.state = supervisor.run([(calls[0], answers[1]) for calls, answers in pipes], output[0])
+        finally:
+            context.state = service.state_at_failure or context.state
     return context
 
 

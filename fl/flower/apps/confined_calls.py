@@ -36,10 +36,12 @@ class GridService:
 
     Attributes:
         outcome: The app's final ``context.state`` or its error; ``None`` while it runs.
+        state_at_failure: The ``context.state`` of an app that raised an exception.
     """
 
     def __init__(self, grid: AppGrid, journal_directory: Path) -> None:
         self.outcome: RecordDict | Exception | None = None
+        self.state_at_failure: RecordDict | None = None
         self._grid, self._numbers = grid, itertools.count()
         self._waits: dict[int, Iterator[Message]] = {}
         self._errors: collections.deque[tuple[int, Exception]] = collections.deque(maxlen=_KEPT_ERRORS)
@@ -113,6 +115,7 @@ class GridService:
         self.outcome = call.content()
 
     def _failed(self, call: Call) -> None:
+        self.state_at_failure = call.content() if call.blobs else None
         original = dict(self._errors).get(call.get("error_number", int, type(None)))
         self.outcome = original or RunError(printable(call.get("reason", str)[:MAX_REASON_CHARS]))
 

@@ -8,25 +8,23 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
+import functools
 import io
+import os
 import pickle
 import queue
 import sys
 import threading
 import traceback
-import zipfile
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any, NoReturn
 
 from flwr.app import Context, Message, RecordDict
-from flwr.serverapp import Grid, ServerApp
 
-from fl.errors import RunError
-from fl.flower.apps import confined_secagg, confined_wire
+from fl.flower.apps import _app_copy, confined_secagg, confined_wire
 from fl.flower.apps.grid import AppGrid, Observation, SecureRound, SecureSum
 from fl.flower.apps.process import failure_reason, run_app
-from fl.flower.wire import apps
 from fl.flower.wire.app_messages import content_to_bytes
 from fl.flower.wire.messages import identify, set_id
 
@@ -171,26 +169,27 @@ def main(request: Request) -> NoReturn:
         stream.reconfigure(line_buffering=True)
     grid = ProxyGrid(request.run, request.channels)
     identify(request.context.run_id, 0, request.context.node_id)
-
-    def call(grid: Grid, context: Context) -> Context:
-        with zipfile.ZipFile(io.BytesIO(request.bundle)) as archive:  # Flower's installer needs chmod
-            archive.extractall(request.directory)
-        reference = apps.read_project(request.directory).serverapp
-        app = apps.load_object(reference, request.directory)
-        if not isinstance(app, ServerApp):
-            raise RunError(f"{reference} is not a ServerApp")
-        app(grid=grid, context=context)
-        return context
-
+    _move_home(request.directory.with_name(_app_copy.HOME))
+    call = functools.partial(_app_copy.serve, request.bundle, request.directory)
     try:
         confined_secagg.use_public_credentials(lambda: grid.call("public_credentials"))
         state = content_to_bytes(run_app(grid, request.context, request.seed, call).state)
-    except BaseException as err:  # including sys.exit(), which a restart would only repeat
+    except BaseException as err:
         traceback.print_exc()
-        grid.call("failed", reason=failure_reason(err), error_number=getattr(err, _ERROR_NUMBER, None))
+        states = []
+        with contextlib.suppress(Exception):  # an invalid state must not hide the reason
+            states.append(content_to_bytes(request.context.state))
+        grid.call("failed", states, reason=failure_reason(err), error_number=getattr(err, _ERROR_NUMBER, None))
     else:
         grid.call("returned", [state])
     sys.exit()
+
+
+def _move_home(home: Path) -> None:
+    """Keep what the app writes to ``~`` with the run's files. Libraries' caches stay in the scratch directory."""
+    home.mkdir(exist_ok=True)
+    caches = {"XDG_CACHE_HOME": ".cache", "XDG_CONFIG_HOME": ".config", "FLWR_HOME": ".flwr", "KERAS_HOME": ".keras"}
+    os.environ.update({name: str(Path.home() / folder) for name, folder in caches.items()}, HOME=str(home))
 
 
 def _seconds(timeout: float | None) -> float | None:

@@ -21,8 +21,8 @@ from fl.flower.apps.final_model import AppModel
 from fl.flower.apps.grid import AppGrid, GridLayer, Observation, SecureRound, SecureSum
 from fl.flower.apps.rounds import Request, Rounds
 from fl.journal import events
-from fl.journal.checkpoint import MODEL
-from fl.journal.event_log import Journal
+from fl.journal.checkpoint import MODEL, model_path
+from fl.journal.event_log import Journal, read
 from fl.system.text import counted
 
 STATE_NAMES = ("model", "arrays")
@@ -30,6 +30,9 @@ STATE_NAMES = ("model", "arrays")
 MAX_FAILED_SITES = 10
 """How many sites that sent only errors are named in the log."""
 NO_MODEL = "the run has no final model"
+_STRATEGY_RESULT = "the strategy's result"
+_EARLIER_RESULT = "strategy-result.safetensors"
+"""The journal's file with the last strategy's result, if sites trained after it and the run has no final model."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -56,6 +59,11 @@ class Recorder(GridLayer):
         self._lock = threading.RLock()
         self._storage_error: StorageError | None = None
         self._result: _Result | None = None
+        self._aggregate: _Result | None = None
+        """The latest model of a strategy that has not returned."""
+        history = (record.event for record in read(journal.directory))
+        self._stored_before = [event for event in history if isinstance(event, events.ModelCompleted)]
+        """The models that earlier processes stored. The registry may refer to their files."""
         self._updates_at_start = 0
         self._sent_models: dict[str, int] = {}
         """By digest, the number of training results when a model was last sent for training outside a strategy."""
@@ -120,10 +128,14 @@ class Recorder(GridLayer):
                     self._initialise(AppModel(observation.arrays))
             elif observation.kind == "finished":
                 rounds.end_strategy()
+                self._aggregate = None
                 if observation.arrays and position.updates > self._updates_at_start:
                     self._result = _Result(AppModel(observation.arrays), position.updates)
+                    self._store(_STRATEGY_RESULT, self._result.model, is_final=False)
             else:
                 rounds.aggregate(observation.kind, observation.round, observation.metrics)
+                if observation.kind == "trained" and observation.arrays and position.strategy_round is not None:
+                    self._aggregate = _Result(AppModel(observation.arrays), position.updates)
 
     def save_snapshot(self, state: bytes) -> None:
         """See ``AppGrid``. The snapshot's first line is the position of the recording."""
@@ -157,7 +169,8 @@ class Recorder(GridLayer):
         """Close the last round and store the final model, after the app has returned.
 
         The final model is the result of the last strategy, unless sites trained after it. Otherwise it is an
-        ArrayRecord in ``context.state``. If sites trained but there is neither, a warning of the run says so.
+        ArrayRecord in ``context.state``, or else the last aggregate of a strategy that the app left early. If sites
+        trained but there is none, a warning of the run says so.
 
         Raises:
             StorageError: If a write fails, or has failed before.
@@ -174,6 +187,21 @@ class Recorder(GridLayer):
                 console.say(f"{counted(len(failed) - MAX_FAILED_SITES, 'more site')} failed on every request")
             if rounds.position.updates:
                 self._store_final_model(context)
+
+    def salvage(self, context: Context) -> None:
+        """Store the model in ``context.state`` after the app has failed, unless a strategy's result is as new.
+
+        Raises:
+            StorageError: If a write fails, or has failed before.
+        """
+        with self._recording() as rounds:
+            position = rounds.position
+            if position.strategy_round is not None or (position.training and position.training.waiting):
+                return
+            is_needed = position.updates and not self._current(self._result)
+            if is_needed and not isinstance(found := self._model_in_state(context), str):
+                rounds.end_strategy()
+                self._store(*found, is_final=False)
 
     def _check_storage(self) -> None:
         """Fail every call after a failed write, so that an app that catches the error never continues unrecorded."""
@@ -237,23 +265,45 @@ class Recorder(GridLayer):
                 events.ModelInitialised(source="app", digest=model.digest(), parameters=model.num_parameters)
             )
 
+    def _current(self, result: _Result | None) -> AppModel | None:
+        """Return a strategy's model, unless sites have trained since."""
+        is_current = result and result.updates == self._rounds.position.updates and result.model.names
+        return result.model if result and is_current else None
+
     def _store_final_model(self, context: Context) -> None:
-        journal, position = self._journal, self._rounds.position
-        if journal.state.final_model:
-            return
-        if self._result and self._result.updates == position.updates and self._result.model.names:
-            origin, model = "the strategy's result", self._result.model
-        elif isinstance(found := self._model_in_state(context), str):
-            self._rounds.warn(f'{NO_MODEL}: {found}; set context.state["model"] to it before the ServerApp returns')
-            return
+        if model := self._current(self._result):
+            self._store(_STRATEGY_RESULT, model)
+        elif not isinstance(found := self._model_in_state(context), str):
+            self._store(*found)
+        elif model := self._current(self._aggregate):
+            self._store("the strategy's last aggregate", model)
         else:
-            origin, model = found
-        model.write(journal.round_directory(position.round) / MODEL, durable=journal.durable)
-        journal.append(
-            events.ModelCompleted(
-                round=position.round, model_digest=model.digest(), origin=origin, num_parameters=model.num_parameters
-            )
+            warning = f'{NO_MODEL}: {found}; set context.state["model"] to it before the ServerApp returns'
+            if self._result:
+                self._result.model.write(self._journal.directory / _EARLIER_RESULT, durable=self._journal.durable)
+                warning += f"; the last strategy's result is in the journal, as {_EARLIER_RESULT}"
+            if stored := self._journal.state.final_model:
+                self._replace(dataclasses.replace(stored, origin=""))
+            self._rounds.warn(warning)
+
+    def _store(self, origin: str, model: AppModel, *, is_final: bool = True) -> None:
+        """Make a model the run's model. A replay does not go back to an earlier one."""
+        journal, number = self._journal, self._rounds.position.round
+        if not model.names or (not is_final and number < journal.state.committed_rounds and self._stored_before):
+            return
+        event = events.ModelCompleted(
+            round=number, model_digest=model.digest(), origin=origin, num_parameters=model.num_parameters
         )
+        if event != journal.state.final_model and (is_final or event not in self._stored_before):
+            model.write(journal.round_directory(number) / MODEL, durable=journal.durable)
+            self._replace(event)
+
+    def _replace(self, event: events.ModelCompleted) -> None:
+        """Journal the run's model, and delete the previous one, because an app may start a strategy in every round."""
+        previous = self._journal.state.final_model
+        self._journal.append(event)
+        if previous and previous not in self._stored_before and (previous.round != event.round or not event.origin):
+            model_path(self._journal.directory, previous.round).unlink(missing_ok=True)
 
     def _model_in_state(self, context: Context) -> tuple[str, AppModel] | str:
         """Return the origin of the final model in ``context.state`` and the model, or else why there is none."""

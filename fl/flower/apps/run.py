@@ -15,7 +15,8 @@ from flwr.serverapp import Grid
 from fl.aggregation.suspension import SuspendedError
 from fl.errors import ProcessError, RunError, StorageError
 from fl.flower.approvals import await_sites
-from fl.flower.apps import process, requirements, seed
+from fl.flower.apps import _app_copy, process, requirements, seed
+from fl.flower.apps._exits import handling_exit
 from fl.flower.apps.delivery import Delivery
 from fl.flower.apps.recorder import Recorder
 from fl.flower.apps.replay import Replay
@@ -26,7 +27,7 @@ MAX_REASON_CHARS = 2000
 
 
 def run_with_journal(
-    directory: Path, grid: Grid, context: Context, call: Callable[[Grid, Context], Context]
+    directory: Path, grid: Grid, context: Context, call: Callable[[Grid, Context], Context] | None = None
 ) -> Context:
     """Run an app, replaying the calls that an earlier process recorded.
 
@@ -34,7 +35,8 @@ def run_with_journal(
         directory: The run's journal.
         grid: Flower's Grid.
         context: The app's context.
-        call: Imports and runs the ServerApp in this process. Not used for an uploaded app.
+        call: Imports and runs the ServerApp in this process; by default, from the run's own copy of the app.
+            Not used for an uploaded app.
 
     Raises:
         RunError: If the app failed or diverged. The journal records the reason.
@@ -69,16 +71,29 @@ def run_with_journal(
 
                     context = run_confined(recorder, context, directory, secret)
                 else:
-                    os.chdir(directory / app_run.FILES)
-                    context = process.run_app(recorder, context, secret, call)
+                    context = _run_here(recorder, context, directory.resolve(), secret, call)
             except (ProcessError, StorageError):
                 raise
             except Exception:
                 _check_layers(delivery, replay, recorder)  # their errors are the real cause of the app's exception
+                recorder.salvage(context)
                 raise
             _check_layers(delivery, replay)
             replay.finish()
             recorder.finish(context)
+    return context
+
+
+def _run_here(
+    grid: Recorder, context: Context, directory: Path, secret: bytes, call: Callable[[Grid, Context], Context] | None
+) -> Context:
+    """Run the app in this process. If it fails, its source stays, because Flower logs the traceback later."""
+    bundle, files = (directory / app_run.BUNDLE).read_bytes(), directory / app_run.FILES
+    os.chdir(files)
+    call = call or functools.partial(_app_copy.serve, bundle, files / _app_copy.APP)
+    with handling_exit():
+        context = process.run_app(grid, context, secret, call)
+    _app_copy.remove_sources(bundle, files)
     return context
 
 

@@ -17,6 +17,7 @@ from flwr.serverapp import ServerApp
 
 from fl.config import unknown
 from fl.errors import ConfigError, InputError
+from fl.flower.apps._exits import handling_exit
 from fl.flower.wire import apps, moved
 from fl.flower.wire.apps import Project
 from simulations.engine.flower.sources import own_modules
@@ -76,8 +77,9 @@ def loaded(directory: Path, overrides: Mapping[str, Any], *, allow_deprecated: b
             raise ConfigError(f"{key} is {value!r}, must be a number, a string, true or false")
     names = {reference.partition(":")[0] for reference in (project.serverapp, project.clientapp)}
     with _modules(directory, own_modules(directory, *names)):
-        server = _load(project.serverapp, ServerApp, directory)
-        client = _load(project.clientapp, ClientApp, directory)
+        with handling_exit(is_import=True):
+            server = _load(project.serverapp, ServerApp, directory)
+            client = _load(project.clientapp, ClientApp, directory)
         yield App(server, client, apps.run_config(directory, overrides), directory, project)
 
 

@@ -41,10 +41,13 @@ def create_journal(directory: Path, app: App, *, sites: int, seed: int, node_con
     return Journal.create(directory, config, durable=False)
 
 
-def record(journal: Journal, grid: InProcessGrid, serve: Callable[[AppGrid], Context]) -> Context:
+def record(
+    journal: Journal, grid: InProcessGrid, serve: Callable[[AppGrid], Context], *, context: Context | None = None
+) -> Context:
     """Run a ServerApp on a recording Grid, and end the journal with the outcome.
 
     A run in which every reply was an error is journaled as failed but does not raise, as without a journal.
+    ``context`` is the one that ``serve`` uses, so that a model in its state is stored even if the app fails.
     """
     journal.append(events.RunStarted(pid=os.getpid(), host=socket.gethostname()))
     journal.append(events.ResumeDisabled(reason=NOT_RESUMABLE))
@@ -61,6 +64,8 @@ def record(journal: Journal, grid: InProcessGrid, serve: Callable[[AppGrid], Con
             return context
     except BaseException as err:
         with contextlib.suppress(StorageError):  # the first error explains more
+            if context is not None:
+                recorder.salvage(context)
             journal.append(_ended_by(err))
         raise
     rounds = journal.state.committed_rounds

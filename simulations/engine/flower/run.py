@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import functools
 import logging
 import multiprocessing
@@ -20,6 +19,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
 from fl.errors import BusyError, ConfigError, RunError, StorageError
+from fl.flower.apps._exits import handling_exit
 from fl.flower.apps.seed import seeded
 from fl.flower.wire import legacy
 from fl.flower.wire.messages import identity
@@ -116,16 +116,17 @@ def _run(
     with contextlib.closing(_dispatcher(app, client, contexts, workers, sites)) as dispatcher:
         errors = site_log.SiteLog(journal and journal / site_log.NAME)
         grid = InProcessGrid(run, node_ids, dispatcher, errors, has_names=site_keys is not None)
-        serve = functools.partial(_serve, dataclasses.replace(app, run_config=run_config), run=run, seed=client.seed)
+        context = Context(run.run_id, SUPERLINK_NODE_ID, {}, RecordDict(), dict(run_config))
+        serve = functools.partial(_serve, app, context=context, seed=client.seed)
         began = time.perf_counter()
         if journal is None:
-            context = serve(grid)
+            serve(grid)
         else:
             from simulations.engine.flower.recording import create_journal, record
 
             # Opened after the workers' fork server has started, so that no worker holds the journal's lock.
             with create_journal(journal, app, sites=sites, seed=client.seed, node_config=node_config) as opened:
-                context = record(opened, grid, serve)
+                record(opened, grid, serve, context=context)
     return AppResult(context.state, time.perf_counter() - began, grid.answered, grid.errors, journal)
 
 
@@ -174,10 +175,9 @@ def _has_xla() -> bool:
     return any(name.startswith("tf_") for name in thread_names())
 
 
-def _serve(app: App, grid: Grid, run: Run, seed: int) -> Context:
+def _serve(app: App, grid: Grid, context: Context, seed: int) -> Context:
     """Run the ServerApp to its end, and return its context."""
-    context = Context(run.run_id, SUPERLINK_NODE_ID, {}, RecordDict(), dict(app.run_config))
-    with identity(run.run_id, SUPERLINK_NODE_ID), preserve_global_state():
+    with identity(context.run_id, SUPERLINK_NODE_ID), preserve_global_state(), handling_exit():
         seed_all(derive(seed, "server"))
         try:
             app.server(grid, context)

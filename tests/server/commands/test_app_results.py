@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 from flwr.app import MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
+from safetensors.numpy import load as load_arrays
 from safetensors.numpy import load_file, save_file
 
 from fl import cli
@@ -416,3 +417,22 @@ def test_a_restored_app_fails_if_it_had_started_and_otherwise_gets_a_new_state_i
             session.get_one(Run, waiting.number).flower_run = "2"
         assert study_of(actions.store, 2).state_id not in ("", study_of(play.store, 2).state_id)
     registrar.close()
+
+
+@pytest.mark.variant
+def test_the_model_of_a_failed_run_stays_when_the_resumed_run_replaces_it(play):
+    name, process, grid, _ = start(play)
+    grid.inner.failing = {"south"}
+    for status in ("failed", "completed"):
+        with hooks.observing(grid):
+            FedAvg().start(grid, model(0), 1)
+        process.end(status)
+        play.tick()
+        if status == "failed":
+            play.client.change_run(name, "resume")
+            play.tick()
+            process, grid, _ = start_server_app(play, name)
+    stored = [
+        load_arrays(b"".join(play.client.download(str(number)))) for number in sorted(play.client.run(name).models)
+    ]
+    assert [arrays["mean"].tolist() for arrays in stored] == [[1.0] * 3, [1.5] * 3]

@@ -14,6 +14,7 @@ from safetensors.numpy import load_file
 from fl import cli
 from fl.flower.wire import bundles
 from fl.journal.event_log import load_config, load_state
+from tests.support import ending_app
 from tests.support.pages import ROOT
 
 MEAN = str(ROOT / "tests" / "e2e" / "apps" / "mean")
@@ -214,3 +215,15 @@ def test_sites_option_also_applies_to_scenarios(tmp_path, monkeypatch, capsys):
     config = json.loads((tmp_path / "run" / "config.json").read_text())
     assert config["simulation"]["population"]["sites"] == 5
     assert cli.run(["sim", "run", "first-steps", "--sites", "0"]) == 2
+
+
+@pytest.mark.variant
+@pytest.mark.parametrize(("code", "reason", "value"), ending_app.ENDINGS)
+def test_an_app_that_exits_or_raises_keeps_its_model(capsys, code, reason, value):
+    ending_app.write(Path("app"))
+    status = cli.run(["sim", "run", "app", "--sites", "2", "--workers", "1", "--out", "run", "-c", f'code="{code}"'])
+    ended, output = load_state(Path("run")).ended, "".join(capsys.readouterr())
+    assert (status, ended.status) == ((1, "failed") if reason else (0, "completed"))
+    assert reason in (None, ended.reason)
+    named = re.findall(r"run/rounds/\S+", output)
+    assert [load_file(path)["0"].item() for path in named] == ([value] if value else [])

@@ -478,6 +478,20 @@ def test_an_app_that_breaks_a_rule_fails_instead_of_being_restarted(tmp_path, bo
 
 
 @confined
+def test_files_next_to_the_source_and_in_the_home_directory_outlast_a_failure(tmp_path):
+    body = """
+        for path in (Path(__file__).with_name("history.json"), Path(__file__), Path.home() / "plot.svg"):
+            path.write_text("output")
+        sys.exit("diverged")
+    """
+    with pytest.raises(RunError, match="the ServerApp exited: diverged"):
+        run(tmp_path, body)
+    files = tmp_path / "run" / FILES
+    kept = {str(path.relative_to(files)): path.read_text() for path in files.rglob("*") if path.is_file()}
+    assert kept == dict.fromkeys(["_app/history.json", "_app/server.py", "_home/plot.svg"], "output")
+
+
+@confined
 def test_the_app_dies_with_its_parent(tmp_path):
     directory = new_run(tmp_path / "run", bundle_of("print('running'); time.sleep(600)"))
     code = f"""

@@ -389,6 +389,20 @@ def test_a_model_that_may_not_be_the_final_one_is_not_stored(tmp_path, left, cau
     state = run(tmp_path, main)
     assert (state.final_model, list(tmp_path.glob("rounds/*/*"))) == (None, [])
     assert state.warnings[0].startswith(f"the run has no final model: {cause}")
+    np.testing.assert_allclose(load_file(tmp_path / "strategy-result.safetensors")["w"], STEP, rtol=1e-6)
+
+
+def test_the_last_result_outlasts_a_failure_and_is_not_stored_again_by_a_resume(tmp_path):
+    def main(grid, context):
+        two_strategies(grid, context)
+        raise OSError("cannot save")
+
+    for _ in range(2):
+        with pytest.raises(OSError, match="cannot save"):
+            run(tmp_path, main)
+        np.testing.assert_allclose(final_model(tmp_path)["w"], 3 * STEP, rtol=1e-6)
+        assert list(tmp_path.glob("rounds/*/*")) == [model_path(tmp_path, 3)]
+    assert [event.round for event in recorded(tmp_path) if isinstance(event, events.ModelCompleted)] == [1, 3]
 
 
 class Killed(BaseException):

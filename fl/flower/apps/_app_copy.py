@@ -1,0 +1,58 @@
+"""A run's own copy of its Flower app, from which the ServerApp is imported.
+
+The copy is among the run's files, so whatever the app writes next to its source is kept, however the process ends.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import zipfile
+from pathlib import Path
+
+from flwr.app import Context
+from flwr.serverapp import Grid, ServerApp
+
+from fl.errors import RunError
+from fl.flower.apps._exits import handling_exit
+from fl.flower.wire import apps
+from fl.system.files import storage_error
+
+APP, HOME = "_app", "_home"
+"""Subdirectories of the run's files: the copy, and the home directory of an uploaded app."""
+
+
+def serve(bundle: bytes, directory: Path, grid: Grid, context: Context) -> Context:
+    """Unpack a bundle over any earlier copy, and run its ServerApp in this process."""
+    try:
+        with zipfile.ZipFile(io.BytesIO(bundle)) as archive:  # Flower's installer needs chmod
+            archive.extractall(directory)
+    except OSError as err:
+        raise storage_error(directory, err) from err
+    reference = apps.read_project(directory).serverapp
+    with handling_exit(is_import=True):
+        app = apps.load_object(reference, directory)
+    if not isinstance(app, ServerApp):
+        raise RunError(f"{reference} is not a ServerApp")
+    with handling_exit():
+        app(grid=grid, context=context)
+    return context
+
+
+def remove_sources(bundle: bytes, files: Path) -> None:
+    """Delete the unchanged files of the copy after the app has ended, so that only its output remains."""
+    directory = files.resolve() / APP
+    folders = {files.resolve() / HOME}
+    with zipfile.ZipFile(io.BytesIO(bundle)) as archive:
+        for member in archive.infolist():
+            path = directory / member.filename
+            if Path(os.path.realpath(path)) != path or not path.is_relative_to(directory):
+                continue
+            folders.update(folder for folder in path.parents if folder.is_relative_to(directory))
+            with contextlib.suppress(OSError):
+                if path.stat().st_size == member.file_size and path.read_bytes() == archive.read(member):
+                    path.unlink()
+    for folder in sorted(folders, reverse=True):
+        with contextlib.suppress(OSError):  # it contains output
+            folder.rmdir()
