@@ -62,6 +62,7 @@ FIELDS: Mapping[str, str] = {
     "because": "why the round closed",
     "cause": "what a suspended run waits for: `training_window`, `approval` or `sites`",
     "clipped": "number of update elements that were clipped at `secagg.clip`",
+    "next_clips": "the ranges above `secagg.clip` that the next round proposes, by tensor or strategy variable",
     "code": "machine-readable failure code; see below",
     "cohort": "the sampled sites, sorted",
     "config_digest": "SHA-256 of `config.json`",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from fl.secagg.config import RoundConfig, schema_hash
 from fl.secagg.errors import RosterError
 from fl.secagg.identity import Identity
 from fl.secagg.parameters import MIN_SITES
+from fl.secagg.profiles import WIDE_CLIP
 from fl.secagg.roster import read_roster, roster_hash
 from fl.secagg.storage import AGGREGATOR_KEY, AUTHORITY, ROSTER, load_roster, read_identity, read_public_key
 from fl.secagg.vectors import vector_digest
@@ -84,6 +85,7 @@ class Credentials:
         task: str = "",
         terms: Terms | None = None,
         clips: Mapping[str, float] | None = None,
+        wide: Collection[str] = (),
     ) -> AggregatorSession:
         """Create the session for one attempt at one round.
 
@@ -100,12 +102,15 @@ class Credentials:
             task: Digest of the task.
             terms: The privacy terms, if the sum is differentially private.
             clips: The quantisation ranges of the arrays that do not use ``section.clip``, by name.
+            wide: The names of the arrays in the wide encoding.
 
         Raises:
             SecAggError, ConfigError: If no such session is possible, for example with too many sites for the ring.
         """
         sizes = tuple(int(np.prod(shape)) for _, shape in layout.entries)
-        ranges = tuple((clips or {}).get(name, section.clip) for name, _ in layout.entries)
+        wide = set(wide)
+        clips = {**(clips or {}), **dict.fromkeys(wide, WIDE_CLIP)}
+        ranges = tuple(clips.get(name, section.clip) for name, _ in layout.entries)
         private: dict[str, Any] = {}
         if terms:
             sizes, ranges = (*sizes, terms.metric_elements), (*ranges, section.clip)
@@ -128,6 +133,7 @@ class Credentials:
             profile=section.profile,
             suite=section.suite,
             task=task,
+            wide=tuple(index for index, (name, _) in enumerate(layout.entries) if name in wide) or None,
             **private,
         )
         return AggregatorSession(

@@ -22,7 +22,9 @@ import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 
-from fl.aggregation import private
+from fl.aggregation import _clipping, _ranges, private
+from fl.aggregation._clipping import LEGACY_MAX_METRICS
+from fl.aggregation._negotiation import Negotiation
 from fl.aggregation.aggregator import digest_of
 from fl.aggregation.credentials import Credentials
 from fl.aggregation.exchange import Exchange
@@ -32,6 +34,7 @@ from fl.aggregation.plain import Collected, train_operation
 from fl.aggregation.secure_store import SessionStore
 from fl.aggregation.transport import PortTransport
 from fl.aggregation.variables import Broadcast
+from fl.arrays import Layout
 from fl.errors import ConfigError, RunError
 from fl.journal import events, spool
 from fl.journal.checkpoint import BlockAggregator
@@ -40,6 +43,7 @@ from fl.metrics.diagnostic import Tables
 from fl.protocol import private_sum
 from fl.protocol.port import EVALUATION, NOT_FINITE, Failure, Reply, Request
 from fl.runfile import RunConfig
+from fl.secagg import _flags
 from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.driver import SessionCallbacks
 from fl.secagg.errors import RestartError, SecAggError, TooFewSurvivorsError
@@ -55,9 +59,6 @@ log = logging.getLogger(__name__)
 
 DURABLE_FROM = "agree"
 """The first stage in which a restarted server resumes the attempt instead of starting a new one."""
-
-LEGACY_MAX_METRICS = 256
-"""Maximum number of metrics that a site of 0.1.0 accepts."""
 
 
 def check_strategy(strategy: BlockAggregator, name: str) -> None:
@@ -90,6 +91,8 @@ class SecureCollector:
         self.masking, self.journal = SecureAggregator(credentials), exchange.journal
         self.terms = private.terms_of(config)
         self._broadcast = Broadcast(self.journal, strategy, config.secagg)
+        self._negotiation, self._ranges = Negotiation(exchange, config.secagg), _ranges.Ranges()
+        self._withheld: set[str] = set()
         exchange.minimum = max(exchange.minimum, MIN_SITES)
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
@@ -111,8 +114,10 @@ class SecureCollector:
         store = SessionStore(self.journal.round_directory(opened.round), opened.attempt)
         if resumed and not store.exists:
             return Collected("the server was restarted before the sum was masked", ())
-        session = self._session(opened)
         started = self.journal.clock.monotonic()
+        self._ranges = store.ranges() if resumed else self._negotiate(opened)
+        self._broadcast.use_ranges(self._ranges.grown)
+        session = self._session(opened)
         attempt = _Attempt(self, opened, session, store)
         open_model = self._broadcast.open
         transport = PortTransport(self.exchange.sites, partial(self.request, opened), attempt.replies, open_model)
@@ -128,6 +133,23 @@ class SecureCollector:
             return Collected(err.message, ())
         self._store_sum(opened, session, result, self.journal.clock.monotonic() - started)
         return Collected("every site had answered", result.survivors)
+
+    def _negotiate(self, opened: events.RoundOpened) -> _ranges.Ranges:
+        if self.terms:
+            return _ranges.Ranges()
+        previous = self.journal.state.rounds.get(opened.round - 1)
+        with self._broadcast.open() as model:
+            layout = model.layout
+        return self._negotiation.ranges(opened, layout, previous.sum.next_clips if previous and previous.sum else {})
+
+    def _record_failure(self, reply: Reply, failure: Failure, waited_s: float) -> None:
+        """Journal a site's failure. One that refuses only the negotiated ranges takes part in the next attempt."""
+        if reply.request.stage == "advertise" and (self._ranges.wide or self._ranges.grown):
+            self._negotiation.forget(reply.site)
+            is_about_ranges = "secagg.max_clip" in failure.reason or "secagg.wide" in failure.reason
+            if is_about_ranges and failure.code == "refused" and reply.request.attempt == 1:
+                failure = dataclasses.replace(failure, code="PolicyError")
+        self.exchange.record_failure(reply, failure, waited_s)
 
     def _session(self, opened: events.RoundOpened) -> AggregatorSession:
         """Create the attempt's session, identically after a restart.
@@ -151,7 +173,8 @@ class SecureCollector:
                     metrics=private_sum.side_names(model.layout) if self.terms else names,
                     task=digest_of(self.config.task),
                     terms=self.terms,
-                    clips=self._broadcast.clips(),
+                    clips=self._ranges.clips(model.layout) | self._broadcast.clips(),
+                    wide=self._ranges.wide,
                 )
             except (SecAggError, ConfigError) as err:
                 message = f"round {opened.round} cannot be aggregated securely: {err.message}"
@@ -189,13 +212,19 @@ class SecureCollector:
         directory = self.journal.round_directory(opened.round)
         with self._broadcast.open() as model:
             layout = model.layout
-        tables = None
+        tables, next_clips = None, {}
         if self.terms:
             side, rate = result.side, self.config.training.learning_rate_in(opened.round, self.config.run.rounds)
             mean_P, metrics = private_sum.read(self.terms, layout, result.mean_P, side.num_examples, side.metrics, rate)
         else:
             mean_P = result.mean_P
             metrics, tables = self._pooled_metrics(result.side)
+            self._warn(opened.round, session, result, layout)
+            if self.section.clip_grows:
+                was_clipped, fixed = bool(result.side.clipped), self._broadcast.fixed_ranges
+                next_clips = _ranges.grow(
+                    self.section.clip, self._ranges, layout, mean_P, was_clipped=was_clipped, fixed=fixed
+                )
         try:
             _, digest = spool.spool(
                 spool.update_path(self.journal.directory, opened.round, spool.SUM), layout.split(mean_P), layout
@@ -213,12 +242,33 @@ class SecureCollector:
             num_examples=result.side.num_examples,
             metrics=metrics,
             tables=tables,
+            next_clips=next_clips,
             clipped=result.side.clipped,
             size_bytes=session.config.length * session.config.ring.dtype.itemsize,
             waited_s=round(waited_s, 3),
         )
         self.journal.append(sum_event)
         self._record_evaluation(sum_event)
+
+    def _warn(self, number: int, session: AggregatorSession, result: RoundSum, layout: Layout) -> None:
+        """Journal how the sum differs from an unmasked one. This precedes the sum, so that a crash loses no warning."""
+        section, state = self.section, self.journal.state
+        withheld = self._withheld.difference(self.config.evaluation.metrics or (), section.metrics)
+        warnings = [
+            *_clipping.of_values(number, result, section, self._ranges, self._broadcast.range_keys),
+            *(() if self._broadcast.is_uniform else _clipping.of_weights(number, result, section.weight_cap)),
+            *_clipping.of_rounding(number, result, session.config, layout),
+            *_clipping.of_metrics(number, result, section.metrics, withheld),
+        ]
+        if number == self.config.run.rounds:
+            counts = [*(entry.sum.clipped for entry in state.rounds.values() if entry.sum), result.side.clipped]
+            if (rounds := sum(map(bool, counts))) > 1:
+                warnings.append(
+                    f"secure aggregation clipped updates in {rounds} of {number} rounds: {sum(counts):,} values in "
+                    f"all; raise {self._broadcast.range_keys}"
+                )
+        for warning in _clipping.unreported(warnings, state.warnings):
+            self.exchange.warn(warning)
 
     def _side_names(self, number: int) -> tuple[str, ...]:
         """Return the names of a round's side values: metrics, non-finite flags, and the sums behind pooled metrics."""
@@ -229,7 +279,7 @@ class SecureCollector:
         names += tuple(NOT_FINITE + name for name in flagged)
         if requested_metrics and self._evaluates(number):
             names += tuple(EVALUATION + name for name in pooled.masked_names(requested_metrics, self._classes))
-        return names
+        return _clipping.with_flags(names, self.section.metrics)
 
     @property
     def _classes(self) -> int:
@@ -305,8 +355,9 @@ class _Attempt(SessionCallbacks):
         linger_s = exchange.config.linger_s
         for reply, waited_s in exchange.replies(request, asked, window):
             if reply.failure:
-                exchange.record_failure(reply, reply.failure, waited_s)
+                self._collector._record_failure(reply, reply.failure, waited_s)
             else:
+                self._collector._withheld.update(_flags.metric_names(reply.report.get(_flags.WITHHELD)))
                 self._reply = reply, waited_s
                 yield reply
             if (
@@ -325,7 +376,7 @@ class _Attempt(SessionCallbacks):
             self._latency_s[reply.site] = waited_s
         else:
             failure = Failure(code="refused" if fault.refused else fault.error, reason=fault.reason)
-            self._collector.exchange.record_failure(reply, failure, waited_s)
+            self._collector._record_failure(reply, failure, waited_s)
         self._store.append_events(self._session, sync=False)
 
     def closed(self, stage: str) -> None:
@@ -352,5 +403,5 @@ class _Attempt(SessionCallbacks):
         )
         self._latency_s = {}
         if session.stage == DURABLE_FROM:
-            self._store.begin(session)
+            self._store.begin(session, ranges=self._collector._ranges)
         self._store.append_events(session)

@@ -1,17 +1,20 @@
 """Persists a secure aggregation session, so that ``fl.aggregation.secure`` can resume it after a server crash.
 
-Once the masked sum is complete, the round's directory holds two files: the sum, and the accepted messages. Each is
-written before the next is read, and synced before the next stage's requests are sent, so a power failure loses only
-replies to the open stage. Neither file reveals an individual site's update. ``fl.secagg.replay`` restores the session.
+Once the masked sum is complete, the round's directory holds the sum, the accepted messages, and any negotiated ranges.
+Each message is written before the next is read, and synced before the next stage's requests are sent, so a power
+failure loses only replies to the open stage. No file reveals a site's update. ``fl.secagg.replay`` restores a session.
 """
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
 
 import numpy as np
 
+from fl.aggregation._ranges import Ranges
+from fl.config import load, to_dict
 from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.encoding import complete_prefix_length
 from fl.secagg.replay import replay
@@ -24,6 +27,7 @@ class SessionStore:
     def __init__(self, directory: Path, attempt: int) -> None:
         self._events = directory / f"secagg-{attempt}.events"
         self._sum = directory / f"secagg-{attempt}.sum"
+        self._ranges = directory / f"secagg-{attempt}.ranges"
         self._stored_events = 0
 
     @property
@@ -31,13 +35,19 @@ class SessionStore:
         """Whether a session was stored."""
         return self._events.exists()
 
-    def begin(self, session: AggregatorSession) -> None:
+    def ranges(self) -> Ranges:
+        """Return the ranges of the stored session."""
+        return load(Ranges, json.loads(self._ranges.read_bytes())) if self._ranges.exists() else Ranges()
+
+    def begin(self, session: AggregatorSession, *, ranges: Ranges | None = None) -> None:
         """Store a session whose sum has just become complete.
 
         Raises:
             StorageError: If writing fails.
         """
         assert session.sum_vector is not None
+        if ranges not in (None, Ranges()):
+            write_atomic(self._ranges, json.dumps(to_dict(ranges)))
         write_atomic(self._sum, session.sum_vector.tobytes())
         write_atomic(self._events, session.dump())
         self._stored_events = session.events

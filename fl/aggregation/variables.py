@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Mapping
 
 from fl.arrays import ArrayFile
 from fl.config import to_dict
@@ -14,7 +15,7 @@ from fl.protocol.operations import Train
 from fl.runfile import RunConfig, SecAggSection
 from fl.tasks.base import Task
 from fl.tasks.trainer.site_methods import check_method
-from fl.updates.variables import MAX_VARIABLES, Variable
+from fl.updates.variables import MAX_VARIABLES, PREFIX, Variable
 
 
 def check_variables(aggregator: BlockAggregator, config: RunConfig, task: Task | None = None) -> None:
@@ -63,10 +64,34 @@ class Broadcast:
     def __init__(self, journal: Journal, aggregator: BlockAggregator, secagg: SecAggSection | None = None) -> None:
         self._journal, self._strategy, self._secagg = journal, strategy_of(aggregator), secagg
         self._written_after: int | None = None
-        self._variables: list[Variable] = [
-            dataclasses.replace(variable, clip=variable.clip or secagg.clip) if secagg else variable
-            for variable in (self._strategy.site_variables() if self._strategy else ())
-        ]
+        self._declared = list(self._strategy.site_variables() if self._strategy else ())
+        self._variables: list[Variable] = self._declared
+        self.use_ranges({})
+
+    def use_ranges(self, grown: Mapping[str, float]) -> None:
+        """Give each variable without a ``clip`` of its own its grown range, or else ``secagg.clip``."""
+        if secagg := self._secagg:
+            self._variables = [
+                dataclasses.replace(variable, clip=variable.clip or grown.get(PREFIX + variable.name, secagg.clip))
+                for variable in self._declared
+            ]
+
+    @property
+    def fixed_ranges(self) -> list[str]:
+        """The array prefixes of the variables that have a ``clip`` of their own."""
+        return [PREFIX + variable.name for variable in self._declared if variable.clip and not variable.read_only]
+
+    @property
+    def range_keys(self) -> str:
+        """The settings that determine the ranges, for messages."""
+        if self._strategy and self._strategy.site_method == "scaffold":
+            return "strategy.control_clip for the control variates, or secagg.clip"
+        return "the clip of the strategy's variables, or secagg.clip" if self._declared else "secagg.clip"
+
+    @property
+    def is_uniform(self) -> bool:
+        """Whether the strategy gives all sites the same weight."""
+        return self._strategy is not None and self._strategy.site_weighting == "uniform"
 
     def open(self) -> ArrayFile:
         """Open the file. With variables, each process writes it once per round from the verified checkpoint."""
@@ -90,8 +115,7 @@ class Broadcast:
     def secagg_section(self) -> SecAggSection:
         """Return the ``[secagg]`` table with the strategy's weighting."""
         assert self._secagg
-        is_uniform = self._strategy is not None and self._strategy.site_weighting == "uniform"
-        return dataclasses.replace(self._secagg, weight_cap=0) if is_uniform else self._secagg
+        return dataclasses.replace(self._secagg, weight_cap=0) if self.is_uniform else self._secagg
 
     def clips(self) -> dict[str, float]:
         """Return the quantisation range of each array of the variables."""

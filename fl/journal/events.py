@@ -241,6 +241,7 @@ class SumLanded(Event):
     size_bytes: int
     waited_s: float
     tables: Tables | None = None
+    next_clips: dict[str, float] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

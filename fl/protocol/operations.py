@@ -17,7 +17,7 @@ from fl.protocol.port import Phase, Request
 EVALUATE, CLASSES, WORK, EFFORT, PRIVACY = "evaluate", "classes", "work", "effort", "privacy"
 PERSONALISE, PERSONALISED = "personalise", "personalised"
 BASE, FROZEN, COUNT, QUESTION, NUMBERS, KNOWN = "base", "frozen", "count", "question", "numbers", "known"
-VARIABLES, METHOD = "variables", "method"
+VARIABLES, METHOD, BUFFERS = "variables", "method", "buffers"
 """The keys of ``Request.options``. Any other key of a request to train overrides a key of ``[training]``."""
 
 ANALYSIS = "analysis"
@@ -69,10 +69,13 @@ class Initialise(Operation):
     send_frozen: bool = False
     """Send frozen tensors too, instead of the entry that names them (``fl.tasks.frozen``)."""
 
+    list_buffers: bool = False
+    """Send no tensors, but report the names of those that are buffers. Sites before 0.3.0 ignore this."""
+
     phase: ClassVar[Phase] = "initialise"
 
     def options(self) -> dict[str, Any]:  # noqa: D102
-        return {} if self.send_frozen else {BASE: True}
+        return {key: True for key, is_set in ((BASE, not self.send_frozen), (BUFFERS, self.list_buffers)) if is_set}
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -174,7 +177,7 @@ class EvaluatePersonalised(Operation):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Ping(Operation):
-    """Reply without reading any data, so that the centre learns the site's capabilities."""
+    """Reply without reading any data, so that the centre learns the site's capabilities and ``secagg.max_clip``."""
 
     phase: ClassVar[Phase] = "measure"
 
@@ -230,10 +233,10 @@ def operation_of(request: Request) -> Operation:
             return Ping() if options.get(KNOWN) else CheckData(with_counts=bool(options.get(NUMBERS)))
         case "initialise" | "secagg" if COUNT in options:
             return CountClasses()
+        case "initialise" if FROZEN in options:
+            return FetchBase(entry=options[FROZEN])
         case "initialise":
-            return (
-                FetchBase(entry=options[FROZEN]) if FROZEN in options else Initialise(send_frozen=BASE not in options)
-            )
+            return Initialise(send_frozen=BASE not in options, list_buffers=BUFFERS in options)
         case "evaluate":
             return Evaluate()
         case "train" | "secagg":

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 
-from fl.secagg import keys, shamir
+import numpy as np
+
+from fl.secagg import _flags, _wide, keys, shamir
 from fl.secagg.config import RoundConfig, config_hash, decode_config
 from fl.secagg.encoding import H, dec_site, pieces
 from fl.secagg.errors import (
@@ -18,7 +20,6 @@ from fl.secagg.errors import (
     UpdateError,
 )
 from fl.secagg.identity import Identity
-from fl.secagg.keystream import Stream, add_streams
 from fl.secagg.ledger import Ledger
 from fl.secagg.local import LocalModel, LocalUpdate, Reply
 from fl.secagg.messages import (
@@ -38,7 +39,7 @@ from fl.secagg.messages import (
     ordered_names,
 )
 from fl.secagg.policy import SitePolicy
-from fl.secagg.profiles import Vector
+from fl.secagg.profiles import WIDE_CLIP, Vector
 from fl.secagg.quantise import masked_form, steps_of
 from fl.secagg.receipt import make_receipt
 from fl.secagg.roster import Roster, check_newer, read_roster, roster_hash
@@ -181,11 +182,13 @@ class Attempt:
             raise PolicyError("the request's privacy terms differ from those announced to all sites")
         state.headers, state.model = request.headers, request.model
         self.ledger.set_subjects(config, model.subjects)
-        masked, side = self._masked(cohort, neighbours, model.train(), model.noise_key)
+        update = model.train()
+        masked, side = self._masked(cohort, neighbours, update, model.noise_key)
         message = MaskedInput(site=site, digest=vector_digest(masked), side=side, sharers=sharers_hash(sharers)).signed(
             self.identity, session_model_id(cohort.sid, state.model)
         )
-        return Reply(payload=message.encode(), vector=masked)
+        withheld = tuple(sorted(update.metrics.keys() - config.metrics))
+        return Reply(payload=message.encode(), vector=masked, withheld=withheld)
 
     def _read_headers(self, cohort: Cohort, request: Masking) -> dict[str, SharesHeader]:
         """Verify and return the headers of U2, the sites that dealt shares, in order."""
@@ -206,7 +209,12 @@ class Attempt:
         if update.num_examples < 1:
             raise UpdateError(f"the update has {update.num_examples} examples, but at least one is needed")
         steps = steps_of(config, key or self.random(32), cohort.thresholds)
-        sent = masked_form(steps, update, config.ring, config.n_max)
+        sent, wide_W = _wide.split(config, update)
+        sent = masked_form(steps, sent, config.ring, config.n_max)
+        vector = sent.vector_P
+        if config.wide:
+            vector = np.concatenate([vector, _wide.encode(config, wide_W, sent.weight, self.random)])
+        flags = {_flags.NORM: sent.is_norm_clipped, _flags.WIDE: (np.abs(wide_W) > WIDE_CLIP).any()}
         side = encode_side(
             config.metrics,
             update.metrics,
@@ -214,6 +222,7 @@ class Attempt:
             weight=sent.weight,
             clipped=sent.clipped,
             n_max=config.n_max,
+            flags=[name for name, is_set in flags.items() if is_set],
         )
         sid2 = session_model_id(cohort.sid, state.model)
         plus = [keys.self_seed(bytes(state.self_secret), config.suite, sid2, site)]
@@ -223,14 +232,8 @@ class Attempt:
             secret = keys.exchange(private, cohort.members[other].mask_key, other)
             # The lower id adds and the higher subtracts; a tie cannot happen (ids are distinct).
             (plus if site < other else minus).append(keys.pair_seed(secret, config.suite, sid2, site, other))
-        for label, vector in (("vector", sent.vector_P), ("aux", side)):
-            add_streams(
-                vector,
-                [Stream(seed, label, config.suite) for seed in plus],
-                [Stream(seed, label, config.suite) for seed in minus],
-                threads=self.threads,
-            )
-        return sent.vector_P, side.astype("<u8").tobytes()
+        _wide.add_masks(config, vector, side, plus, minus, self.threads)
+        return vector, side.astype("<u8").tobytes()
 
     # ---- R3: sign the survivors, once ----
 

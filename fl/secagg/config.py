@@ -16,7 +16,7 @@ from fl.privacy.terms import Terms
 from fl.secagg.encoding import PROTOCOL, H
 from fl.secagg.errors import MessageError
 from fl.secagg.parameters import MIN_SITES, Thresholds, thresholds
-from fl.secagg.profiles import AES_SUITE, SUITES, Profile, profile_named
+from fl.secagg.profiles import AES_SUITE, SUITES, WIDE_BYTES, WIDE_CLIP, Profile, profile_named
 
 MAX_BYTES = 4 << 20
 MAX_METRICS = 1 << 17
@@ -91,6 +91,9 @@ class RoundConfig:
     """The differential privacy parameters. If set, each vector is a sum over records rather than an update, followed
     by the metrics as one more tensor."""
 
+    wide: tuple[int, ...] | None = None
+    """The positions of the tensors in the wide encoding, in order. Sites before 0.3.0 refuse this key."""
+
     def __post_init__(self) -> None:
         check_range("round", self.round, at_least=1, below=2**40)
         check_range("attempt", self.attempt, at_least=1, below=2**20)
@@ -117,6 +120,10 @@ class RoundConfig:
             raise ConfigError(f"privacy is {self.privacy}, which does not match the privacy terms")
         if self.terms and (self.weight_cap or self.l2_clip or self.ring.ring_bits != 32):
             raise ConfigError("a private sum needs a 32-bit ring, and allows neither weights nor an l2_clip")
+        if self.wide is not None:
+            allowed = {index for index, clip in enumerate(self.clips) if clip == WIDE_CLIP}
+            if self.terms or not self.wide or list(self.wide) != sorted(allowed.intersection(self.wide)):
+                raise ConfigError(f"wide must list tensors with the range {WIDE_CLIP:g} in order, and excludes privacy")
         self.ring.q_max(self.n_max)  # refuse too many sites before any training
 
     @property
@@ -131,8 +138,17 @@ class RoundConfig:
 
     @property
     def length(self) -> int:
-        """Elements of a masked vector: parameters and trailer."""
-        return self.parameters + self.ring.trailer
+        """Elements of a masked vector: parameters and trailer, then the words of any wide elements."""
+        return self.narrow_length + self._wide_elements * WIDE_BYTES // self.ring.dtype.itemsize
+
+    @property
+    def narrow_length(self) -> int:
+        """Elements of a masked vector up to the end of its trailer."""
+        return self.parameters - self._wide_elements + bool(self.wide) + self.ring.trailer
+
+    @property
+    def _wide_elements(self) -> int:
+        return sum(self.sizes[index] for index in self.wide or ())
 
     def thresholds(self, n: int) -> Thresholds:
         """Return the thresholds of a session of ``n`` sites."""

@@ -33,7 +33,7 @@ class Stream:
 
     Args:
         seed: 32 bytes, for this stream only.
-        label: ``vector`` or ``aux``; streams with the same seed and different labels are independent.
+        label: ``vector``, ``wide`` or ``aux``; streams with the same seed and different labels are independent.
         suite: The cipher suite.
     """
 

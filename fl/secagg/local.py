@@ -45,9 +45,11 @@ class Reply:
         vector: In the mask stage, the masked vector, shape ``(P + trailer,)``.
         receipt: In the last stage, the site's signed JSON record of the round.
         refused: The error, if the message is a refusal.
+        withheld: In the mask stage, the names of the update's metrics that the server did not request.
     """
 
     payload: bytes
     vector: Vector | None = None
     receipt: bytes | None = None
     refused: SecAggError | None = None
+    withheld: tuple[str, ...] = ()

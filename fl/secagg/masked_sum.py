@@ -11,10 +11,10 @@ from collections.abc import Sequence
 import numpy as np
 
 from fl.arrays import F32, I64
+from fl.secagg import _wide
 from fl.secagg.config import RoundConfig
 from fl.secagg.encoding import pieces
 from fl.secagg.errors import UnmaskError, VectorError
-from fl.secagg.keystream import Stream, add_streams
 from fl.secagg.profiles import Vector
 from fl.secagg.quantise import check_trailer, steps_of
 from fl.secagg.sidevector import SideSum, decode_side, side_length
@@ -100,7 +100,7 @@ class MaskedSum:
         if self.vector is None:
             self.vector = received.copy()
         else:
-            np.add(self.vector, received, out=self.vector)
+            _wide.add(self._config, self.vector, received)
 
     def add_side(self, side: bytes) -> None:
         """Add a site's side vector."""
@@ -124,16 +124,12 @@ class MaskedSum:
         config, vector = self._config, self.vector
         if vector is None:
             raise UnmaskError("the sum of the masked vectors is missing")
-        for label, masked in (("vector", vector), ("aux", self._side)):
-            add_streams(
-                masked,
-                [Stream(seed, label, config.suite) for seed in plus],
-                [Stream(seed, label, config.suite) for seed in minus],
-                threads=threads,
-            )
-        check_trailer(vector, count, config.ring, config.n_max)
+        _wide.add_masks(config, vector, self._side, plus, minus, threads)
+        check_trailer(vector[: config.narrow_length], count, config.ring, config.n_max)
         side = decode_side(config.metrics, self._side, count=count)
         mean_P = at_server(steps_of(config), vector, side.weight)
+        if config.wide:
+            mean_P = _wide.join(config, mean_P, _wide.decode(config, vector, count, side.weight))
         self.vector = None
         is_integral = not (config.terms or config.weight_cap) and {*config.clips} == {config.ring.q_max(config.n_max)}
         signed_P = vector[: mean_P.size].view(f"i{vector.itemsize}")

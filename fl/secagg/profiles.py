@@ -28,6 +28,9 @@ SUITES = (AES_SUITE, CHACHA_SUITE)
 MAX_SITES = 4096
 """Largest cohort. Every site deals shares to every other, so key traffic grows quadratically."""
 
+WIDE_BYTES, WIDE_CLIP = 12, 2.0**40
+"""The size and the range of an element in the wide encoding, in every profile."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Profile:

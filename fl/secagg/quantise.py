@@ -9,6 +9,7 @@ from functools import partial
 import numpy as np
 
 from fl.arrays import F32
+from fl.secagg._wide import narrow_tensors
 from fl.secagg.ciphers import cipher, fill
 from fl.secagg.config import RoundConfig
 from fl.secagg.errors import UnmaskError, UpdateError
@@ -48,7 +49,7 @@ def steps_of(
         noisy = noisy_sites(config.terms, limits) if limits else 1
         grid = config.terms.grid(config.parameters, sites=config.n_max, noisy_sites=noisy)
         return (Noise(grid=grid, behind=config.ring.trailer, key=dither_key),)
-    ring = _ring_step(config.sizes, config.clips, config.ring, config.n_max, dither_key)
+    ring = _ring_step(*narrow_tensors(config), config.ring, config.n_max, dither_key)
     return ClipNorm(config.l2_clip), Weigh(config.weight_cap), ring
 
 

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
 import numpy.typing as npt
 
+from fl.secagg import _flags
 from fl.secagg.errors import UnmaskError
 from fl.updates.weigh import WEIGHT_UNIT, site_weight
 
@@ -30,6 +31,9 @@ MAX_EXAMPLES = 2**31
 
 HEAD = 3
 
+EVALUATION = "evaluation_"
+"""Prefix of the global model's evaluation metrics when they are sent together with training metrics."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SideSum:
@@ -40,12 +44,14 @@ class SideSum:
         weight: Sum of the sites' weights.
         clipped: The number of elements that were clipped.
         metrics: The example-weighted mean of each metric.
+        flags: The number of sites that set each flag.
     """
 
     num_examples: int
     weight: float
     clipped: int
     metrics: dict[str, float]
+    flags: dict[str, int] = dataclasses.field(default_factory=dict)
 
 
 def side_length(metrics: Sequence[str]) -> int:
@@ -61,13 +67,21 @@ def encode_side(
     weight: float,
     clipped: int,
     n_max: int,
+    flags: Collection[str] = (),
 ) -> U64:
     """Encode one site's side vector, shape ``(3 + 2 * len(names),)``."""
     values = [num_examples, round(weight * WEIGHT_UNIT), clipped]
     count = min(num_examples, MAX_EXAMPLES // n_max)
+    requested, raised = set(names), {_flags.REPORTS, *flags}
+    for name, value in metrics.items():
+        if METRIC_LIMIT < abs(value) < math.inf and name in requested:
+            own = {_flags.METRIC + name, _flags.METRIC + name.removeprefix(EVALUATION)}
+            raised |= own & requested or {_flags.OTHER}
     for name in names:
         value = metrics.get(name, math.nan)
-        if math.isfinite(value):
+        if name.startswith(_flags.PREFIX):
+            values += [int(name in raised), 0]
+        elif math.isfinite(value):
             value = min(max(value, -METRIC_LIMIT), METRIC_LIMIT)
             values += [round(value * METRIC_UNIT) * count, count]
         else:
@@ -84,10 +98,14 @@ def decode_side(names: Sequence[str], total: U64, *, count: int) -> SideSum:
     num_examples, weight, clipped, *rest = (int(value) for value in total)
     if not 0 < weight <= count * WEIGHT_UNIT:
         raise UnmaskError(f"the side vector's weight cannot come from {count} sites: its masks did not cancel")
-    metrics = {}
+    metrics, flags = {}, {}
     for index, name in enumerate(names):
         value, examples = rest[2 * index], rest[2 * index + 1]
         signed = value - 2**64 if value >= 2**63 else value
-        if examples:
+        if name.startswith(_flags.PREFIX):
+            flags[name] = value
+        elif examples:
             metrics[name] = signed / METRIC_UNIT / examples
-    return SideSum(num_examples=num_examples, weight=weight / WEIGHT_UNIT, clipped=clipped, metrics=metrics)
+    return SideSum(
+        num_examples=num_examples, weight=weight / WEIGHT_UNIT, clipped=clipped, metrics=metrics, flags=flags
+    )

@@ -38,6 +38,9 @@ class LocalUpdate:
     clipped: int = 0
     """The number of elements that were clipped."""
 
+    is_norm_clipped: bool = False
+    """Whether the update was scaled down to a bound on its norm."""
+
     keep_error: Callable[[Vector], None] | None = dataclasses.field(default=None, repr=False, compare=False)
     """Called with the rounding error, float32, shape ``(P,)``, to store it for error feedback."""
 

@@ -22,4 +22,5 @@ class ClipNorm(Step):
         norm = float(np.sqrt(np.sum(np.square(update.vector_P, dtype=np.float64))))
         if norm <= self.bound:
             return update
-        return dataclasses.replace(update, vector_P=(update.vector_P * (self.bound / norm)).astype(np.float32))
+        scaled_P = (update.vector_P * (self.bound / norm)).astype(np.float32)
+        return dataclasses.replace(update, vector_P=scaled_P, is_norm_clipped=True)

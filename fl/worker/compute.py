@@ -18,6 +18,7 @@ from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT, Train, operation_of
 from fl.protocol.port import EVALUATION, NOT_FINITE, Request
 from fl.queries import Readiness
 from fl.queries.suppression import check_centre, suppress_evaluation, suppress_sums
+from fl.secagg._flags import MAX_CLIP
 from fl.secagg.errors import PolicyError
 from fl.tasks import holdout_marks
 from fl.tasks.personalisation.description import save_description
@@ -25,7 +26,7 @@ from fl.tasks.personalisation.site import evaluate, initial_arrays, personalise,
 from fl.tasks.trainer import batches
 from fl.tasks.trainer.class_counts import count_classes
 from fl.tasks.trainer.loop import EvaluationResult
-from fl.tasks.trainer.parameters import whole_model
+from fl.tasks.trainer.parameters import buffer_names, whole_model
 from fl.tasks.training import TrainingConfig
 from fl.worker import analyses, minimums, policy
 from fl.worker.job import Job, Result
@@ -64,13 +65,15 @@ def compute(job: Job) -> Result:
 
 def _compute(job: Job) -> Result:
     match job.operation:
+        case operations.Initialise(list_buffers=True):
+            return Result(report={operations.BUFFERS: buffer_names(job.task, job.request.seed)})
         case operations.Initialise(send_frozen=send_frozen):
             method = job.training.personalisation
             return Result(arrays=initial_arrays(job.task, method, job.request.seed, with_frozen=send_frozen))
         case operations.FetchBase(entry=entry):
             return Result(arrays=whole_model(job.task, entry))
         case operations.Ping():
-            return Result()
+            return Result(report={MAX_CLIP: job.policy.secagg.max_clip})
         case operations.CheckData(with_counts=with_counts):
             return _check_data(job, with_counts)
         case operations.CountClasses():

@@ -20,9 +20,11 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from fl.arrays import F32, Arrays, Layout, vector_of
 from fl.privacy.policy import PrivacyPolicy
 from fl.privacy.terms import Terms
-from fl.protocol.port import Failure, Reply, Request
+from fl.protocol.operations import asks_for_update
+from fl.protocol.port import EVALUATION, NOT_FINITE, Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.queries.policy import DataPolicy
+from fl.secagg import _flags
 from fl.secagg.config import schema_hash
 from fl.secagg.driver import SiteFiles, answer
 from fl.secagg.local import LocalModel, LocalUpdate
@@ -157,7 +159,10 @@ def answer_securely(
     if reply.receipt:
         _store_receipt(directory / "receipts", request, reply.receipt)
     refusal = Release(request="", refusal=reply.refused.message) if reply.refused else None
-    return Reply(site=site, request=request, payload=reply.payload, vector=reply.vector, release=refusal)
+    withheld = sorted({name.removeprefix(EVALUATION) for name in reply.withheld if not name.startswith(NOT_FINITE)})
+    is_named = withheld and terms is None and asks_for_update(request)
+    report = {_flags.WITHHELD: _flags.metric_names(withheld)} if is_named else {}
+    return Reply(site=site, request=request, payload=reply.payload, vector=reply.vector, release=refusal, report=report)
 
 
 def _local_model(

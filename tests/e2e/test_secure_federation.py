@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import pytest
+import tomli_w
 
+from fl.arrays import ArrayFile
 from fl.journal import events
+from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state, read
 from fl.secagg.documents import text_of
 from tests.support import gates
@@ -143,6 +148,29 @@ def test_any_flower_app_has_secure_aggregation_with_a_line_at_each_end(running: 
     receipts = sorted((tmp_path / "receipts").iterdir())
     assert len(receipts) == 2
     assert "exactly these 4 sites" in verified(receipts[-1], roster)
+
+
+@pytest.mark.parametrize("task", ["Scans", "Series"])
+def test_batch_normalisation_on_unscaled_inputs_matches_the_unmasked_run(running, tmp_path, task):
+    wait_until(lambda: all_online(running.home), timeout_s=180, tick_s=2)
+    shutil.copy(Path(gates.__file__).with_name("unscaled_tasks.py"), tmp_path)
+    tables = {
+        "task": {"name": f"unscaled_tasks:{task}"},
+        "run": {"rounds": 3},
+        "training": {"batch_size": 8, "learning_rate": 0.02},
+        "round": {"sites": ["site-1", "site-2", "site-3"], "min_online": 3, "quorum": 3},
+    }
+    models = []
+    for secagg in ({}, {"secagg": {}}):
+        (tmp_path / "run.toml").write_text(tomli_w.dumps(tables | secagg))
+        done = fl("run", "start", tmp_path / "run.toml", "--json", home=running.home)
+        assert done.returncode == 0, done.stderr
+        journal = Path(json.loads(done.stdout)["journal"])
+        assert load_state(journal).warnings == []
+        with ArrayFile(model_path(journal, 3)) as file:
+            models.append(file.vector_P.copy())
+    assert models[0].max() > 1e4
+    np.testing.assert_allclose(models[1], models[0], rtol=1e-4, atol=1e-5)
 
 
 def all_online(home: Path) -> bool:

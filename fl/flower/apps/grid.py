@@ -49,6 +49,8 @@ class SecureSum:
         receipt: The round's receipt, as JSON.
         epsilon: The privacy loss so far, if the round is private.
         state: The workflow's counters after the round, as JSON, from which it continues after a replay.
+        clipped: The number of values that the sites clipped.
+        warnings: How the sum differs from an unmasked one, for causes that earlier rounds did not have.
     """
 
     content: RecordDict | None
@@ -58,6 +60,8 @@ class SecureSum:
     receipt: str = ""
     epsilon: float | None = None
     state: str = ""
+    clipped: int = 0
+    warnings: tuple[str, ...] = ()
 
 
 SecureRound = Callable[[Grid, Sequence[Message]], SecureSum]

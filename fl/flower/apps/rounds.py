@@ -190,7 +190,9 @@ class Rounds:
             batch.results = [("", found.num_examples, found.metrics)]
             if result.epsilon is not None:
                 self.emit(events.PrivacyPaid(round=batch.round, attempt=1, rho=0.0, epsilon=result.epsilon))
-            self._land_sum(batch, result.receipt.encode())
+            for warning in result.warnings:
+                self.warn(warning)
+            self._land_sum(batch, result.receipt.encode(), result.clipped)
         self._close(batch, "the sum was unmasked" if result.content is not None else "the privacy budget is spent")
         if self.position.strategy_round is None:
             self._commit()
@@ -501,7 +503,7 @@ class Rounds:
             )
         self.emit(event)
 
-    def _land_sum(self, batch: _Batch, receipt: bytes) -> None:
+    def _land_sum(self, batch: _Batch, receipt: bytes, clipped: int = 0) -> None:
         ((_, num_examples, metrics),) = batch.results
         self.position.updates += len(batch.survivors)
         self.position.errors |= dict.fromkeys(batch.survivors)
@@ -525,7 +527,7 @@ class Rounds:
                 receipt_digest=hashlib.sha256(receipt).hexdigest() if receipt else "",
                 num_examples=num_examples,
                 metrics=metrics,
-                clipped=0,
+                clipped=clipped,
                 size_bytes=batch.masked_bytes,
                 waited_s=self._since(batch.opened_s),
             )

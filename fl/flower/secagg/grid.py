@@ -21,7 +21,7 @@ import numpy.typing as npt
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 
-from fl.aggregation import private
+from fl.aggregation import _clipping, _ranges, private
 from fl.aggregation.credentials import Credentials
 from fl.aggregation.masking import NOT_IN_ROSTER, SecureAggregator
 from fl.arrays import F32, Layout, vector_of
@@ -33,12 +33,14 @@ from fl.flower.apps.grid import POLL_S, AppGrid, Observation, SecureSum
 from fl.flower.direct.grid import DirectGrid
 from fl.flower.grid import site_id
 from fl.flower.node import STEP
+from fl.flower.secagg._buffers import buffers_of
 from fl.flower.secagg.resumable import RUN_PREFIX, SUM, Counters, Progress, RoundSettings, decode_sum, encode_sum
 from fl.flower.secagg.wire import RECORD, TERMS, VECTOR, float32, is_training, model_of
 from fl.privacy.section import PrivacySection
 from fl.privacy.terms import Terms
 from fl.protocol import private_sum
 from fl.runfile import SecAggSection
+from fl.secagg import _flags
 from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.config import CUSTOM_APP
 from fl.secagg.errors import TooFewSurvivorsError
@@ -61,6 +63,7 @@ class SecAggWorkflow:
         privacy: Differential privacy settings, for sites with ``fl.flower.privacy.privacy_mod``.
         rounds: Maximum number of private rounds, for which the noise is calibrated.
         learning_rate: Step size for the mean per-example gradient; unused with site-level privacy.
+        buffers: Further arrays that are statistics of the data, and need the wide encoding instead of ``clip``.
 
     Attributes:
         results: The unmasked sum of each round, in order.
@@ -78,7 +81,9 @@ class SecAggWorkflow:
         privacy: PrivacySection | None = None,
         rounds: int | None = None,
         learning_rate: float = 0.5,
+        buffers: Sequence[str] = (),
     ) -> None:
+        self._buffers, self._ranges, self._withheld = tuple(buffers), _ranges.Ranges(), set[str]()
         self.terms, self._learning_rate = _terms(privacy, rounds), learning_rate
         self._answers, self._spent = 0, ""
         self.grid, self._masking, self.section = grid, SecureAggregator(credentials), section or SecAggSection()
@@ -125,7 +130,7 @@ class SecAggWorkflow:
         else:
             self._round += 1
             content, result = self._sum(messages, timeout_s)
-            self.counters = Counters(sums=self.counters.sums + 1)
+            self.counters = dataclasses.replace(self.counters, sums=self.counters.sums + 1)
         log.info("the sum of %d sites: %s", len(result.survivors), ", ".join(result.survivors))
         self.results.append(result)
         if self.receipts:
@@ -144,6 +149,7 @@ class SecAggWorkflow:
             learning_rate=float(self._learning_rate),
             timeout_s=float(timeout_s) if math.isfinite(timeout_s) else None,
             counters=self.counters,
+            buffers=self._buffers or None,
         )
         self._masking.roster()
         summed = run_round(grid, messages, settings, self.credentials)
@@ -173,7 +179,37 @@ class SecAggWorkflow:
         finally:
             self._messages = {}
         update_P, metrics = self._read(model, result)
+        if not self.terms:
+            self._review(result)
         return RecordDict({name: _apply_update(model, update_P), "metrics": metrics}), result
+
+    def _review(self, result: RoundSum) -> None:
+        """Add to the counters how a sum differs from an unmasked one, and the ranges that it calls for."""
+        number, section, reported = self.counters.sums + 1, self.section, self.counters.warnings or ()
+        warnings = [
+            *_clipping.of_values(number, result, section, self._ranges, "secagg.clip"),
+            *_clipping.of_weights(number, result, section.weight_cap),
+            *_clipping.of_rounding(number, result, self._config, self._layout),
+            *_clipping.of_metrics(number, result, section.metrics, self._withheld),
+        ]
+        for warning in _clipping.unreported(warnings, reported):
+            reported += (f"{warning} (an app sets these keys in its SecAggSection)",)
+            log.warning("%s", reported[-1])
+        was_clipped, next_clips = bool(result.side.clipped), None
+        if section.clip_grows:
+            next_clips = _ranges.grow(section.clip, self._ranges, self._layout, result.mean_P, was_clipped=was_clipped)
+        self.counters = dataclasses.replace(self.counters, next_clips=next_clips or None, warnings=reported or None)
+
+    def _negotiate(self, model: ArrayRecord, sites: Sequence[str]) -> _ranges.Ranges:
+        """Return the ranges of an attempt. Sites announce their limits in the reply to ``forget``."""
+        buffers = buffers_of(model, self._buffers, may_guess=bool(self.section.clip_grows))
+        if self.terms or not (buffers or self.counters.next_clips):
+            return _ranges.Ranges()
+        asked, limits = self._push("forget", dict.fromkeys(sites, b"")), {}
+        for message_id, reply in _replies(self.grid, list(asked), min(self._timeout_s, self.section.stage_deadline_s)):
+            if not reply.has_error() and "payload" in (record := reply.content.config_records.get(RECORD, {})):
+                limits[asked[message_id]] = _ranges.announced(record.get(_flags.MAX_CLIP))
+        return _ranges.choose(self.section.clip, buffers, self.counters.next_clips or {}, limits)
 
     def _read(self, model: ArrayRecord, result: RoundSum) -> tuple[F32, MetricRecord]:
         """Return the mean update and the metrics from an unmasked sum."""
@@ -189,19 +225,24 @@ class SecAggWorkflow:
     def _begin(self, attempt: int, sites: Sequence[str]) -> tuple[AggregatorSession, SecAggWorkflow]:
         """Create the session for one attempt, with this object as its ``Transport``."""
         self._attempt = attempt
-        arrays = float32(model_of(self._messages[sites[0]].content, "the message to a site")[1])
+        _, model = model_of(self._messages[sites[0]].content, "the message to a site")
+        self._ranges, arrays, names = self._negotiate(model, sites), float32(model), self.section.metrics
+        self._layout = Layout.of(arrays)
         session = self.credentials.session(
             self.section,
-            Layout.of(arrays),
+            self._layout,
             vector_of(arrays),
             run_id=self._run,
             round=self._round,
             attempt=attempt,
             sites=sites,
-            metrics=private_sum.side_names(Layout.of(arrays)) if self.terms else None,
+            metrics=private_sum.side_names(self._layout) if self.terms else _clipping.with_flags(names, names),
             task=CUSTOM_APP if self.terms else "",
             terms=self.terms,
+            clips=self._ranges.clips(self._layout),
+            wide=self._ranges.wide,
         )
+        self._config = session.config
         return session, self
 
     def forget(self, sites: Sequence[str]) -> None:
@@ -219,6 +260,7 @@ class SecAggWorkflow:
         for message_id, reply in _replies(self.grid, list(waiting), timeout_s):
             site = waiting.pop(message_id)
             if (answer := _answer(reply, site)) is not None:
+                self._withheld.update(_flags.metric_names(reply.content.config_records[RECORD].get(_flags.WITHHELD)))
                 yield (site, *answer)
             else:
                 self._spent = _spent(reply) or self._spent
@@ -299,6 +341,7 @@ class _ResumableWorkflow(SecAggWorkflow):
         )
         interrupted = self._progress.read()
         self.terms, self.counters = settings.terms, interrupted or settings.counters
+        self._buffers = settings.buffers or ()
         self._timeout_s = math.inf if settings.timeout_s is None else settings.timeout_s
         self._run, self._answers = self.counters.run or self._run, self.counters.answers
         self._round = self.counters.round + (interrupted is None or interrupted.unmasking)
@@ -311,6 +354,7 @@ class _ResumableWorkflow(SecAggWorkflow):
     def run(self, messages: Sequence[Message]) -> SecureSum:
         """Run the round."""
         self._await_nodes({message.metadata.dst_node_id for message in messages})
+        num_reported = len(self.counters.warnings or ())
         try:
             content, result = self._sum(messages, self._timeout_s)
         except BudgetError:
@@ -326,10 +370,19 @@ class _ResumableWorkflow(SecAggWorkflow):
             receipt=result.receipt.decode(),
             epsilon=self.terms.epsilon_after(min(self._answers, self.terms.answers)) if self.terms else None,
             state=self._state(self.counters.sums + 1),
+            clipped=result.side.clipped,
+            warnings=(self.counters.warnings or ())[num_reported:],
         )
 
     def _state(self, sums: int, spent: str = "") -> str:
-        return Counters(run=self._run, sums=sums, round=self._round, answers=self._answers, spent=spent).to_json()
+        counters = Counters(run=self._run, sums=sums, round=self._round, answers=self._answers, spent=spent)
+        kept = self.counters
+        return dataclasses.replace(counters, next_clips=kept.next_clips, warnings=kept.warnings).to_json()
+
+    def _negotiate(self, model: ArrayRecord, sites: Sequence[str]) -> _ranges.Ranges:
+        if self._required_sites:  # sums of the same updates with different ranges would reveal the clipped values
+            return self.counters.ranges or _ranges.Ranges()
+        return super()._negotiate(model, sites)
 
     def _await_nodes(self, node_ids: set[int]) -> None:
         """Wait for the sampled nodes, which reconnect one by one after a restart of the centre."""
@@ -379,6 +432,9 @@ class _ResumableWorkflow(SecAggWorkflow):
                 answers=answers,
                 unmasking=unmasking,
                 survivors=survivors,
+                ranges=self._ranges if survivors else None,
+                next_clips=self.counters.next_clips,
+                warnings=self.counters.warnings,
             )
         )
 
@@ -398,6 +454,7 @@ class SecureGrid(Grid):
         privacy: Differential privacy settings; see ``SecAggWorkflow``.
         rounds: Maximum number of private rounds.
         learning_rate: Step size for the mean per-example gradient.
+        buffers: Further arrays that need the wide encoding; see ``SecAggWorkflow``.
     """
 
     def __init__(
@@ -411,12 +468,20 @@ class SecureGrid(Grid):
         privacy: PrivacySection | None = None,
         rounds: int | None = None,
         learning_rate: float = 0.5,
+        buffers: Sequence[str] = (),
     ) -> None:
         if privacy and evaluate_in_clear:
             raise ConfigError("evaluate_in_clear is set with privacy: those metrics are exact", hint="leave it out")
         self.grid, self.evaluate_in_clear = grid, evaluate_in_clear
         self.workflow = SecAggWorkflow(
-            grid, credentials, section, receipts=receipts, privacy=privacy, rounds=rounds, learning_rate=learning_rate
+            grid,
+            credentials,
+            section,
+            receipts=receipts,
+            privacy=privacy,
+            rounds=rounds,
+            learning_rate=learning_rate,
+            buffers=buffers,
         )
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:

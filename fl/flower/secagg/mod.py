@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import math
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -18,6 +19,7 @@ from fl.flower.secagg.wire import RECORD, TERMS, VECTOR, float32, is_training, m
 from fl.privacy.ledger import note_unprotected
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
+from fl.secagg._flags import MAX_CLIP
 from fl.secagg.errors import PolicyError, SecAggError, UpdateError
 from fl.secagg.local import LocalUpdate
 from fl.worker import releases
@@ -63,6 +65,8 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
         if policy.is_strict and request.stage == "advertise":
             policy.check_non_private()
         reply = answer_securely(site.id, secure, request, payload, arrays, train, policy=policy.secagg)
+        if request.stage == "forget":  # the one stage that every release answers outside a session
+            reply = dataclasses.replace(reply, report={MAX_CLIP: policy.secagg.max_clip})
     except FLError as err:
         code = "refused" if isinstance(err, PolicyError) else "task_failed"
         reply = Reply(site=site.id, request=request, failure=Failure(code=code, reason=disclosure.redact_error(err)))
@@ -171,8 +175,8 @@ def _train(message: Message, context: Context, call_next: ClientAppCallable) -> 
     parts = [np.ravel(after[name].astype(np.float64) - before[name]) for name in before]
     return LocalUpdate(
         vector_P=np.concatenate(parts).astype(np.float32),
-        num_examples=int(metrics[records.NUM_EXAMPLES]),
-        metrics={name: float(value) for name, value in metrics.items() if isinstance(value, int | float)},
+        num_examples=int(metrics.pop(records.NUM_EXAMPLES)),
+        metrics={name: float(value) if isinstance(value, int | float) else math.nan for name, value in metrics.items()},
     )
 
 
@@ -181,10 +185,10 @@ def _metrics_of(reply: Message) -> dict[str, Any]:
 
 
 def content_of(reply: Reply) -> RecordDict:
-    """Encode a site's reply, which contains only the protocol message and the masked vector."""
+    """Encode a site's reply, which contains only the protocol message, the masked vector and any announcement."""
     if reply.failure:
         return RecordDict({RECORD: ConfigRecord({"failure": reply.failure.reason, "code": reply.failure.code})})
-    content = RecordDict({RECORD: ConfigRecord({"payload": reply.payload})})
+    content = RecordDict({RECORD: ConfigRecord({**reply.report, "payload": reply.payload})})
     if isinstance(reply.vector, np.ndarray):
         content[VECTOR] = ArrayRecord({"vector": records.encode_array(reply.vector)})
     return content

@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 from flwr.app import ConfigRecord, RecordDict
 
+from fl.aggregation._ranges import Ranges
 from fl.config import check_range, load, to_dict
 from fl.errors import ConfigError, JournalError
 from fl.flower.apps.grid import SecureSum
@@ -48,6 +49,12 @@ class Counters:
     """The sites in a sum that may have been unmasked just before a crash."""
     spent: str = ""
     """A site's message that its privacy budget is spent."""
+    next_clips: dict[str, float] | None = None
+    """The ranges above ``SecAggSection.clip`` that the last sum calls for."""
+    ranges: Ranges | None = None
+    """The ranges of the sum over ``survivors``, if they were negotiated."""
+    warnings: tuple[str, ...] | None = None
+    """The warnings about the completed rounds."""
 
     def __post_init__(self) -> None:
         if self.run and not self.run.startswith(RUN_PREFIX):
@@ -77,6 +84,8 @@ class RoundSettings:
     """Time limit for training at the sites; ``None`` for no limit."""
     counters: Counters
     """The workflow's counters before the round."""
+    buffers: tuple[str, ...] | None = None
+    """The arrays that the app declares as buffers."""
 
     def to_json(self) -> str:
         """Serialise the settings."""
@@ -107,7 +116,9 @@ class Progress:
     """
 
     def __init__(self, directory: Path | None, settings: RoundSettings) -> None:
-        identity = dataclasses.replace(settings, timeout_s=None).to_json()  # a timeout may be derived from the clock
+        # A timeout may be derived from the clock, and the release that began the round may not know ``clip_grows``.
+        section = dataclasses.replace(settings.section, clip_grows=None)
+        identity = dataclasses.replace(settings, timeout_s=None, section=section).to_json()
         self._path = directory and directory / f"secure-{hashlib.sha256(identity.encode()).hexdigest()[:32]}.json"
 
     def read(self) -> Counters | None:

@@ -122,6 +122,16 @@ def whole_model(task: Task, entry: str) -> dict[str, F32] | None:
     return get(model)
 
 
+def buffer_names(task: Task, seed: int) -> list[str]:
+    """Return the names of a new model's shared tensors that are not parameters."""
+    from torch import nn
+
+    with deterministic(seed, choose("cpu"), cpu_threads=1):
+        tensors = _floating(task.model())
+    buffers = {name: tensor for name, tensor in tensors.items() if not isinstance(tensor, nn.Parameter)}
+    return [name for name, tensor in buffers.items() if task.role(name, tensor) == "shared"]
+
+
 def update(model: nn.Module, arrays: Arrays) -> dict[str, F32]:
     """Return the model's parameters minus the ``arrays`` that were loaded into it, in the same layout.
 

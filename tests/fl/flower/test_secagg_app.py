@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAdam, FedAvg
@@ -371,3 +371,50 @@ def test_the_example_learns_its_line(
     found = re.search(r"slope (\S+) and offset (\S+)", capsys.readouterr().out)
     assert found
     assert [float(number) for number in found.groups()] == pytest.approx([example.SLOPE, example.OFFSET], abs=0.05)
+
+
+def moving(changes, metrics=None):
+    """A train function that adds to each array its change, times the site's number."""
+
+    def function(message, context):
+        own, model = 1 + int(context.node_config["partition-id"]), message.content["arrays"]
+        after = {name: Array(np.asarray(model[name].numpy() + own * change)) for name, change in changes.items()}
+        reported = MetricRecord({"num-examples": 1000 * own, **(metrics or {})})
+        return Message(RecordDict({"arrays": ArrayRecord(after), "metrics": reported}), reply_to=message)
+
+    return function
+
+
+def train_from_zero(grid, changes, rounds=1):
+    initial = ArrayRecord({name: Array(np.zeros_like(change)) for name, change in changes.items()})
+    return FedAvg(fraction_evaluate=0.0).start(grid=grid, initial_arrays=initial, num_rounds=rounds).arrays
+
+
+@pytest.mark.parametrize(
+    ("names", "declared"),
+    [
+        (["bn.weight", "bn.running_mean", "bn.running_var", "bn.num_batches_tracked"], []),
+        (["0", "1", "2", "3"], []),
+        (["weight", "level", "spread", "seen"], []),
+        (["w", "m", "v", "n"], ["m", "v"]),
+    ],
+)
+def test_the_buffers_of_an_app_are_not_clipped(tmp_path, names, declared):
+    values = [np.float32([0.125, -0.25]), np.float32([1500, -2e5]), np.float32([1e-6, 1e9]), np.array(40)]
+    changes = dict(zip(names, values, strict=True))
+    sites = Sites(client(moving(changes)), tmp_path / "keys")
+    grid = SecureGrid(sites, sites.credentials, buffers=declared)
+    for name, array in train_from_zero(grid, changes).items():
+        np.testing.assert_allclose(array.numpy(), 3 * changes[name], rtol=1e-6)  # (1 + 4 + 9 + 16) / 10
+    assert grid.workflow.counters.warnings is None
+
+
+def test_an_app_is_warned_once_about_clipping_and_withheld_metrics_and_its_range_grows(tmp_path, caplog):
+    changes = {"w": np.float32([3.0])}
+    sites = Sites(client(moving(changes, {"train_loss": 0.5})), tmp_path / "keys")
+    grid = SecureGrid(sites, sites.credentials)
+    assert train_from_zero(grid, changes, rounds=3)["w"].numpy() == pytest.approx(1 + 9 + 9)
+    clipping, withheld = (record.message for record in caplog.records if record.name.startswith("fl."))
+    assert "4 values" in clipping
+    assert "secagg.clip" in clipping
+    assert '"train_loss"]' in withheld

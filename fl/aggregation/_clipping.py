@@ -1,0 +1,139 @@
+"""Warnings about every way in which a masked sum differs from the mean of the same updates without masks.
+
+They are derived from the revealed sum, except for the names of withheld metrics, which the sites report. The text
+before a warning's first colon identifies its cause, so that a run reports each cause once.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Iterator, Sequence
+
+import numpy as np
+
+from fl.aggregation._ranges import Ranges
+from fl.arrays import Layout
+from fl.protocol.port import EVALUATION
+from fl.runfile import SecAggSection
+from fl.secagg import _flags
+from fl.secagg.config import RoundConfig
+from fl.secagg.masked_sum import RoundSum
+from fl.secagg.profiles import WIDE_CLIP
+from fl.secagg.sidevector import METRIC_LIMIT
+from fl.system.text import counted
+from fl.updates.variables import PREFIX
+
+LEGACY_MAX_METRICS = 256
+"""Maximum number of metrics that a site of 0.1.0 accepts."""
+
+MAX_NOISE_RATIO, NEGLIGIBLE_NOISE = 0.25, 1e-5
+"""Rounding noise is reported if it exceeds both this fraction of the mean update and this absolute value."""
+
+
+def with_flags(names: Sequence[str], metrics: Sequence[str]) -> tuple[str, ...]:
+    """Add the flags to a side vector's names, with one for each of ``metrics``, unless that excludes 0.1.0 sites."""
+    flagged = (*names, *_flags.names(metrics))
+    return flagged[:LEGACY_MAX_METRICS] if len(names) <= LEGACY_MAX_METRICS else flagged
+
+
+def unreported(warnings: Iterable[str], reported: Iterable[str]) -> list[str]:
+    """Return the warnings whose cause is new."""
+    causes = {warning.partition(": ")[0] for warning in reported}
+    return [warning for warning in warnings if warning.partition(": ")[0] not in causes]
+
+
+def of_values(number: int, result: RoundSum, section: SecAggSection, ranges: Ranges, keys: str) -> Iterator[str]:
+    """Yield the warnings about clipped updates; ``keys`` names the settings of the ranges."""
+    side, effect = result.side, "so the model differs from that of an unmasked run"
+    if side.clipped:
+        fix = f"raise {keys}"
+        if sites := ranges.limited_by:
+            fix += (
+                f"; for wider ranges without that key, {', '.join(sites[:5])}{' and others' * (len(sites) > 5)} must "
+                f"run fedfleet 0.3.0 or later, with a secagg.max_clip of at least {WIDE_CLIP:.2g} in the policy"
+            )
+        elif section.clip_grows:
+            fix = f"the default range grows in later rounds; to clip nothing, {fix}"
+        yield (
+            f"secure aggregation clipped updates: {counted(side.clipped, 'value')} in round {number}, with "
+            f"secagg.clip = {section.clip:g}, {effect}; {fix}"
+        )
+    if count := side.flags.get(_flags.WIDE):
+        yield (
+            f"secure aggregation clipped buffers: at {counted(count, 'site')} in round {number}, one changed by more "
+            f"than {WIDE_CLIP:.2g}, {effect}; scale the inputs, because secagg.clip does not apply to buffers"
+        )
+    if count := side.flags.get(_flags.NORM):
+        yield (
+            f"secure aggregation clipped the norm of updates: at {counted(count, 'site')} in round {number}, {effect}; "
+            f"unless that is intended, raise secagg.l2_clip = {section.l2_clip:g}"
+        )
+    elif section.l2_clip and not _all_report(result):
+        yield (
+            "secure aggregation may have clipped the norm of updates: sites before fedfleet 0.3.0 do not report "
+            f"whether secagg.l2_clip = {section.l2_clip:g} applied"
+        )
+
+
+def of_weights(number: int, result: RoundSum, cap: int) -> Iterator[str]:
+    """Yield a warning unless each site's weight was proportional to its number of examples."""
+    total = result.side.num_examples
+    if not cap:
+        yield (
+            "secure aggregation gives all sites the same weight: secagg.weight_cap is 0, whereas an unmasked run "
+            "weights them by their numbers of examples"
+        )
+    elif (excess := round(total - result.side.weight * cap)) > 0:
+        yield (
+            f"secure aggregation clipped weights: {excess:,} of {total:,} examples in round {number} exceed "
+            f"secagg.weight_cap = {cap}, so the largest sites can count less than in an unmasked run; raise it to the "
+            f"size of the largest site, at most {cap + excess}"
+        )
+
+
+def of_rounding(number: int, result: RoundSum, config: RoundConfig, layout: Layout) -> Iterator[str]:
+    """Yield a warning if the ranges are so wide, or the weights so small, that rounding drowns the updates."""
+    size, signal, ranges, wide = 0, 0.0, 0.0, set(config.wide or ())
+    for index, (name, mean) in enumerate(layout.split(result.mean_P).items()):
+        if index not in wide and not name.startswith(PREFIX):
+            size, signal = size + mean.size, signal + float(np.einsum("i,i", mean.ravel(), mean.ravel()))
+            ranges += mean.size * config.clips[index] ** 2
+    size, steps = max(size, 1), config.ring.q_max(config.n_max) * result.side.weight
+    noise = math.sqrt(ranges / size * len(result.survivors) / 6) / steps  # a rounding has a variance of 1/6 on average
+    if noise > max(NEGLIGIBLE_NOISE, MAX_NOISE_RATIO * math.sqrt(signal / size)):
+        yield (
+            f"secure aggregation rounded updates coarsely: by about {noise:.1g} in round {number}, where a parameter "
+            f"changed by about {math.sqrt(signal / size):.1g}; lower secagg.clip, or lower secagg.weight_cap to the "
+            "size of the largest site" + (', or use secagg.profile = "standard"' if config.ring.ring_bits < 32 else "")
+        )
+
+
+def of_metrics(number: int, result: RoundSum, metrics: Sequence[str], withheld: Collection[str]) -> Iterator[str]:
+    """Yield the warnings about clipped and withheld metrics; ``metrics`` is ``secagg.metrics``."""
+    side = result.side
+    fix = "the values of such rounds are wrong, but training is not affected"
+    for name in metrics:
+        largest = max(abs(side.metrics.get(key, 0.0)) for key in (name, EVALUATION + name))
+        is_certain = side.flags.get(_flags.METRIC + name) or largest >= METRIC_LIMIT
+        # A site that does not report clipping may have a small share of the examples.
+        if is_certain or (not _all_report(result) and largest * 8 * len(result.survivors) >= METRIC_LIMIT):
+            yield (
+                f"secure aggregation {'clipped' if is_certain else 'may have clipped'} the metric {name}: in round "
+                f"{number}, because secagg.metrics holds a site's value only up to ±{METRIC_LIMIT:g}; {fix}; scale "
+                "the metric or the targets"
+            )
+    if side.flags.get(_flags.OTHER):
+        yield (
+            f"secure aggregation clipped the counts behind evaluation.metrics: in round {number}, a site had more "
+            f"than {METRIC_LIMIT:g} per training example; {fix}; the evaluation of the last model is exact"
+        )
+    if names := sorted(withheld)[: _flags.MAX_WITHHELD]:
+        listed = ", ".join(f'"{name}"' for name in (*metrics, *names))
+        yield (
+            f"secure aggregation withholds the metric{'s' * (len(names) > 1)} {', '.join(names)}: "
+            f"to reveal the mean over all sites, set secagg.metrics = [{listed}]"
+        )
+
+
+def _all_report(result: RoundSum) -> bool:
+    return result.side.flags.get(_flags.REPORTS) == len(result.survivors)

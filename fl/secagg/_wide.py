@@ -1,0 +1,137 @@
+"""The wide encoding: 96-bit fixed point for buffers, whose scale is that of the data and not that of a learning rate.
+
+The wide elements follow the trailer of a masked vector. They are the fields of one long little-endian integer, which
+is masked and summed as a whole, with carries. The server thus learns one sum for each element. Separate sums of an
+element's digits would reveal more, such as the number of sites with a large value. Each field has an offset that makes
+it non-negative, and room for ``n_max`` sites, so that no field of the unmasked sum carries into the next.
+
+Shape letters: P parameters, W wide elements, V elements of a masked vector.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Sequence
+
+import numpy as np
+
+from fl.arrays import F32
+from fl.secagg.config import RoundConfig
+from fl.secagg.errors import UpdateError
+from fl.secagg.keystream import Stream, add_streams, keystream
+from fl.secagg.profiles import WIDE_BYTES, WIDE_CLIP, Vector
+from fl.secagg.shamir import Random
+from fl.secagg.sidevector import U64
+from fl.updates import LocalUpdate
+
+
+def narrow_tensors(config: RoundConfig) -> tuple[Sequence[int], Sequence[float]]:
+    """Return the sizes and ranges of the other tensors. One zero follows them, because a vector cannot be empty."""
+    if not config.wide:
+        return config.sizes, config.clips
+    others = sorted(set(range(len(config.sizes))).difference(config.wide))
+    return [*(config.sizes[index] for index in others), 1], [*(config.clips[index] for index in others), 1.0]
+
+
+def split(config: RoundConfig, update: LocalUpdate) -> tuple[LocalUpdate, F32]:
+    """Separate an update into that of ``narrow_tensors`` and the wide elements.
+
+    Raises:
+        UpdateError: If it has the wrong size.
+    """
+    if not config.wide:
+        return update, np.empty(0, np.float32)
+    if update.vector_P.shape != (config.parameters,):
+        raise UpdateError(f"the update has {update.vector_P.size} parameters, but the model has {config.parameters}")
+    tensors, wide = np.split(update.vector_P, list(itertools.accumulate(config.sizes))[:-1]), set(config.wide)
+    others = [tensor for index, tensor in enumerate(tensors) if index not in wide]
+    wide_W = np.concatenate([tensors[index] for index in config.wide], dtype=np.float32)
+    keep = update.keep_error
+    narrow = dataclasses.replace(
+        update,
+        vector_P=np.concatenate([*others, np.zeros(1, np.float32)]),
+        keep_error=(lambda error: keep(join(config, error, np.zeros_like(wide_W)))) if keep else None,
+    )
+    return narrow, wide_W
+
+
+def join(config: RoundConfig, narrow: F32, wide_W: F32) -> F32:
+    """Return the vector of all tensors in the model's order; the inverse of ``split``."""
+    rest, tensors, wide = [narrow, wide_W], [], set(config.wide or ())
+    for index, size in enumerate(config.sizes):
+        tensor, rest[index in wide] = np.split(rest[index in wide], [size])
+        tensors.append(tensor)
+    return np.concatenate(tensors)
+
+
+def encode(config: RoundConfig, wide_W: F32, weight: float, random: Random) -> Vector:
+    """Clip, weight and encode the wide elements.
+
+    Each value is moved at random within its float32 rounding interval. Its low bits would otherwise be zero, so that
+    the low bits of the sum would be those of the site with the smallest value.
+
+    Raises:
+        UpdateError: If a value is not finite.
+    """
+    if not np.isfinite(wide_W).all():
+        raise UpdateError(
+            "the update contains NaN or infinity", hint="lower training.learning_rate, or check the site's data"
+        )
+    offset, clipped_W = _offset(config), np.clip(wide_W, -WIDE_CLIP, WIDE_CLIP)
+    scale = np.float64(weight * offset / WIDE_CLIP)
+    values = map(round, (clipped_W.astype(np.float64) * scale).tolist())
+    radii = map(int, (np.spacing(np.abs(clipped_W)).astype(np.float64) * scale / 2).tolist())
+    fields = (
+        min(max(offset + value + noise % (2 * radius + 1) - radius, 0), 2 * offset).to_bytes(WIDE_BYTES, "little")
+        for value, radius, noise in zip(values, radii, _fields(random(WIDE_BYTES * wide_W.size)), strict=True)
+    )
+    return np.frombuffer(b"".join(fields), config.ring.dtype)
+
+
+def decode(config: RoundConfig, sum_V: Vector, count: int, weight: float) -> F32:
+    """Return the weighted mean of the wide elements from the unmasked sum of ``count`` sites."""
+    offset = _offset(config)
+    totals = [float(field - count * offset) for field in _fields(sum_V[config.narrow_length :].tobytes())]
+    return (np.array(totals) * (WIDE_CLIP / offset / weight)).astype(np.float32)
+
+
+def add(config: RoundConfig, sum_V: Vector, vector_V: Vector) -> None:
+    """Add a masked vector to a sum, in place."""
+    end = config.narrow_length
+    np.add(sum_V[:end], vector_V[:end], out=sum_V[:end])
+    _add_integer(sum_V[end:], int.from_bytes(vector_V[end:].tobytes(), "little"))
+
+
+def add_masks(
+    config: RoundConfig,
+    vector_V: Vector,
+    side: U64,
+    plus: Sequence[bytes],
+    minus: Sequence[bytes],
+    threads: int | None,
+) -> None:
+    """Add the masks of the seeds ``plus`` to a vector and its side vector, and subtract those of ``minus``."""
+    for label, part in (("vector", vector_V[: config.narrow_length]), ("aux", side)):
+        added, subtracted = ([Stream(seed, label, config.suite) for seed in seeds] for seeds in (plus, minus))
+        add_streams(part, added, subtracted, threads=threads)
+    if (wide := vector_V[config.narrow_length :]).size:
+
+        def mask(seed: bytes) -> int:
+            return int.from_bytes(keystream(seed, "wide", wide.size, wide.dtype, config.suite).tobytes(), "little")
+
+        _add_integer(wide, sum(map(mask, plus)) - sum(map(mask, minus)))
+
+
+def _add_integer(wide: Vector, addend: int) -> None:
+    total = (int.from_bytes(wide.tobytes(), "little") + addend) & ((1 << 8 * wide.nbytes) - 1)
+    wide[:] = np.frombuffer(total.to_bytes(wide.nbytes, "little"), wide.dtype)
+
+
+def _offset(config: RoundConfig) -> int:
+    """Return the integer that represents ``WIDE_CLIP`` at weight 1."""
+    return 1 << (8 * WIDE_BYTES - 1 - config.n_max.bit_length())
+
+
+def _fields(data: bytes) -> list[int]:
+    return [int.from_bytes(data[start : start + WIDE_BYTES], "little") for start in range(0, len(data), WIDE_BYTES)]
