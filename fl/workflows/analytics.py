@@ -106,8 +106,9 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
             exchange.use_split(split, data_checks.Lineage.of(Path(section.models[0])) if section.models else None)
     analytics.runner.await_sites()
     if section.wait_for_sites:
-        returning = config.round.sites or section.count_sites or section.selected_sites or ()
-        exchange.await_sites("the query", returning=returning)
+        needs_each = section.question == "vote" or config.round.linger_s is not None  # as gates with worst_site do
+        selected = section.selected_sites if needs_each else ()
+        exchange.await_sites("the query", returning=config.round.sites or section.count_sites or selected or ())
     blocking_problem: dict[str, BlockingProblem] = {"readiness": "refused", "statistics": "unreadable"}
     asked = analytics.sample_cohort(exchange.online(), section.cohort or 1.0)
     min_sites = max(
