@@ -131,7 +131,9 @@ def choose(
 
 def as_plain_training(job: Job) -> Job:
     """Return the job that the trial times: unmasked training, which needs no session and can be repeated."""
-    return dataclasses.replace(job, request=dataclasses.replace(job.request, phase="train", stage=""), payload=b"")
+    cohort = job.request.cohort or 1  # a masked request has none, and a site with keys requires one
+    request = dataclasses.replace(job.request, phase="train", stage="", cohort=cohort)
+    return dataclasses.replace(job, request=request, payload=b"")
 
 
 def write(directory: Path, choice: Choice) -> None:

@@ -240,9 +240,10 @@ def test_each_difference_from_the_unmasked_run_is_reported_once_with_its_key(tmp
 
 @pytest.mark.variant
 @pytest.mark.parametrize(("task", "target"), [("Sensors", None), ("Level", 0.45), ("Level", 8.0)])
-def test_scaffold_matches_its_unmasked_run_or_names_control_clip(tmp_path, task, target):
+def test_scaffold_matches_its_unmasked_run_or_names_control_clip(tmp_path, caplog, task, target):
     config = run_file(task, rounds=4, target=target, strategy={"name": "scaffold"})
     state = simulate(config, tmp_path / "masked", sites=3)
+    assert "min_cohort" not in caplog.text  # the simulator times unmasked training first
     if target == 8:
         assert "strategy.control_clip" in warnings_of(state)[0]
         assert clipped(state)[-1] == 0
