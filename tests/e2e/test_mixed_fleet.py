@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tomllib
 import types
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -68,6 +69,16 @@ def test_sites_of_both_routes_and_releases_share_rounds_and_a_revoked_site_drops
         refused = load_state(room.home.runs / name)
         assert "needs a newer release of fedfleet at site-3" in refused.ended.reason
         assert not refused.round(1).opened
+
+        # The earlier release has no wide encoding for buffers. It takes part all the same, and the run names it.
+        code = tmp_path / "buffers"
+        code.mkdir()
+        source = Path(gates.__file__).with_name("unscaled_tasks.py").read_text()
+        (code / "unscaled_tasks.py").write_text(source.replace("from fl import", "from fl.tasks.base import"))
+        (code / "run.toml").write_text(tomli_w.dumps({**RUN, "task": {"name": "unscaled_tasks:Series"}, "secagg": {}}))
+        done = fl("run", "start", code / "run.toml", home=room.home.path)
+        assert done.returncode == 0, done.stderr
+        assert "site-3 must run fedfleet 0.3.0" in " ".join((done.stdout + done.stderr).split())
 
         # The round ends without the revoked site, long before its deadline and although the site is still training.
         gate = gates.gates_of(tmp_path)["site-1"]
