@@ -115,7 +115,7 @@ class Outcome:
     @classmethod
     def of(cls, directory: Path, state: RunState, scenario: Scenario) -> Outcome:
         """The outcome of a run of a scenario."""
-        config = scenario.config.to_dict()
+        config = {**scenario.config.to_dict(), "evaluation": load_config(directory)["evaluation"]}  # with directions
         result = AnalysisResult(read_result(directory, state)) if is_analysis(config) and state.measured else None
         figures = result.figures if result else figures_of(read(directory), is_timed=scenario.is_timed)
         expected = tuple(

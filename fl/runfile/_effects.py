@@ -323,7 +323,7 @@ def ineffective(context: Context, written: Mapping[str, Any] | None, rules: Iter
             for shown, scope in scopes.items():
                 is_off = (written or {}).get(f"{table}.method") == "none"
                 is_written = (written or {}).get(shown) and (scope[key] or is_off)  # a program may have unset it
-                if (is_written or _is_changed(scope[table], name)) and rule.applies(scope):
+                if (is_written or _is_changed(scope[table], name)) and scope[key] != "auto" and rule.applies(scope):
                     found.setdefault(shown, f"{shown}{NO_EFFECT}{rule.cause}; {rule.fix}")
     return list(found.values())
 

@@ -25,7 +25,7 @@ USED_KEYS: Mapping[str, tuple[str, ...]] = {
         "deadline_max_s",
     ),
     "evaluation": ("metrics",),
-    "secagg": ("suite", "stage_deadline_s"),
+    "secagg": ("suite", "stage_deadline_s", "clip_grows"),
     "privacy": ("epsilon", "delta", "protects", "mode", "spare_rounds", "question_epsilon"),
     "training": (),
     "strategy": (),

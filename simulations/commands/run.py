@@ -124,6 +124,7 @@ def run(
     if node_config is not None:
         raise ConfigError("--node-config is for Flower apps", hint="--set task.KEY=VALUE sets an option of the task")
     ray = ray_options(ray_address, ray_gpus)
+    has_sweep = source.scenario.sweep and Path(what).is_file()
     source = dataclasses.replace(source, scenario=source.scenario.unswept())
     engine = {"engine.mode": mode.value if mode else None, "engine.workers": workers}
     overrides = {"run.seed": seed, "population.sites": sites, **engine}
@@ -132,6 +133,8 @@ def run(
     directory = sources.destination(source, scenario, out, resume=resume)
     repeats = source.journal if directory != source.journal and not changes and source.is_complete else None
     exact = exact or (source.is_deployed and not changes)
+    if has_sweep:
+        console.warn(f"[sweep] has no effect: this is a single run; use fl sim sweep {shlex.quote(what)}")
     sources.warn_about_scaling([scenario])
     outcome = execute(scenario, directory, search_path=source.directory, exact=exact, quiet=as_json, ray=ray)
     _report_outcome(outcome, repeats, as_json=as_json)

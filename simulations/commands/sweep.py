@@ -70,6 +70,10 @@ def sweep(
         raise ConfigError(
             f"{what} has nothing to sweep", hint='pass --seeds 1,2,3, or add a [sweep] table with "key" = [values]'
         )
+    swept = [*scenario.sweep.axes, *(["run.seed"] if scenario.sweep.seeds else [])]
+    for key in changes:
+        if any(f"{key}.".startswith(f"{axis}.") for axis in swept):
+            console.warn(f"--set {key} has no effect: the sweep sets this key; change [sweep] instead")
     directory = out or timestamped_path(sources.RUNS, f"{scenario.config.run.name}-sweep")
     command = ["fl", "sim", "sweep", what, "--out", str(directory), *(["--seeds", seeds] if seeds is not None else [])]
     command += [word for option in options or [] for word in ("--set", option)]

@@ -38,7 +38,6 @@ SIMULATED = [
     ("run.rounds=1", "training.schedule=cosine"),
     ("personalisation.method=none", "personalisation.ditto_lambda=2"),
     ("evaluation.sites_every=0", "evaluation.metrics=['f1']"),
-    ("secagg={}", "evaluation.cohort=1"),
     (PRIVATE, "training.batch_size=4"),
     (PRIVATE, "training.momentum=0.1"),
     (PRIVATE, "training.precision=bfloat16"),
@@ -52,6 +51,7 @@ SIMULATED = [
 """A context, and a setting that has no effect in it."""
 
 OTHERS = [
+    ("secagg={}", "evaluation.cohort=1"),
     (TABULAR, "task.target_std=3"),
     (TABULAR, "task.centre=test.csv"),
     (TABULAR, "data.min_count=3"),
