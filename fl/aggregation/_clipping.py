@@ -111,21 +111,22 @@ def of_rounding(number: int, result: RoundSum, config: RoundConfig, layout: Layo
 def of_metrics(number: int, result: RoundSum, metrics: Sequence[str], withheld: Collection[str]) -> Iterator[str]:
     """Yield the warnings about clipped and withheld metrics; ``metrics`` is ``secagg.metrics``."""
     side = result.side
-    fix = "the values of such rounds are wrong, but training is not affected"
+    fix = "the values of such rounds and the choice of the best round are unreliable, but training is not affected"
+    limit = f"±{2**43:.2g} / (sites × its examples)" if _all_report(result) else f"±{METRIC_LIMIT:g} before 0.3.0"
     for name in metrics:
         largest = max(abs(side.metrics.get(key, 0.0)) for key in (name, EVALUATION + name))
-        is_certain = side.flags.get(_flags.METRIC + name) or largest >= METRIC_LIMIT
+        is_certain = side.flags.get(_flags.METRIC + name)
         # A site that does not report clipping may have a small share of the examples.
         if is_certain or (not _all_report(result) and largest * 8 * len(result.survivors) >= METRIC_LIMIT):
             yield (
                 f"secure aggregation {'clipped' if is_certain else 'may have clipped'} the metric {name}: in round "
-                f"{number}, because secagg.metrics holds a site's value only up to ±{METRIC_LIMIT:g}; {fix}; scale "
+                f"{number}, because secagg.metrics holds a site's value only up to {limit}; {fix}; scale "
                 "the metric or the targets"
             )
     if side.flags.get(_flags.OTHER):
         yield (
-            f"secure aggregation clipped the counts behind evaluation.metrics: in round {number}, a site had more "
-            f"than {METRIC_LIMIT:g} per training example; {fix}; the evaluation of the last model is exact"
+            f"secure aggregation clipped the counts behind evaluation.metrics: in round {number}, a site had too "
+            f"many per training example; {fix}; the evaluation of the last model is exact"
         )
     if names := sorted(withheld)[: _flags.MAX_WITHHELD]:
         listed = ", ".join(f'"{name}"' for name in (*metrics, *names))

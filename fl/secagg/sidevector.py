@@ -24,7 +24,9 @@ U64 = npt.NDArray[np.uint64]
 
 METRIC_UNIT = 2**20
 METRIC_LIMIT = 2.0**12
-"""Metrics are clipped to this absolute value, and have a resolution of about 1e-6."""
+"""Metrics are never clipped below this absolute value, and have a resolution of about 1e-6.
+
+In a round with flags, a site since 0.3.0 uses its whole share of the 63 bits: up to 2**43 / (sites × its examples)."""
 
 MAX_EXAMPLES = 2**31
 """Limit on the total weight of a metric; its product with the two constants above fits in 63 bits."""
@@ -73,8 +75,11 @@ def encode_side(
     values = [num_examples, round(weight * WEIGHT_UNIT), clipped]
     count = min(num_examples, MAX_EXAMPLES // n_max)
     requested, raised = set(names), {_flags.REPORTS, *flags}
+    limit = METRIC_LIMIT
+    if _flags.REPORTS in requested:
+        limit = max(limit, (2**63 - 1) // (METRIC_UNIT * n_max * max(count, 1)))
     for name, value in metrics.items():
-        if METRIC_LIMIT < abs(value) < math.inf and name in requested:
+        if limit < abs(value) < math.inf and name in requested:
             own = {_flags.METRIC + name, _flags.METRIC + name.removeprefix(EVALUATION)}
             raised |= own & requested or {_flags.OTHER}
     for name in names:
@@ -82,7 +87,7 @@ def encode_side(
         if name.startswith(_flags.PREFIX):
             values += [int(name in raised), 0]
         elif math.isfinite(value):
-            value = min(max(value, -METRIC_LIMIT), METRIC_LIMIT)
+            value = min(max(value, -limit), limit)
             values += [round(value * METRIC_UNIT) * count, count]
         else:
             values += [0, 0]

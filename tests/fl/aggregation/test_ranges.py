@@ -164,8 +164,7 @@ def test_a_site_without_the_wide_encoding_takes_part_and_is_named(tmp_path, caus
     sites.set_max_clip("site-2", 1.0)
     state = run(tmp_path, config, sites)
     assert [len(state.rounds[number].opened) for number in (1, 2)] == [1, 1]
-    first, metric, total = warnings_of(state)
-    assert "the metric loss" in metric  # of a model whose running statistics are far off
+    first, total = warnings_of(state)
     assert all(part in first for part in ("secagg.clip", "site-2", "secagg.max_clip", f"{clipped(state)[0]} values"))
     assert f"{sum(clipped(state))} values" in total
 
@@ -211,6 +210,12 @@ def test_the_range_grows_no_further_than_an_owner_allows(tmp_path):
     assert clipped(run(tmp_path, config, sites)) == [1, 1, 1, 1]
 
 
+def test_a_loss_in_the_unit_of_a_large_target_is_exact(tmp_path):
+    state = run(tmp_path, run_file("Level", rounds=1, target=3e4, rate=1e-6))
+    assert state.rounds[1].sum.metrics["loss"] == pytest.approx(3e4**2 / 6, rel=1e-6)
+    assert warnings_of(state) == []
+
+
 def test_a_written_clip_never_grows_even_if_it_is_the_default(tmp_path):
     assert clipped(run(tmp_path, run_file("Level", rounds=4, target=60.0, secagg={"clip": 1}))) == [1, 1, 1, 1]
 
@@ -229,7 +234,7 @@ def test_a_stored_run_file_records_whether_clip_was_written(secagg, grows):
         ({"secagg": {"weight_cap": 0}}, ["secagg.weight_cap"]),
         ({"secagg": {"l2_clip": 0.05}}, ["secagg.l2_clip", "1 site"]),
         ({"secagg": {"clip": 1e9}, "rounds": 1}, ["secagg.clip", "rounded"]),
-        ({"target": 70.0, "rate": 0.001}, ["secagg.metrics", "loss", "4096"]),  # the mean loss is only 817
+        ({"target": 1e6, "rate": 1e-7}, ["secagg.metrics", "clipped the metric loss"]),
         ({"task": "WithMetric"}, ['secagg.metrics = ["loss", "accuracy", "bias"]']),
     ],
 )
