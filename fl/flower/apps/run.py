@@ -6,6 +6,7 @@ import contextlib
 import functools
 import os
 import socket
+import threading
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
@@ -91,9 +92,11 @@ def _run_here(
     bundle, files = (directory / app_run.BUNDLE).read_bytes(), directory / app_run.FILES
     os.chdir(files)
     call = call or functools.partial(_app_copy.serve, bundle, files / _app_copy.APP)
+    threads = set(threading.enumerate())
     with handling_exit():
         context = process.run_app(grid, context, secret, call)
-    _app_copy.remove_sources(bundle, files)
+    if all(thread.daemon or thread in threads for thread in threading.enumerate()):  # or one may still be saving
+        _app_copy.remove_sources(bundle, files)
     return context
 
 
