@@ -20,6 +20,7 @@ from fl.errors import ConfigError, FLError, RunError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal
 from fl.journal.state import RunState
+from fl.protocol.port import _SPLIT_CATEGORIES, CAPABILITIES
 from fl.runfile import RunConfig
 from fl.system.text import counted
 from fl.tasks.base import Site
@@ -164,6 +165,9 @@ def prove(
         stack.callback(port.close)
         aggregator = create_aggregator(deployed.config.strategy, search_path)
         engine = Engine(journal, _replay_config(deployed.config, deployed.state), port, aggregator)
+        if _was_split_by_found_categories(deployed.state):  # as by sites before 0.3.0
+            older = CAPABILITIES - {_SPLIT_CATEGORIES}
+            engine.exchange.screen = lambda reply: dataclasses.replace(reply, capabilities=older)
         with contextlib.suppress(RunError):  # the rounds that did complete are still compared
             engine.run()
         return compare(deployed.state, journal.state)
@@ -181,6 +185,11 @@ def compare(deployed: RunState, simulated: RunState) -> Parity:
     if parity.first_divergent_round is None:
         return parity
     return dataclasses.replace(parity, reason=_reason(deployed, simulated, parity.first_divergent_round))
+
+
+def _was_split_by_found_categories(state: RunState) -> bool:
+    agreed = state.measured.agreed if state.measured else {}
+    return "categories" in agreed and agreed.get("split_categories") in (None, [agreed["categories"]])
 
 
 def _replay_config(config: RunConfig, state: RunState) -> RunConfig:

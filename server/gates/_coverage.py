@@ -53,7 +53,7 @@ def lacking(sites: Iterable[str]) -> str:
 def without_value(model: Mapping[str, Any], metric: str, *, needs_each: bool) -> dict[str, str]:
     """Return the sites without evaluation examples and, if ``needs_each``, those without a value of the metric."""
     reasons = {}
-    for site, result in model["sites"].items():
+    for site, result in model.get("sites", {}).items():
         if not result["rows"]:
             reasons[site] = "has no evaluation example"
         elif needs_each and (cause := result.get("undefined", {}).get(metric)):
