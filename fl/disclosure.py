@@ -10,6 +10,8 @@ sent to the centre if
 
 Hints never contain data, and accompany a message that is sent unchanged. For any other exception, such as one from a
 library or a custom task, the centre receives the class name and an error code that identifies it in the site's log.
+
+Under a version 2 policy, ``without_row_numbers`` is applied to every error and warning in a reply.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import logging
+import re
 import traceback
 from collections.abc import Iterator
 from pathlib import PurePath
@@ -24,6 +27,12 @@ from pathlib import PurePath
 from fl.errors import FLError
 
 log = logging.getLogger(__name__)
+
+_ROW_NUMBERS = re.compile(
+    r"(?<!column )\b(row|line|record|example)(s?)(?: number| no\.| index)?[ :=#]+"
+    r"(\[)?\d+(?:(?:,? (?:and|to|or) |, ?|-)\d+)*(?(3)\]?)",
+    re.IGNORECASE,
+)
 
 
 def redact_error(err: BaseException) -> str:
@@ -67,6 +76,16 @@ def public(err: BaseException) -> str:
     if isinstance(err, ModuleNotFoundError) and err.name:
         what += f", {err.name} is not installed"
     return f"{what}: see the site's log, error code {code_of(err)}"
+
+
+def without_row_numbers(text: str) -> str:
+    """Remove the positions of records, with which a run file's settings could locate a person and link their values.
+
+    Example:
+        >>> without_row_numbers("column age is empty in row 1,141; rows 7, 8 and 12 repeat it")
+        'column age is empty in some row; some rows repeat it'
+    """
+    return _ROW_NUMBERS.sub(lambda found: f"some {found[1]}{found[2]}".lower(), text)
 
 
 def public_traceback(err: BaseException) -> str:

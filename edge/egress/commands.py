@@ -48,7 +48,8 @@ def show(
     run: Annotated[str | None, typer.Option(help="Only this run, by name or by Flower's id.")] = None,
     dataset: Annotated[str | None, typer.Option(help="Only this dataset.")] = None,
     protection: Annotated[
-        str | None, typer.Option(help="Only this protection: plain, masked, noised, masked+noised, unknown or none.")
+        str | None,
+        typer.Option(help="Only this protection: plain, masked, noised, masked+noised, text, unknown or none."),
     ] = None,
     refused: Annotated[bool, typer.Option("--refused", help="Only refusals.")] = False,
     last: Annotated[

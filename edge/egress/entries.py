@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import getpass
 import hashlib
+import itertools
 import json
 import math
 import os
@@ -23,13 +24,15 @@ if TYPE_CHECKING:
     from fl.protocol.release import Release
 
 PROTECTIONS = ("plain", "masked", *PROTECTED[1:], "unknown", "none")
-"""``unknown``: the site cannot tell, because custom code produced the reply."""
+"""``text``: only errors or warnings. ``unknown``: the site cannot tell, because custom code produced the reply."""
 REPEAT_AFTER_S = 3600.0
 """A refusal that is identical to one of the last hour is not logged again."""
 MAX_RECENT_REFUSALS = 64
 MAX_POLICY_BYTES = 64 * 1024
 MAX_COLUMNS = 1000
 """Further columns are only counted, in ``more_columns``."""
+_MAX_TEXTS_BYTES = 192 * 1024
+"""Further texts are only counted, in ``more_texts``."""
 
 
 def record(
@@ -42,6 +45,7 @@ def record(
     refusal: str = "",
     error: str = "",
     is_from_app: bool = True,
+    texts: Iterable[str] = (),
 ) -> None:
     """Log a reply. Call this before the reply is sent; the entry is on disk when it returns.
 
@@ -54,12 +58,16 @@ def record(
         refusal: Why the runner or the link refused the request, before any of the app's code ran.
         error: The error that is sent instead of a result.
         is_from_app: False if the runner wrote that error itself, so that custom code had no part in the reply.
+        texts: The failure, the warnings and the problems of a data check in the reply's records.
 
     Raises:
         StorageError: If the entry cannot be written. The reply must then not be sent.
     """
     is_verified = bool(refusal) or not is_from_app or (request.is_builtin and (release is not None or bool(error)))
     entry = _describe_reply(request, dataset, release, bytes_sent, refusal, error, is_verified=is_verified)
+    entry |= _describe_texts([text for text in texts if not (release and text == release.refusal)])
+    if entry["protection"] == "none" and "texts" in entry:
+        entry["protection"] = "text"
     run = _digest([entry["run"], entry["run_id"]])
     with open_log(home.egress) as log:
         now_s = int(time.time())
@@ -210,6 +218,13 @@ def _describe_columns(columns: Iterable[str]) -> Entry:
     names = list(columns)
     more = {"more_columns": len(names) - MAX_COLUMNS} if len(names) > MAX_COLUMNS else {}
     return {"columns": [_text(name) for name in names[:MAX_COLUMNS]], **more}
+
+
+def _describe_texts(texts: list[str]) -> Entry:
+    cut = [_text(text, MAX_PURPOSE_CHARS) for text in texts]
+    sizes = itertools.accumulate(len(json.dumps(text)) + 1 for text in cut)
+    kept = sum(size <= _MAX_TEXTS_BYTES for size in sizes)
+    return {key: value for key, value in (("texts", cut[:kept]), ("more_texts", len(cut) - kept)) if value}
 
 
 def _text(value: object, limit: int = MAX_NAME_CHARS) -> str:

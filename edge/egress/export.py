@@ -155,8 +155,9 @@ def describe(entry: Entry) -> str:
 
 def _describe_reply(entry: Entry) -> str:
     if entry.get("outcome") == "refused":
-        return str(entry.get("refusal", ""))
+        return "; ".join([str(entry.get("refusal", "")), *_texts(entry)])
     parts = [f"error: {entry['error']}"] if "error" in entry else []
+    parts += _texts(entry)
     if not entry.get("verified"):
         claim = f", which claims {entry['claimed_protection']}" if "claimed_protection" in entry else ""
         parts.insert(0, f"custom code {entry.get('app', '')[:8]}{claim}")
@@ -166,9 +167,14 @@ def _describe_reply(entry: Entry) -> str:
     return "; ".join(parts)
 
 
+def _texts(entry: Entry) -> list[str]:
+    more = [f"and {counted(entry['more_texts'], 'more text')}"] if entry.get("more_texts") else []
+    return [*map(str, entry.get("texts", ())), *more]
+
+
 def _csv_row(entry: Entry) -> list[str]:
     values = {**entry, "columns": " | ".join(map(str, entry.get("columns", ())))}
-    values["details"] = "" if entry["event"] == "reply" else describe(entry)
+    values["details"] = " | ".join(_texts(entry)) if entry["event"] == "reply" else describe(entry)
     cells = ["" if (value := values.get(key)) is None else str(value).strip() for key in CSV_COLUMNS]
     # A spreadsheet that separates cells with semicolons would start a cell at a formula after one.
     cells = [re.sub(r';(?=[\s"]*[=+\-@])', ";'", cell) if ";" in cell else cell for cell in cells]

@@ -32,9 +32,9 @@ MAX_FINDINGS = 200
 _BLOCK_BYTES = 1 << 16
 _SEQ = re.compile(rb'\{"seq":(\d{1,18}),')
 _TYPES: dict[str, type | tuple[type, ...]] = {
-    **dict.fromkeys(("seq", "bytes", "reply", "format", "more_columns"), int),
+    **dict.fromkeys(("seq", "bytes", "reply", "format", "more_columns", "more_texts"), int),
     **dict.fromkeys(("rows", "round", "epsilon", "epsilon_total"), (int, float, type(None))),
-    **dict.fromkeys(("columns", "findings"), list),
+    **dict.fromkeys(("columns", "findings", "texts"), list),
     **dict.fromkeys(("state", "files"), dict),
     **dict.fromkeys(("time", "event", "outcome", "project", "submitter", "run", "run_id", "purpose", "request"), str),
     **dict.fromkeys(("app", "dataset", "protection", "claimed_protection", "refusal", "error", "reason", "user"), str),

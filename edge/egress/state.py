@@ -17,8 +17,8 @@ PAGE_BYTES = 4096
 Entry = dict[str, Any]
 """One line of the log; ``docs/reference/egress-log.md`` lists the keys."""
 
-PROTECTED = ("none", "noised", "masked+noised")
-"""The protections that keep a privacy bound valid."""
+PROTECTED = ("none", "noised", "masked+noised", "text")
+"""The protections that keep a privacy bound valid. Where differential privacy applies, a reply has only fixed texts."""
 
 ANY_DATASET = "*"
 """Takes the place of a dataset's name for unprotected replies that only the centre still knows of."""

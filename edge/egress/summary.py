@@ -14,6 +14,7 @@ K = TypeVar("K", bound=Hashable)
 MAX_DATASETS, MAX_STUDIES, MAX_REASONS, MAX_EVENTS = 50, 200, 100, 200
 MAX_NAMES = 60
 """The limit of each list of columns, runs or request types."""
+_MAX_TEXT_CHARS = 300
 
 
 @dataclasses.dataclass(slots=True)
@@ -63,6 +64,8 @@ class Totals:
     claims: Names = dataclasses.field(default_factory=Names)
     """The protections that custom code claimed."""
     _last_columns: object = None
+    texts: Names = dataclasses.field(default_factory=Names, kw_only=True)
+    """The start of each error and warning that was sent."""
 
     def add(self, entry: Entry) -> None:
         """Count a reply."""
@@ -70,6 +73,8 @@ class Totals:
         self.projects.add(entry.get("project", ""))
         self.runs.add(entry.get("run") or entry.get("run_id", ""))
         self.requests.add(entry.get("request", ""))
+        for text in (entry.get("error", ""), *entry.get("texts", ())):
+            self.texts.add(str(text)[:_MAX_TEXT_CHARS])
         if entry.get("outcome") == "refused":
             self.refusals += 1
             return
@@ -101,9 +106,13 @@ EXPLANATIONS = {
     "noised": "With differential privacy: random noise limits what anyone can learn about one person. The centre can "
     "read this site's noised result.",
     "masked+noised": "With differential privacy, and hidden by secure aggregation.",
+    "text": "Errors or warnings, which the centre can read. They can depend on single records: for example, they can "
+    "reveal that some row has a value that the study asked about.",
     "unknown": "Produced by code other than fedfleet's built-in tasks. The site cannot verify what it sent, so treat "
     "it as unprotected.",
-    "none": "Contains no statistic of the records: an initial model, the keys of secure aggregation, or an error.",
+    "none": "Contains no statistic of the records: an initial model, the keys of secure aggregation, a technical "
+    "error, or the confirmation that the data fits the study. Up to fedfleet 0.2.0, errors and warnings about the data "
+    "were also counted here.",
 }
 """What each protection means, for a reader who is not an engineer."""
 

@@ -12,7 +12,7 @@ from edge import policy as policies
 from edge.admission import Admission, admit
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
-from edge.runner import clientapp, site_state
+from edge.runner import _reply_texts, clientapp, site_state
 from edge.runner.app_state import AppState
 from edge.runner.app_state_store import Store
 from edge.runner.clientapp import App
@@ -48,6 +48,7 @@ class Oversight:
         self._request = SiteRequest(study=Study(), run_id=task.run_id, message_type=task.kind, app_digest=task.digest)
         self._admission: Admission | None = None
         self._refusal = ""
+        self._hides_rows = True
         self.is_from_app = False
         """Whether the app wrote the reply. The runner sets it, because the output file is under the app's control."""
         self.release: Release | None = None
@@ -98,7 +99,9 @@ class Oversight:
         """
         run_config, current = messages.configs_of(context)
         self._request = clientapp.describe(self._request, app, run_config, job)
-        self._admission = admit(self._home, self._site, policies.current(self._home.policy), self._request)
+        policy = policies.current(self._home.policy)
+        self._admission = admit(self._home, self._site, policy, self._request)
+        self._hides_rows = policy.version >= policies.VERSION
         node_config = self._admission.node_config(current)
         if self._request.study.run:
             node_config["run-name"] = self._request.study.run
@@ -138,6 +141,17 @@ class Oversight:
         datagrams.send(self._home.link_socket, {**news, "run": self._task.run_id, "until_s": until_s})
         return messages.with_retry_time(self._refusal, until_s)
 
+    def check_reply(self, answered: Path) -> None:
+        """Check the reply in the app's output file, and remove its row numbers under a version 2 policy.
+
+        Raises:
+            ValueError: If the file does not hold a reply to the task's message. The text may leave the site.
+            StorageError: If the reply cannot be rewritten. It must then not be sent.
+        """
+        self.release = clientapp.check_reply(self._task, answered)
+        if self._hides_rows:
+            _reply_texts.redact(answered, self._task)
+
     def log(self, answered: Path) -> None:
         """Append the reply in an output file to the egress log.
 
@@ -164,4 +178,5 @@ class Oversight:
             refusal=self._refusal,
             error="" if self._refusal else reply.failure,
             is_from_app=self.is_from_app,
+            texts=_reply_texts.read(answered),
         )

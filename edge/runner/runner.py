@@ -294,7 +294,7 @@ class Runner:
         source.beat()  # a cancelled message must not change the state
         if not outcome.failure:
             try:
-                oversight.release = clientapp.check_reply(task, self._answered)
+                oversight.check_reply(self._answered)
             except ValueError as err:
                 outcome = dataclasses.replace(outcome, failure=f"the app's process wrote an invalid reply: {err}")
         if state and not outcome.failure:

@@ -26,6 +26,7 @@ from fl.config import to_dict
 from fl.data import data_warnings
 from fl.data.access import BLANK_ROWS_WARNING
 from fl.privacy.ledger import note_unprotected
+from fl.protocol._texts import redacted
 from fl.protocol.operations import CheckData, computes, operation_of, privacy_terms
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
@@ -113,9 +114,13 @@ class Worker:
             reply = dataclasses.replace(
                 reply, warnings=(BLANK_ROWS_WARNING,)
             )  # whatever the data, so it reveals nothing
+        if (note := data_warnings._NO_ACCURACY) not in reply.warnings and any(it.public == note for it in warnings):
+            reply = dataclasses.replace(reply, warnings=(note, *reply.warnings))
         if job and job.state_warning:
             data_warnings.log_once(f"site {self.site.id}: {job.state_warning}")
             reply = dataclasses.replace(reply, warnings=(*reply.warnings, job.state_warning))
+        if job and job.policy.is_strict:  # a plain SuperNode has no runner that would do this
+            reply = redacted(reply)
         return releases.attach(reply, job.release if job else releases.of_request(request))
 
     def _decode(self, request: Request, arrays: Arrays | None, state: StateRef | None) -> Job:

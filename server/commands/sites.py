@@ -106,7 +106,8 @@ def _confirmed_fingerprint(site: str, known: list[enrolment.WaitingSite]) -> str
     shown = next((request.fingerprint for request in known if request.site == site), "")
     if shown and not sys.stdin.isatty():
         raise ConfigError(
-            f"{site} requests approval with fingerprint {shown}", hint=f"fl site approve {site} --fingerprint {shown}"
+            f"approving {site} needs the fingerprint that its owner sees",
+            hint=f"ask the owner, then run fl site approve {site} --fingerprint FINGERPRINT",
         )
     if shown:
         console.say(f"{site} requests approval with fingerprint {shown}")

@@ -224,7 +224,7 @@ def approve(it: Enrolment, site: str, *, fingerprint: str, by: str) -> None:
         row, join_request = _waiting(session, site)
         if join_request.fingerprint != fingerprint.strip().lower():
             raise ConfigError(
-                f"{site} requested enrolment with the keys {join_request.fingerprint}, not {fingerprint.strip()[:40]}",
+                f"{site} requested enrolment with other keys than {fingerprint.strip()[:40]}",
                 hint="do not approve; ask the site's owner what fl site join printed",
             )
         _approve(it, session, row, join_request, by)

@@ -179,8 +179,9 @@ def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
     site = facts.site
     reason_suffix = f": {site.reason}" if site.reason else ""
     if facts.waiting and site.state != "revoked":
-        description = f"pending approval, fingerprint {facts.waiting}"
-        return SiteCondition("approve", "warn", description, f"fl site approve {site.id} --fingerprint {facts.waiting}")
+        # The fingerprint that the centre received would also approve an impostor.
+        description = "pending approval; ask its owner for the fingerprint"
+        return SiteCondition("approve", "warn", description, f"fl site approve {site.id} --fingerprint FINGERPRINT")
     if site.state == "revoked":
         description = f"revoked since {clock(site.changed_s, now_s)}{reason_suffix}"
         return SiteCondition("revoked", "idle", description, f"fl site rejoin {site.id}")
@@ -192,8 +193,7 @@ def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
         return SiteCondition("invited", "idle", "invited, has not joined yet")
     if site.state == "quarantined":
         description = f"in quarantine since {clock(site.changed_s, now_s)}{reason_suffix}"
-        advice = f"fl site quarantine {site.id} --release"
-        return SiteCondition("quarantined", "warn", description, advice, since_s=site.changed_s)
+        return SiteCondition("quarantined", "warn", description, f"fl site show {site.id}", since_s=site.changed_s)
     if facts.certificate and facts.certificate[0] < now_s:
         description = f"its certificate expired at {clock(facts.certificate[0], now_s)}"
         return SiteCondition("expired", "bad", description, f"fl site rejoin {site.id}", since_s=facts.certificate[0])
@@ -231,7 +231,7 @@ def _connected(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
     if failures and (failures.count > 1 or now_s - failures.since_s < REFUSED_LATELY_S):
         return _failing(failures, now_s, visible)
     if (last := _recent_refusal(facts, now_s)) and work is None:
-        description = f"refused by its policy: {last.reason}"
+        description = _describe_refusal(last)
         advice = f"fl site show {facts.site.id}, and ask its owner"
         return SiteCondition("refusing", "warn", description, advice, since_s=last.last_s, count=last.count)
     return _activity(report, work, run)
@@ -280,6 +280,10 @@ def _recent_refusal(facts: Facts, now_s: float) -> Refused | None:
     return max(recent, key=lambda entry: entry.last_s, default=None)
 
 
+def _describe_refusal(refused: Refused) -> str:
+    return "refused by its policy" + (f": {refused.reason}" if refused.reason else "")
+
+
 def _failing(failures: Failures, now_s: float, visible: Any) -> SiteCondition:
     """Return the condition of a site whose replies are errors; the level is ``bad`` from the second one on."""
     run, since = _visible_run_name(failures, visible), clock(failures.since_s, now_s)
@@ -314,7 +318,7 @@ def _notes(facts: Facts, now_s: float) -> dict[str, str]:
     if report.disk_bytes and is_disk_low(report):
         notes[f"only {human_bytes(report.disk_bytes[0])} of disk space left"] = FREE_SPACE
     if refused := _recent_refusal(facts, now_s):
-        notes[f"refused by its policy: {refused.reason}"] = f"fl site show {site.id}, and ask its owner"
+        notes[_describe_refusal(refused)] = f"fl site show {site.id}, and ask its owner"
     at_s = site.undelivered_s or site.seen_s or 0.0
     if (reasons := waits.undelivered(report.given_up)) and max(facts.succeeded_s, now_s - REFUSED_LATELY_S) < at_s:
         notes[f"could not deliver: {reasons[-1]}"] = f"fl site show {site.id}"

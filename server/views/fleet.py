@@ -16,6 +16,7 @@ from sqlalchemy import JSON, ColumnElement, cast, false, func, select, type_coer
 from sqlalchemy.orm import Session
 
 from fl.config.names import LABEL
+from fl.link.report import Refused, SiteReport
 from server.registry.presence import GATEWAY_DOWN_AFTER_S
 from server.scheduler.states import ACTIVE
 from server.store.tables import (
@@ -322,11 +323,13 @@ def rows_of(session: Session, now_s: float, sites: Sequence[Site], visible: Visi
     return [
         row_of(facts, now_s, sums, visible)
         for first in range(0, len(sites), BATCH_SIZE)
-        for facts, sums in facts_of(session, sites[first : first + BATCH_SIZE])
+        for facts, sums in facts_of(session, sites[first : first + BATCH_SIZE], visible=visible)
     ]
 
 
-def facts_of(session: Session, sites: Sequence[Site]) -> Iterator[tuple[condition.Facts, tuple[int, int]]]:
+def facts_of(
+    session: Session, sites: Sequence[Site], *, visible: Visible = None
+) -> Iterator[tuple[condition.Facts, tuple[int, int]]]:
     """Yield the stored facts of each site, with its uploaded and downloaded bytes."""
     numbers, ids = [site.number for site in sites], [site.id for site in sites]
     expiries = (
@@ -353,8 +356,7 @@ def facts_of(session: Session, sites: Sequence[Site]) -> Iterator[tuple[conditio
     by_sum = {site: (int(up or 0), int(down or 0)) for site, up, down in session.execute(sums)}
     work, failures = _work(session, ids), _failures(session, ids)
     has_heartbeat = session.scalar(select(GatewayHeartbeat.number)) is not None
-    for site in sites:
-        report = condition.report_of(site.report)
+    for site, report in zip(sites, _reports(session, sites, visible), strict=True):
         facts = condition.Facts(
             site=site,
             certificate=by_end.get(site.number),
@@ -367,6 +369,26 @@ def facts_of(session: Session, sites: Sequence[Site]) -> Iterator[tuple[conditio
             has_heartbeat=has_heartbeat,
         )
         yield facts, by_sum.get(site.number, (0, 0))
+
+
+def _reports(session: Session, sites: Sequence[Site], visible: Visible) -> list[SiteReport]:
+    """Return the sites' status reports, in which only the refusals of visible runs have a reason.
+
+    The other refusals remain, because a site's condition and level are the same for every user.
+    """
+    reports = [condition.report_of(site.report) for site in sites]
+    if visible is None or not any(report.refused for report in reports):
+        return reports
+    own = set(session.scalars(restrict(select(Run.flower_run), visible)))
+
+    def filtered(report: SiteReport) -> Iterator[Refused]:
+        for entry in report.refused:
+            if str(entry.run_id) in own:
+                yield entry
+            elif not condition.is_temporary(entry):
+                yield dataclasses.replace(entry, reason="")
+
+    return [dataclasses.replace(report, refused=tuple(filtered(report))) for report in reports]
 
 
 def site(session: Session, now_s: float, id: str, *, visible: Visible = None) -> SiteDetail:
@@ -388,7 +410,8 @@ def site(session: Session, now_s: float, id: str, *, visible: Visible = None) ->
     event_rows = session.scalars(
         select(Event).where(Event.site == found.number).order_by(Event.number.desc()).limit(HISTORY)
     )
-    report = condition.report_of(found.report)
+    (report,) = _reports(session, [found], visible)
+    report = dataclasses.replace(report, refused=tuple(entry for entry in report.refused if entry.reason))
     pending = (
         select(Run.name).where(Run.name.in_(report.pending), Run.state.in_([*ACTIVE, "queued"])).order_by(Run.name)
     )

@@ -11,7 +11,7 @@ import pytest
 import tomli_w
 
 from edge.policy import SAFE_POLICY
-from fl import cli
+from fl import Client, cli
 from tests.support.control_room import Room
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
@@ -140,6 +140,45 @@ def test_a_site_refuses_other_columns_other_files_and_too_few_rows(federation):
     federation.declare("tiny", rows=6)
     assert "min_rows" in federation.fl("run", "start", federation.file(), "--dataset", "tiny", fails=True)
     assert {entry["protection"] for entry in federation.log("site-1", "--dataset", "tiny")} == {"none"}
+
+
+def test_a_data_check_cannot_locate_a_patient_and_the_log_has_its_text(federation):
+    federation.policy("version = 2\n[secagg]\nrequired = true\n[data]\nsecagg_only = true\n")
+    federation.declare("icu", "--columns", "age,crp,ill", "--id-column", "pid")
+    rows = table(400, 0)
+    rows.loc[140, ["age", "crp"]] = 117, 187.3
+    rows.to_csv(federation.room.folder / "datasets/site-1/icu/t.csv", index=False)
+    file = federation.file({**TASK, "missing_values": {"age": [117], "crp": [187.2, 187.3]}}, secagg={})
+    output = federation.fl("data", "check", file, "--dataset", "icu", fails=True)
+    (entry,) = [it for it in federation.log("site-1", "--dataset", "icu") if it["request"] == "data check"]
+    federation.fl("site", "report", "--out", federation.room.folder / "icu.html", site="site-1")
+    exported = federation.fl("site", "log", "--format", "csv", "--protection", "text", site="site-1")
+    for text in (output, str(entry["texts"]), exported, (federation.room.folder / "icu.html").read_text()):
+        assert "column age is empty in some row" in text
+        assert "column crp is empty in some row" in text
+        assert "row 141" not in text
+
+
+@pytest.mark.variant
+def test_an_owners_reason_reaches_only_the_project_of_the_study(federation):
+    federation.policy("version = 2\n[approvals]\nenabled = true\nevery_study = true\n", SITES[:1])
+    federation.declare("ward")
+    config = {"task": TASK, "run": {"rounds": 1, "dataset": "ward"}, "round": ROUND}
+    with federation.room.client() as client:
+        name = client.start_run(config=config, project="sepsis")
+        federation.room.wait(lambda: name in client.site("site-1").pending, "the study", timeout_s=120)
+        federation.fl("site", "study", "list", "--json", site="site-1")
+        (study,) = [it for it in json.loads(federation.out) if it["state"] == "pending"]
+        federation.fl("site", "study", "reject", study["id"], "--reason", "a complaint", site="site-1")
+        federation.room.wait(lambda: "a complaint" in str(client.site("site-1").refused), "the refusal", timeout_s=120)
+        home = federation.room.home.path
+        ca = home / json.loads((home / "control.json").read_text())["ca"]
+        for project in ("sepsis", "xray"):
+            client.add_user(project, "viewer", [project])
+            with Client(client.url, client.add_token(project, "test", 1).secret, ca=ca) as viewer:
+                for view in (viewer.site("site-1"), viewer.fleet(), viewer.status()):
+                    assert ("a complaint" in str(view)) == (project == "sepsis"), view
+        federation.room.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run")
 
 
 def test_a_flower_app_cannot_bypass_required_protection(federation):

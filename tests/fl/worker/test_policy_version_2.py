@@ -300,6 +300,17 @@ def test_data_checks_count_as_queries_from_version_2_whichever_dataset_they_name
     assert old.ask(CheckData(), task=other).failure is None
 
 
+@pytest.mark.parametrize("line", ["P,a,97,20,no", "P,a,old,20,no", "P,a,60,20,maybe", "P,a,60,20,", "P,a,60,20,no,7"])
+def test_no_error_names_a_row(tmp_path, line):
+    for name, policy in {"old": "", "new": V2}.items():
+        site, task = PolicySite(tmp_path / name, policy), {"missing_values": {"age": [97]}}
+        with (site.data / "t.csv").open("a") as table:
+            table.write(f"{line}\n")
+        (problem,) = site.ask(CheckData(), task=task).report["refused"]
+        for text in (problem, site.ask(Train(), task=task).failure.reason):
+            assert ("some row" in text, "301" in text) == (bool(policy), not policy), text
+
+
 # ---- what the egress log is given ----
 
 

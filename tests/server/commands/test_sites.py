@@ -83,7 +83,8 @@ def test_an_operator_lists_pending_sites_and_approves_the_right_keys(fl, path):
     wrong = fl("site", "approve", "berlin", "--fingerprint", members.make_keys().public.fingerprint, status=2)
     assert "do not approve" in wrong.err
     unasked = fl("site", "approve", "berlin", status=2)  # no terminal to ask in
-    assert f"--fingerprint {keys.public.fingerprint}" in unasked.err
+    assert "--fingerprint FINGERPRINT" in unasked.err
+    assert keys.public.fingerprint not in unasked.err + wrong.err
     done = fl("site", "approve", "berlin", "--fingerprint", keys.public.fingerprint)
     assert "berlin is approved" in done.err
     assert "signed roster version 1 with 1 site" in done.err

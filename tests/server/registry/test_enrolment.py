@@ -186,7 +186,7 @@ def test_an_operator_approves_the_fingerprint_that_the_sites_owner_sees(asking):
 def test_another_fingerprint_is_not_approved(asking):
     members.join(asking, "berlin")
     other = members.make_keys().public.fingerprint
-    with pytest.raises(ConfigError, match="berlin requested enrolment with the keys"):
+    with pytest.raises(ConfigError, match="berlin requested enrolment with other keys"):
         enrolment.approve(asking.enrolment, "berlin", fingerprint=other, by="ada")
     assert asking.registry.show("berlin").state == "invited"
 

@@ -76,7 +76,7 @@ def cases(now_s):
         "unknown": Case("waiting", "idle", "the centre's gateway was down", row={"seen_s": now_s - 600}),
         "renewing": Case("ready", "good", "idle"),
         "expired": Case("expired", "bad", "its certificate expired", "certificate.ends"),
-        "approve": Case("approve", "warn", "pending approval, fingerprint K7", row={"state": "invited"}),
+        "approve": Case("approve", "warn", "pending approval; ask its owner", row={"state": "invited"}),
         "invited": Case("invited", "idle", "has not joined yet", row={"state": "invited"}),
         "quarantined": Case("quarantined", "warn", "in quarantine since", row={"state": "quarantined"}),
         "revoked": Case("revoked", "idle", "revoked since", row={"state": "revoked"}),
@@ -105,7 +105,13 @@ def fill(store, now_s):
             *rooms.a_certificate(number["renewing"], left_days=2.2),
             Token(id="t", site=number["approve"], **token),
             Request(
-                token="t", site=number["approve"], fingerprint="K7", version="1", asked_s=now_s, state="waiting", **keys
+                token="t",
+                site=number["approve"],
+                fingerprint="K7.Q",
+                version="1",
+                asked_s=now_s,
+                state="waiting",
+                **keys,
             ),
         ):
             session.add(row)
@@ -132,6 +138,15 @@ def room(tmp_path_factory):
         pass
     yield room
     room.store.close()
+
+
+@pytest.mark.variant
+def test_no_page_or_status_offers_the_fingerprint_that_the_owner_must_give(room):
+    for path in ("/", "/sites/approve", "/api/v1/status", "/api/v1/sites"):
+        text = text_of(room.client(), path)
+        assert "fl site approve approve --fingerprint FINGERPRINT" in text, path
+        assert "K7.Q" not in text
+        assert "--release" not in text
 
 
 def test_every_condition_has_a_case():
@@ -323,6 +338,31 @@ def test_a_successful_reply_resolves_a_refused_run_but_not_a_refused_release(it,
     assert it.report(refused=(Refused(reason="not allowed", count=1, last_s=it.now_s, run_id=run_id),)) == "warn"
     it.succeed()
     assert it.after(2) == level
+
+
+@pytest.mark.variant
+def test_the_reason_of_a_refusal_is_shown_only_to_the_project_of_its_run(tmp_path):
+    room, reasons = rooms.open_room(tmp_path), {7: "a complaint", 8: "an unknown run", 0: "a refused release"}
+    web.install(room.app)
+    refused = tuple(
+        Refused(reason=reason, count=1, last_s=time.time() - age_s, run_id=run_id)
+        for age_s, (run_id, reason) in enumerate(reasons.items())
+    )
+    with room.store.write() as session:
+        session.add(rooms.a_site("berlin", report=SiteReport(refused=refused).to_json()))
+        session.add(rooms.a_run(project="sepsis", flower_run="7"))
+    site_status.refresh_stale(room.store, time.time())
+    own, other = room.user("ann", projects=("sepsis",)), room.user("bob", projects=("xray",))
+    for path in ("/", "/sites/berlin", "/api/v1/sites/berlin", "/api/v1/sites", "/api/v1/status"):
+        for client, expected in ((own, ["a complaint"]), (other, [])):
+            text = text_of(client, path)
+            assert "refused by its policy" in text, path
+            assert [reason for reason in reasons.values() if reason in text] == expected, path
+    assert all(reason in text_of(room.client(), "/sites/berlin") for reason in reasons.values())
+    with room.store.read() as session:
+        found = [fleet.fleet(session, time.time(), text="complaint", visible={name}) for name in ("sepsis", "xray")]
+    assert [it.found for it in found] == [1, 0]
+    room.store.close()
 
 
 def test_a_crash_is_a_warning_for_five_minutes(it):

@@ -87,7 +87,7 @@ def test_signing_in_redirects_only_to_local_pages(room):
 def test_the_fleet_shows_each_sites_state_and_suggested_command(room):
     text = room.client().get("/", headers=HTML).text
     assert "outside its owner&#39;s limits: window 20:00–06:00" in text
-    assert "<code>fl site quarantine clinic-0008 --release</code>" in text
+    assert "<code>fl site show clinic-0008</code>" in text
     assert "training round 20 of " in text
 
 

@@ -1,0 +1,102 @@
+"""Reads and redacts the errors and warnings in a task's output file.
+
+This works on the serialised reply, so that it covers run files, Flower apps and task images of earlier releases alike.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Mapping, MutableMapping
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from edge.runner import clientapp
+from fl.disclosure import without_row_numbers
+from fl.flower import records
+from fl.flower.node import STAGE_RECORD
+from fl.flower.wire import messages
+from fl.flower.wire.task import Task
+from fl.link import task_file
+from fl.protocol._texts import redacted, texts_of
+from fl.protocol.port import Failure, Reply, Request
+
+_FAILURE_KEYS = {"reply": "failure_reason", STAGE_RECORD: "failure"}
+"""The records in which a run file's task and the mods reply, each with the key of its failure."""
+_MAX_RECORD_BYTES = 64 << 20
+_ANY_REQUEST = Request(phase="evaluate", round=0, attempt=0, seed=0)
+
+
+def read(path: Path) -> list[str]:
+    """Return the texts in the records of a reply."""
+    return [text for reply in _replies(path).values() for text in texts_of(reply)]
+
+
+def redact(path: Path, task: Task) -> None:
+    """Rewrite a reply if one of its texts has a row number.
+
+    Raises:
+        ValueError: If the reply cannot be deserialised. The text may leave the site.
+        StorageError: If the write fails.
+    """
+    stored, replies = clientapp.read_reply(path), _replies(path)
+    texts = [stored.failure, *(text for reply in replies.values() for text in texts_of(reply))]
+    if all(text == without_row_numbers(text) for text in texts):
+        return
+    try:
+        original = messages.assemble_message(messages.id_of(stored.tree), dict(stored.pieces))
+        context = messages.context_from_bytes(stored.context) if stored.context else None
+    except Exception as err:  # the task wrote these objects, so they may be anything
+        raise ValueError("it is malformed") from err
+    if original.has_error():
+        message = messages.error_reply(task.message, original.error.code, without_row_numbers(stored.failure))
+    else:
+        message = messages.empty_reply(task.message)
+        message.content, message.metadata.group_id = original.content, original.metadata.group_id
+        for name, reply in replies.items():
+            _encode(message.content.config_records[name], _FAILURE_KEYS[name], redacted(reply))
+    clientapp._write_reply(path, message, context)
+
+
+class _Objects(dict[str, bytes]):
+    """Reads a reply's objects on demand, because they may include a model."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file, self._places = file, {name: (size, offset) for name, offset, size in task_file.index(file)}
+
+    def __missing__(self, object_id: str) -> bytes:
+        size, offset = self._places[clientapp.OBJECT + object_id]
+        return os.pread(self._file.fileno(), size, offset) if size <= _MAX_RECORD_BYTES else b""
+
+
+def _replies(path: Path) -> dict[str, Reply]:
+    """Return the texts of each record, as a reply without a result."""
+    found, reply_id = {}, messages.id_of(clientapp.read_reply(path).tree)
+    with path.open("rb") as file:
+        objects = _Objects(file)
+        for name, failure_key in _FAILURE_KEYS.items():
+            if record := messages.config_record(reply_id, objects, name):
+                # An app's own record may have the same name, and any content.
+                with contextlib.suppress(ValueError, TypeError, AttributeError, RecursionError):
+                    reply = _decode(record, failure_key)
+                    if all(isinstance(text, str) for text in texts_of(reply)):
+                        found[name] = reply
+    return found
+
+
+def _decode(record: Mapping[str, Any], failure_key: str) -> Reply:
+    _, _, warnings = json.loads(record.get(records.DATA, '[[], "", []]'))
+    failure = Failure(code="task_failed", reason=record[failure_key]) if failure_key in record else None
+    report = json.loads(record.get("report", "{}"))
+    return Reply(site="", request=_ANY_REQUEST, failure=failure, report=report, warnings=tuple(warnings))
+
+
+def _encode(record: MutableMapping[str, Any], failure_key: str, reply: Reply) -> None:
+    if reply.failure:
+        record[failure_key] = reply.failure.reason
+    if reply.report:
+        record["report"] = json.dumps(reply.report)
+    if reply.warnings:
+        capabilities, fingerprint, _ = json.loads(str(record[records.DATA]))
+        record[records.DATA] = json.dumps([capabilities, fingerprint, reply.warnings])

@@ -1,0 +1,54 @@
+"""A real runner removes row numbers under a version 2 policy, and logs the texts that it sends, whatever wrote them."""
+
+import pytest
+
+from edge.home import Home
+from fl.flower import records
+from fl.flower.node import STAGE_RECORD
+from tests.support.egress import entries
+from tests.support.supernode import app_of
+
+pytestmark = pytest.mark.variant
+
+RAISES = """
+from fl.errors import TaskError
+
+@app.train()
+def train(message, context):
+    raise TaskError("age is 97 in row 141", public="age is too high in row 141")
+"""
+REPLIES = """
+import numpy as np
+from fl.flower import records
+from fl.flower.secagg.mod import content_of
+from fl.protocol.port import Failure, Reply
+
+@app.train()
+def train(message, context):
+    failure, report = Failure(code="task_failed", reason="a in row 141"), {"refused": ["b in row 141"], "rows": 250}
+    found = Reply(
+        site="", request=None, failure=failure, report=report, warnings=("c in row 141",), arrays={"w": np.ones(3, "f")}
+    )
+    return Message(RecordDict({**records.encode_reply(found), **content_of(found)}), reply_to=message)
+"""
+OWN_RECORD = """
+@app.train()
+def train(message, context):
+    return Message(RecordDict({"reply": ConfigRecord({"report": "[1]", "failure_reason": 3})}), reply_to=message)
+"""
+
+
+def test_only_a_version_2_policy_removes_row_numbers_and_the_log_has_what_was_sent(make_site):
+    site = make_site()
+    for policy, where in [("version = 1\n", "row 141"), ("version = 2\n", "some row")]:
+        site.policy.write_text(policy)
+        reason = site.ask(app_of(RAISES)).error.reason
+        assert reason == entries(Home(site.home))[-1]["error"] == f"age is too high in {where}"
+
+        content, expected = site.ask(app_of(REPLIES)).content, [f"{name} in {where}" for name in "abc"]
+        reply = records.decode_reply("", None, content)
+        assert [reply.failure.reason, *reply.report["refused"], *reply.warnings] == expected
+        assert content[STAGE_RECORD]["failure"] == expected[0]
+        assert (reply.report["rows"], reply.arrays["w"].tolist()) == (250, [1, 1, 1])
+        assert entries(Home(site.home))[-1]["texts"] == [*expected, expected[0]]
+    assert dict(site.ask(app_of(OWN_RECORD)).content["reply"]) == {"report": "[1]", "failure_reason": 3}
