@@ -4,22 +4,33 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import dataclasses
 import re
 import shutil
 import time
-from collections.abc import Iterable, Sequence
+import warnings
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from edge.fleet.distros import Distro, existing, k3s, microk8s
+from edge.home import Home
+from edge.runner.config import Limits, RunnerArguments
+from fl.errors import ConfigError
 from fl.flower.wire import fleet, messages
 from fl.privacy.ledger import ANSWERS
 from fl.system.random_state import module_generators
 
 HEARD, STORED, NOT_STORED = fleet.heartbeat_response(), fleet.stored(), fleet.stored(False)
-Announced = collections.namedtuple("Announced", "message_id reply_to run_id object_ids")
 Object = collections.namedtuple("Object", "session_id object_id content")
+
+
+class Announced(collections.namedtuple("Announced", "message_id reply_to run_id object_ids")):
+    """Use ``fl.flower.wire.fleet.ReplyHead``."""
+
+    __slots__ = ()
+    objects = property(lambda self: self.object_ids)
 
 
 def announced(body: bytes) -> Announced:
@@ -83,3 +94,96 @@ def keep_answer(brought: Path, name: object, secagg: Path) -> None:
         with contextlib.suppress(OSError):
             (secagg / ANSWERS).mkdir(mode=0o700)
             shutil.move(brought, secagg / ANSWERS / name)
+
+
+def _helm(current: Callable[[str], str], distro: str, given: str | None = None) -> str:
+    return current(kubeconfig(distro, given))
+
+
+def _endpoint(current: Callable[..., None], self: Any, centre: Any, outbox: Any, status: Any, *, runner: Path) -> None:
+    current(self, centre, outbox, outbox._files, status, runner=runner)
+
+
+def _outbox(
+    current: Callable[..., None], self: Any, directory: Path, centre: Any, *, limit_bytes: int, on_message: Any
+) -> None:
+    from edge.link.files import Files
+
+    home = Home(directory.parent)
+    files = Files(home.files, centre, runner=home.runner_socket)
+    current(self, directory, centre, files, limit_bytes=limit_bytes, on_message=on_message)
+
+
+async def _outbox_answer(_: object, self: Any, body: bytes, contents: Mapping[str, bytes]) -> None:
+    self.announce(body)
+    for object_id, content in contents.items():
+        await self.take(announced(body).message_id, object_id, content)
+
+
+async def _outbox_take(current: Callable[..., Any], self: Any, brought: Object) -> Any:
+    return await current(self, *brought)
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class RunnerConfig(RunnerArguments):
+    """Also has the settings that are now in ``site.toml``. Use ``edge.runner.config.RunnerArguments``."""
+
+    secret_file: Path | None = None
+    policy: Path | None = None
+    limits: Limits = dataclasses.field(default_factory=Limits)
+    threads: int | None = None
+    warm_apps: int = 3
+    pods: Path | None = None
+    late: bool = False
+
+    @property
+    def work(self) -> Path:
+        """The runner's work directory."""
+        return _home_of(self).path / "runner"
+
+
+def _home_of(config: RunnerArguments) -> Home:
+    home: Any = config.home  # a path in the first release
+    return home if isinstance(home, Home) else Home(home)
+
+
+def _checked_home(config: RunnerArguments) -> Home:
+    """Return the state directory, unless the runner would ignore a policy or an isolation that the caller expects."""
+    home = _home_of(config)
+    if isinstance(config, RunnerConfig):
+        if config.policy and config.policy.resolve() != home.policy.resolve():
+            raise ConfigError(f"the runner cannot use the policy {config.policy}", hint=f"move it to {home.policy}")
+        if config.pods and config.pods != home.site().pods:
+            raise ConfigError(f"the runner cannot use the pods file {config.pods}", hint="set pods in site.toml")
+        usual = {
+            "limits": Limits(),
+            "threads": None,
+            "warm_apps": 3,
+            "late": False,
+            "secret_file": home.executor_secret,
+        }
+        if ignored := [name for name, value in usual.items() if getattr(config, name) not in (None, value)]:
+            warnings.warn(f"the runner takes {', '.join(ignored)} from {home.path}, not RunnerConfig", stacklevel=5)
+    return home
+
+
+def _runner_command(current: Callable[..., list[str]], config: RunnerArguments) -> list[str]:
+    return current(_checked_home(config).path, config.runtime_api, config.preload)
+
+
+def _runner(current: Callable[..., None], self: Any, config: RunnerArguments, executor: Any, say: Any) -> None:
+    current(self, _checked_home(config), config.runtime_api, executor, say)
+
+
+def _runner_run(current: Callable[..., None], self: Any) -> None:
+    current(self, prepare=self._site.preload_at == "start")
+
+
+def _reply_parcel(
+    current: Callable[..., None], self: Any, head: bytes, tree: bytes, context: bytes | None, failure: str, pieces: Any
+) -> None:
+    current(self, head, tree, context, failure, "", pieces)
+
+
+def _zygote_facts(current: Callable[[None], dict[str, Any]]) -> dict[str, Any]:
+    return current(None)

@@ -1,27 +1,42 @@
-"""Adapters for the removed functions of ``fl`` and ``simulations`` that ``deprecated.txt`` lists.
+"""Adapters for the removed interfaces of ``fl`` and ``simulations`` that ``deprecated.txt`` lists.
 
-A docstring that ends with "Use ``name``." gives the replacement for the warning.
+A docstring that ends with "Use ``name``." gives the replacement for the warning. The adapter of an earlier signature
+receives the current function, and then the caller's arguments.
 """
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import datetime
+import importlib
 import logging
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from fl.arrays import F64, I64
-from fl.data.tables import Table, days, open_table
-from fl.errors import TaskError
+from fl.aggregation import private
+from fl.aggregation.aggregator import Sum
+from fl.arrays import F64, I64, Arrays
+from fl.data.tables import Table, days, open_table, rules
+from fl.errors import ConfigError, RefusedError, TaskError
+from fl.protocol.operations import PRIVACY
+from fl.protocol.port import Reply, Request
+from fl.queries.base import Query
 from fl.queries.legacy import BUCKETS_PER_SIGN, GROWTH, SMALLEST
 from fl.queries.readiness import Readiness
 from fl.runfile import RunConfig
+from fl.updates import LocalUpdate
+from fl.worker import policy, worker
 from fl.worker.compute import DATA_MISMATCH
+from fl.worker.job import Job
+from fl.worker.privacy import PrivateSite, charge_for
+from fl.worker.secagg import SecureSite
+from fl.workflows.analytics import Analytics, Participation
+from fl.workflows.workflow import Result, Workflow
 
 SUFFIXES = (".csv", ".parquet")
 log = logging.getLogger("fl")
@@ -178,3 +193,161 @@ class Shelf:
     def close(self) -> None:
         """Remove the run's files."""
         self._store.close()
+
+
+def _forwarded(part: str, name: str) -> property:
+    """A property that reads and writes ``self.part.name``."""
+    return property(
+        lambda self: getattr(getattr(self, part), name),
+        lambda self, value: setattr(getattr(self, part), name, value),
+        doc=f"Use ``{part}.{name}``.",
+    )
+
+
+_credentials = _forwarded("masking", "credentials")
+
+
+class Answers(Participation):
+    """Also holds each site's answer and the receipt of the last sum. Use ``fl.workflows.analytics.Participation``."""
+
+    def __init__(
+        self,
+        ready: dict[str, Mapping[str, Any]] | None = None,
+        without: dict[str, str] | None = None,
+        sites: tuple[str, ...] = (),
+        each: dict[str, I64] | None = None,
+        receipt: bytes = b"",
+        *,
+        capabilities: dict[str, frozenset[str]] | None = None,
+    ) -> None:
+        known = collections.defaultdict(frozenset[str], capabilities or {})
+        super().__init__({} if ready is None else ready, {} if without is None else without, sites, known)
+        self.each, self.receipt = {} if each is None else each, receipt
+
+
+class Measuring(Analytics):
+    """Use ``fl.workflows.analytics.Analytics``."""
+
+    quorum, terms = _forwarded("aggregator", "quorum"), _forwarded("aggregator", "terms")
+
+    def await_one(self) -> None:
+        """Wait until a site is online."""
+        self.runner.await_sites()
+
+    def ask(self, question: Query, answers: Participation, model: Path | None = None) -> I64:
+        """Return the sum of the ready sites' answers."""
+        total = self.aggregator.sum(question, sorted(answers.ready), model, answers.without)
+        _record_sum(total, answers)
+        return total.vector_P
+
+    def run(self, workflow: Workflow[Any], answers: Participation) -> Result:
+        """Run a workflow, and keep its last sum in ``answers``."""
+        result = super().run(workflow, answers)
+        _record_sum(result.basis, answers)
+        return result
+
+
+def _record_sum(total: Sum, answers: Participation) -> None:
+    answers.sites, answers.without = total.survivors, total.excluded
+    if isinstance(answers, Answers):
+        answers.each, answers.receipt = total.per_site, total.receipt
+
+
+def _authorise(
+    site: PrivateSite, request: Request, arrays: Arrays | None, secure: SecureSite | None
+) -> tuple[worker.Worker, Job, policy.Rule]:
+    """Enter the request pipeline with a private site's terms and ledger, so that the owner's policy applies."""
+    pipeline = worker.Worker(site.task, site.training, site.site, secure, home=site.ledger.path.parent)
+    options = {**request.options, PRIVACY: private.option(site.terms, site.run)}
+    job = pipeline._decode(dataclasses.replace(request, options=options), arrays, None)
+    assert job.private
+    job.private = dataclasses.replace(site, site=job.private.site)
+    return pipeline, job, policy.authorise(job)
+
+
+def _private_answer(
+    self: PrivateSite, request: Request, arrays: Arrays | None, payload: bytes, secure: SecureSite | None
+) -> Reply:
+    """Use ``fl.worker.worker.Worker.answer``."""
+    pipeline, job, rule = _authorise(self, request, arrays, secure)
+    if job.is_masked:
+        return pipeline._mask(job, rule, payload)
+    return worker._unmasked_reply(job, pipeline._release(job, rule))
+
+
+def _private_in_clear(self: PrivateSite, request: Request, arrays: Arrays | None) -> Reply:
+    """Use ``fl.worker.worker.Worker.answer``."""
+    return _private_answer(self, request, arrays, b"", None)
+
+
+def _private_masked(self: PrivateSite, request: Request, arrays: Arrays | None) -> LocalUpdate:
+    """The charged sum, which the caller must noise and mask. Use ``fl.worker.worker.Worker.answer``."""
+    request = dataclasses.replace(request, phase="secagg", stage="mask")
+    pipeline, job, rule = _authorise(self, request, arrays, SecureSite(self.ledger.path.parent, {}))
+    return worker._as_update(pipeline._release(job, rule))
+
+
+def _private_check(self: PrivateSite, request: Request) -> None:
+    """Use ``fl.privacy.ledger.Ledger.check``."""
+    self.ledger.check(charge_for(self.terms, self.run, request, b""))
+
+
+def _read_dicom(current: Callable[..., Any], path: Path, window: tuple[float, ...] | None) -> Any:
+    from PIL import Image
+
+    scan = current(path, None, use_own_window=not window)
+    if not isinstance(scan, np.ndarray):
+        is_grey = scan.values_HWC.shape[2] == 1
+        levels = scan.levels(window or None, path)[..., 0] if is_grey else scan.levels(None, path)
+        scan = np.rint(levels).astype(np.uint8)
+    return Image.fromarray(scan)
+
+
+def _read_table(
+    current: Callable[[Path, rules.Request], Table],
+    path: Path,
+    columns: Sequence[str],
+    *,
+    numbers: Sequence[str],
+    decimal: Any,
+    separator: str = ",",
+    words: Sequence[str] = (),
+) -> Table:
+    request = rules.Request(
+        columns=columns, numbers=numbers, separator=separator, decimal=decimal, words=words, header=None, rules={}
+    )
+    return current(path, request)
+
+
+def _create_strategy(current: Callable[..., Any], name: str, arguments: Mapping[str, Any]) -> Any:
+    module_name, _, class_name = name.partition(":")
+    try:
+        module = importlib.import_module(module_name)
+    except ImportError as err:
+        raise ConfigError(f"strategy.name: cannot import {module_name}: {err}") from err
+    return current(module, class_name, arguments)
+
+
+def _link_mail(
+    current: Callable[..., None], self: Any, message_id: str, run_id: int, node_id: int, head: bytes
+) -> None:
+    current(self, message_id, run_id, node_id, _from_head(head, "expires_s", math.inf), head)
+
+
+def _gateway_mail(
+    current: Callable[..., None], self: Any, message_id: str, run_id: int, expires_s: float, head: bytes
+) -> None:
+    current(self, message_id, run_id, _from_head(head, "node_id", 0), expires_s, head)
+
+
+def _from_head(head: bytes, field: str, default: float) -> float:
+    from fl.flower.wire.heads import pending_message
+
+    try:
+        return getattr(pending_message(head), field, default)
+    except RefusedError:
+        return default
+
+
+def _cached_examples(current: Callable[..., Any], self: Any, site: Any) -> Any:
+    return current(self, site, round_seed=0)

@@ -60,7 +60,9 @@ def _accepting(function: Callable[..., Any], names: Mapping[str, str], warn: War
     async def call_async(*arguments: Any, **options: Any) -> Any:
         return await call(*arguments, **options)
 
-    return call_async if inspect.iscoroutinefunction(function) else call
+    wrapper = call_async if inspect.iscoroutinefunction(function) else call
+    vars(wrapper)["old_parameters"] = {**getattr(function, "old_parameters", {}), **names}
+    return wrapper
 
 
 class _Alias(property):

@@ -2,7 +2,8 @@
 
 ``fl/deprecated.txt`` lists them and describes its own format. The import hook below handles only the modules in that
 table: it creates a forwarding module for a path that no longer exists, and adds a module ``__getattr__`` (PEP 562) to
-a module that lost some of its names. ``fl.system.deprecated_members`` handles renamed methods and parameters.
+a module that lost some of its names. ``fl.system.deprecated_members`` handles renamed methods and parameters, and
+``fl.system._deprecated_calls`` removed members and changed signatures.
 """
 
 from __future__ import annotations
@@ -20,14 +21,17 @@ from typing import Any
 TABLE = os.path.join(os.path.dirname(os.path.dirname(__file__)), "deprecated.txt")
 
 
-def _read_table() -> tuple[dict[str, str], dict[str, dict[str, str]], dict[str, dict[str, str]]]:
+def _read_table() -> tuple[
+    dict[str, str], dict[str, dict[str, str]], dict[str, dict[str, str]], dict[str, list[tuple[str, str]]]
+]:
     """Parse the table.
 
     Returns:
         The new path of each moved module; by old module, the ``module:name`` or ``= literal`` of each moved name; and
-        by current module, the new name of each renamed member or parameter.
+        by current module, the new name of each renamed member or parameter, and both sides of each line with ``=>``.
     """
     members: dict[str, dict[str, str]] = {}
+    adapted: dict[str, list[tuple[str, str]]] = {}
     modules: dict[str, str] = {}
     names: dict[str, dict[str, str]] = {}
     with open(TABLE, encoding="utf-8") as lines:
@@ -39,18 +43,21 @@ def _read_table() -> tuple[dict[str, str], dict[str, dict[str, str]], dict[str, 
             if not listed:
                 modules[module] = new
                 continue
+            if sign == "=>":
+                adapted.setdefault(module, []).append((listed, new))
+                continue
             if "." in listed or "(" in listed:
                 members.setdefault(module, {})[listed] = new
                 continue
             for name in listed.split(","):
                 target = f"= {new}" if sign == "=" else new if ":" in new else f"{new}:{name}"
                 names.setdefault(module, {})[name] = target
-    return modules, names, members
+    return modules, names, members, adapted
 
 
-MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS = _read_table()
+MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS, _ADAPTED = _read_table()
 _PARENTS = {module.rpartition(".")[0] for module in MOVED_MODULES}
-_CHANGED = {*MOVED_NAMES, *RENAMED_MEMBERS}
+_CHANGED = {*MOVED_NAMES, *RENAMED_MEMBERS, *_ADAPTED}
 
 
 def warn(old: str, new: str | None) -> None:
@@ -70,7 +77,8 @@ def warn(old: str, new: str | None) -> None:
 
 
 def _is_internal(module: str) -> bool:
-    return module in (__name__, "fl.system.deprecated_members", "abc") or module.partition(".")[0] == "importlib"
+    own = (__name__, "fl.system.deprecated_members", "fl.system._deprecated_calls")
+    return module in (*own, "abc") or module.partition(".")[0] == "importlib"
 
 
 def _resolve(module: str, name: str) -> Any:
@@ -162,6 +170,10 @@ class _MovedNamesLoader(SourceFileLoader):
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
+        if self.name in _ADAPTED:
+            from fl.system import _deprecated_calls
+
+            _deprecated_calls.install(module, _ADAPTED[self.name], warn)
         if self.name in RENAMED_MEMBERS:
             from fl.system import deprecated_members
 
