@@ -164,7 +164,7 @@ class Exchange:
             if has_own_split and fingerprint.startswith(CONTENT) and _SPLIT_CATEGORIES not in reply.capabilities:
                 warnings.append(
                     "the site runs a release before 0.3.0, which ignores task.split_categories, "
-                    f"{data_checks.OVERLAP} after its upgrade; upgrade it, and train a new model"
+                    f"{data_checks.OVERLAP}; upgrade it, and train a new model"
                 )
         is_training = state.initialised is not None or self.is_fitting
         if (
