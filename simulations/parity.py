@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
@@ -20,7 +20,7 @@ from fl.errors import ConfigError, FLError, RunError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal
 from fl.journal.state import RunState
-from fl.protocol.port import _SPLIT_CATEGORIES, CAPABILITIES
+from fl.protocol.port import _SPLIT_CATEGORIES, Reply
 from fl.runfile import RunConfig
 from fl.system.text import counted
 from fl.tasks.base import Site
@@ -161,13 +161,11 @@ def prove(
         )
         # The sites' state is derived from their own data, so it is not left next to a journal.
         stores = SiteStores.of(deployed.config, journal, Path(stack.enter_context(tempfile.TemporaryDirectory())))
-        port = SimulatedSites(world, sequential, lambda jobs, model: sequential, amend=amend, stores=stores)
+        port_type = _OlderSites if _was_split_by_found_categories(deployed.state) else SimulatedSites
+        port = port_type(world, sequential, lambda jobs, model: sequential, amend=amend, stores=stores)
         stack.callback(port.close)
         aggregator = create_aggregator(deployed.config.strategy, search_path)
         engine = Engine(journal, _replay_config(deployed.config, deployed.state), port, aggregator)
-        if _was_split_by_found_categories(deployed.state):  # as by sites before 0.3.0
-            older = CAPABILITIES - {_SPLIT_CATEGORIES}
-            engine.exchange.screen = lambda reply: dataclasses.replace(reply, capabilities=older)
         with contextlib.suppress(RunError):  # the rounds that did complete are still compared
             engine.run()
         return compare(deployed.state, journal.state)
@@ -185,6 +183,14 @@ def compare(deployed: RunState, simulated: RunState) -> Parity:
     if parity.first_divergent_round is None:
         return parity
     return dataclasses.replace(parity, reason=_reason(deployed, simulated, parity.first_divergent_round))
+
+
+class _OlderSites(SimulatedSites):
+    """Sites that do not announce ``task.split_categories``, like those before 0.3.0."""
+
+    def replies(self, timeout_s: float) -> Iterator[Reply]:
+        for reply in super().replies(timeout_s):
+            yield dataclasses.replace(reply, capabilities=reply.capabilities - {_SPLIT_CATEGORIES})
 
 
 def _was_split_by_found_categories(state: RunState) -> bool:
