@@ -264,8 +264,8 @@ class SecureCollector:
             counts = [*(entry.sum.clipped for entry in state.rounds.values() if entry.sum), result.side.clipped]
             if (rounds := sum(map(bool, counts))) > 1:
                 warnings.append(
-                    f"secure aggregation clipped updates in {rounds} of {number} rounds: {sum(counts):,} values in "
-                    f"all; raise {self._broadcast.range_keys}"
+                    f"secure aggregation clipped updates in {rounds} of {counted(number, 'round')}: "
+                    f"{counted(sum(counts), 'value')} in all; raise {self._broadcast.range_keys}"
                 )
         for warning in _clipping.unreported(warnings, state.warnings):
             self.exchange.warn(warning)

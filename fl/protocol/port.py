@@ -14,6 +14,7 @@ from fl.arrays import ArrayFile, Arrays
 from fl.protocol.hours import Spans
 from fl.protocol.release import Release
 from fl.protocol.site_state import SITE_STATE
+from fl.secagg.sidevector import EVALUATION as EVALUATION
 from fl.secagg.vectors import Pieces
 
 NOT_FINITE = "not finite "
@@ -43,9 +44,6 @@ version 2, apply class weights and count scores under differential privacy, keep
 answer the sums of analyses, and apply ``task.split_categories``."""
 
 Phase = Literal["initialise", "train", "evaluate", "secagg", "measure"]
-
-EVALUATION = "evaluation_"
-"""Prefix of the global model's evaluation metrics when they are sent together with training metrics."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
