@@ -51,7 +51,8 @@ class Negotiation:
         is_any_known = any(self._limits.get(site) is not None for site in opened.cohort)
         unknown = [site for site in opened.cohort if site not in self._limits or not is_any_known]
         self._limits |= dict.fromkeys(unknown)
-        for reply in self._ask(opened, Ping(), unknown, min(opened.deadline_s, self._section.stage_deadline_s)):
+        timeout_s = min(opened.deadline_s, self._section.stage_deadline_s)
+        for reply in self._ask(opened, Ping(with_max_clip=True), unknown, timeout_s):
             failure = reply.failure
             if failure and failure.until_s is not None:
                 continue

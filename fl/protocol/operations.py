@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 
 from fl.errors import ConfigError
 from fl.protocol.port import Phase, Request
+from fl.secagg._flags import MAX_CLIP
 
 EVALUATE, CLASSES, WORK, EFFORT, PRIVACY = "evaluate", "classes", "work", "effort", "privacy"
 PERSONALISE, PERSONALISED = "personalise", "personalised"
@@ -177,12 +178,15 @@ class EvaluatePersonalised(Operation):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Ping(Operation):
-    """Reply without reading any data, so that the centre learns the site's capabilities and ``secagg.max_clip``."""
+    """Reply without reading any data, so that the centre learns the site's capabilities."""
+
+    with_max_clip: bool = False
+    """Also report the policy's ``secagg.max_clip``. Sites before 0.3.0 ignore this."""
 
     phase: ClassVar[Phase] = "measure"
 
     def options(self) -> dict[str, Any]:  # noqa: D102
-        return {KNOWN: True}
+        return {KNOWN: True} | ({MAX_CLIP: True} if self.with_max_clip else {})
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -229,8 +233,10 @@ def operation_of(request: Request) -> Operation:
             return Personalise(class_weights=tuple(options[PERSONALISE]))
         case "measure" if PERSONALISED in options:
             return EvaluatePersonalised()
+        case "measure" if options.get(KNOWN):
+            return Ping(with_max_clip=MAX_CLIP in options)
         case "measure":
-            return Ping() if options.get(KNOWN) else CheckData(with_counts=bool(options.get(NUMBERS)))
+            return CheckData(with_counts=bool(options.get(NUMBERS)))
         case "initialise" | "secagg" if COUNT in options:
             return CountClasses()
         case "initialise" if FROZEN in options:

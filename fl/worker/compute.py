@@ -72,8 +72,8 @@ def _compute(job: Job) -> Result:
             return Result(arrays=initial_arrays(job.task, method, job.request.seed, with_frozen=send_frozen))
         case operations.FetchBase(entry=entry):
             return Result(arrays=whole_model(job.task, entry))
-        case operations.Ping():
-            return Result(report={MAX_CLIP: job.policy.secagg.max_clip})
+        case operations.Ping(with_max_clip=with_max_clip):
+            return Result(report={MAX_CLIP: job.policy.secagg.max_clip} if with_max_clip else {})
         case operations.CheckData(with_counts=with_counts):
             return _check_data(job, with_counts)
         case operations.CountClasses():
