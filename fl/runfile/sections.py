@@ -180,7 +180,7 @@ class EvaluationConfig:
 
 
 class _Default(float):
-    """A default value, which can be told apart from the same number written by the user."""
+    """A default value, which is distinguishable from the same number written by the user."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
