@@ -148,7 +148,7 @@ class SecureCollector:
             self._negotiation.forget(reply.site)
             is_about_ranges = "secagg.max_clip" in failure.reason or "secagg.wide" in failure.reason
             if is_about_ranges and failure.code == "refused" and reply.request.attempt == 1:
-                failure = dataclasses.replace(failure, code="PolicyError")
+                failure = dataclasses.replace(failure, code="ranges_refused")
         self.exchange.record_failure(reply, failure, waited_s)
 
     def _session(self, opened: events.RoundOpened) -> AggregatorSession:
