@@ -128,7 +128,12 @@ def of_metrics(number: int, result: RoundSum, metrics: Sequence[str], withheld: 
             f"secure aggregation clipped the counts behind evaluation.metrics: in round {number}, a site had too "
             f"many per training example; {fix}; the evaluation of the last model is exact"
         )
-    if names := sorted(withheld)[: _flags.MAX_WITHHELD]:
+    if lists := sorted(name for name in withheld if name.endswith(_flags.LIST)):
+        yield (
+            f"secure aggregation withholds {', '.join(lists[: _flags.MAX_WITHHELD])}: it sums only single numbers; "
+            "report each element as a metric of its own, and add these to secagg.metrics"
+        )
+    if names := sorted(set(withheld).difference(lists))[: _flags.MAX_WITHHELD]:
         listed = ", ".join(f'"{name}"' for name in (*metrics, *names))
         yield (
             f"secure aggregation withholds the metric{'s' * (len(names) > 1)} {', '.join(names)}: "

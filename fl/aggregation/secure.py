@@ -260,6 +260,11 @@ class SecureCollector:
             *_clipping.of_rounding(number, result, session.config, layout),
             *_clipping.of_metrics(number, result, section.metrics, withheld),
         ]
+        if self.config.round.work == "equal_time" and number > 1:
+            warnings.append(
+                'secure aggregation divides the work differently: round.work = "equal_time" sees only when each update '
+                'arrives, so the model differs from that of an unmasked run; unless that is acceptable, use "epochs"'
+            )
         if number == self.config.run.rounds:
             counts = [*(entry.sum.clipped for entry in state.rounds.values() if entry.sum), result.side.clipped]
             if (rounds := sum(map(bool, counts))) > 1:

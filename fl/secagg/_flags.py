@@ -20,6 +20,8 @@ METRIC, OTHER = PREFIX + "metric/", PREFIX + "other"
 MAX_CLIP, WITHHELD = "max_clip", "withheld_metrics"
 """The keys under which a site announces the wide encoding with its limit, and names the unrequested metrics."""
 MAX_WITHHELD = 20
+LIST = " (list)"
+"""Follows the name of an app's metric that is a list, and is therefore withheld even if it is requested."""
 
 _NAME = re.compile(r"[\w@%()./ +-]{1,64}")
 

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from fl.arrays import F32
+from fl.arrays import F32, F64
 from fl.secagg.config import RoundConfig
 from fl.secagg.errors import UpdateError
 from fl.secagg.keystream import Stream, add_streams, keystream
@@ -34,26 +34,30 @@ def narrow_tensors(config: RoundConfig) -> tuple[Sequence[int], Sequence[float]]
     return [*(config.sizes[index] for index in others), 1], [*(config.clips[index] for index in others), 1.0]
 
 
-def split(config: RoundConfig, update: LocalUpdate) -> tuple[LocalUpdate, F32]:
-    """Separate an update into that of ``narrow_tensors`` and the wide elements.
+def split(config: RoundConfig, update: LocalUpdate) -> tuple[LocalUpdate, F64, F32 | None]:
+    """Separate an update into that of ``narrow_tensors``, the wide elements, and their new values if it has them.
 
     Raises:
         UpdateError: If it has the wrong size.
     """
     if not config.wide:
-        return update, np.empty(0, np.float32)
+        return update, np.empty(0), None
     if update.vector_P.shape != (config.parameters,):
         raise UpdateError(f"the update has {update.vector_P.size} parameters, but the model has {config.parameters}")
     tensors, wide = np.split(update.vector_P, list(itertools.accumulate(config.sizes))[:-1]), set(config.wide)
     others = [tensor for index, tensor in enumerate(tensors) if index not in wide]
-    wide_W = np.concatenate([tensors[index] for index in config.wide], dtype=np.float32)
+    wide_W, values_W = np.concatenate([tensors[index] for index in config.wide], dtype=np.float64), None
+    if update.tensors:  # a float32 difference would lose a variance that falls from 1 to 1e-6
+        pairs = (update.tensors[index] for index in config.wide)
+        before_W, after_W = (np.concatenate(side, axis=None, dtype=np.float64) for side in zip(*pairs, strict=True))
+        wide_W, values_W = after_W - before_W, after_W.astype(np.float32)
     keep = update.keep_error
     narrow = dataclasses.replace(
         update,
         vector_P=np.concatenate([*others, np.zeros(1, np.float32)]),
-        keep_error=(lambda error: keep(join(config, error, np.zeros_like(wide_W)))) if keep else None,
+        keep_error=(lambda error: keep(join(config, error, np.zeros(wide_W.size, np.float32)))) if keep else None,
     )
-    return narrow, wide_W
+    return narrow, wide_W, values_W
 
 
 def join(config: RoundConfig, narrow: F32, wide_W: F32) -> F32:
@@ -65,11 +69,11 @@ def join(config: RoundConfig, narrow: F32, wide_W: F32) -> F32:
     return np.concatenate(tensors)
 
 
-def encode(config: RoundConfig, wide_W: F32, weight: float, random: Random) -> Vector:
+def encode(config: RoundConfig, wide_W: F64, weight: float, random: Random, values_W: F32 | None = None) -> Vector:
     """Clip, weight and encode the wide elements.
 
-    Each value is moved at random within its float32 rounding interval. Its low bits would otherwise be zero, so that
-    the low bits of the sum would be those of the site with the smallest value.
+    Each is moved at random within its float32 rounding interval, or that of its new value in ``values_W`` if that is
+    smaller. Its low bits would otherwise be known, and the sum would show those of the site with the smallest value.
 
     Raises:
         UpdateError: If a value is not finite.
@@ -81,7 +85,8 @@ def encode(config: RoundConfig, wide_W: F32, weight: float, random: Random) -> V
     offset, clipped_W = _offset(config), np.clip(wide_W, -WIDE_CLIP, WIDE_CLIP)
     scale = np.float64(weight * offset / WIDE_CLIP)
     values = map(round, (clipped_W.astype(np.float64) * scale).tolist())
-    radii = map(int, (np.spacing(np.abs(clipped_W)).astype(np.float64) * scale / 2).tolist())
+    size_W = np.minimum(np.abs(clipped_W), np.inf if values_W is None else np.abs(values_W)).astype(np.float32)
+    radii = map(int, (np.spacing(size_W).astype(np.float64) * scale / 2).tolist())
     fields = (
         min(max(offset + value + noise % (2 * radius + 1) - radius, 0), 2 * offset).to_bytes(WIDE_BYTES, "little")
         for value, radius, noise in zip(values, radii, _fields(random(WIDE_BYTES * wide_W.size)), strict=True)
@@ -89,11 +94,11 @@ def encode(config: RoundConfig, wide_W: F32, weight: float, random: Random) -> V
     return np.frombuffer(b"".join(fields), config.ring.dtype)
 
 
-def decode(config: RoundConfig, sum_V: Vector, count: int, weight: float) -> F32:
+def decode(config: RoundConfig, sum_V: Vector, count: int, weight: float) -> F64:
     """Return the weighted mean of the wide elements from the unmasked sum of ``count`` sites."""
     offset = _offset(config)
     totals = [float(field - count * offset) for field in _fields(sum_V[config.narrow_length :].tobytes())]
-    return (np.array(totals) * (WIDE_CLIP / offset / weight)).astype(np.float32)
+    return np.array(totals) * (WIDE_CLIP / offset) / weight
 
 
 def add(config: RoundConfig, sum_V: Vector, vector_V: Vector) -> None:

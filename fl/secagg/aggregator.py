@@ -378,7 +378,13 @@ class AggregatorSession:
         )
         dropped = tuple(sorted(set(cohort.sites) - set(self._survivors)))
         self._result = RoundSum(
-            mean_P=mean_P, side=side, survivors=self._survivors, dropped=dropped, receipt=receipt, integers_P=integers_P
+            mean_P=mean_P,
+            side=side,
+            survivors=self._survivors,
+            dropped=dropped,
+            receipt=receipt,
+            integers_P=integers_P,
+            wide_W=self._sum.wide_W,
         )
         self._shares = None
 

@@ -209,11 +209,11 @@ class Attempt:
         if update.num_examples < 1:
             raise UpdateError(f"the update has {update.num_examples} examples, but at least one is needed")
         steps = steps_of(config, key or self.random(32), cohort.thresholds)
-        sent, wide_W = _wide.split(config, update)
+        sent, wide_W, values_W = _wide.split(config, update)
         sent = masked_form(steps, sent, config.ring, config.n_max)
         vector = sent.vector_P
         if config.wide:
-            vector = np.concatenate([vector, _wide.encode(config, wide_W, sent.weight, self.random)])
+            vector = np.concatenate([vector, _wide.encode(config, wide_W, sent.weight, self.random, values_W)])
         flags = {_flags.NORM: sent.is_norm_clipped, _flags.WIDE: (np.abs(wide_W) > WIDE_CLIP).any()}
         side = encode_side(
             config.metrics,

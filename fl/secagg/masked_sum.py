@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from fl.arrays import F32, I64
+from fl.arrays import F32, F64, I64
 from fl.secagg import _wide
 from fl.secagg.config import RoundConfig
 from fl.secagg.encoding import pieces
@@ -36,6 +36,7 @@ class RoundSum:
         dropped: The other sites of the cohort.
         receipt: The signed transcript.
         integers_P: The exact sum, if the session's quantisation leaves integers unchanged.
+        wide_W: The elements of the mean that have the wide encoding, before they are rounded to float32.
     """
 
     mean_P: F32
@@ -44,6 +45,7 @@ class RoundSum:
     dropped: tuple[str, ...]
     receipt: bytes
     integers_P: I64 | None = None
+    wide_W: F64 | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,10 +70,12 @@ class MaskedSum:
 
     Attributes:
         vector: The sum so far, shape ``(P + trailer,)``; ``None`` before the first.
+        wide_W: After ``unmask``, the field of that name of a ``RoundSum``.
     """
 
     def __init__(self, config: RoundConfig) -> None:
         self.vector: Vector | None = None
+        self.wide_W: F64 | None = None
         self._config = config
         self._side = np.zeros(side_length(config.metrics), np.uint64)
         self._buffer: Vector | None = None
@@ -129,7 +133,8 @@ class MaskedSum:
         side = decode_side(config.metrics, self._side, count=count)
         mean_P = at_server(steps_of(config), vector, side.weight)
         if config.wide:
-            mean_P = _wide.join(config, mean_P, _wide.decode(config, vector, count, side.weight))
+            self.wide_W = _wide.decode(config, vector, count, side.weight)
+            mean_P = _wide.join(config, mean_P, self.wide_W.astype(np.float32))
         self.vector = None
         is_integral = not (config.terms or config.weight_cap) and {*config.clips} == {config.ring.q_max(config.n_max)}
         signed_P = vector[: mean_P.size].view(f"i{vector.itemsize}")

@@ -41,6 +41,9 @@ class LocalUpdate:
     is_norm_clipped: bool = False
     """Whether the update was scaled down to a bound on its norm."""
 
+    tensors: Sequence[tuple[Vector, Vector]] = dataclasses.field(default=(), repr=False, compare=False)
+    """Optionally each tensor before and after training, for an encoding that is more precise than float32."""
+
     keep_error: Callable[[Vector], None] | None = dataclasses.field(default=None, repr=False, compare=False)
     """Called with the rounding error, float32, shape ``(P,)``, to store it for error feedback."""
 

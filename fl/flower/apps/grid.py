@@ -26,12 +26,13 @@ class Observation:
         kind: ``planned``: a strategy starts, with the initial model. ``trained`` and ``evaluated``: it aggregated a
             round's replies. ``evaluated_centrally``: it evaluated the model itself. ``finished``: it returned a model.
             ``masked``: the app uses secure aggregation, so nothing about one site's data may be recorded.
+            ``compared``: a strategy that needs more than the example-weighted mean was given a single reply.
         round: The strategy's own round number; for ``planned``, its number of rounds.
         metrics: The aggregated or computed metrics, if any.
         arrays: The model, if any.
     """
 
-    kind: Literal["planned", "trained", "evaluated", "evaluated_centrally", "finished", "masked"]
+    kind: Literal["planned", "trained", "evaluated", "evaluated_centrally", "finished", "masked", "compared"]
     round: int = 0
     metrics: MetricRecord | None = None
     arrays: ArrayRecord | None = None

@@ -17,10 +17,12 @@ from typing import Any, Literal
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, MetricRecord
+from flwr.serverapp import strategy as strategies
 from flwr.serverapp.strategy import Strategy
 
 from fl.flower.apps.contents import MAX_LIST_LENGTH
 from fl.flower.apps.grid import AppGrid, Observation
+from fl.flower.records import NUM_EXAMPLES
 from fl.flower.wire import legacy
 
 Method = Callable[..., Any]
@@ -28,6 +30,16 @@ Kind = Literal["trained", "evaluated", "evaluated_centrally"]
 
 WORKFLOW_MODEL = "parameters"
 """The record of ``context.state`` in which ``DefaultWorkflow`` keeps the model."""
+
+_NEED_EACH_UPDATE = (
+    strategies.Bulyan,
+    strategies.DifferentialPrivacyServerSideAdaptiveClipping,
+    strategies.DifferentialPrivacyServerSideFixedClipping,
+    strategies.FedMedian,
+    strategies.FedTrimmedAvg,
+    strategies.MultiKrum,
+    strategies.QFedAvg,
+)
 
 
 @contextlib.contextmanager
@@ -39,7 +51,7 @@ def observing(grid: AppGrid) -> Iterator[None]:
             "start": hooks.start,
             "configure_train": hooks.step(),
             "configure_evaluate": hooks.step(),
-            "aggregate_train": hooks.step("trained", _second, _record),
+            "aggregate_train": hooks.aggregate_train,
             "aggregate_evaluate": hooks.step("evaluated"),
         },
         legacy.Strategy: {
@@ -101,6 +113,20 @@ class _Hooks:
             return wrapper
 
         return wrap
+
+    def aggregate_train(self, method: Method) -> Method:
+        """Wrap ``Strategy.aggregate_train``, and report if the one reply of a ``SecureGrid`` would not do for it."""
+        step = self.step("trained", _second, _record)(method)
+
+        def wrapper(strategy: object, *args: Any, **kwargs: Any) -> Any:
+            replies = next(iter(args[1:]), kwargs.get("replies"))
+            has_own_weights = getattr(strategy, "weighted_by_key", NUM_EXAMPLES) != NUM_EXAMPLES
+            is_single = isinstance(replies, list) and len(replies) == 1
+            if is_single and (has_own_weights or isinstance(strategy, _NEED_EACH_UPDATE)):
+                self._grid.observe(Observation(kind="compared"))
+            return step(strategy, *args, **kwargs)
+
+        return wrapper
 
     def start(self, method: Method) -> Method:
         """Wrap ``Strategy.start``, or an override with any signature."""

@@ -121,6 +121,13 @@ class Recorder(GridLayer):
             position = rounds.position
             if observation.kind == "masked":
                 position.is_masked = True
+            elif observation.kind == "compared":
+                if position.is_masked:
+                    rounds.warn(
+                        "secure aggregation hides the updates that the strategy needs: it gets only their mean, "
+                        "weighted by num-examples, so the model differs from that of an unmasked run; use a strategy "
+                        "that only averages, such as FedAvg or FedAdam, with the default weighted_by_key"
+                    )
             elif observation.kind == "planned":
                 rounds.start_strategy(observation.round)
                 self._updates_at_start = position.updates

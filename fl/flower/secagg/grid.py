@@ -24,7 +24,7 @@ from flwr.serverapp import Grid
 from fl.aggregation import _clipping, _ranges, private
 from fl.aggregation.credentials import Credentials
 from fl.aggregation.masking import NOT_IN_ROSTER, SecureAggregator
-from fl.arrays import F32, Layout, vector_of
+from fl.arrays import F32, F64, Layout, vector_of
 from fl.config import check_range
 from fl.errors import BudgetError, ConfigError, TooFewSitesError
 from fl.flower import records
@@ -181,13 +181,17 @@ class SecAggWorkflow:
         update_P, metrics = self._read(model, result)
         if not self.terms:
             self._review(result)
-        return RecordDict({name: _apply_update(model, update_P), "metrics": metrics}), result
+        arrays = _apply_update(model, update_P, self._ranges.wide, result.wide_W)
+        return RecordDict({name: arrays, "metrics": metrics}), result
 
     def _review(self, result: RoundSum) -> None:
         """Add to the counters how a sum differs from an unmasked one, and the ranges that it calls for."""
         number, section, reported = self.counters.sums + 1, self.section, self.counters.warnings or ()
+        keys = "secagg.clip"
+        if not self._ranges.limited_by and set(_ranges.possible_buffers(self._layout)).difference(self._ranges.wide):
+            keys += ", and name any running statistics in SecureGrid(…, buffers=[…])"
         warnings = [
-            *_clipping.of_values(number, result, section, self._ranges, "secagg.clip"),
+            *_clipping.of_values(number, result, section, self._ranges, keys),
             *_clipping.of_weights(number, result, section.weight_cap),
             *_clipping.of_rounding(number, result, self._config, self._layout),
             *_clipping.of_metrics(number, result, section.metrics, self._withheld),
@@ -202,7 +206,8 @@ class SecAggWorkflow:
 
     def _negotiate(self, model: ArrayRecord, sites: Sequence[str]) -> _ranges.Ranges:
         """Return the ranges of an attempt. Sites announce their limits in the reply to ``forget``."""
-        buffers = buffers_of(model, self._buffers, may_guess=bool(self.section.clip_grows))
+        may_guess = bool(self.section.clip_grows) and not self.section.l2_clip  # no parameter escapes a written bound
+        buffers = buffers_of(model, self._buffers, may_guess=may_guess)
         if self.terms or not (buffers or self.counters.next_clips):
             return _ranges.Ranges()
         asked, limits = self._push("forget", dict.fromkeys(sites, b"")), {}
@@ -594,12 +599,15 @@ def _answer(reply: Message, site: str) -> tuple[bytes, Pieces | None] | None:
     return None
 
 
-def _apply_update(model: ArrayRecord, mean_P: F32) -> ArrayRecord:
-    """Add the mean update to a model, preserving its dtypes."""
+def _apply_update(model: ArrayRecord, mean_P: F32, wide: Sequence[str], wide_W: F64 | None) -> ArrayRecord:
+    """Add the mean update to a model, preserving its dtypes. ``wide_W`` is the update of the arrays ``wide``."""
     result, start = ArrayRecord(), 0
     for name, array in model.items():
         before: npt.NDArray[Any] = array.numpy()
-        after = before.astype(np.float64) + mean_P[start : start + before.size].reshape(before.shape)
+        update: npt.NDArray[Any] = mean_P[start : start + before.size]
+        if wide_W is not None and name in wide:
+            update, wide_W = np.split(wide_W, [before.size])
+        after = before.astype(np.float64) + update.reshape(before.shape)
         if np.issubdtype(before.dtype, np.integer):
             after = np.rint(after)
         result[name] = records.encode_array(after.astype(before.dtype))

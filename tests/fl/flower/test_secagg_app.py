@@ -418,3 +418,36 @@ def test_an_app_is_warned_once_about_clipping_and_withheld_metrics_and_its_range
     assert "4 values" in clipping
     assert "secagg.clip" in clipping
     assert '"train_loss"]' in withheld
+    assert "buffers=" in clipping
+
+
+def test_a_buffer_that_falls_by_orders_of_magnitude_keeps_its_precision(tmp_path):
+    before, after = np.float32([1, 1e9, 1, 1e-6]), np.float32([1e-6, 3, 0, 1e9])
+
+    def function(message, context):
+        own = 1 + int(context.node_config["partition-id"])
+        arrays = ArrayRecord({"running_var": Array(own * after)})
+        return Message(
+            RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1000 * own})}), reply_to=message
+        )
+
+    sites = Sites(client(function), tmp_path / "keys")
+    grid, initial = SecureGrid(sites, sites.credentials), ArrayRecord({"running_var": Array(before)})
+    result = FedAvg(fraction_evaluate=0.0).start(grid=grid, initial_arrays=initial, num_rounds=1)
+    np.testing.assert_allclose(result.arrays["running_var"].numpy(), 3 * after, rtol=1e-6, atol=1e-14)
+
+
+def test_l2_clip_bounds_a_parameter_with_an_unusual_name(tmp_path):
+    changes = {"weight": np.float32([0.3]), "cls_token": np.float32([0.4])}
+    sites = Sites(client(moving(changes)), tmp_path / "keys")
+    model = train_from_zero(SecureGrid(sites, sites.credentials, SecAggSection(l2_clip=0.05)), changes)
+    np.testing.assert_allclose(model.to_numpy_ndarrays(), [[0.03], [0.04]], atol=BOUND)
+
+
+def test_a_requested_metric_that_is_a_list_is_reported_as_withheld(tmp_path):
+    changes = {"weight": np.float32([0.1])}
+    sites = Sites(client(moving(changes, {"recall": [0.5, 0.7]})), tmp_path / "keys")
+    grid = SecureGrid(sites, sites.credentials, SecAggSection(metrics=("recall",)))
+    train_from_zero(grid, changes)
+    (warning,) = grid.workflow.counters.warnings
+    assert "withholds recall (list)" in warning

@@ -99,6 +99,18 @@ def test_an_app_with_secure_aggregation_gets_keys_and_its_journal_has_no_sites_m
     assert any("loss" in event.get("metrics", {}) for event in events)
 
 
+@pytest.mark.variant
+@pytest.mark.parametrize(
+    ("strategy", "options", "count"),
+    [("FedAvg", "", 0), ("FedMedian", "", 1), ("Krum", "", 1), ("FedAvg", "weighted_by_key='loss', ", 1)],
+)
+def test_a_secure_app_is_warned_if_its_strategy_needs_more_than_the_mean(strategy, options, count, capsys):
+    server = Path(shutil.copytree(ROOT / "examples" / "secagg_app", "app")) / "secagg_app" / "server.py"
+    server.write_text(server.read_text().replace("FedAvg(", f"FedAvg({options}").replace("FedAvg", strategy))
+    simulated(capsys, "app", "--sites", "3", "--workers", "1", "--out", "run")
+    assert Path("run/events.jsonl").read_text().count("hides the updates that the strategy needs") == count
+
+
 def test_a_journal_in_the_apps_directory_is_not_part_of_its_bundle(monkeypatch, capsys):
     monkeypatch.chdir(shutil.copytree(MEAN, "app"))
     before = bundles.pack_directory(Path())
