@@ -236,7 +236,7 @@ def _summarise(problem: _Problem, solution: newton.Solution) -> dict[str, Any]:
 def _describe_model(problem: _Problem) -> Iterator[str]:
     task = problem.task
     if task.family == "binomial":
-        yield _yes_no.describe(task.target, task.value_map, task.classes)
+        yield _yes_no.describe(task.target, task.value_map, task.missing_values, task.classes)
     if task.exposure:
         yield f"Rates are per unit of {task.exposure}, whose logarithm is the offset."
     if task.offset:

@@ -54,7 +54,7 @@ class TimeToEvent(Analysis):
             )
 
     def _event_notes(self, *, has_censoring: bool = True) -> list[str]:
-        notes = [_yes_no.describe(self.event, self.value_map)]
+        notes = [_yes_no.describe(self.event, self.value_map, self.missing_values)]
         if not has_censoring:
             notes.append(
                 f"No row is censored. If that is unexpected, check the codes of {self.event} and task.value_map."

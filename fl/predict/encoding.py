@@ -134,12 +134,13 @@ class Encoder:
     def _cells(self, spec: Input, values: Any, first_row: int = 1) -> Sequence[Any]:
         """Return an input as one Python value for each row."""
         rules = self._rules.get(spec.name)
-        has_codes = bool(rules and len(rules._codes))
+        is_date = spec.kind == "date"
+        has_codes = bool(rules and len(rules._codes)) and not is_date
         if isinstance(values, np.ndarray):
             if values.ndim != 1 and values.shape[1:] != (1,):
                 raise InputError(f"input {spec.name} has the shape {list(values.shape)}, but needs one value per row")
             values = (values.astype("datetime64[us]") if values.dtype.kind == "M" else values).ravel()
-            values = values if has_codes and values.dtype.char in "ef" else values.tolist()
+            values = values if (has_codes or is_date) and values.dtype.char in "ef" else values.tolist()
         elif not isinstance(values, list | tuple):
             raise InputError(f"input {spec.name} must be a list with one value per row")
         cells = list(values)
@@ -275,6 +276,8 @@ def _parse_each(spec: Input, parse: Callable[[Any], Any], values: Sequence[Any],
 
 def _table_cell(spec: Input, value: Any, row: int) -> Any:
     """Return a number or date as a cell that Arrow can hold."""
+    if isinstance(value, np.float16 | np.float32):
+        return value
     try:
         value = _scalar(value)
         if isinstance(value, str) and len(value := value.strip()) > _MAX_CELL_CHARS:

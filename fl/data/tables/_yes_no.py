@@ -45,8 +45,7 @@ def question_of_task(task: Mapping[str, Any]) -> str:
         listed = task.get("classes", ()) if column == task.get("target") else task.get("categories", {}).get(column, ())
         is_logistic = task["name"] in ("glm", "gbdt") and column == task.get("target") and list(listed) in ([], [0, 1])
         if column in yes_no or is_logistic or are_truths(listed):
-            codes = as_values(missing.get(column, ())) if isinstance(missing, Mapping) else []
-            recodings = [*((code, None) for code in codes), *mapped_values(task["value_map"], column)]
+            recodings = _recodings(column, task["value_map"], missing)
             rules = ColumnRules(recodings=recodings, listed=listed or (0, 1) * is_logistic, is_yes_no=column in yes_no)
             if asked := question(column, rules):
                 return asked
@@ -69,7 +68,7 @@ def check_unnamed(path: Path, column: str, rules: ColumnRules, texts: Sequence[s
             is_foreign = is_inverted or (_is_number(text) and (has_codes or all(sources.values())))
             if words.parse_boolean(text) is not meaning or not is_foreign:
                 continue
-            if meaning and (asked := question(column, rules)):
+            if meaning and (asked := question(column, rules) or _question_of_spelling(column, named, text)):
                 data_warnings.warn(f"{path}: {asked}", public=asked)
             elif rules.warns:
                 fix = "if the site has its own coding, map it in its site.toml; otherwise add the value to the map"
@@ -88,15 +87,35 @@ def warn_of_merge(path: Path, column: str) -> None:
     data_warnings.warn(f"{path}: {what}", public=what)
 
 
-def describe(column: str, value_map: Mapping[str, Any] | None, listed: Sequence[words.Value] = (0, 1)) -> str:
+def describe(
+    column: str, value_map: Mapping[str, Any] | None, missing: object, listed: Sequence[words.Value] = (0, 1)
+) -> str:
     """Return the sentence that states which values of a column are the event, the second of ``listed``."""
-    rules, event = ColumnRules(recodings=mapped_values(value_map, column)), str(words.as_text(listed[1]))
+    rules, event = ColumnRules(recodings=_recodings(column, value_map, missing)), str(words.as_text(listed[1]))
     find = words.value_matcher((False, True) if tuple(listed) == (0, 1) else listed)
-    values = [str(words.as_text(source)) for source, new in rules.recodings if find(str(new)) == 1]
+    values = [str(words.as_text(source)) for source, new in rules.recodings if new and find(new) == 1]
     if not values and not _is_named(rules, event, is_number=True):
         return f"The event is {column} = {event}."
     also = "" if _is_named(rules, event, is_number=True) else f"; {event} would also count as the event"
     return f"The event is {column} = {' or '.join(values) or 'yes'}{also}."
+
+
+def _question_of_spelling(column: str, yes: Sequence[str], text: str) -> str:
+    """Ask about a flag that the map inverts, if the table spells it differently and so would not be inverted."""
+    if not ({"0", "false"} & {*yes} and (_is_number(text) or words.normalise(text) in ("true", "checked"))):
+        return ""
+    return (
+        f"{UNDECIDED}the site's spellings mean in column {column}, so they are not inverted; "
+        "list them too, as in yes = [0, false], no = [1, true]"
+    )
+
+
+def _recodings(
+    column: str, value_map: Mapping[str, Any] | None, missing: object
+) -> list[tuple[words.Value, str | None]]:
+    """Return a column's map and its own missing-value codes. A code for all columns never replaces yes or no."""
+    codes = as_values(missing.get(column, ())) if isinstance(missing, Mapping) else []
+    return [*((code, None) for code in codes), *mapped_values(value_map, column)]
 
 
 def _sources(rules: ColumnRules, *, meaning: bool) -> list[str]:

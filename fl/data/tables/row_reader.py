@@ -93,6 +93,8 @@ class RowReader:
 
     def _by_type(self, column: str, values: Sequence[Any], rows: I64) -> Iterator[tuple[list[int], Any]]:
         """Yield the indices and the Arrow array of the cells of each type."""
+        import pyarrow as pa
+
         groups: dict[Any, tuple[list[int], list[Any]]] = collections.defaultdict(lambda: ([], []))
         for index, given in enumerate(values):
             cell = given.astype("datetime64[us]") if isinstance(given, np.datetime64) else given
@@ -101,11 +103,15 @@ class RowReader:
             if not (cell is None or isinstance(cell, str | int | float | datetime.date | datetime.time)):
                 what = f"column {column} holds a value of type {type(cell).__name__} in row {rows[index]}"
                 raise TaskError(f"{self.path}: {what}", hint="use one text, number or date per cell")
-            indices, members = groups[type(cell), type(cell) is int and abs(cell) > 2**53]
+            kind = type(given if isinstance(given, np.floating) else cell)
+            indices, members = groups[kind, type(cell) is int and abs(cell) > 2**53]
             indices.append(index)
             members.append(cell)
-        for indices, members in groups.values():
-            yield indices, cells.to_arrow(members, is_number=False)
+        for (kind, _), (indices, members) in groups.items():
+            if kind in (np.float16, np.float32):  # the type shows how a code or date was rounded
+                yield indices, pa.array(np.array(members, kind), mask=np.isnan(members))
+            else:
+                yield indices, cells.to_arrow(members, is_number=False)
 
 
 class _Column(Table):

@@ -466,6 +466,13 @@ class Table:
         values = notation.trimmed(values) if pa.types.is_string(values.type) else values
         day, time_us = (None if is_mapped else days.from_arrow(values)) or self._parse_dates(column)
         day = np.where(np.isin(day, rules.missing_days), np.nan, day)
+        if values.type == pa.float32():  # it has only even numbers above 2**24, so 20240325 becomes 20240324
+            is_rounded = (values.to_numpy(zero_copy_only=False) > 2**24) & ~np.isnan(day)
+            if is_rounded.any():
+                place, what = int(np.argmax(is_rounded)), "holds a date as float32"
+                why, hint = "which could have been rounded to another day", "export the column as text or dates"
+                self.reject(self.refused(column, place, what, why, what, hint=hint, is_hint_public=True))
+                day[is_rounded] = np.nan
         if rules.warns:
             checks.check_days(self.path, column, day)
         self._parsed_dates[column] = day, time_us

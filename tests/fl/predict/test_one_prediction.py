@@ -161,6 +161,7 @@ def test_the_same_records_give_one_prediction_on_every_path(served, tmp_path, en
         assert cli.run(["model", "predict", str(model), str(path), "--out", str(out)]) == 0
         assert parquet.read_table(out)["value"].to_numpy() == expected, suffix
     assert load(model).predict(cells)["value"] == expected
+    assert load(model).predict({name: list(values) for name, values in cells.items()})["value"] == expected
     assert post(server, cells, encoding, is_binary=False) == expected
     if "mixed" not in encoding:
         assert post(server, cells, encoding, is_binary=True) == expected
@@ -173,6 +174,23 @@ def test_a_code_that_float32_cannot_tell_from_another_is_refused(tmp_path):
     for read in (model.encode, model.predict):
         with pytest.raises(InputError, match=r"a rounded code.* in row 2"):
             read({"code": np.float32([22298006, 195967002])})
+
+
+def test_a_date_that_float32_has_rounded_is_refused_on_every_path(tmp_path):
+    task = Tabular(columns=("day",), target="y", dates={"day": "2024-03-01"}, missing_values=[99999999], missing="mean")
+    inputs = [Input(name="day", kind="date", origin="2024-03-01", is_optional=True)]
+    model = load(tabular_artifact(tmp_path / "model.onnx", inputs=inputs, parser=task.parser_options()))
+    exact = np.array([np.nan, 99999999, 20240325])
+    np.testing.assert_array_equal(model.encode({"day": exact})["day"], [np.nan, np.nan, 24])
+    rounded = exact.astype(np.float32)
+    for read in (model.encode, model.predict):
+        for values in (rounded, list(rounded)):
+            with pytest.raises(InputError, match=r"(ambiguous date|date as float32) in row 3"):
+                read({"day": values})
+    (folder := tmp_path / "site").mkdir()
+    parquet.write_table(pa.table({"day": rounded, "y": [1, 2, 3]}), folder / "rows.parquet")
+    with pytest.raises(InputError, match="date as float32 in row 3"):
+        task.read_column(task.read_table(Site("a", folder))[0], "day")
 
 
 def test_the_response_a_counter_and_the_log_name_an_input_with_an_unknown_category(tmp_path, caplog):

@@ -127,3 +127,20 @@ def test_the_advice_for_a_logistic_target_works(tmp_path_factory):
     study = study_of(tmp_path_factory.mktemp("complete"), LOGISTIC, {"yes": [2], "0": [1]}, [0, 1, 2])
     study.serve()
     assert (study.result()["summary"]["events"], study.result()["notes"][0]) == (30, "The event is status = 2.")
+
+
+@pytest.mark.parametrize(("no", "yes"), [(True, False), ("01", "00")])
+def test_an_inverted_flag_in_another_spelling_is_refused_and_the_advice_works(tmp_path_factory, no, yes):
+    folder, task, codes = tmp_path_factory.mktemp, CURVE | {"missing_values": [-9]}, [no, yes, yes]
+    with pytest.raises(RunError, match="are not inverted"):
+        study_of(folder("open"), task, {"yes": [0], "no": [1]}, codes).serve()
+    study = study_of(folder("complete"), task, {"yes": [0, yes], "no": [1, no]}, codes, last=[1, 0, 0])
+    study.serve()
+    assert study.result()["summary"]["events"] == 60
+
+
+def test_a_missing_value_code_is_not_stated_as_an_event(tmp_path):
+    study = study_of(tmp_path, CURVE | {"missing_values": {"status": [1]}}, {"yes": [2]}, [0, 1, 2])
+    study.serve()
+    assert study.result()["summary"]["events"] == 30
+    assert "The event is status = 2." in study.result()["notes"]
