@@ -45,7 +45,7 @@ class Ranges:
 
 
 def group_of(name: str) -> str:
-    """Return the key of a tensor's range. The arrays of a strategy's variable share one, which the sites are told."""
+    """Return the key of a tensor's range. The arrays of a strategy's variable share one, which the sites receive."""
     return PREFIX + name.removeprefix(PREFIX).partition("/")[0] if name.startswith(PREFIX) else name
 
 

@@ -267,7 +267,9 @@ class SecureCollector:
             )
         if number == self.config.run.rounds:
             counts = [*(entry.sum.clipped for entry in state.rounds.values() if entry.sum), result.side.clipped]
-            if (rounds := sum(map(bool, counts))) > 1:
+            # A release before 0.3.0 may have begun the run, and clipped without a warning.
+            is_reported = any("clipped updates:" in warning for warning in (*state.warnings, *warnings))
+            if (rounds := sum(map(bool, counts))) > int(is_reported):
                 warnings.append(
                     f"secure aggregation clipped updates in {rounds} of {counted(number, 'round')}: "
                     f"{counted(sum(counts), 'value')} in all; raise {self._broadcast.range_keys}"

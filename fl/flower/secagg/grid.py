@@ -212,7 +212,8 @@ class SecAggWorkflow:
             return _ranges.Ranges()
         asked, limits = self._push("forget", dict.fromkeys(sites, b"")), {}
         for message_id, reply in _replies(self.grid, list(asked), min(self._timeout_s, self.section.stage_deadline_s)):
-            if not reply.has_error() and "payload" in (record := reply.content.config_records.get(RECORD, {})):
+            record = None if reply.has_error() else reply.content.config_records.get(RECORD)
+            if record and "payload" in record:
                 limits[asked[message_id]] = _ranges.announced(record.get(_flags.MAX_CLIP))
         return _ranges.choose(self.section.clip, buffers, self.counters.next_clips or {}, limits)
 

@@ -203,6 +203,23 @@ def test_the_range_grows_until_nothing_is_clipped_without_repeating_a_round(tmp_
     assert "secagg.clip" in warnings_of(state)[0]
 
 
+def test_a_resumed_run_reports_what_an_earlier_release_clipped_silently(tmp_path, monkeypatch):
+    config = run_file("Level", rounds=2, target=15.0)
+    sites, append = Workers(tmp_path / "keys", config), Journal.append
+
+    def without_warnings(journal, event):
+        if isinstance(event, events.RoundOpened) and event.round == 2:
+            raise KeyboardInterrupt
+        return None if isinstance(event, events.DataChecked) else append(journal, event)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Journal, "append", without_warnings)
+        with pytest.raises(KeyboardInterrupt):
+            run(tmp_path, config, sites)
+    (warning,) = warnings_of(run(tmp_path, config, sites))
+    assert "in 1 of 2 rounds" in warning
+
+
 def test_the_range_grows_no_further_than_an_owner_allows(tmp_path):
     config = run_file("Level", rounds=4, target=60.0)
     sites = Workers(tmp_path / "keys", config)
