@@ -85,12 +85,17 @@ class Run:
     def has_failed(self):
         return load_state(self.journal).status == "failed"
 
-    def kill(self, victim):
-        pids = [
+    def pids(self, victim):
+        return [
             pid
             for pid, argv in processes_of(self.home).items()
             if all(marker in argv for marker in (VICTIMS | PARTS_OF_A_SITE)[victim]) and " site run " not in argv
         ]
+
+    def kill(self, victim):
+        # On the direct route, the app can reach its next gate before SuperLink has been restarted.
+        wait_until(lambda: self.pids(victim), timeout_s=60)
+        pids = self.pids(victim)
         assert pids, f"no {victim} is running"
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
