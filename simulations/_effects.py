@@ -12,6 +12,9 @@ from fl.tasks import _outline
 from fl.tasks.base import Task
 from simulations.scenario import Scenario
 from simulations.world.population import read_fleet
+from simulations.world.simulated import SimulatedWorld
+
+MAX_CHECKED_SITES = 10_000
 
 SPLIT = "split.kind split.alpha split.labels_per_site split.exponent split.minimum"
 
@@ -163,6 +166,22 @@ def warnings(scenario: Scenario, task: Task, *, is_on_ray: bool = False) -> list
     tables = {**_effects.tables_of(scenario), "is_timed": scenario.is_timed, "is_on_ray": is_on_ray}
     written = written_of(scenario.defaulted)
     return _effects.warnings(scenario.config, _outline.of_task(task), written, tables=tables, rules=RULES)
+
+
+def about_sites(scenario: Scenario, world: SimulatedWorld) -> list[str]:
+    """Return the warnings about settings that apply to none of the simulated sites."""
+    if len(world.population) > MAX_CHECKED_SITES:
+        return []
+    rounds, names = scenario.config.round, set(world.population.names)
+    taking_part, causes = names.intersection(rounds.sites or names), {}
+    if absent := [name for name in rounds.sites if name not in names]:
+        causes[f"{absent[0]} in round.sites"] = "there is no such site; correct the name"
+    if rounds.over_selection and type(rounds.cohort) is int and rounds.cohort >= len(taking_part):
+        causes["round.over_selection"] = "all sites are selected anyway; lower round.cohort"
+    for number, attack in enumerate(scenario.hostile):
+        if not any(world.attackers.of(name) == attack for name in taking_part):
+            causes[f"hostile.{number}"] = "no site was drawn for this attack; raise its share, or change the seed"
+    return [f"{key}{_effects.NO_EFFECT}{cause}" for key, cause in causes.items()]
 
 
 def privacy_note(scenario: Scenario) -> str | None:

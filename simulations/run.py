@@ -64,6 +64,13 @@ MAX_IN_MEMORY_BYTES = 16 << 20
 """If a round's updates total less than this, they are kept in memory and never written to disk."""
 
 
+class _Default(int):
+    """A default value, which can be told apart from the same number given by the caller."""
+
+
+_DEFAULT_SITES = _Default(3)
+
+
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
     """A simulation's progress.
@@ -98,7 +105,7 @@ def simulate(
     what: Scenario | RunConfig,
     directory: Path,
     *,
-    sites: int | None = None,
+    sites: int = _DEFAULT_SITES,
     data: Path | None = None,
     search_path: Path | None = None,
     exact: bool = False,
@@ -138,7 +145,7 @@ def simulate(
         FLError: As ``Engine.run`` does.
     """
     ray = RayOptions.of(ray_address, ray_gpus)
-    scenario = _scenario_of(what, sites, data)
+    scenario = _scenario_of(what, None if sites is _DEFAULT_SITES else sites, data)
     config = scenario.run_config() if isinstance(what, Scenario) else what
     if config.analysis and ray:
         raise ConfigError("an analysis is simulated in this process, not on Ray", hint="leave --ray-address out")
@@ -170,6 +177,7 @@ def simulate(
             )
     inputs = Inputs.of(scenario, own_task, search_path, noise=noise)
     warnings = [*_effects.warnings(scenario, own_task, is_on_ray=bool(ray)), *inputs.warnings]
+    warnings += _effects.about_sites(scenario, world)
     if note := _effects.privacy_note(scenario):
         _log.warning("note: %s", note)  # Python shows no lower level by default
     with contextlib.ExitStack() as stack:
@@ -257,7 +265,7 @@ def _scenario_of(what: Scenario | RunConfig, sites: int | None, data: Path | Non
         given = {"population.sites": sites, "population.data": str(data) if data else None}
         changes = {key: value for key, value in given.items() if value is not None}
         return what.changed(changes) if changes else what
-    population = PopulationConfig(data=str(data)) if data else PopulationConfig(sites=3)
+    population = PopulationConfig(data=str(data)) if data else PopulationConfig(sites=int(_DEFAULT_SITES))
     population = population if sites is None else dataclasses.replace(population, sites=sites)
     return Scenario(config=what, population=population)._with_written(written_of(what))
 
@@ -271,7 +279,7 @@ def _warn(journal: Journal, inputs: Inputs, warnings: Sequence[str]) -> None:
         inputs.record(journal.directory)
     if is_complete := state.status == "completed":
         _log.warning("note: the run in %s is already complete; returning its stored result", journal.directory)
-    for warning in warnings:
+    for warning in dict.fromkeys([*warnings, *state.warnings]):  # the engine does not repeat the stored ones
         _log.warning("warning: %s", warning)
     new = tuple(warning for warning in warnings if warning not in state.warnings)
     if is_complete:

@@ -146,7 +146,7 @@ class Exchange:
     def warn(self, warning: str) -> None:
         """Record a warning about the run, once."""
         if warning not in self.journal.state.warnings:
-            log.warning("%s", warning)
+            log.warning("%s", warning, extra={"is_run_warning": True})
             self.journal.append(events.DataChecked(warnings=(warning,)))
 
     def _check_data(self, reply: Reply) -> None:

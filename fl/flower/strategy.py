@@ -167,8 +167,10 @@ class FlowerAggregator:
         if warning in self._warnings or len(self._warnings) >= _MAX_WARNINGS:
             return
         self._warnings.add(warning)
+        if self._journal is not None and warning in self._journal.state.warnings:
+            return
         console.warn(warning)
-        if self._journal is not None and warning not in self._journal.state.warnings:
+        if self._journal is not None:
             self._journal.append(events.DataChecked(warnings=(warning,)))
 
     def _train_config(self) -> ConfigRecord:

@@ -197,7 +197,7 @@ class Task(abc.ABC):
             outputs: The model's last output during ``loss``, detached.
             targets: The targets of the same batch.
         """
-        return {name: values.mean().item() for name, values in _default_metrics(outputs, targets).items()}
+        return {name: values.mean().item() for name, values in _default_metrics(self, outputs, targets).items()}
 
     def record_metrics(self, outputs: Any, targets: Any) -> Mapping[str, Tensor]:
         """Return per-example metrics, which differential privacy clips one by one; by default the accuracy.
@@ -211,7 +211,7 @@ class Task(abc.ABC):
         """
         if type(self).metrics is not Task.metrics:
             return {}
-        return _default_metrics(outputs, targets)
+        return _default_metrics(self, outputs, targets)
 
     def check_private(self) -> None:  # noqa: B027  # most tasks have nothing to refuse
         """Reject options that make one example's features depend on other examples, which breaks differential privacy.
@@ -421,20 +421,23 @@ class Task(abc.ABC):
         )
 
 
-def _default_metrics(outputs: Any, targets: Any) -> dict[str, Tensor]:
-    """Return each example's accuracy if there is one. Only types and shapes decide that, so all batches agree."""
+def _default_metrics(task: Task, outputs: Any, targets: Any) -> dict[str, Tensor]:
+    """Return each example's accuracy if there is one. Only types and shapes decide that, as privacy requires."""
     from torch import Tensor
 
     if not (isinstance(outputs, Tensor) and isinstance(targets, Tensor)) or targets.is_floating_point():
         return {}
     if outputs.ndim < 2 or outputs.shape[1] < 2:
         return {}
+    if outputs.ndim == 3 and outputs.shape[1] == outputs.shape[2] and overrides(task, "loss"):
+        return {}  # a sequence's class scores may be on either axis
     predicted = outputs.argmax(dim=1, keepdim=targets.ndim == outputs.ndim)
     if predicted.shape != targets.shape:
         return {}
     hits = (predicted == targets).float()
-    if hits.ndim > 1:  # a label per pixel or token, where a negative one is padding
-        hits = hits.flatten(1).sum(1) / (targets >= 0).flatten(1).sum(1).clamp(min=1)
+    if hits.ndim > 1:  # a label per pixel or token, where one without a score, such as -100 or 255, is padding
+        is_label = (targets >= 0) & (targets.long() < outputs.shape[1])
+        hits = hits.flatten(1).sum(1) / is_label.flatten(1).sum(1).clamp(min=1)
     return {"accuracy": hits}
 
 

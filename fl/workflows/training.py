@@ -46,7 +46,7 @@ from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BlockAggregator
 from fl.journal.event_log import Journal
 from fl.journal.state import RoundState, RunState
-from fl.metrics import pooled, undefined_in, weighted_mean
+from fl.metrics import _PERSONALISED, _guessed_direction, pooled, undefined_in, weighted_mean
 from fl.metrics.diagnostic import Tables
 from fl.protocol.operations import Evaluate, Initialise
 from fl.protocol.port import Amendable, Reply, Sites
@@ -163,11 +163,29 @@ class Engine:
             raise
         self.mode.check_model(self.evaluate_centre)
         self._complete_models()
+        self._warn_about_metric_names()
         rounds = self.state.committed_rounds
         non_finite = self.state.not_finite
         caveat = f", and {' and '.join(non_finite)} not finite in the last evaluation" if non_finite else ""
         self._end("completed", f"{counted(rounds, 'round')}{caveat}")
         return self.state
+
+    def _warn_about_metric_names(self) -> None:
+        """Warn about settings that name a metric which the run did not report, as a misspelt name does."""
+        config, rounds = self.config, self.state.rounds.values()
+        if config.privacy or not any(entry.evaluated for entry in rounds):
+            return
+        reports = [event.metrics for entry in rounds for event in entry.evaluated.values()]
+        reports += [entry.committed.metrics for entry in rounds if entry.committed]
+        known = {"loss", "accuracy", *(config.evaluation.metrics or ())}.union(*reports)
+        named = dict.fromkeys(config.secagg.metrics if config.secagg else (), "secagg.metrics")
+        directions = config.evaluation.directions or {}
+        # They include those of a custom task, which may declare more than this run measures.
+        if ":" not in config.task["name"] or any(_guessed_direction(name, directions) for name in known):
+            named = dict.fromkeys(directions, "evaluation.directions") | named
+        for name, key in named.items():
+            if name.removeprefix(_PERSONALISED) not in known:
+                self.exchange.warn(f"{name} in {key} has no effect: the run has no such metric; check its name")
 
     def _complete_models(self) -> None:
         """Add the frozen parameters to the final model, and to the best one if it is kept."""

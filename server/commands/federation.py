@@ -43,9 +43,7 @@ def up(
     ] = None,
     data: Annotated[Path | None, typer.Option(help="Dataset to partition; default: the task's own.")] = None,
     split: Annotated[str, typer.Option(help="Partitioning: iid, dirichlet, label or quantity.")] = "iid",
-    alpha: Annotated[
-        float | None, typer.Option(help="Concentration of --split dirichlet; smaller is more non-IID; default: 0.5.")
-    ] = None,
+    alpha: Annotated[float, typer.Option(help="Concentration of --split dirichlet; smaller is more non-IID.")] = 0.5,
     seed: Annotated[int, typer.Option(help="Seed of the partitioning.")] = 1,
     node_config: Annotated[
         str | None, typer.Option(metavar="KEY=VALUE…", help="Extra entries for the apps' context.node_config.")
@@ -68,6 +66,8 @@ def up(
         list[str] | None,
         typer.Option(metavar="KIND", help="Kind of analysis that every site opts in to, such as gbdt; repeatable."),
     ] = None,
+    *,
+    context: typer.Context = None,  # type: ignore[assignment]  # Typer passes it only with exactly this type
 ) -> None:
     """Run a local federation until Ctrl-C.
 
@@ -82,13 +82,14 @@ def up(
         raise ConfigError("--site-column needs --task, and replaces --split", hint="--task run.toml")
     what = counted(sites, "site") if site_column is None else f"a site for each value of {site_column}"
     console.say(f"starting a SuperLink and {what} in {home}")
-    given = {"--data": data, "--split": split != "iid", "--alpha": alpha is not None, "--seed": seed != 1}
-    for option in filter(given.get, given if task is None else ()):
-        console.warn(f"{option} has no effect: without --task, no data is partitioned")
-    if task is not None and alpha is not None and split != "dirichlet":
+    sources = {key: context.get_parameter_source(key) for key in context.params} if context else {}
+    given = {key for key, source in sources.items() if source and source.name != "DEFAULT"}
+    for option in sorted(given & {"data", "split", "alpha", "seed"}) if task is None else ():
+        console.warn(f"--{option} has no effect: without --task, no data is partitioned")
+    if task is not None and "alpha" in given and split != "dirichlet":
         kind = "by --site-column" if site_column else "IID" if split == "iid" else split
         console.warn(f"--alpha has no effect: the split is {kind}; --alpha needs --split dirichlet")
-    if site_column is not None and sites != 3:
+    if site_column is not None and "sites" in given:
         console.warn("--sites has no effect: --site-column names the sites")
     with console.busy("importing Flower"):
         from fl.data.partitioning import SplitConfig
@@ -103,7 +104,7 @@ def up(
             task=name,
             options=task_options,
             source=data,
-            split=SplitConfig(kind=split, alpha=0.5 if alpha is None else alpha),  # type: ignore[arg-type]  # checked by SplitConfig
+            split=SplitConfig(kind=split, alpha=alpha),  # type: ignore[arg-type]  # checked by SplitConfig
             seed=seed,
             search_path=search_path,
             site_column=site_column,

@@ -54,6 +54,7 @@ def _scenario(source: Source) -> dict[str, Any]:
             check_strategy(aggregator, config.strategy["name"])
         note = _effects.privacy_note(scenario)
         warnings = [*_effects.warnings(scenario, task), *Inputs.of(scenario, task, source.directory).warnings]
+        warnings += _effects.about_sites(scenario, world)
         lines[variant.name] = [*([f"note: {note}"] if note else []), *(f"warning: {warning}" for warning in warnings)]
     for group in group_by_message(lines):
         console.say(group.message + (f" (in {names(group.sites, 2)})" if len(group.sites) < len(lines) else ""))

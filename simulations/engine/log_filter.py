@@ -7,15 +7,17 @@ import logging
 import traceback
 from collections.abc import Iterator
 
+from fl.data import data_warnings
+
 LOGGERS = ("fl.disclosure", "fl.aggregation.exchange")
 """The loggers that report a site's error: the first with its traceback, the second with its reason."""
 
 
 @contextlib.contextmanager
 def deduplicated_logs() -> Iterator[None]:
-    """Log each distinct traceback and reason only once, including those from forked workers."""
+    """Log each distinct traceback and reason only once, including those from forked workers, and mark warnings."""
     deduplicate = _DuplicateFilter()
-    loggers = [logging.getLogger(name) for name in LOGGERS]
+    loggers = [logging.getLogger(name) for name in (*LOGGERS, data_warnings.log.name)]
     for logger in loggers:
         logger.addFilter(deduplicate)
     try:
@@ -41,4 +43,7 @@ class _DuplicateFilter(logging.Filter):
         if kind in self._seen:
             return False
         self._seen.add(kind)
-        return True
+        is_from_site = record.name == data_warnings.log.name
+        if is_from_site or getattr(record, "is_run_warning", False):
+            record.msg = f"warning: {record.msg}"  # Python's default handler does not show the level
+        return not (is_from_site and record.getMessage().endswith(data_warnings._NO_ACCURACY))  # the run reports it

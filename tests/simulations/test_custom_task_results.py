@@ -6,8 +6,11 @@ import types
 import pytest
 import torch
 
+from fl.data import data_warnings
 from fl.runfile import RunConfig
-from fl.tasks import _outline, registry
+from fl.tasks import Site, TrainingConfig, _outline, registry
+from fl.tasks.trainer import per_example
+from fl.tasks.trainer.loop import initial_arrays
 from simulations import Scenario, simulate
 from simulations.commands.sweep import run_variants
 from simulations.outcome import Outcome
@@ -38,6 +41,18 @@ class OneOutput(Signs):
         return nn.Linear(2, 1)
     def loss(self, model, x, y):
         return ((model(x)[:, 0] - y) ** 2).mean()
+
+class Counts(Signs):
+    def part(self, number):
+        return TensorDataset(ROWS[number], torch.arange(24) // 11)
+    def loss(self, model, x, y):
+        return (model(x) - y[:, None]).abs().mean()
+
+class Reshaped(Signs):
+    def part(self, number):
+        return TensorDataset(ROWS[number, :, :, None], super().part(number).tensors[1])
+    def loss(self, model, x, y):
+        return super().loss(model, x.flatten(1), y)
 
 class Gap(OneOutput):
     metric_directions = {"gap": "lower"}
@@ -76,6 +91,7 @@ LABELS = torch.tensor([0, 1, 1, 1])
         (SCORES, LABELS[:, None], 0.75),
         (SCORES.T[None], LABELS[None], 0.75),
         (SCORES.T[None], torch.tensor([[0, 1, -100, -100]]), 1.0),
+        (SCORES.T[None], torch.tensor([[0, 1, 255, 255]]), 1.0),
         (SCORES[:, :1], LABELS, None),
         (SCORES[:, 0], LABELS, None),
         (SCORES, SCORES, None),
@@ -194,6 +210,53 @@ def test_a_sweep_compares_personalised_models_and_notices_an_edited_helper_modul
 @pytest.mark.variant
 def test_an_explicit_number_of_sites_applies(notebook, tmp_path):
     assert len(simulate(scenario_of("Signs"), tmp_path / "scenario", sites=5).trained) == 5
+    assert len(simulate(scenario_of("Signs", population={"sites": 4}), tmp_path / "three", sites=3).trained) == 3
     config = RunConfig.from_dict({"task": {"name": "signs:Signs"}, "run": {"rounds": 1}})
     assert len(simulate(config, tmp_path / "run").trained) == 3
     assert "the number of sites" in simulate(config, tmp_path / "run", sites=5).warnings[0]
+
+
+@pytest.mark.variant
+@pytest.mark.parametrize("tables", [{}, {"engine": {"mode": "vectorised"}}, {"secagg": {}}])
+def test_a_regression_on_counts_has_no_accuracy(notebook, tmp_path, tables):
+    entry = simulate(scenario_of("Counts", training={"batch_size": 4}, **tables), tmp_path / "run").round(2)
+    assert list(entry.evaluated["sites"].metrics) == list(entry.committed.metrics) == ["loss"]
+
+
+def test_scores_on_an_unknown_axis_have_no_accuracy(notebook):
+    assert notebook["Counts"]().metrics(SCORES[None, :2], LABELS[None, :2]) == {}
+
+
+@pytest.mark.parametrize("count", [0, 1, 24])
+@pytest.mark.parametrize(("name", "has_accuracy"), [("OneOutput", False), ("Reshaped", True)])
+def test_a_private_site_says_the_same_about_accuracy_whatever_its_records(notebook, name, has_accuracy, count):
+    task = notebook[name]()
+    (x, y), arrays = task.part(0)[:count], initial_arrays(task, 1)
+    records = per_example.Records(torch.utils.data.TensorDataset(x, y), torch.arange(count).numpy())
+    with data_warnings.collect() as warnings:
+        found = per_example.sum_metrics(
+            task, arrays, Site("a"), TrainingConfig(), limits={"accuracy": 1.0}, records=records
+        )
+    assert len(warnings) == (not has_accuracy)
+    hits = (x.flatten(1).numpy() @ arrays["weight"].T + arrays["bias"]).argmax(1) == y.numpy()
+    assert found.vector.tolist() == [hits.sum() * has_accuracy]
+
+
+@pytest.mark.variant
+@pytest.mark.parametrize(
+    ("tables", "named"),
+    [
+        ({"hostile": [{"kind": "noise", "share": 1e-6}, {"kind": "scale", "share": 0.99}]}, "hostile.0"),
+        ({"round": {"sites": ["site-1", "site-2", "site-03"]}}, "site-03 in round.sites"),
+        ({"round": {"cohort": 3, "over_selection": 0.5}}, "round.over_selection"),
+        ({"evaluation": {"directions": {"gpa": "lower"}}}, "gpa in evaluation.directions"),
+        ({"secagg": {"metrics": ["loss", "gap", "gpa"]}}, "gpa in secagg.metrics"),
+    ],
+)
+def test_a_setting_that_matches_nothing_is_logged_once_also_for_a_stored_run(notebook, tmp_path, caplog, tables, named):
+    del notebook["Gap"].metric_directions
+    for _ in range(2):
+        caplog.clear()
+        [warning] = simulate(scenario_of("Gap", **tables), tmp_path / "run").warnings
+        assert warning.startswith(f"{named} has no effect")
+        assert [line for line in caplog.messages if warning in line] == [f"warning: {warning}"]

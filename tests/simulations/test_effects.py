@@ -13,7 +13,9 @@ from fl.tasks import registry
 from server.commands.run_check import check
 from simulations import Scenario, _effects, simulate
 from simulations.commands.sources import settings
+from simulations.run import create_task
 from simulations.scenario import shipped
+from simulations.world.simulated import build
 
 BASE = {"task": {"name": "digits", "network": "linear"}, "run": {"rounds": 2}, "population": {"sites": 3}}
 PRIVATE = "privacy.epsilon=3 privacy.mode=local"
@@ -109,6 +111,8 @@ def test_a_key_with_a_warning_changes_neither_the_model_nor_its_evaluation(tmp_p
 def test_built_in_scenarios_and_their_stored_form_have_no_such_key(name):
     scenario = Scenario.from_file(shipped()[name])
     assert without_effect(scenario) == without_effect(Scenario.from_dict(scenario.to_dict())) == []
+    if scenario.hostile:
+        assert _effects.about_sites(scenario, build(scenario, create_task(scenario.config, None))[0]) == []
 
 
 def test_switching_personalisation_on_again_keeps_its_keys():

@@ -66,6 +66,8 @@ class LossAndMetrics:
         self._device_type, self._is_bfloat16 = device.type, precision == "bfloat16"
         self._is_deferred = device.type == "cuda"
         self._uses_record_metrics = self._is_deferred and _has_builtin_metrics(task)
+        self._may_be_regression = overrides(task, "loss") and not overrides(task, "metrics")
+        self._has_accuracy = True
         self._of_classes = pooled.of_classes(names)
         self._of_numbers = [name for name in names if name in pooled.REGRESSION_METRICS]
         self._ratios = [name for name in names if name not in (*self._of_classes, *self._of_numbers)]
@@ -120,6 +122,8 @@ class LossAndMetrics:
         else:
             means = self._task.metrics(outputs, targets)
         measurement: Measurement = {"count": count, "means": self._scalars({**means, "loss": self._loss})}
+        if self._may_be_regression:
+            measurement |= self._scalars({"has_accuracy": "accuracy" in means and _are_labels(outputs, targets)})
         if self._of_classes or self._of_numbers:
             measurement["predictions"] = [self._copy(tensor) for tensor in self._task.predictions(outputs, targets)]
         if self._ratios:
@@ -144,6 +148,8 @@ class LossAndMetrics:
         self._flush()
         total = sum(count for count, _ in self._means)
         names = dict.fromkeys(name for _, means in self._means for name in means)
+        if not self._has_accuracy:
+            names.pop("accuracy", None)
         means = {name: sum(count * means[name] for count, means in self._means) / total for name in names}
         return means, pooled.add_sums(self._sums)
 
@@ -173,6 +179,7 @@ class LossAndMetrics:
         for measurement in measurements:
             means = {name: float(value) for name, value in measurement["means"].items()}
             self._means.append((measurement["count"], means))
+            self._has_accuracy &= bool(measurement.get("has_accuracy", True))
             sums: dict[str, float] = {}
             if "predictions" in measurement:
                 predicted, actual = (tensor.numpy() for tensor in measurement["predictions"])
@@ -240,6 +247,11 @@ class LossAndMetrics:
 
     def _remember(self, outputs: Any) -> None:
         self._outputs = batches.detached(outputs)
+
+
+def _are_labels(outputs: Tensor, targets: Tensor) -> Tensor | bool:
+    """Whether integer targets can be class labels, unlike counts or ages that a model predicts with several outputs."""
+    return targets.numel() > len(targets) or (targets.long() < outputs.shape[1]).all()
 
 
 def _has_builtin_metrics(task: Task) -> bool:

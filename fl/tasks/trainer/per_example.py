@@ -363,9 +363,46 @@ def sum_metrics(
         TaskError: As ``sum_gradients`` does, and if the task does not compute one of the metrics per record.
     """
     records = Records.of(task, site, "evaluation") if records is None else records
+    if "accuracy" in limits and _has_default_metrics(task):
+        _warn_if_no_accuracy(task, site, records, training)
     if not (len(records) and limits):  # a site with one record trains on it
         return RecordSum(np.zeros(len(limits)), len(records))
     return _with_cpu_fallback(lambda config: _sum_metrics(task, arrays, records, config, limits, seed), training)
+
+
+def _has_default_metrics(task: Task) -> bool:
+    return not (overrides(task, "metrics") or overrides(task, "record_metrics"))
+
+
+def _warn_if_no_accuracy(task: Task, site: Site, records: Records, training: TrainingConfig) -> None:
+    """Warn if the outputs have no accuracy.
+
+    The warning is sent without noise. It therefore comes from an all-zero record and a new model, and is the same
+    with and without evaluation records.
+    """
+    with (
+        contextlib.suppress(Exception),  # a user's task may raise anything; the sums report what they may
+        deterministic(0, torch.device("cpu"), training.cpu_threads),
+        torch.no_grad(),
+    ):
+        dataset = records.dataset if len(records) else task.train_data(site)
+        inputs, targets = batches.blank(next(batches.batches(Subset(dataset, [0]), 1)))
+        is_classifier = not (overrides(task, "loss") or targets.is_floating_point())
+        if not is_classifier and "accuracy" not in _loss_and_default_metrics(
+            task, task.model().eval(), inputs, targets
+        ):
+            data_warnings.warn(data_warnings._NO_ACCURACY, public=data_warnings._NO_ACCURACY)
+
+
+def _loss_and_default_metrics(task: Task, model: nn.Module, inputs: Any, targets: Any) -> dict[str, Tensor]:
+    """Measure the outputs that the loss computed, because only the loss may know how to call the model."""
+    outputs: list[Any] = []
+    with model.register_forward_hook(lambda module, arguments, output: outputs.append(output)):
+        loss = task.loss(model, inputs, targets)
+    if not outputs:  # the loss called only submodules
+        with contextlib.suppress(NotImplementedError, TypeError):
+            outputs.append(model(inputs))
+    return {"loss": loss, **(task.record_metrics(outputs[-1], targets) if outputs else {})}
 
 
 def _sum_metrics(
@@ -373,16 +410,15 @@ def _sum_metrics(
 ) -> RecordSum:
     with _prepared(task, arrays, records.dataset, training, seed) as (model, device):
         model.eval()
-        has_default_metrics = not (overrides(task, "metrics") or overrides(task, "record_metrics"))
 
         def measure(inputs: Any, targets: Any) -> list[Tensor]:
-            batch = (inputs, targets)
-            found = {"loss": task.loss(model, *batch)}
-            if limits.keys() - found.keys():
-                found |= task.record_metrics(batches.detached(model(batch[0])), batch[1])
-            if "accuracy" in limits.keys() - found.keys() and has_default_metrics:
-                data_warnings.warn(data_warnings._NO_ACCURACY, public=data_warnings._NO_ACCURACY)
-                found["accuracy"] = torch.zeros_like(found["loss"])
+            if "accuracy" in limits and _has_default_metrics(task):
+                found = _loss_and_default_metrics(task, model, inputs, targets)
+                found.setdefault("accuracy", torch.zeros_like(found["loss"]))
+            else:
+                found = {"loss": task.loss(model, inputs, targets)}
+                if limits.keys() - found.keys():
+                    found |= task.record_metrics(batches.detached(model(inputs)), targets)
             _check_metric_names(task, limits, found)
             return [found[name].reshape(()) for name in limits]
 

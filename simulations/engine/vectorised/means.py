@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from fl.tasks.base import Task
+from fl.tasks.trainer.measurements import _are_labels
 from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.program import FEW_CLASSES, has_default
 
@@ -29,6 +30,8 @@ class Means:
     def __init__(self, task: Task, number: int, device: torch.device) -> None:
         self._task = task
         self._is_default = has_default(task, "metrics")
+        self._may_be_regression = self._is_default and not has_default(task, "loss")
+        self._without_accuracy: set[int] = set()
         self._numbers_K = np.zeros(number)
         self._losses_K = torch.zeros(number, device=device)
         self._hits_K = torch.zeros(number, device=device)
@@ -50,6 +53,12 @@ class Means:
         self._numbers_K[:number] += counts_K
         has_labels = batch.targets.ndim == 2 and not batch.targets.is_floating_point()
         self._is_default &= has_labels and outputs.ndim == 3 and outputs.size(-1) > 1  # otherwise the task decides
+        may_be_counts = self._may_be_regression and outputs.ndim == 3 and not batch.targets.is_floating_point()
+        if may_be_counts and not _are_labels(outputs[0], batch.targets.flatten()):
+            lanes = np.flatnonzero(is_last_K).tolist()
+            self._without_accuracy |= {
+                k for k in lanes if not _are_labels(outputs[k], batch.targets[k, : batch.counts[k]])
+            }
         if losses_K is None and self._is_default and isinstance(batch.in_loss, float) and is_last_K.all():
             self._buffered.append((outputs, batch.targets))
             self._buffered_bytes += outputs.nbytes
@@ -76,11 +85,15 @@ class Means:
         losses_K = (self._losses_K.double().cpu().numpy() / self._numbers_K).tolist()
         if self._is_default:
             hits_K = (self._hits_K.double().cpu().numpy() / self._numbers_K).tolist()
-            return [{"accuracy": hits, "loss": loss} for hits, loss in zip(hits_K, losses_K, strict=True)]
-        return [
-            {**{name: value / number for name, value in sums.items()}, "loss": loss}
-            for sums, number, loss in zip(self._sums, self._numbers_K, losses_K, strict=True)
-        ]
+            lanes = [{"accuracy": hits, "loss": loss} for hits, loss in zip(hits_K, losses_K, strict=True)]
+        else:
+            lanes = [
+                {**{name: value / number for name, value in sums.items()}, "loss": loss}
+                for sums, number, loss in zip(self._sums, self._numbers_K, losses_K, strict=True)
+            ]
+        for k in self._without_accuracy:
+            lanes[k].pop("accuracy", None)
+        return lanes
 
     def _flush(self) -> None:
         """Evaluate the buffered batches together, which takes about as long as evaluating one."""
