@@ -65,7 +65,7 @@ MAX_IN_MEMORY_BYTES = 16 << 20
 
 
 class _Default(int):
-    """A default value, which can be told apart from the same number given by the caller."""
+    """A default value, which is distinguishable from the same number given by the caller."""
 
 
 _DEFAULT_SITES = _Default(3)
