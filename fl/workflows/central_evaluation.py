@@ -17,6 +17,7 @@ from fl.data import data_warnings
 from fl.errors import ConfigError, FLError, RunError
 from fl.metrics import pooled
 from fl.metrics.risk_scores import RiskScores
+from fl.metrics.thresholds import _CORRECTED_LOSS, _loss_correction
 from fl.runfile import RunConfig, options
 from fl.system.files import write_atomic
 from fl.tasks import registry
@@ -55,6 +56,7 @@ class _CentralEvaluator:
         self, config: RunConfig, task: Task, guard: Callable[[], contextlib.AbstractContextManager[None]]
     ) -> None:
         self._config, self._guard = config, guard
+        self._has_computed_unit = False
         with guard():
             self._read(task)
 
@@ -70,16 +72,23 @@ class _CentralEvaluator:
 
     def amend(self, agreed: Mapping[str, Any]) -> None:
         """See ``fl.protocol.port.Amendable``."""
+        self._has_computed_unit = self._config.task["name"] == "tabular" and "target_std" in agreed
         with self._guard():
             self._read(self._task.with_options(agreed))
 
     def __call__(self, arrays: Arrays) -> tuple[int, dict[str, float]]:
         from fl.tasks.trainer.loop import evaluate
 
+        training, asked = self._config.training, self._config.training.metrics or ()
+        if adds_r2 := self._has_computed_unit and "r2" not in asked:
+            training = dataclasses.replace(training, metrics=(*asked, "r2"))
         with self._guard():
-            result = evaluate(self._task, arrays, self._data, self._config.training)
-        self.tables = pooled.tables(self._config.training.metrics or (), result.sums)
-        return result.num_examples, dict(result.metrics)
+            result = evaluate(self._task, arrays, self._data, training)
+        self.tables = pooled.tables(asked, result.sums)
+        metrics = {name: value for name, value in result.metrics.items() if name != "r2" or not adds_r2}
+        if self._has_computed_unit and (factor := _loss_correction(result.metrics, result.num_examples)) > 1:
+            metrics[_CORRECTED_LOSS] = metrics["loss"] * factor
+        return result.num_examples, metrics
 
     def risk_scores(self, arrays: Arrays) -> RiskScores | None:
         """See ``fl.workflows.private_evaluation.ScoresRisks``."""

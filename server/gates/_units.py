@@ -5,11 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from fl.metrics.thresholds import _loss_correction
+from fl.metrics.thresholds import _CORRECTED_LOSS, _loss_correction
 from fl.runfile import RunConfig
-
-MAX_STD_RATIO = 1.25
-"""How far a computed ``target_std`` may exceed the standard deviation of the evaluation targets."""
 
 Evaluated = Mapping[str, Any]
 """One model's entry in the result of an evaluation."""
@@ -28,7 +25,13 @@ def correction(model: Evaluated) -> float:
     unit = model.get("loss_unit", {})
     if not (unit.get("is_computed") and unit.get("is_mse")):
         return 1.0
-    return _loss_correction(model["metrics"], model["rows"], max_ratio=MAX_STD_RATIO)
+    return _loss_correction(model["metrics"], model["rows"])
+
+
+def centre_correction(metrics: Mapping[str, float | None]) -> float | None:
+    """Return the factor for the loss at the centre, if the run found ``target_std`` inflated for the centre's data."""
+    loss, corrected = metrics.get("loss"), metrics.get(_CORRECTED_LOSS)
+    return corrected / loss if loss and corrected else None
 
 
 def to_baseline(model: Evaluated, baseline: Evaluated) -> tuple[float, float] | None:
@@ -44,9 +47,9 @@ def target_std(model: Evaluated) -> float:
     return float(model.get("loss_unit", {}).get("target_std", 1))
 
 
-def inflation_warning(model: Evaluated) -> str:
+def inflation_warning(factor: float) -> str:
     """Explain a ``correction`` above 1."""
     return (
-        f"the model's target_std is {target_std(model):.3g}, {correction(model) ** 0.5:.1f} times that of the "
-        "evaluation targets, so the gate divides its loss by their variance; check the training targets for outliers"
+        f"the model's target_std is {factor**0.5:.1f} times that of the evaluation targets, "
+        "so the gate divides its loss by their variance; check the training targets for outliers"
     )

@@ -149,8 +149,10 @@ def _verdict(
     if where == "against" and len(models) < 2:
         return dataclasses.replace(failed, holds=True, words=NO_BASELINE)
     factor = _units.correction(models[0]) if name == "loss" and models else 1.0
+    if (where, name) == ("centre", "loss") and not model.app:
+        factor = _units.centre_correction(model.metrics.get("centre", {})) or factor
     if factor > 1:
-        failed = dataclasses.replace(failed, warnings=(_units.inflation_warning(models[0]),))
+        failed = dataclasses.replace(failed, warnings=(_units.inflation_warning(factor),))
     if where == "centre":
         setting = "the strategy's evaluate_fn" if model.app else "evaluation.centre_every"
         value = _metric_value(model.metrics.get("centre", {}), name, f"was not measured at the centre, see {setting}")

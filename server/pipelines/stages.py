@@ -130,7 +130,12 @@ class Stages:
         model = plan.load_model(self._session, self._home, execution.model)
         # A new model is evaluated at the sites that trained it. A monitored one follows the pipeline's labels.
         labels = config.sites if config.model else {}
-        runs = plan.plan(self._gate(), model, self._baseline(), sites=() if labels else None, unattended=True)
+        sites: tuple[str, ...] | None = () if labels else None
+        gate = self._gate()
+        if not config.model and (gate.worst_site or gate.min_sites):
+            # The training has left out any site that did not report the dataset at its start.
+            labels, sites = config.sites, self._run_config().round.sites
+        runs = plan.plan(gate, model, self._baseline(), sites=sites, unattended=True)
         for role, query in runs.items():
             self._submit(query, role, labels)
         if not runs:
@@ -175,6 +180,14 @@ class Stages:
     def _missing_sites(self) -> str:
         checks = json.loads(self._execution.verdict or "[]")
         return lacking(site for check in checks for site in check.get("missing_sites", ()))
+
+    def _lacks_needed_site(self) -> bool:
+        """Whether a threshold that needs sites has failed without some, so that the same data may pass later."""
+        return any(
+            check["where"] in ("worst_site", "votes") or self._gate().min_sites
+            for check in json.loads(self._execution.verdict or "[]")
+            if check.get("missing_sites") and not check["holds"]
+        )
 
     def _gated_aliases(self) -> dict[str, int | None]:
         return dict(json.loads(self._execution.gate_plan or "{}").get("aliases", {}))
@@ -226,8 +239,7 @@ class Stages:
             self._record("pipeline.waiting_for_release", model=execution.model, reason=execution.reason)
 
     def _finish(self, state: str, reason: str, *, suspends: bool = False) -> None:
-        # After a rejection without some sites, the same data is worth another attempt.
-        if state == "succeeded" or (state == "rejected" and not self._missing_sites()):
+        if state == "succeeded" or (state == "rejected" and not self._lacks_needed_site()):
             self._keep_counts()
         reason = printable(reason, MAX_REASON_CHARS)
         pipelines.finish_execution(self._session, self._execution, state, reason, now_s=self._now_s, suspends=suspends)

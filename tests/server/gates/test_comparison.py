@@ -21,6 +21,7 @@ from fl.tasks import comparison, registry
 from fl.tasks.base import Site
 from fl.tasks.personalisation.site import evaluate
 from fl.workflows import standardisation
+from fl.workflows.central_evaluation import centre_evaluation
 from server.gates import _preflight, plan, verdicts
 from server.gates.queries import TrainedModel
 from server.settings.gate import Gate
@@ -277,6 +278,24 @@ def test_outliers_that_inflate_the_unit_of_the_loss_pass_no_threshold_and_no_vot
     back = verdicts.judge(gate, good.row, federation.results(gate, good, bad, secagg=secagg))
     assert all(one.holds for one in back)
     assert back[0].found == pytest.approx(squared_error(good) / variance, rel=1e-4)
+
+
+@pytest.mark.variant
+@pytest.mark.parametrize("in_hours", [0, 10])
+def test_outliers_that_inflate_the_unit_of_the_loss_pass_no_threshold_at_the_centre(tmp_path, in_hours):
+    test, days = stays(1), stays(2, in_hours).days
+    test.to_csv(tmp_path / "test.csv", index=False)
+    model = trained(1, STAYS | {"centre": str(tmp_path / "test.csv")}, evaluation={"centre_every": 1})
+    at_centre = centre_evaluation(RunConfig.from_dict(model.run_file))
+    at_centre.amend({"target_mean": float(days.mean()), "target_std": float(days.std())})
+    _, metrics = at_centre({"0.weight": np.float32([[2 / days.std()]]), "0.bias": np.float32([0])})
+    assert set(metrics) == {"loss", "mae", *["corrected_loss"] * bool(in_hours)}
+    assert metrics["loss"] < 0.5
+    model.row.metrics["centre"] = metrics
+    (verdict,) = verdicts.judge(Gate(centre={"loss": {"at_most": 0.5}}), model.row, {})
+    error = (((test.age - 50) / 15 + days.mean() - test.days) ** 2).mean()
+    assert verdict.found == pytest.approx(error / (test.days.var(ddof=0) if in_hours else days.var()), rel=1e-4)
+    assert (verdict.holds, len(verdict.warnings)) == ((False, 1) if in_hours else (True, 0))
 
 
 @pytest.mark.variant

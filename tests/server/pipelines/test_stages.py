@@ -17,7 +17,7 @@ from server.retention import policy
 from server.settings.retention import RetentionConfig
 from server.store import audit
 from server.store.backends import VARIABLE
-from server.store.tables import Rollout
+from server.store.tables import Rollout, Site
 from tests.support import members
 from tests.support.pipelines import ADA, COMPARES, PASSES, PROJECT, ROOT, RUN, Centre
 from tests.support.rounds.working import WorkingSites
@@ -83,6 +83,26 @@ def test_worst_site_needs_an_enrolled_site_that_is_offline_unless_min_sites_allo
     assert rejected.reason.endswith("must be at least 0.8 with 3 sites (min_sites); the verdict lacks cork")
     centre.apply(**FULL | {"gate": gate | {"min_sites": 2}}, run=run)
     assert centre.execute().reason == "model 2 was promoted to production; the verdict lacks cork"
+
+
+def test_worst_site_needs_a_site_that_reported_no_dataset_when_the_training_started(centre):
+    for site in (*centre.sites, "cork"):
+        members.join(centre.centre, site)
+        with centre.store.write() as session:
+            report = json.dumps({"datasets": [{"name": "wards"}] * (site != "cork")})
+            session.query(Site).filter_by(id=site).one().report = report
+    run = RUN | {"run": RUN["run"] | {"dataset": "wards"}, "round": {"rejoin_s": 0}}
+    centre.apply(run=run, gate={"worst_site": PASSES["sites"]}, promote="production")
+    assert centre.execute().reason.endswith("with 3 sites (min_sites); the verdict lacks cork")
+    assert centre.alias() is None
+
+
+def test_a_missing_site_that_the_gate_does_not_need_does_not_repeat_a_rejected_training(centre):
+    for site in (*centre.sites, "cork"):
+        members.join(centre.centre, site)
+    centre.apply(**FULL | {"gate": {"sites": {"loss": {"at_most": 0}}}})
+    assert centre.execute().reason.endswith("must be at most 0; the verdict lacks cork")
+    assert centre.execute().state == "skipped"
 
 
 def test_a_pipeline_without_training_records_the_deployed_models_accuracy(centre):
