@@ -6,7 +6,6 @@ receives the current function, and then the caller's arguments.
 
 from __future__ import annotations
 
-import collections
 import dataclasses
 import datetime
 import importlib
@@ -207,22 +206,20 @@ def _forwarded(part: str, name: str) -> property:
 _credentials = _forwarded("masking", "credentials")
 
 
+class _Capabilities(dict[str, frozenset[str]]):
+    """Has none for a site that the caller marked as ready. ``dataclasses.asdict`` cannot copy a ``defaultdict``."""
+
+    def __missing__(self, site: str) -> frozenset[str]:
+        return frozenset()
+
+
+@dataclasses.dataclass
 class Answers(Participation):
     """Also holds each site's answer and the receipt of the last sum. Use ``fl.workflows.analytics.Participation``."""
 
-    def __init__(
-        self,
-        ready: dict[str, Mapping[str, Any]] | None = None,
-        without: dict[str, str] | None = None,
-        sites: tuple[str, ...] = (),
-        each: dict[str, I64] | None = None,
-        receipt: bytes = b"",
-        *,
-        capabilities: dict[str, frozenset[str]] | None = None,
-    ) -> None:
-        known = collections.defaultdict(frozenset[str], capabilities or {})
-        super().__init__({} if ready is None else ready, {} if without is None else without, sites, known)
-        self.each, self.receipt = {} if each is None else each, receipt
+    each: dict[str, I64] = dataclasses.field(default_factory=dict)
+    receipt: bytes = b""
+    capabilities: dict[str, frozenset[str]] = dataclasses.field(default_factory=_Capabilities, kw_only=True)
 
 
 class Measuring(Analytics):
@@ -299,7 +296,8 @@ def _read_dicom(current: Callable[..., Any], path: Path, window: tuple[float, ..
     if not isinstance(scan, np.ndarray):
         is_grey = scan.values_HWC.shape[2] == 1
         levels = scan.levels(window or None, path)[..., 0] if is_grey else scan.levels(None, path)
-        scan = np.rint(levels).astype(np.uint8)
+        # The earlier reader rounded before it inverted.
+        scan = (255 - np.rint(255 - levels) if scan.is_inverted else np.rint(levels)).astype(np.uint8)
     return Image.fromarray(scan)
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import dataclasses
 import subprocess
 import sys
 from pathlib import Path
@@ -89,6 +90,14 @@ def test_positional_fields_keep_the_meaning_that_each_release_gave_them(name, ar
     assert {field: getattr(made, field) for field in expected} == expected
 
 
+def test_answers_are_copied_and_compared_with_all_their_fields():
+    cls = resolve_name("fl.rounds.measure:Answers")
+    answers = dataclasses.replace(cls(each={"a": 1}, receipt=b"r"), ready={"a": {}})
+    assert dataclasses.asdict(answers).items() >= {"each": {"a": 1}, "receipt": b"r"}.items()
+    assert answers != cls(ready={"a": {}})
+    assert answers.legacy_sites() == ["a"]
+
+
 def test_the_twelfth_field_of_a_run_state_is_its_waits_or_its_sums():
     state, first = resolve_name("fl.rounds.state:RunState"), [None] * 11
     waits = {"a": object.__new__(resolve_name("fl.journal.events:SiteWaits"))}
@@ -107,11 +116,14 @@ def test_the_readers_take_their_old_arguments(tmp_path):
     assert (pictures.passed_over, pictures.others) == ({"pdf": 2}, "2 pdf")
 
 
-@pytest.mark.parametrize(("window", "expected"), [((0, 1020), [0, 25, 255, 255]), (None, [0, 6, 64, 255])])
-def test_the_old_dicom_reader_returns_a_windowed_image(tmp_path, window, expected):
+@pytest.mark.parametrize(
+    ("kind", "window", "expected"),
+    [(2, (0, 1020), [0, 25, 255, 255]), (2, None, [0, 6, 64, 255]), (1, (-100, 900), [229, 204, 0, 0])],
+)
+def test_the_old_dicom_reader_returns_a_windowed_image(tmp_path, kind, window, expected):
     data = resolve_name("pydicom:Dataset")()
     data.SOPClassUID = "1.2.840.10008.5.1.4.1.1.7"
-    data.set_pixel_data(np.array([[0, 100, 1020, 4095]], np.uint16), "MONOCHROME2", 12)
+    data.set_pixel_data(np.array([[0, 100, 1020, 4095]], np.uint16), f"MONOCHROME{kind}", 12)
     data.save_as(tmp_path / "a.dcm", enforce_file_format=True)
     image = resolve_name("fl.tasks.dicom:read")(tmp_path / "a.dcm", window)
     assert (image.mode, np.asarray(image).tolist()) == ("L", [expected])

@@ -19,7 +19,7 @@ from server import web
 from server.notifications.conditions import current_conditions
 from server.registry import presence
 from server.registry.sites import Registry
-from server.store.tables import Failure, Request, Site, Token
+from server.store.tables import Event, Failure, Request, Site, Token
 from server.views import condition, fleet, site_status
 from tests.support import members, rooms
 
@@ -104,6 +104,7 @@ def fill(store, now_s):
             *rooms.a_certificate(number["expired"], left_days=-1),
             *rooms.a_certificate(number["renewing"], left_days=2.2),
             Token(id="t", site=number["approve"], **token),
+            Event(site=number["approve"], at_s=now_s, what="asked", words="keys K7.Q"),
             Request(
                 token="t",
                 site=number["approve"],
