@@ -15,6 +15,7 @@ from fl.journal.event_log import load_state
 from tests.support import ending_app
 from tests.support.control_room import Room
 from tests.support.uploads import needs_confinement
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(900), needs_confinement]
 
@@ -104,3 +105,12 @@ def test_the_exit_that_flower_makes_on_a_signal_does_not_complete_the_run(room, 
     _, name = start(room, ending_app.write(tmp_path / "app"), f'code="fit(lambda n: {once})"', is_uploaded=False)
     state = load_state(room.home.runs / name)
     assert (state.status, state.sessions, state.committed_rounds) == ("completed", 2, 3)
+
+
+@pytest.mark.variant
+@pytest.mark.parametrize("is_uploaded", [False, True])
+def test_an_exit_handler_can_write_next_to_the_source(room, tmp_path, is_uploaded):
+    code = "import atexit; atexit.register(Path(__file__).with_name('history').touch)"
+    _, name = start(room, ending_app.write(tmp_path / "app"), f'code="{code}"', is_uploaded=is_uploaded)
+    files = room.home.runs / name / FILES
+    wait_until(lambda: [path.name for path in files.glob("_app/*")] == ["history"])

@@ -21,6 +21,8 @@ from fl.system.files import storage_error
 
 APP, HOME = "_app", "_home"
 """Subdirectories of the run's files: the copy, and the home directory of an uploaded app."""
+_UNPACKED = ".unpacked"
+"""Written after the copy. A newer file is output, even if the bundle has the same result from an earlier run."""
 
 
 def serve(bundle: bytes, directory: Path, grid: Grid, context: Context) -> Context:
@@ -28,6 +30,7 @@ def serve(bundle: bytes, directory: Path, grid: Grid, context: Context) -> Conte
     try:
         with zipfile.ZipFile(io.BytesIO(bundle)) as archive:  # Flower's installer needs chmod
             archive.extractall(directory)
+        (directory / _UNPACKED).write_bytes(b"\n")
     except OSError as err:
         raise storage_error(directory, err) from err
     reference = apps.read_project(directory).serverapp
@@ -41,9 +44,14 @@ def serve(bundle: bytes, directory: Path, grid: Grid, context: Context) -> Conte
 
 
 def remove_sources(bundle: bytes, files: Path) -> None:
-    """Delete the unchanged files of the copy after the app has ended, so that only its output remains."""
+    """Delete the untouched files of the copy after the app has ended, so that only its output remains."""
     directory = files.resolve() / APP
     folders = {files.resolve() / HOME}
+    unpacked_ns = -1
+    with contextlib.suppress(OSError):
+        if not directory.is_symlink():
+            unpacked_ns = (directory / _UNPACKED).lstat().st_mtime_ns
+            (directory / _UNPACKED).unlink()
     with zipfile.ZipFile(io.BytesIO(bundle)) as archive:
         for member in archive.infolist():
             path = directory / member.filename
@@ -51,7 +59,9 @@ def remove_sources(bundle: bytes, files: Path) -> None:
                 continue
             folders.update(folder for folder in path.parents if folder.is_relative_to(directory))
             with contextlib.suppress(OSError):
-                if path.stat().st_size == member.file_size and path.read_bytes() == archive.read(member):
+                found = path.stat()
+                is_untouched = found.st_mtime_ns <= unpacked_ns and found.st_size == member.file_size
+                if is_untouched and path.read_bytes() == archive.read(member):
                     path.unlink()
     for folder in sorted(folders, reverse=True):
         with contextlib.suppress(OSError):  # it contains output

@@ -169,6 +169,11 @@ class _Supervisor:
             quotas.clear(self._directories[0])
             raise self._disk_error()
         outcome = self._errors[0] if self._errors else self._service.outcome
+        if status is None and not self._errors and outcome is not None:
+            sys.stdout.write(
+                f"warning: the app's process was killed {EXIT_TIMEOUT_S:g} s after its ServerApp ended, so its files "
+                "may be incomplete; wait for its threads before the ServerApp returns\n"
+            )
         if isinstance(outcome, RecordDict):
             return outcome
         if outcome is not None:

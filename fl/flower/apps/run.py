@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import os
 import socket
-import threading
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
@@ -88,16 +88,17 @@ def run_with_journal(
 def _run_here(
     grid: Recorder, context: Context, directory: Path, secret: bytes, call: Callable[[Grid, Context], Context] | None
 ) -> Context:
-    """Run the app in this process. If it fails, its source stays, because Flower logs the traceback later."""
+    """Run the app in this process. Its source stays until its threads and exit handlers have finished."""
     bundle, files = (directory / app_run.BUNDLE).read_bytes(), directory / app_run.FILES
     os.chdir(files)
     call = call or functools.partial(_app_copy.serve, bundle, files / _app_copy.APP)
-    threads = set(threading.enumerate())
-    with handling_exit():
-        context = process.run_app(grid, context, secret, call)
-    if all(thread.daemon or thread in threads for thread in threading.enumerate()):  # or one may still be saving
-        _app_copy.remove_sources(bundle, files)
-    return context
+    atexit.register(_app_copy.remove_sources, bundle, files)
+    try:
+        with handling_exit():
+            return process.run_app(grid, context, secret, call)
+    except BaseException:
+        atexit.unregister(_app_copy.remove_sources)  # a restarted process may be using the source by then
+        raise
 
 
 def _permitted_sites(directory: Path, submitted: Collection[str] | None) -> Callable[[], Collection[str] | None]:

@@ -492,6 +492,24 @@ def test_files_next_to_the_source_and_in_the_home_directory_outlast_a_failure(tm
 
 
 @confined
+def test_output_that_equals_a_bundled_file_is_kept(tmp_path):
+    body = """
+        path = Path(__file__)
+        time.sleep(0.05)  # file times advance in ticks
+        path.write_bytes(path.read_bytes())
+    """
+    run(tmp_path, body)
+    assert [path.name for path in (tmp_path / "run" / FILES / "_app").iterdir()] == ["server.py"]
+
+
+@confined
+def test_the_log_says_that_a_thread_was_killed_after_the_app_returned(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("fl.flower.apps.confined.EXIT_TIMEOUT_S", 0.1)
+    run(tmp_path, "threading.Thread(target=threading.Event().wait).start()")
+    assert "its files may be incomplete" in capsys.readouterr().out
+
+
+@confined
 def test_the_app_dies_with_its_parent(tmp_path):
     directory = new_run(tmp_path / "run", bundle_of("print('running'); time.sleep(600)"))
     code = f"""
