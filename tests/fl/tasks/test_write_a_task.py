@@ -53,7 +53,7 @@ def test_the_guide_names_every_built_in_task_and_every_default():
     defaults = [name for name in vars(Task) if not name.startswith("_") and name not in Task.__abstractmethods__]
     defaults = [name for name in defaults if f"Task.{name}" not in RENAMED_MEMBERS["fl.tasks.base"]]
     assert defaults
-    assert all(f"`{name}(" in GUIDE for name in defaults)
+    assert all(f"`{name}{'(' * callable(getattr(Task, name))}" in GUIDE for name in defaults)
 
 
 def test_the_guide_states_the_defaults_of_training():

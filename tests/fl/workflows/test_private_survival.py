@@ -115,8 +115,9 @@ def test_noise_and_blank_rows_are_reported_instead_of_being_shown_as_curves():
     task, data = create(BY_STAGE | {"categories": {"stage": [0, 1, 2, 3]}}), patients()
     found = noisy(task, data, 2.0, blank=300)
     assert [group["rows"] is None for group in found["tables"]["groups"]] == [False, False, False, True]
-    assert "The group 3 has no curve" in found["notes"][1]
-    assert "There are about" in found["notes"][2]
+    assert "The event is died" in found["notes"][1]
+    assert "The group 3 has no curve" in found["notes"][2]
+    assert "There are about" in found["notes"][3]
     with pytest.raises(RunError, match="the noise hides the rows"):
         noisy(task, data, 100.0)
     with pytest.raises(RunError, match="most rows have a missing or invalid"):

@@ -224,8 +224,9 @@ def test_each_step_of_a_sites_lifecycle_is_audited(actions):
 def test_an_operator_approves_with_the_fingerprint_only(tmp_path):
     actions = Actions(members.make_centre(tmp_path / "home", approval="operator"))
     reply = members.ask(actions.registrar, actions.sites.invite(ADA, "north"), members.make_keys())
-    with pytest.raises(ConfigError, match="not 00:00"):
+    with pytest.raises(ConfigError, match="other keys than 00:00") as refused:
         actions.sites.approve(ADA, "north", "00:00")
+    assert reply.fingerprint not in f"{refused.value} {refused.value.hint}"
     actions.sites.approve(ADA, "north", reply.fingerprint)
     assert [action for action, _, _ in rows(actions)] == ["site.add", "site.ask", "site.approve"]
     reply = members.ask(actions.registrar, actions.sites.invite(ADA, "south"), members.make_keys())

@@ -145,9 +145,9 @@ def test_the_real_older_release_opens_the_backup_and_the_copy(new_database, tmp_
 
     new_database()
     page = (old_release.ROOT / "docs/how-to/back-up-and-restore.md").read_text()
-    sqlite, postgres = re.findall(r"```sh\n(.*?)```", page.partition("## Upgrade, and go back")[2], re.DOTALL)[:2]
-    script = sqlite if Path("centre/store.db").exists() else postgres.replace("python", old)
-    subprocess.run(["sh", "-ec", script], cwd="centre", check=True)
+    sqlite, postgres = re.findall(r"```\w+\n(.*?)```", page.partition("## Upgrade, and go back")[2], re.DOTALL)[:2]
+    argv = ["sh", "-ec", sqlite] if Path("centre/store.db").exists() else [old, "-c", postgres]
+    subprocess.run(argv, cwd="centre", check=True)
     assert "north" in fl(old, "site", "list")
 
     new_database()

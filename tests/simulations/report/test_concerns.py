@@ -33,8 +33,10 @@ def with_run(trial: Trial, **changed: object) -> Trial:
     )
 
 
-def test_a_healthy_sweep_has_no_problems(sweep: Path) -> None:
-    assert reported(*find(sweep).trials) == []
+def test_the_only_problem_of_a_healthy_sweep_is_a_seed_that_draws_no_attacker(sweep: Path) -> None:
+    (concern,) = concerns(compare(find(sweep)))
+    assert concern.what.startswith("strategy-fedadam_seed-2, strategy-fedavg_seed-2: ")
+    assert concern.why.startswith("hostile.0 has no effect")
 
 
 def test_a_run_that_cannot_be_read_is_named(trial: Trial) -> None:
