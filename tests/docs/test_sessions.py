@@ -367,7 +367,7 @@ def test_tabular_training_analytics_and_the_model_registry_work_as_the_pages_say
     session.names |= {"20261126-121541-digits": run.name, " 12 ": " 1 ", " run.toml": " examples/tabular/run.toml"}
     mlflow = [] if importlib.util.find_spec("mlflow") else ["fl run export 20261126-121541-digits --to mlflow"]
     session.follow(REPORTS[0], without=["fl report", *mlflow])
-    (gate,) = (text for _, name, text in pages.blocks(QUESTIONS[1]) if name == "gate.toml")
+    gate = next(text for _, name, text in pages.blocks(QUESTIONS[1]) if name == "gate.toml")
     (session.directory / "gate.toml").write_text(gate)
     session.prepare("fl model promote 1 production")
     for page in (*QUESTIONS, ORGANISE, FORECAST):
