@@ -63,7 +63,6 @@ def folder(tmp_path_factory):
     return found
 
 
-@pytest.mark.variant
 @settings(seeded, max_examples=8, phases=[Phase.explicit, Phase.generate])
 @given(st.lists(TEXT, min_size=30, max_size=90))
 @example(ODD)
@@ -130,7 +129,6 @@ def test_a_spreadsheet_reads_every_cell_as_text(cells):
     assert not [cell for cell in row if cell.startswith(("=", "+", "-", "@", "\t", "\r", "\n"))]
 
 
-@pytest.mark.variant
 @settings(seeded, max_examples=10)
 @given(name=TEXT.filter(lambda text: "\0" not in text and 0 < len(text) <= 64))
 @example(name='F1 "macro" \\ {a="b"}\nfedfleet_up 0')
@@ -143,7 +141,6 @@ def test_prometheus_reads_the_name_that_a_task_gave_its_metric(room, name):
     assert [(sample.labels["metric"], sample.value) for sample in found] == [(name, 0.5)]
 
 
-@pytest.mark.variant
 @settings(seeded, max_examples=10)
 @given(st.sets(TEXT, min_size=1))
 @example({*ODD, "F1 (macro)"})

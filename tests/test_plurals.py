@@ -4,8 +4,6 @@ import ast
 import re
 from pathlib import Path
 
-import pytest
-
 ROOT = Path(__file__).parents[1]
 NOUNS = (
     "sites|owners|replies|runs|rounds|rows|columns|files|examples|images|hosts|days|times|attempts|requests|errors|"
@@ -122,7 +120,6 @@ def fixed_plurals():
                     yield f"{path.relative_to(ROOT)}: {expression} {noun}", line
 
 
-@pytest.mark.variant
 def test_no_count_is_followed_by_a_fixed_plural():
     found = [f"{place}, line {line}" for place, line in fixed_plurals() if place not in ALLOWED]
     assert not found, "use fl.system.text.counted, or add the place to ALLOWED"

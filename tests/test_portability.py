@@ -77,7 +77,6 @@ def test_the_limit_of_open_files_is_raised_even_if_the_hard_limit_is_refused(mon
     assert accepted == [10_240]
 
 
-@pytest.mark.variant
 def test_a_secure_simulation_and_its_report(tmp_path):
     shorter = ["--set", "run.rounds=2", "--set", "population.sites=4"]
     (tmp_path / "run.toml").write_text('[task]\nname = "digits"\n[secagg]\n')
@@ -87,21 +86,18 @@ def test_a_secure_simulation_and_its_report(tmp_path):
     assert "digits" in (tmp_path / "report.html").read_text()
 
 
-@pytest.mark.variant
 def test_a_sweep_in_several_processes(tmp_path):
     (tmp_path / "run.toml").write_text('[task]\nname = "digits"\n[run]\nrounds = 1\n[sweep]\nseeds = [1, 2]\n')
     fl("sim", "sweep", "run.toml", "--jobs", "2", "--out", "a", cwd=tmp_path)
     assert len(list(tmp_path.glob("a/**/rounds/0001/model.safetensors"))) == 2
 
 
-@pytest.mark.variant
 def test_a_pool_of_workers(tmp_path):
     (tmp_path / "run.toml").write_text('[task]\nname = "digits"\n[run]\nrounds = 1\n')
     fl("sim", "run", "run.toml", "--mode", "pool", "--workers", "2", "--out", "a", cwd=tmp_path)
     assert (tmp_path / "a/rounds/0001/model.safetensors").is_file()
 
 
-@pytest.mark.variant
 def test_a_flower_app(tmp_path):
     app = ROOT / "examples/legacy_app"
     fl("sim", "run", app, "--sites", "2", "--out", "a", cwd=tmp_path)

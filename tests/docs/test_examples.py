@@ -34,7 +34,6 @@ def test_every_example_is_run():
     assert {path.parent.name for path in EXAMPLES.glob("*/run.toml")} == {*REACHED, *elsewhere}
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("name", REACHED)
 def test_an_example_learns(name, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", sys.path.copy())
@@ -64,7 +63,6 @@ def test_example_tables_match_the_output_of_their_script(tmp_path, example, name
     assert filecmp.cmpfiles(EXAMPLES / example, tmp_path, names, shallow=False) == (names, [], [])
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_head_learns_on_a_frozen_resnet_also_with_differential_privacy(tmp_path, monkeypatch):
     pretrained("microsoft/resnet-50")

@@ -14,18 +14,15 @@ from fl.strategies.registry import STRATEGIES
 from tests.support import pages
 
 
-@pytest.mark.variant
 def test_the_generated_parts_are_fresh():
     assert not make_reference.stale(), "run python docs/make_reference.py"
 
 
-@pytest.mark.variant
 def test_a_change_of_the_code_makes_a_page_stale(monkeypatch):
     monkeypatch.setitem(make_reference.FIELDS, "site", "something else")
     assert [path.name for path in make_reference.stale()] == ["journal.md"]
 
 
-@pytest.mark.variant
 def test_an_event_field_without_a_meaning_is_refused(monkeypatch):
     monkeypatch.delitem(make_reference.FIELDS, "site")
     with pytest.raises(ValueError, match=r"describe these in FIELDS of .*: site"):

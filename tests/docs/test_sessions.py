@@ -95,7 +95,7 @@ def session(request, tmp_path, tmp_path_factory, monkeypatch):
     opened.end()
 
 
-also_installed = pytest.mark.parametrize("where", ["clone", pytest.param("package", marks=pytest.mark.slow)])
+also_installed = pytest.mark.parametrize("where", ["clone", "package"])
 
 
 @pytest.fixture
@@ -133,7 +133,6 @@ def test_every_page_with_a_command_is_tested():
     assert {page for page in pages.pages() if any(is_for_here(command) for command, _ in steps(page))} == typed
 
 
-@pytest.mark.variant
 def test_the_quickstart_simulates_a_run_and_writes_its_report(session):
     (run_file,) = pages.fences(QUICKSTART, "toml")
     (session.directory / "quickstart.toml").write_text(run_file)
@@ -142,14 +141,12 @@ def test_the_quickstart_simulates_a_run_and_writes_its_report(session):
     assert (session.directory / "runs/quickstart/rounds/0003/model.safetensors").is_file()
 
 
-@pytest.mark.slow
 def test_models_are_personalised_and_exported_as_the_page_says(session):
     shutil.copytree(pages.ROOT / "examples/personalised", session.directory / "examples/personalised")
     session.follow(PERSONALISE)
     assert (session.directory / "site-1.onnx").is_file()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_baselines_are_compared_as_the_page_says(session):
     shutil.copytree(pages.ROOT / "examples/baselines", session.directory / "examples/baselines")
@@ -158,7 +155,6 @@ def test_baselines_are_compared_as_the_page_says(session):
     assert session.python(program).startswith("0.89")
 
 
-@pytest.mark.variant
 def test_a_model_is_exported_and_predicts_as_the_page_says(session):
     shutil.copytree(pages.ROOT / "examples/patients", session.directory / "examples/patients")
     (session.directory / "visits.csv").write_text(pages.fences(PREDICT, "csv")[0])
@@ -169,7 +165,6 @@ def test_a_model_is_exported_and_predicts_as_the_page_says(session):
     assert (session.directory / "scores.csv").read_text().startswith("patient_id,label,")
 
 
-@pytest.mark.variant
 @pytest.mark.skipif(not (shutil.which("curl") and shutil.which("openssl")), reason="needs curl and openssl")
 def test_a_model_is_served_as_the_page_says(session, monkeypatch):
     monkeypatch.setenv("no_proxy", "*")
@@ -185,7 +180,6 @@ def test_a_model_is_served_as_the_page_says(session, monkeypatch):
     assert session.python(program.replace(":8080", f":{plain}")).startswith("[1 0]")
 
 
-@pytest.mark.variant
 def test_the_egress_log_is_reviewed_as_the_page_says(session):
     home = egress.make_home(session.directory / ".fedfleet/site")
     egress.send_private(home, 2)
@@ -211,7 +205,6 @@ def test_a_task_is_written_and_checked_as_the_page_says(session, where):
     session.follow(page)
 
 
-@pytest.mark.variant
 def test_a_study_is_reviewed_and_signed_as_the_page_says(session):
     home = approvals.a_home(session.directory / ".fedfleet/site", pages.fences(APPROVALS, "toml")[0])
     shutil.copytree(pages.ROOT / "examples/own_task", session.directory, dirs_exist_ok=True)
@@ -224,7 +217,6 @@ def test_a_study_is_reviewed_and_signed_as_the_page_says(session):
     session.follow(APPROVALS)
 
 
-@pytest.mark.variant
 def test_a_served_model_is_monitored_and_rolled_back_as_the_page_says(session, monkeypatch):
     from tests.support.serving_site import ServingSite
 
@@ -253,7 +245,6 @@ def test_a_table_is_checked_as_the_page_says(session):
     session.follow(TABLES, without=["fl up", "fl run"])
 
 
-@pytest.mark.slow
 def test_flower_apps_are_simulated_as_the_page_says(session):
     session.copy("flower_app")
     session.copy("legacy_app")
@@ -261,7 +252,6 @@ def test_flower_apps_are_simulated_as_the_page_says(session):
     assert (session.directory / "final_model.pt").is_file()
 
 
-@pytest.mark.slow
 def test_a_rare_class_is_found_as_the_page_says(session):
     session.copy("rare_class")
     session.follow(RARE)
@@ -283,7 +273,6 @@ def test_a_policy_allows_what_the_page_says(session, where):
     session.follow(POLICY, before=before)
 
 
-@pytest.mark.variant
 @also_installed
 def test_reports_are_written_as_the_pages_say(session, where):
     for directory, seed in {"digits": 1, "sweep/one": 1, "sweep/two": 2}.items():
@@ -315,7 +304,6 @@ def test_a_centre_does_what_its_pages_say(session):
     )
 
 
-@pytest.mark.variant
 def test_a_centre_is_restored_and_confirmed_as_the_page_says(session):
     home = members.copy_home(session.directory / ".fedfleet/server")
     with contextlib.closing(Registrar(home)) as centre:
@@ -344,7 +332,6 @@ def test_a_federation_on_this_computer_does_what_the_tutorials_say(session):
     session.python(pages.fences(FEDERATION[0], "python")[0].replace(shown, session.names[shown]))
 
 
-@pytest.mark.slow
 def test_strategies_compare_as_the_page_says(session):
     page = "docs/how-to/choose-a-strategy.md"
     session.copy("digits")
@@ -437,7 +424,6 @@ def test_the_study_tutorial_ends_with_the_odds_ratios_of_the_pooled_data(session
         assert found.loc[term, "std_error"] == pytest.approx(pooled.bse[name], rel=1e-6)
 
 
-@pytest.mark.variant
 def test_the_custom_analysis_gives_the_correlations_of_the_pooled_data(session, monkeypatch):
     import pandas as pd
 
@@ -524,7 +510,6 @@ def test_monitoring_sign_in_and_enrolment_work_as_the_pages_say(postgres, collec
     )
 
 
-@pytest.mark.slow
 def test_a_bundle_is_built_as_the_pages_say(session, helm):
     """The chart and the signature are real; the downloads for hosts are placeholder files."""
     files = made.bundle_source(session.directory / "files").parent
@@ -536,7 +521,6 @@ def test_a_bundle_is_built_as_the_pages_say(session, helm):
         session.follow(page)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("page", CHARTS)
 def test_helm_renders_the_documented_install_command(session, helm, page):
     line = " && ".join(command for command, _ in steps(page) if command.startswith(("chart=", "helm upgrade")))
@@ -546,7 +530,6 @@ def test_helm_renders_the_documented_install_command(session, helm, page):
 
 
 @pytest.mark.federation
-@pytest.mark.variant
 @pytest.mark.timeout(1200)
 def test_a_language_model_is_fine_tuned_as_the_tutorial_says(session):
     pretrained("sentence-transformers/all-MiniLM-L6-v2")
@@ -557,7 +540,6 @@ def test_a_language_model_is_fine_tuned_as_the_tutorial_says(session):
     session.prepare("fl sim check examples/text/scenario.toml")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_chat_model_is_fine_tuned_as_the_page_says(session):
     pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")

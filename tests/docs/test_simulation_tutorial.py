@@ -27,7 +27,6 @@ def test_the_sweep_of_the_page_has_the_runs_of_its_table(file):
         assert f"\n{strategy}, over_selection {float(share):g} " in pages.read(PAGE)
 
 
-@pytest.mark.variant
 def test_the_python_of_the_page_runs(file, capsys):
     text = file.read_text().replace("rounds = 20", "rounds = 2")
     assert tomllib.loads(text)["run"]["rounds"] == 2

@@ -166,7 +166,6 @@ def test_a_run_resumes_after_the_whole_centre_is_killed(room, tmp_path):
     assert model_of(room.home.runs / name, 4) == undisturbed(room, RUN, tmp_path)
 
 
-@pytest.mark.slow
 def test_a_hung_executor_is_restarted(room):
     (stuck,) = room.pids("flower-superexec")
     os.kill(stuck, signal.SIGSTOP)
@@ -177,8 +176,6 @@ def test_a_hung_executor_is_restarted(room):
     assert room.pids("flower-superexec") != [stuck]
 
 
-@pytest.mark.chaos
-@pytest.mark.slow
 def test_processes_are_killed_at_random_during_twenty_rounds(tmp_path):
     chance, room = random.Random(20261126), Room(tmp_path)
     config = {**RUN, "run": {**RUN["run"], "rounds": 20}}

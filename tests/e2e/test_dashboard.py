@@ -18,7 +18,7 @@ from server.store.tables import User, WebSession
 from tests.support.browser import Watched, is_as_wide_as_the_screen, serious
 from tests.support.control_room import Room
 
-pytestmark = [pytest.mark.browser, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.browser, pytest.mark.federation, pytest.mark.timeout(600)]
 
 FILE = """\
 [run]
@@ -190,7 +190,6 @@ def test_a_promotion_is_audited_with_its_user(page, runs):
     assert download.value.suggested_filename.endswith(".safetensors")
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize("width", [360, 1280])
 def test_axe_finds_nothing_serious_and_nothing_is_wider_than_the_page(page, runs, scheme, width):

@@ -179,7 +179,7 @@ def test_without_a_federation_the_hint_shows_how_to_start_one(tmp_path):
 
 @pytest.mark.parametrize(
     "how",
-    [signal.SIGKILL, signal.SIGINT, pytest.param(signal.SIGHUP, marks=pytest.mark.variant)],
+    [signal.SIGKILL, signal.SIGINT, signal.SIGHUP],
     ids=lambda how: how.name,
 )
 def test_every_signal_cleans_up_and_the_state_directory_is_reusable(up, how):

@@ -12,7 +12,7 @@ from simulations import simulate
 from tests.support import flower_versions
 from tests.support.control_room import Room
 
-pytestmark = [pytest.mark.federation, pytest.mark.slow, pytest.mark.timeout(1000)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(1000)]
 
 RUN = {
     "run": {"name": "apart", "rounds": 2, "seed": 11},
@@ -38,7 +38,6 @@ def model_of(folder):
         return file.vector_P.tobytes()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("at", ["centre", "sites"])
 def test_a_run_across_two_versions_ends_with_the_model_of_its_simulation(tmp_path, other, at):
     room = Room(tmp_path, pythons=(other, sys.executable) if at == "centre" else (sys.executable, other))

@@ -38,7 +38,7 @@ def https(room, **options):
     return httpx.Client(base_url=room.url, verify=context, trust_env=False, timeout=120, **options)
 
 
-@pytest.fixture(params=["installed", pytest.param("other", marks=pytest.mark.variant)])
+@pytest.fixture(params=["installed", "other"])
 def flwr(request, room, tmp_path):
     """Bob's computer after ``flwr login``, with the centre's version of Flower or the other supported one."""
     try:
@@ -73,7 +73,6 @@ def test_an_app_is_submitted_followed_and_listed_with_the_documented_commands(ro
 
 
 @pytest.mark.parametrize("flwr", ["other"], indirect=True)
-@pytest.mark.variant
 def test_a_running_app_is_stopped(room, flwr):
     run_id = flwr.json("run", ".", CONNECTION, "--run-config", "rounds=100000")["run-id"]
     with room.client() as client:

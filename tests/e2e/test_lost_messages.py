@@ -15,7 +15,7 @@ from tests.e2e.test_control_room import model_of, undisturbed
 from tests.support import killed_superlink
 from tests.support.control_room import Room
 
-pytestmark = [pytest.mark.federation, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
 
 ROUNDS = 10
 # Fewer than the crashes per minute after which the supervisor gives up.

@@ -24,7 +24,7 @@ from tests.support.control_room import Room
 from tests.support.routes import SuperLinkMessages
 from tests.support.up import fl
 
-pytestmark = [pytest.mark.federation, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
 
 RUN = {
     "run": {"name": "mixed", "rounds": 2, "seed": 11},

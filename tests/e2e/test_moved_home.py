@@ -24,7 +24,7 @@ from tests.support.portability import like_macos
 from tests.support.stored_paths import occurrences
 from tests.support.up import FL, fl
 
-pytestmark = [pytest.mark.federation, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(1200)]
 
 HIDDEN = {
     "run": {"name": "hidden", "rounds": 1, "seed": 11},
@@ -75,7 +75,6 @@ def output_of(*words: str, home: Home) -> str:
     return done.stdout
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("store", ["sqlite", "postgresql"])
 def test_a_centre_resumes_after_a_restore_and_after_a_move(tmp_path, monkeypatch, request, store):
     databases = request.getfixturevalue("postgres") if store == "postgresql" else None

@@ -21,7 +21,7 @@ from tests.support.local_pods import LocalPods
 from tests.support.recovery import online_nodes
 from tests.support.up import FL, fl
 
-pytestmark = [pytest.mark.federation, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
 
 SITES = ("site-1", "site-2", "site-3")
 

@@ -18,7 +18,7 @@ from server.settings.gateway import GatewayConfig
 from server.settings.server import EnrolmentConfig, ServerConfig
 from tests.support.link.sites import Echo, wait
 
-pytestmark = [pytest.mark.federation, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
 
 LIFE_S = 42.0
 

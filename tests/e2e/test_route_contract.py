@@ -18,7 +18,7 @@ from tests.support.control_room import Room
 from tests.support.recovery import online_nodes
 from tests.support.routes import ROUTES, SuperLinkMessages
 
-pytestmark = [pytest.mark.federation, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
 
 APP = Path(__file__).parent / "apps" / "contract"
 SITES = ("site-1", "site-2")

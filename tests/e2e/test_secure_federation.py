@@ -24,7 +24,7 @@ from tests.support import gates
 from tests.support.up import FL, Up, fl, processes_of
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.federation, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
 
 APP = Path(__file__).parents[2] / "examples" / "secagg_app"
 RUN_FILE = """

@@ -15,7 +15,7 @@ from tests.support import artifacts
 from tests.support.up import FL, Up, fl, processes_of
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.federation, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
 
 RUN_FILE = '[run]\nrounds = 2\n[task]\nname = "digits"\nnetwork = "mlp"\n[round]\nmin_online = 2\n'
 SITES = ("site-1", "site-2")

@@ -17,7 +17,7 @@ from server.store.tables import Site
 from tests.support import gates
 from tests.support.control_room import Room
 
-pytestmark = [pytest.mark.federation, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
 
 SETTINGS = {"site-1": {}, "site-2": {"route": "superlink"}, "site-3": {}}
 SITES = ("site-1", "site-2")

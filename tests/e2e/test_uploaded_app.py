@@ -83,7 +83,6 @@ def test_an_uploaded_app_runs_confined_and_resumes_after_its_process_is_killed(r
         assert "the line has slope" in client.log(name).text
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("is_uploaded", [False, True])
 @pytest.mark.parametrize(("code", "reason", "value"), ending_app.ENDINGS)
 def test_an_app_that_exits_or_raises_ends_at_once_and_keeps_its_output(
@@ -107,7 +106,6 @@ def test_the_exit_that_flower_makes_on_a_signal_does_not_complete_the_run(room, 
     assert (state.status, state.sessions, state.committed_rounds) == ("completed", 2, 3)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("is_uploaded", [False, True])
 def test_an_exit_handler_can_write_next_to_the_source(room, tmp_path, is_uploaded):
     code = "import atexit; atexit.register(Path(__file__).with_name('history').touch)"

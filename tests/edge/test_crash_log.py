@@ -12,7 +12,6 @@ from tests.support.waiting import wait_until
 RESTART = Restart(first_delay_s=0.0, expected={"Exit Code: 305": "not authenticated yet"}, expected_delay_s=0.0)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("name", "script", "expected"),
     [

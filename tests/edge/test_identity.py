@@ -117,7 +117,6 @@ def test_a_stolen_certificate_without_its_key_does_not_get_in(centre, gateway, h
     assert caught.value.code() == grpc.StatusCode.UNAVAILABLE  # no handshake, so no connection
 
 
-@pytest.mark.variant
 def test_a_revoked_site_gets_the_reason_on_its_next_call(centre, gateway, home):
     join(centre, gateway, home)
     hello(home, gateway)
@@ -165,7 +164,6 @@ def test_without_a_certificate_there_is_no_connection(centre, gateway):
     assert caught.value.code() == grpc.StatusCode.UNAVAILABLE
 
 
-@pytest.mark.variant
 def test_a_gateway_of_another_ca_is_not_trusted(centre, gateway, home, tmp_path):
     other = members.make_centre(tmp_path / "other", approval="operator")
     with pytest.raises(UnreachableError, match="its certificate is not signed by the token's CA") as caught:
@@ -185,7 +183,6 @@ def test_a_long_expired_token_is_detected_by_the_site(centre, gateway, home):
         join(centre, gateway, home, token=token)
 
 
-@pytest.mark.variant
 def test_an_interrupted_join_resumes_with_the_same_keys(centre, gateway, home, monkeypatch):
     token = invite(centre.enrolment, "berlin")
 
@@ -223,7 +220,6 @@ def test_a_site_waits_for_its_operator(tmp_path, home):
         assert hello(home, port).site == "berlin"
 
 
-@pytest.mark.variant
 def test_the_keys_stay_when_a_site_joins_again_and_its_transport_key_is_new(centre, gateway, home):
     join(centre, gateway, home)
     before = {name: (home.path / name).read_bytes() for name in private_keys(home.path)}
@@ -233,7 +229,6 @@ def test_the_keys_stay_when_a_site_joins_again_and_its_transport_key_is_new(cent
     assert hello(home, gateway).site == "berlin"
 
 
-@pytest.mark.variant
 def test_a_revoked_site_replaces_all_keys(centre, gateway, home):
     join(centre, gateway, home)
     before = {name: (home.path / name).read_bytes() for name in private_keys(home.path)}
@@ -244,7 +239,6 @@ def test_a_revoked_site_replaces_all_keys(centre, gateway, home):
     assert hello(home, gateway).site == "berlin"
 
 
-@pytest.mark.variant
 def test_a_renamed_site_takes_its_new_id(centre, gateway, home):
     join(centre, gateway, home)
     home.site_file.write_text(home.site_file.read_text() + 'data_dir = "/data"\n')
@@ -413,7 +407,6 @@ def test_a_site_that_requires_signatures_installs_only_a_signed_policy(centre, g
     assert Policy.from_file(home.policy).version == 2
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("text", [None, "[limit]", SAFE_POLICY[:900]], ids=["missing", "invalid", "truncated"])
 def test_a_bad_policy_file_does_not_use_up_the_token(centre, gateway, home, tmp_path, text):
     token, file = invite(centre.enrolment, "berlin"), tmp_path / "ours.toml"

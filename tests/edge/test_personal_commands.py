@@ -56,7 +56,6 @@ def personal(capsys):
     return run
 
 
-@pytest.mark.variant
 def test_the_owners_evaluations_add_up_to_the_one_that_the_run_reported(finished, personal):
     directory, state = finished
     results = [personal("evaluate", site, "--simulation", directory, "--json")[1] for site in SITES]
@@ -76,7 +75,6 @@ def test_exported_models_share_the_body_and_have_their_own_heads(finished, perso
     assert not torch.equal(first[3].weight, second[3].weight)
 
 
-@pytest.mark.variant
 def test_the_onnx_file_predicts_like_the_personalised_model(finished, personal, tmp_path):
     pytest.importorskip("onnxscript")
     from fl.predict import load
@@ -114,7 +112,6 @@ def test_deleting_a_simulated_sites_model_keeps_the_others(journal, personal):
     assert [model["name"] for model in personal("list", "--simulation", journal, "--json")[1]] == ["site-2"]
 
 
-@pytest.mark.variant
 def test_a_custom_task_is_run_only_if_the_owner_names_its_code(personal, tmp_path):
     simulated(tmp_path / "run", f"{__name__}:CustomDigits", run={"rounds": 1})
     arguments = "evaluate", "site-1", "--simulation", tmp_path / "run"

@@ -116,7 +116,6 @@ def test_a_runs_name_cannot_drive_the_terminal(site):
     assert "\x1b" not in site.run("privacy")
 
 
-@pytest.mark.variant
 def test_recovery_restores_the_logged_total_and_resumes_work(site):
     site.train("first")
     site.roll_back(lambda: site.train("second"))
@@ -137,7 +136,6 @@ def test_a_rollback_does_not_erase_work_without_noise(site):
     assert site.train("study").failure is None
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("flags", [[], ["--only-private"]])
 def test_the_owner_states_the_total_if_only_the_centre_knows_of_the_loss(site, flags):
     ledger_guard.compare_with_centre(site.home, '{"charges": "3"}')

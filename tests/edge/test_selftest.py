@@ -18,7 +18,6 @@ def install(monkeypatch, *, cuda, driver):
     monkeypatch.setattr(torch.version, "cuda", cuda)
 
 
-@pytest.mark.variant
 def test_a_cpu_passes_with_a_warning_about_an_unused_gpu(monkeypatch, capsys):
     install(monkeypatch, cuda=None, driver="580.65")
     monkeypatch.setattr("fl.tasks.trainer.selftest.BATCH_SIZE", 4)

@@ -141,7 +141,6 @@ def test_vector_arrays_are_views_and_vector_of_copies_them():
 # --- writing ---
 
 
-@pytest.mark.variant
 @given(pieces=st.lists(st.integers(0, 700_000), max_size=8), seed=st.integers(0, 99))
 @settings(max_examples=25, deadline=None)
 def test_any_chunking_of_the_vector_writes_the_same_file(tmp_path_factory, pieces, seed):
@@ -295,7 +294,6 @@ def test_an_incomplete_file_is_refused_with_its_name(tmp_path, content, words):
     assert str(path) in str(info.value)
 
 
-@pytest.mark.variant
 @given(position=st.integers(0, 10_000), bit=st.integers(0, 7), cut=st.booleans())
 @settings(max_examples=200, deadline=None)
 def test_damage_is_refused_or_changes_the_digest(tmp_path_factory, position, bit, cut):

@@ -55,7 +55,6 @@ def test_an_error_is_one_json_document_where_json_was_asked_for(capfd: pytest.Ca
     assert facts["hint"]
 
 
-@pytest.mark.variant
 def test_verbose_adds_the_traceback_in_any_position(capfd: pytest.CaptureFixture[str]) -> None:
     assert cli.run(["report", "/nonexistent", "--verbose"]) == 2
     assert "Traceback" in capfd.readouterr().err
@@ -141,7 +140,6 @@ sys.exit(status or " ".join({"fastapi", "flwr", "sqlalchemy", "torch"} & sys.mod
 """
 
 
-@pytest.mark.variant
 def test_listing_runs_imports_no_slow_package(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", LISTING], cwd=tmp_path, capture_output=True, text=True, timeout=110)
     assert done.returncode == 0, done.stderr
@@ -155,7 +153,6 @@ sys.exit(status or " ".join(name for name in sys.modules if name.split(".")[0] i
 """
 
 
-@pytest.mark.variant
 def test_the_help_of_fl_imports_no_command_and_matches_their_summaries(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", HELP], cwd=tmp_path, capture_output=True, text=True, timeout=110)
     assert done.returncode == 0, done.stderr
@@ -179,7 +176,6 @@ sys.exit(fl.cli.run(["task", "list"]))
 """
 
 
-@pytest.mark.variant
 def test_introspection_finds_each_commands_options() -> None:
     def options(command: click.Command) -> dict[str, object]:
         return {"": sorted(it.opts for it in command.params)} | {
@@ -192,13 +188,11 @@ def test_introspection_finds_each_commands_options() -> None:
     assert options(known) == options(cli._command(cli._entries_for(["--help"])))
 
 
-@pytest.mark.variant
 def test_a_server_without_torch_has_all_its_commands() -> None:
     done = subprocess.run([sys.executable, "-c", SERVER_WITHOUT_TORCH], capture_output=True, text=True, timeout=110)
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("words", "offered"),
     [

@@ -91,7 +91,6 @@ def test_the_metrics_are_refused_with_differential_privacy():
         RunConfig.from_dict(tables)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("secagg", [{}, {"secagg": {}}], ids=["plain", "masked"])
 def test_a_run_reports_its_confusion_matrix_and_calibration_curve(tmp_path, secagg):
     evaluation = {"metrics": ["sensitivity", "brier"], "centre_every": 1}

@@ -16,10 +16,7 @@ from fl.errors import ConfigError
 from tests.support import interfaces, rooms
 from tests.support.workbooks import write_workbook
 
-pytestmark = [
-    pytest.mark.variant,
-    pytest.mark.filterwarnings("ignore:.* is deprecated since fedfleet:DeprecationWarning"),
-]
+pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated since fedfleet:DeprecationWarning")
 
 
 @pytest.fixture

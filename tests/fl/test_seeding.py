@@ -3,7 +3,6 @@ from __future__ import annotations
 import subprocess
 import sys
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -19,7 +18,6 @@ def test_seeds_never_change_between_versions_or_machines():
     assert generator(7, "cohort", 1).integers(0, 1000, 5).tolist() == [833, 368, 979, 121, 243]
 
 
-@pytest.mark.variant
 def test_seeds_do_not_depend_on_the_process():
     program = "from fl.seeding import derive; print(derive(42, 'site', 'hospital', 3))"
     for hash_seed in ("1", "2"):
@@ -33,7 +31,6 @@ def test_seeds_do_not_depend_on_the_process():
         assert int(child.stdout) == derive(42, "site", "hospital", 3)
 
 
-@pytest.mark.variant
 @given(seed=st.integers(0, 2**64), purpose=purposes)
 def test_a_seed_has_63_bits(seed, purpose):
     assert 0 <= derive(seed, *purpose) < 2**63

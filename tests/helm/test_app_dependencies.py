@@ -15,8 +15,6 @@ from fl.errors import ConfigError
 from tests.support.charts import NEWEST, manifests, only, refusal
 from tests.support.fleet import made
 
-pytestmark = pytest.mark.variant
-
 DATA = [{"name": "wheels", "path": "/srv/wheels"}, {"name": "scans", "path": "/srv/scans"}]
 IMAGES = {"acme/segmentation": "registry.example.org/segmentation:1.4"}
 

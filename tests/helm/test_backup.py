@@ -10,7 +10,6 @@ from tests.support.charts import NEWEST, manifests, only
 ENABLED = ("--set", "backup.enabled=true")
 
 
-@pytest.mark.variant
 def test_only_the_init_container_mounts_the_backup_claim_which_binds_it_at_installation():
     documents = manifests("fl-server", "minimal", NEWEST, *ENABLED)
     pod = only(documents, "Deployment")["spec"]["template"]["spec"]
@@ -26,7 +25,6 @@ class PodWithBackups(Pod):
         return [word.replace("=/backup", f"={self.directory / 'backup'}") for word in super().argv(container)]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_pod_writes_a_first_backup_and_restores_it_only_on_request(tmp_path):
     pod, key = PodWithBackups(tmp_path), tmp_path / "home" / "ca" / "0001.key"

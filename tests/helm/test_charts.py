@@ -32,12 +32,10 @@ def settings(chart, case="minimal", version=NEWEST, *options):
 
 @pytest.mark.parametrize(("chart", "case"), CASES)
 @pytest.mark.parametrize("rule", chart_rules.RULES, ids=lambda rule: rule.__name__)
-@pytest.mark.variant
 def test_every_case_satisfies_every_chart_rule(rule, chart, case):
     assert list(rule(manifests(chart, case))) == []
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("chart", "case"), OLD_CASES)
 def test_every_case_satisfies_every_chart_rule_in_an_old_cluster(chart, case):
     documents = manifests(chart, case, ANCIENT)
@@ -58,20 +56,16 @@ def assert_valid(documents, version):
             kubernetes_validate.validate(document, version, strict=True)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("chart", "case"), CASES)
 def test_every_case_is_valid_in_the_newest_kubernetes(chart, case):
     assert_valid(manifests(chart, case), VERSIONS[-1])
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("chart", "case"), OLD_CASES)
 def test_every_case_is_valid_in_the_oldest_kubernetes(chart, case):
     assert_valid(manifests(chart, case, OLDEST), VERSIONS[0])
 
 
-@pytest.mark.slow
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("chart", "case", "version"),
     [(*case, version) for case in CASES for version in VERSIONS if case not in NEEDS_134 or version >= "1.34"],
@@ -81,14 +75,12 @@ def test_every_case_is_valid_in_every_kubernetes(chart, case, version):
 
 
 @pytest.mark.parametrize("chart", charts.make.CHARTS)
-@pytest.mark.variant
 def test_helm_lint_finds_nothing(chart):
     argv = [str(charts.tools.program()), "lint", "--strict", "--values", str(HELM / chart / "ci" / "minimal.yaml")]
     done = subprocess.run([*argv, str(HELM / chart)], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout
 
 
-@pytest.mark.variant
 def test_kubernetes_1_20_gets_the_older_api_versions():
     assert only(manifests("fl-server", "minimal", ANCIENT), "PodDisruptionBudget")["apiVersion"] == "policy/v1beta1"
     assert only(manifests("fl-server"), "PodDisruptionBudget")["apiVersion"] == "policy/v1"
@@ -98,7 +90,6 @@ def test_kubernetes_1_20_gets_the_older_api_versions():
         assert policy["spec"]["egress"][0]["to"][0]["namespaceSelector"] == selector
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("name", charts.golden.presets())
 def test_each_preset_matches_its_golden_file(name):
     kept = (charts.golden.GOLDEN / f"{name}.yaml").read_text()
@@ -133,7 +124,6 @@ def values_of(values, path):
     return found
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("chart", charts.make.CHARTS)
 def test_every_key_is_described_and_tested_with_a_non_default_value(chart):
     tree = charts.make.schema(chart)
@@ -291,14 +281,12 @@ def test_every_option_of_the_site_is_rendered():
     [("", False), ("gpu.count=1", True), ("gpu.count=1,gpu.seeNodes=false", False),
      ("gpu.count=1,tasks.namespace.create=false", False)],
 )  # fmt: skip
-@pytest.mark.variant
 def test_a_site_with_gpus_may_list_nodes_and_do_nothing_else_outside_its_namespaces(options, may):
     documents = manifests("fl-site", "minimal", NEWEST, *(("--set", options) if options else ()))
     assert len(of_kind(documents, "ClusterRole")) == len(of_kind(documents, "ClusterRoleBinding")) == int(may)
     assert list(chart_rules.no_right_is_for_everything(documents)) == []
 
 
-@pytest.mark.variant
 def test_a_gpu_is_a_limit_of_the_task_and_of_the_quota():
     for name in ("nvidia.com/gpu", "amd.com/gpu", "gpu.intel.com/i915", "nvidia.com/mig-1g.10gb"):
         options = ("--set", "gpu.count=1", "--set", f"gpu.resourceName={name}")
@@ -431,7 +419,6 @@ def test_another_source_of_data_is_another_volume():
 # Validation errors name the key, the problem and the fix.
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("chart", "options", "words"),
     [
@@ -553,7 +540,6 @@ ROUTE = (
         ([], None, "v1alpha2"),
     ],
 )
-@pytest.mark.variant
 def test_a_route_has_a_version_that_the_cluster_serves(served, given, version):
     options = [word for name in served for word in ("--api-versions", f"{GATEWAY}/{name}")]
     options += ["--set", f"gatewayApi.apiVersion={GATEWAY}/{given}"] if given else []

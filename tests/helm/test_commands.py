@@ -1,8 +1,6 @@
 import re
 import shlex
 
-import pytest
-
 from tests.support.charts import CASES, HELM, containers, manifests
 from tests.support.pages import commands, faults
 
@@ -32,7 +30,6 @@ def test_the_charts_contain_fl_commands():
     assert "fl site add" in said
 
 
-@pytest.mark.variant
 def test_every_command_of_the_charts_exists():
     known = commands()
     wrong = {line: found for line in lines() if (found := faults(line, known))}

@@ -21,8 +21,6 @@ from fl.config.yaml import dump_yaml, read_yaml
 from tests.helm.test_platforms import SCANS, config_file, notes
 from tests.support.charts import HELM, NEWEST, ROOT, containers, manifests, only, refusal
 
-pytestmark = pytest.mark.variant
-
 HEART = f"{SCANS},datasets[0].name=heart,datasets[0].volume=scans"
 
 
@@ -89,7 +87,6 @@ def test_a_preset_asks_for_the_safe_policy_until_the_site_has_enrolled(tmp_path,
     assert "--initial-policy" not in enrol_arguments(documents, tmp_path)
 
 
-@pytest.mark.variant
 def test_the_initial_policy_allows_the_listed_analyses(tmp_path):
     documents = manifests("fl-site", "minimal", NEWEST, "--set", "policy.initial=safe,policy.analyses={glm,cox}")
     assert enrol_arguments(documents, tmp_path).endswith(" safe --initial-analysis glm --initial-analysis cox\n")

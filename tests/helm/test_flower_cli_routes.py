@@ -1,11 +1,7 @@
 """The centre's Ingress and HTTPRoute pass the requests of Flower's CLI."""
 
-import pytest
-
 from server.api.security import MIB, UPLOAD_BODY_BYTES
 from tests.support.charts import manifests, only
-
-pytestmark = pytest.mark.variant
 
 
 def test_the_ingress_passes_every_path_and_the_largest_upload():

@@ -16,8 +16,6 @@ from tests.support.charts import NEWEST, ROOT, manifests, of_kind, only, refusal
 from tests.support.control_room import Room
 from tests.support.post import Certificate
 
-pytestmark = pytest.mark.variant
-
 EXAMPLE = ROOT / "examples" / "gitops"
 WEEKLY = 'schedule = "0 20 * * FRI"\n[run]\nrun = { rounds = 2 }\ntask = { name = "digits" }\n'
 # Stands in for the two kubectl commands in the hook's log: exec runs here, and a Secret is a directory.

@@ -22,8 +22,6 @@ from server.settings.server import ServerConfig
 from tests.support import chart_rules, charts
 from tests.support.charts import CASES, HELM, NEWEST, containers, manifests, of_kind, only, pods, refusal
 
-pytestmark = pytest.mark.variant
-
 HOSTNAME = "kubernetes.io/hostname"
 ROUTES = (
     "ingress.enabled=true,ingress.host=fl.example.org,"

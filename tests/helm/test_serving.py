@@ -110,7 +110,6 @@ def test_the_initial_policy_is_the_safe_policy_with_the_serving_values(tmp_path)
         owner_files.safe_policy_with_serving(file)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("values", "words"),
     [
@@ -131,7 +130,6 @@ def test_invalid_values_are_refused(values, words):
     assert words in refusal("fl-site", "--set", ENABLED, "--set", values)
 
 
-@pytest.mark.variant
 def test_an_upgrade_that_reuses_older_values_cannot_enable_serving_without_its_defaults(tmp_path):
     copy = shutil.copytree(HELM / "fl-site", tmp_path / "fl-site")
     defaults = yaml.safe_load((copy / "values.yaml").read_text())

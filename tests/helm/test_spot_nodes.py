@@ -36,7 +36,6 @@ def pods_file(*options):
     return parse_toml(only(manifests("fl-site", "minimal", NEWEST, *options), "ConfigMap")["data"]["pods.toml"], "")
 
 
-@pytest.mark.variant
 def test_auto_size_reaches_the_runner_from_the_fleet_file_and_needs_task_pods():
     fleet = Fleet.from_dict(made.fleet_values({"a": {"auto_size": True, "app_images": {"a/b": "c:1"}}}))
     pods = pods_file(f"--set-json=tasks={json.dumps(chart_values(fleet, fleet.sites[0], ())['tasks'])}")
@@ -45,7 +44,6 @@ def test_auto_size_reaches_the_runner_from_the_fleet_file_and_needs_task_pods():
     assert "autoSize needs runner.mode pod" in refusal("fl-site", "--set=tasks.autoSize=true,runner.mode=warm")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_task_on_a_spot_node_is_retried_after_a_preemption_and_then_right_sized(tmp_path, monkeypatch):
     if subprocess.run(["unshare", "-rm", "true"], capture_output=True).returncode:

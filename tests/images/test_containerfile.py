@@ -34,7 +34,6 @@ def test_the_containerfile_the_script_and_the_reference_list_the_same_images():
     assert set(documented) == set(IMAGES)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("image", CUDA_IMAGES)
 def test_the_labels_state_the_compute_capabilities_that_the_pinned_pytorch_is_compiled_for(image):
     torch = pytest.importorskip("torch")
@@ -62,7 +61,6 @@ def test_the_fleet_assumes_the_same_requirements_for_a_cuda_image_without_labels
     assert dataclasses.astuple(UNLABELLED["fl-site-cuda"]) == expected
 
 
-@pytest.mark.variant
 @pytest.mark.skipif(not shutil.which("buildah") or os.geteuid() != 0, reason="needs buildah and root")
 def test_the_build_context_contains_the_sources_and_no_secrets_or_state(tmp_path):
     copied = [

@@ -85,7 +85,6 @@ def collect(tmp_path):
     return run
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("image", "torch"), [("site-torch", "2.13.0+cpu"), ("site-cuda", "2.13.0"), ("site-cuda12", "2.13.0+cu126")]
 )
@@ -95,7 +94,6 @@ def test_an_image_gets_its_own_build_of_pytorch_the_extras_and_the_requirements(
     assert collected == {"core-1", "plots-1", "app-1", f"torch-{torch}"}
 
 
-@pytest.mark.variant
 def test_a_cuda_image_is_not_built_with_the_cpu_build_of_pytorch(collect):
     result, collected = collect("site-cuda", ["2.13.0+cpu"])
     assert result.returncode == 1

@@ -53,7 +53,6 @@ def test_a_restored_state_directory_is_the_same_centre(centre, tmp_path):
     assert not (restored.path / "runs").exists()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("journals", "expected"),
     [
@@ -106,7 +105,6 @@ def test_a_backup_during_writes_is_a_consistent_snapshot(centre, tmp_path):
         assert sqlite3.connect(restored.store).execute("PRAGMA integrity_check").fetchone() == ("ok",)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "to"), [("postgresql", "postgresql"), ("postgresql", "sqlite"), ("sqlite", "postgresql")]
 )
@@ -139,7 +137,6 @@ def test_a_backup_is_restored_into_either_backend(postgres, tmp_path, monkeypatc
     centre.close()
 
 
-@pytest.mark.slow
 def test_a_database_with_rows_is_not_restored_into(postgres, tmp_path, monkeypatch):
     monkeypatch.setenv(VARIABLE, postgres.database())
     centre, file = members.make_centre(tmp_path / "home"), tmp_path / "centre.backup"
@@ -154,7 +151,6 @@ def test_a_database_with_rows_is_not_restored_into(postgres, tmp_path, monkeypat
     centre.close()
 
 
-@pytest.mark.slow
 def test_every_row_goes_through_postgresql_and_back(postgres, tmp_path):
     schemas.load(schemas.STEPS[-1], SqliteFile(tmp_path / "first.db"))
     stores = [Store(tmp_path / "first.db"), Store(from_url(postgres.database(), "test")), Store(tmp_path / "last.db")]
@@ -167,7 +163,6 @@ def test_every_row_goes_through_postgresql_and_back(postgres, tmp_path):
         store.close()
 
 
-@pytest.mark.slow
 def test_a_backup_does_not_migrate_the_store(postgres, tmp_path, monkeypatch):
     home = members.make_centre(tmp_path / "home")
     home.close()
@@ -180,7 +175,6 @@ def test_a_backup_does_not_migrate_the_store(postgres, tmp_path, monkeypatch):
         assert connection.exec_driver_sql("SELECT version_num FROM alembic_version").scalar() == "0001"
 
 
-@pytest.mark.slow
 def test_a_backup_fails_while_postgresql_is_unavailable(postgres, tmp_path, monkeypatch):
     monkeypatch.setenv(VARIABLE, postgres.database())
     centre = members.make_centre(tmp_path / "home")

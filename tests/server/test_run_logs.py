@@ -52,7 +52,6 @@ def test_a_reader_continues_after_the_last_line_that_it_got(home):
     assert run_output.read(home, NAME, "8", after=after) == ("", after, True)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("journals", ["none", "all"])
 def test_a_log_survives_two_backups_and_continues_in_a_journal_that_is_copied_back(home, tmp_path, capsys, journals):
     write(home, "first")
@@ -69,7 +68,6 @@ def test_a_log_survives_two_backups_and_continues_in_a_journal_that_is_copied_ba
         assert texts(restored) == ["first", "after the backup"]
 
 
-@pytest.mark.variant
 def test_logs_that_only_superlink_has_are_read_backed_up_and_copied_to_the_journal(home, tmp_path, monkeypatch):
     home.run_folders.mkdir(parents=True)
     state = state_in(home.superlink_database)

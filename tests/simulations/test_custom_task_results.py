@@ -105,7 +105,6 @@ def test_only_class_scores_with_labels_have_an_accuracy(notebook, outputs, targe
     assert notebook["Signs"]().metrics(outputs, targets).get("accuracy") == accuracy
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     "tables",
     [
@@ -123,7 +122,6 @@ def test_a_task_with_only_its_own_loss_reports_only_that(notebook, tmp_path, tab
     assert "accuracy" not in entry.committed.metrics
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("declared", "best", "worst"), [({}, min, max), ({"gap": "higher"}, max, min)])
 def test_a_direction_decides_the_kept_model_and_the_worst_site(notebook, tmp_path, declared, best, worst):
     evaluation, journal = {"best_by": "gap", "directions": declared}, {"keep_best": True, "keep_models": 1}
@@ -159,7 +157,6 @@ def test_identical_datasets_give_warnings(notebook, tmp_path):
     assert "site-1, site-2, site-3 have identical training data" in copies
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("cell", "changed"),
     [
@@ -178,7 +175,6 @@ def test_a_stored_result_says_what_changed_in_a_notebook(notebook, tmp_path, cap
     assert [f"stale: {changed} changed" in warning for warning in warnings] == [True] * bool(changed)
 
 
-@pytest.mark.variant
 def test_a_corrected_table_makes_a_stored_result_stale(tmp_path):
     (table := tmp_path / "rows.csv").write_text("a,y\n" + "".join(f"{row},{row % 2}\n" for row in range(90)))
     task = {"name": "tabular", "path": str(table), "columns": ["a"], "target": "y", "classes": [0, 1]}
@@ -187,7 +183,6 @@ def test_a_corrected_table_makes_a_stored_result_stale(tmp_path):
     assert "stale: the data changed" in simulate(scenario_of("", task=task), tmp_path / "run").warnings[0]
 
 
-@pytest.mark.variant
 def test_a_sweep_compares_personalised_models_and_notices_an_edited_helper_module(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "swept.py").write_text(SOURCE + "import swept_helper")
@@ -207,7 +202,6 @@ def test_a_sweep_compares_personalised_models_and_notices_an_edited_helper_modul
         assert "stale: the task's code changed" in outcome.summary.run_warnings[0]
 
 
-@pytest.mark.variant
 def test_an_explicit_number_of_sites_applies(notebook, tmp_path):
     assert len(simulate(scenario_of("Signs"), tmp_path / "scenario", sites=5).trained) == 5
     assert len(simulate(scenario_of("Signs", population={"sites": 4}), tmp_path / "three", sites=3).trained) == 3
@@ -216,7 +210,6 @@ def test_an_explicit_number_of_sites_applies(notebook, tmp_path):
     assert "the number of sites" in simulate(config, tmp_path / "run", sites=5).warnings[0]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("tables", [{}, {"engine": {"mode": "vectorised"}}, {"secagg": {}}])
 def test_a_regression_on_counts_has_no_accuracy(notebook, tmp_path, tables):
     entry = simulate(scenario_of("Counts", training={"batch_size": 4}, **tables), tmp_path / "run").round(2)
@@ -242,7 +235,6 @@ def test_a_private_site_says_the_same_about_accuracy_whatever_its_records(notebo
     assert found.vector.tolist() == [hits.sum() * has_accuracy]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("tables", "named"),
     [

@@ -73,10 +73,7 @@ def centre_has(directory):
     )
 
 
-@pytest.mark.variant
-@pytest.mark.parametrize(
-    "secagg", [pytest.param({}, id="in clear"), pytest.param({"secagg": {}}, id="secure", marks=pytest.mark.variant)]
-)
+@pytest.mark.parametrize("secagg", [pytest.param({}, id="in clear"), pytest.param({"secagg": {}}, id="secure")])
 @pytest.mark.parametrize("case", CASES)
 def test_an_invalid_record_stays_at_the_site(tmp_path, monkeypatch, caplog, case, secagg):
     task, write_data, content = CASES[case]

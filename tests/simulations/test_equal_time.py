@@ -41,7 +41,6 @@ def of_kind(directory: Path, kind: type[events.Event]) -> list[Any]:
     return [record.event for record in read(directory) if isinstance(record.event, kind)]
 
 
-@pytest.mark.variant
 def test_from_the_second_round_on_all_sites_take_about_the_same_time(tmp_path: Path) -> None:
     simulate(Scenario.from_dict({**RUN, "round": {"work": "equal_time"}}), tmp_path / "run")
     times: dict[int, list[float]] = {}
@@ -72,7 +71,6 @@ def test_a_site_never_masks_more_than_its_share_whatever_the_server_requests(tol
 SECURE: dict[str, Any] = {**RUN, "secagg": {"weight_cap": 100}, "round": {"work": "equal_time"}}
 
 
-@pytest.mark.variant
 def test_equal_time_also_works_with_secure_aggregation(tmp_path: Path) -> None:
     simulate(Scenario.from_dict(SECURE), tmp_path / "run")
     masked = [it for it in of_kind(tmp_path / "run", events.StageClosed) if it.stage == "mask"]
@@ -93,7 +91,6 @@ class Killed(BaseException):
     """Simulates a process crash."""
 
 
-@pytest.mark.variant
 def test_a_run_that_is_resumed_asks_for_the_same_work(tmp_path: Path) -> None:
     scenario = Scenario.from_dict({**RUN, "round": {"work": "equal_time"}})
     whole = simulate(scenario, tmp_path / "whole")
@@ -107,7 +104,6 @@ def test_a_run_that_is_resumed_asks_for_the_same_work(tmp_path: Path) -> None:
     assert simulate(scenario, tmp_path / "cut").model_digest == whole.model_digest
 
 
-@pytest.mark.variant
 def test_a_resumed_secure_run_requests_the_same_work(tmp_path: Path) -> None:
     scenario = Scenario.from_dict(SECURE)
     simulate(scenario, tmp_path / "whole")

@@ -29,7 +29,6 @@ def kinds(notebook: Any) -> list[list[str]]:
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["first_simulation.ipynb", "compare_strategies.ipynb"])
 def test_a_notebook_runs_and_produces_the_committed_output_types(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -50,7 +50,6 @@ def of_kind(directory: Path, *kinds: type[events.Event]) -> list[Any]:
     return [record.event for record in read(directory) if isinstance(record.event, kinds)]
 
 
-@pytest.mark.variant
 def test_a_run_without_failures_is_verified(tmp_path):
     simulate(RunConfig.from_dict(RUN), tmp_path / "run")
     found = prove(tmp_path / "run", tmp_path / "again")
@@ -60,7 +59,6 @@ def test_a_run_without_failures_is_verified(tmp_path):
     assert load_state(tmp_path / "again").model_digest == found.rounds[-1].deployed
 
 
-@pytest.mark.variant
 def test_late_failing_and_offline_sites_are_replayed(tmp_path):
     run = {**RUN, "round": {"cohort": 4, "over_selection": 0.5, "quorum": 3, "attempts": 10, "deadline_s": 900.0}}
     run["strategy"] = {"name": "median"}
@@ -86,7 +84,6 @@ def test_a_cohort_that_was_drawn_while_unnamed_sites_were_offline_is_drawn_again
     prove(tmp_path / "run", tmp_path / "again", sites=20).check()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("round_", [{"open_for_s": 86_400.0}, {"attempts": 1, "min_online": 1, "quorum": 1.0}])
 def test_a_run_that_waited_for_training_windows_is_verified(tmp_path, round_):
     hours = {
@@ -104,7 +101,6 @@ def test_a_run_that_waited_for_training_windows_is_verified(tmp_path, round_):
     prove(tmp_path / "run", tmp_path / "again", sites=8).check()
 
 
-@pytest.mark.variant
 def test_late_updates_count_in_a_simulation_too_and_cannot_be_repeated_from_a_journal(tmp_path):
     run = {**RUN, "round": {"deadline_s": 80.0, "quorum": 1, "count_late": True}}
     devices = [{"name": "slow", "samples_per_s": 2.0}, {"name": "fast", "samples_per_s": 9.0}]
@@ -128,7 +124,6 @@ def test_an_unfinished_run_is_verified_up_to_its_last_round(tmp_path):
     assert len(found.rounds) == 3
 
 
-@pytest.mark.variant
 def test_different_data_is_detected_in_the_first_round(tmp_path):
     simulate(RunConfig.from_dict(RUN), tmp_path / "run", sites=3)
     found = prove(tmp_path / "run", tmp_path / "again", sites=5)
@@ -152,7 +147,6 @@ def test_an_update_modified_in_transit_is_named(tmp_path):
         prove(tmp_path / "run", tmp_path / "again").check()
 
 
-@pytest.mark.variant
 def test_sites_have_their_own_data_again(tmp_path):
     from server.local import shards
 
@@ -174,7 +168,6 @@ def test_sites_have_their_own_data_again(tmp_path):
         prove(tmp_path / "elsewhere", tmp_path / "wrong", data=tmp_path / "home")
 
 
-@pytest.mark.variant
 def test_runs_that_cannot_be_verified_are_rejected(tmp_path):
     simulate(Scenario.from_dict({**RUN, "population": {"sites": 3}}), tmp_path / "simulated")
     with pytest.raises(JournalError, match="is the journal of a simulation"):
@@ -193,7 +186,6 @@ def test_runs_that_cannot_be_verified_are_rejected(tmp_path):
         prove(tmp_path / "run", tmp_path / "again", sites=2)
 
 
-@pytest.mark.variant
 def test_the_command_shows_each_round_and_sets_the_exit_status(tmp_path, capsys):
     simulate(RunConfig.from_dict(RUN), tmp_path / "run")
     assert cli.run(["sim", "parity", str(tmp_path / "run")]) == 0

@@ -110,10 +110,7 @@ def test_a_scenarios_sweep_includes_its_own_settings(name: str) -> None:
     assert len(variants) >= 2
 
 
-@pytest.mark.variant
-@pytest.mark.parametrize(
-    "name", [name if name == "first-steps" else pytest.param(name, marks=pytest.mark.slow) for name in shipped()]
-)
+@pytest.mark.parametrize("name", shipped())
 def test_a_scenario_shows_its_effect_at_small_size(name: str, tmp_path: Path) -> None:
     lesson, full = LESSONS[name], scenario(name).unswept()
     own = outcome_of(full.changed(lesson.small), tmp_path / "own").figures
@@ -129,7 +126,6 @@ def test_six_sites_are_hostile_whatever_the_seed() -> None:
         assert sum(world.attackers.of(name) is not None for name in world.population.names) == 6
 
 
-@pytest.mark.slow
 def test_the_secure_cohort_recovers_from_dropouts(tmp_path: Path) -> None:
     outcome_of(scenario("secure-cohort").changed(LESSONS["secure-cohort"].small), tmp_path / "run")
     sums = [record.event for record in read(tmp_path / "run") if isinstance(record.event, events.SumLanded)]
@@ -137,8 +133,6 @@ def test_the_secure_cohort_recovers_from_dropouts(tmp_path: Path) -> None:
     assert any(event.dropped for event in sums)
 
 
-@pytest.mark.slow
-@pytest.mark.variant
 @pytest.mark.parametrize("seed", [1, 11])
 @pytest.mark.parametrize("name", shipped())
 def test_a_scenario_meets_its_expectations_at_full_size(name: str, seed: int, tmp_path: Path) -> None:

@@ -53,7 +53,6 @@ def last_closed(directory: Path) -> dict[int, tuple[str, ...]]:
     return {event.round: event.survivors for event in closed if isinstance(event, events.RoundClosed)}
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("world", [{}, WORLD], ids=["real time", "simulated time"])
 def test_a_repeated_run_is_bit_identical(tmp_path: Path, world: dict[str, Any]) -> None:
     scenario = Scenario.from_dict({**SCENARIO, **world})
@@ -73,7 +72,6 @@ def test_a_cohorts_updates_are_either_all_in_memory_or_all_on_disk(
     assert [bool(event.digest) for event in landed if isinstance(event, events.UpdateLanded)] == [is_on_disk] * 6
 
 
-@pytest.mark.variant
 def test_a_run_stopped_after_any_event_resumes_to_the_same_model_and_survivors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,7 +119,6 @@ def test_real_time_sets_no_deadline_that_a_slow_computer_could_miss(tmp_path: Pa
     assert opened.deadline_s > 1e7
 
 
-@pytest.mark.variant
 def test_the_configuration_in_the_journal_gives_the_same_run_again(tmp_path: Path) -> None:
     simulate(Scenario.from_dict({**SCENARIO, **WORLD}), tmp_path / "first")
     simulate(Scenario.from_journal(tmp_path / "first"), tmp_path / "second")
@@ -130,7 +127,6 @@ def test_the_configuration_in_the_journal_gives_the_same_run_again(tmp_path: Pat
     assert config["simulation"]["population"]["sites"] == 30
 
 
-@pytest.mark.variant
 def test_a_journal_without_keys_of_later_releases_can_be_resumed(tmp_path: Path) -> None:
     simulate(Scenario.from_dict(SCENARIO), tmp_path / "run")
     config = json.loads((tmp_path / "run" / "config.json").read_text())
@@ -140,7 +136,6 @@ def test_a_journal_without_keys_of_later_releases_can_be_resumed(tmp_path: Path)
     assert model_of(tmp_path / "older") == model_of(tmp_path / "run")
 
 
-@pytest.mark.variant
 def test_a_different_scenario_cannot_resume_a_journal(tmp_path: Path) -> None:
     simulate(Scenario.from_dict(SCENARIO), tmp_path / "run")
     with pytest.raises(JournalError, match="is the journal of another run"):

@@ -104,7 +104,6 @@ def plain(data: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-@pytest.mark.variant
 def test_metrics_are_those_of_all_sites_examples_together(plain: Path, data: Path) -> None:
     found = measured(plain)
     for name, value in of_everybody(plain, scenario(data), data, 3).items():
@@ -118,7 +117,6 @@ def test_sites_weigh_classes_by_counts_that_the_journal_has(plain: Path, data: P
     assert 0.05 < counted.counts[1] / counted.num_examples < 0.25
 
 
-@pytest.mark.variant
 def test_the_fast_path_gives_the_same_model_as_the_plain_one(plain: Path, data: Path, tmp_path: Path) -> None:
     simulate(scenario(data, engine={"mode": "vectorised"}), tmp_path / "run")
     assert measured(tmp_path / "run") == pytest.approx(measured(plain), abs=1e-4)
@@ -137,7 +135,6 @@ def test_a_resumed_run_does_not_count_again(plain: Path, data: Path, tmp_path: P
     assert load_state(directory).model_digest == load_state(plain).model_digest
 
 
-@pytest.mark.variant
 def test_masked_counts_and_metrics_are_the_same(data: Path, tmp_path: Path) -> None:
     """Sites evaluate the model that a round begins with, so it is compared with that one."""
     made = scenario(data, secagg={})
@@ -153,7 +150,6 @@ def test_masked_counts_and_metrics_are_the_same(data: Path, tmp_path: Path) -> N
         assert found[name] == pytest.approx(value, abs=0.005), name
 
 
-@pytest.mark.variant
 def test_regression_metrics_use_the_targets_unit(data: Path, tmp_path: Path) -> None:
     task = {"name": "tabular", "target": "pulse", "columns": ["crp"], "target_mean": 70.0, "target_std": 10.0}
     made = scenario(data, task=task, training={}, evaluation={"metrics": ["rmse", "r2"]})
@@ -163,7 +159,6 @@ def test_regression_metrics_use_the_targets_unit(data: Path, tmp_path: Path) -> 
     assert found["r2"] < 0.5
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("arguments", [[], ["--json"]])
 def test_a_run_whose_last_evaluation_is_not_finite_reports_it_last_and_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], arguments: list[str]
@@ -210,7 +205,6 @@ class Normalised(Digits):
 """
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("strategy", ["fedadam", "flwr.serverapp.strategy:FedAdam"])
 def test_an_optimiser_at_the_server_leaves_variances_alone(tmp_path: Path, strategy: str) -> None:
     """Adam's step of about 0.1 would take them below zero within a few rounds."""

@@ -17,7 +17,7 @@ from tests.support.inbox import DirectNode
 from tests.support.supernode import Node
 from tests.support.waiting import wait_until
 
-on_both_routes = pytest.mark.parametrize("route", ["direct", pytest.param("superlink", marks=pytest.mark.variant)])
+on_both_routes = pytest.mark.parametrize("route", ["direct", "superlink"])
 on_superlink_route = pytest.mark.parametrize("route", ["superlink"])
 
 

@@ -78,7 +78,6 @@ def test_the_verified_files_are_those_that_flower_unpacks(bundle, tmp_path):
     assert signing.read_bundle(bundle) == unpacked
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     "changes",
     [

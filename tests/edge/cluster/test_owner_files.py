@@ -25,7 +25,6 @@ def mounted(tmp_path, monkeypatch):
     return tmp_path / "mounted.toml"
 
 
-@pytest.mark.variant
 def test_a_new_site_keeps_its_initial_policy_whatever_later_releases_ask_for(centre, tmp_path, mounted):  # noqa: F811
     pod = Pod(centre, tmp_path)
     pod.start(pod.first_token, initial_policy=SAFE_POLICY)
@@ -36,7 +35,6 @@ def test_a_new_site_keeps_its_initial_policy_whatever_later_releases_ask_for(cen
         assert pod.home.policy.read_text() == SAFE_POLICY
 
 
-@pytest.mark.variant
 def test_an_enrolled_site_without_a_policy_gets_none_from_an_upgrade_or_a_rejoin(centre, tmp_path, mounted):  # noqa: F811
     pod = Pod(centre, tmp_path)
     pod.start(pod.first_token)

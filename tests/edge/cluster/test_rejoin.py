@@ -25,7 +25,6 @@ from tests.support import members
 from tests.support.link.world import until
 from tests.support.proxies import Squid, needs_squid
 
-pytestmark = pytest.mark.variant
 NUMBERS = itertools.count()
 
 

@@ -82,7 +82,6 @@ def test_filters_select_entries(fl, options, expected):
     assert [entry["seq"] for entry in json.loads(fl("log", "--json", *options.split()).out)] == expected
 
 
-@pytest.mark.variant
 def test_a_complete_json_lines_export_is_the_log_itself(fl, home):
     send(home, 300, purpose="Größe " * 100)  # several blocks when read backwards
     content = (home.egress / "000001.jsonl").read_text()
@@ -120,7 +119,6 @@ def test_a_site_without_a_log_and_a_directory_that_is_no_site(fl, tmp_path):
     assert "not a site's state directory" in fl("log", "--verify", at=empty, status=2).err
 
 
-@pytest.mark.variant
 def test_every_view_reports_a_truncated_log_and_then_the_owners_decision(fl, home):
     assert json.loads(fl("log", "--verify", "--json").out)["entries"] == 7
     truncate(home)
@@ -159,7 +157,6 @@ def test_the_report_states_who_asked_why_and_what_left(fl, home):
 
 
 @pytest.mark.parametrize("then", ["plain", "masked", "custom code", "rollback", "gap"])
-@pytest.mark.variant
 def test_the_report_shows_a_bound_only_while_one_holds(fl, tmp_path, then):
     site = make_home(tmp_path / "private", "version = 2\n[privacy]\nepsilon = 8.0\n")
     send_private(site, 3)
@@ -176,7 +173,6 @@ def test_the_report_shows_a_bound_only_while_one_holds(fl, tmp_path, then):
     assert ("for each record, at" in html, "No guarantee" in html) == (False, True)
 
 
-@pytest.mark.variant
 def test_the_report_has_a_bounded_size_and_exact_totals(fl, home, monkeypatch):
     for name in ("MAX_STUDIES", "MAX_DATASETS", "MAX_REASONS", "MAX_NAMES"):
         monkeypatch.setattr(summary, name, 4)

@@ -339,7 +339,6 @@ for pages in range(6):
 """
 
 
-@pytest.mark.variant
 def test_on_a_full_disk_nothing_is_half_written_and_logging_continues_once_there_is_space(tmp_path):
     if subprocess.run(["unshare", "-rm", "true"], check=False, capture_output=True).returncode:
         pytest.skip("no mount namespaces here")
@@ -353,7 +352,6 @@ def test_on_a_full_disk_nothing_is_half_written_and_logging_continues_once_there
     assert results[0][1] == 0 < results[-1][1]
 
 
-@pytest.mark.variant
 def test_two_processes_write_one_chain(home):
     code = "import pathlib, sys; from edge.home import Home; from tests.support.egress import send\n"
     code += "print(flush=True); input(); send(Home(pathlib.Path(sys.argv[1])), 150, run=sys.argv[2])"

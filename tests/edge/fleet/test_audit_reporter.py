@@ -68,7 +68,6 @@ def session(tmp_path):
     return made.fake_fleet(tmp_path, {"a": {"labels": {"ring": "canary"}}, "b": {}, "c": {}})
 
 
-@pytest.mark.slow
 def test_a_rollout_and_its_rollback_are_audited_with_the_user_and_each_wave(
     room, section, session, tmp_path, monkeypatch
 ):
@@ -93,7 +92,6 @@ def test_a_rollout_and_its_rollback_are_audited_with_the_user_and_each_wave(
     assert {after["version"] for *_, after in told} == {"0.3.1"}
 
 
-@pytest.mark.variant
 def test_a_rollout_finds_the_open_rounds_of_a_control_plane(room, capsys, tmp_path, monkeypatch):
     rooms.fill(room.store, tmp_path)
     client = Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=Transport(room.app))

@@ -134,7 +134,6 @@ def test_each_sites_ssh_config_matches_the_combined_one(fleet):
         assert SSHConfig.from_path(own["a"]).lookup(name) == SSHConfig.from_path(whole).lookup(name)
 
 
-@pytest.mark.variant
 def test_a_plan_shows_progress_and_why_a_host_cannot_be_queried(fleet, capsys, monkeypatch):
     monkeypatch.setattr(console, "SILENCE_S", 0.02)
     monkeypatch.setattr(console, "err", console.Console(stderr=True, highlight=False))
@@ -197,7 +196,6 @@ def test_a_fingerprint_is_what_ssh_keygen_shows(fleet):
     assert HostKey("a", "ssh-ed25519", key).fingerprint == shown.split()[1]
 
 
-@pytest.mark.variant
 def test_the_command_line_loads_no_pyinfra():
     code = "import sys, edge.fleet.commands, edge.fleet.session, edge.fleet.plan; sys.exit('pyinfra' in sys.modules)"
     assert subprocess.run([__import__("sys").executable, "-c", code], check=False).returncode == 0

@@ -115,7 +115,6 @@ def test_the_example_policy_is_the_safe_policy_with_stricter_limits():
     assert Policy.from_file(path) == Policy.from_tables(expected)
 
 
-@pytest.mark.variant
 def test_apply_summarises_the_initial_policy(tmp_path, monkeypatch, capsys):
     (tmp_path / "policy.toml").write_text(SAFE_POLICY)
     session = made.fake_fleet(tmp_path, {"a": {"policy": "policy.toml"}})

@@ -13,7 +13,7 @@ import yaml
 from edge.fleet import gate
 from tests.support.fleet import made
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 GPU = {"count": 2, "sharing": "time-slicing", "replicas": 3}
 AGENT = {"role": "agent", "server": "https://server:6443", "agent_token_file": "/etc/token"}

@@ -15,7 +15,7 @@ from server.registry.ca import TransportCA
 from tests.support import proxies
 
 MISSING = proxies.missing_squid() or proxies.missing_haproxy() or ("" if shutil.which("curl") else "needs curl")
-pytestmark = [pytest.mark.variant, pytest.mark.skipif(bool(MISSING), reason=MISSING)]
+pytestmark = pytest.mark.skipif(bool(MISSING), reason=MISSING)
 
 LOGIN = "anna:p#/?%41@ \\\"'$x"
 HOSTS = {"fl.test": "127.0.0.1"}

@@ -37,14 +37,12 @@ def refusal(program, words):
     return done.stderr.strip() if done.returncode else ""
 
 
-@pytest.mark.variant
 def test_helm_4_accepts_every_command_of_the_fleet():
     program, asked = helm("4"), {tuple(words) for words in lines()}
     assert {words[2] for words in asked} >= {"upgrade", "rollback", "uninstall"}
     assert {refusal(program, words) for words in asked} == {""}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("version", ["3", "4"])
 def test_the_double_accepts_the_same_flags_as_its_helm_version(version):
     program = helm(version)

@@ -108,7 +108,6 @@ def test_an_unhealthy_canary_stops_the_rollout_and_its_wave_is_rolled_back(fleet
     assert set(hosts.running.values()) == {"old"}
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("scope", "back"),
     [("none", []), ("site", ["s5"]), ("wave", ["s2", "s3", "s4", "s5", "s6", "s7"]), ("all", list(SITES))],
@@ -142,7 +141,6 @@ def test_a_site_whose_pods_are_offered_no_gpu_is_found_before_a_round_waits_for_
     assert "s1 not healthy: pods are offered 0 of 2 nvidia.com/gpu: run fl fleet doctor" in state.reason
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("seen", "words"),
     [
@@ -267,7 +265,6 @@ class Careful(Centre):
         return super().join_token(site)
 
 
-@pytest.mark.variant
 def test_a_canary_wave_without_an_approved_site_pauses_with_the_reason(fleet):
     session = fleet()
     hosts, centre = FakeHosts(session, {name: {"enrolled": False} for name in ("s0", "s1")}), Careful()

@@ -23,7 +23,6 @@ def roll(session, centre=None, state=None):
     return state
 
 
-@pytest.mark.slow
 def test_the_first_rollout_installs_a_site_and_the_second_changes_nothing(tmp_path):
     session = made.fake_fleet(tmp_path, {"a": {}})
     centre = FakeCentre(session)
@@ -38,7 +37,6 @@ def test_the_first_rollout_installs_a_site_and_the_second_changes_nothing(tmp_pa
     assert len(made.site_state(session, "a")["log"]) == done
 
 
-@pytest.mark.variant
 def test_a_plan_queries_the_host_once_and_changes_nothing(tmp_path):
     session = made.fake_fleet(tmp_path, {"a": {}})
     with session.connect(executes=False) as connections:
@@ -52,15 +50,12 @@ def test_a_plan_queries_the_host_once_and_changes_nothing(tmp_path):
     assert made.site_state(session, "a")["asked"] == 1  # the survey; no operation asked again
 
 
-@pytest.mark.variant
 def test_a_worker_that_exits_is_an_error_that_names_its_log(tmp_path):
     session = made.fake_fleet(tmp_path, {"a": {}}, natures={"a": {"dies": True}})
     with pytest.raises(ProcessError), session.connect(executes=True) as connections:
         list(connections.each(["a"], "stage", parallel=1))
 
 
-@pytest.mark.slow
-@pytest.mark.variant
 def test_500_sites_with_failures_are_upgraded_rolled_back_and_resumed(tmp_path):
     sites = {
         f"s{number:03}": {

@@ -33,7 +33,6 @@ def channel(it):
     return it.status.centre.channel
 
 
-@pytest.mark.variant
 def test_the_link_reconnects_when_the_gateway_is_back(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
@@ -143,7 +142,6 @@ def test_a_proxy_that_refuses_is_named(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_a_revoked_site_reports_it_and_reconnects_after_approval(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
@@ -162,7 +160,6 @@ def test_a_revoked_site_reports_it_and_reconnects_after_approval(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_a_quarantined_site_does_not_poll_for_messages(tmp_path):
     async def scenario():
         centre = FleetCentre()
@@ -375,7 +372,6 @@ def test_backoff_grows_to_a_limit_with_jitter(tmp_path):
         assert max(drawn) - min(drawn) > longest / 4
 
 
-@pytest.mark.variant
 def test_a_newer_roster_is_fetched_and_accepted_only_if_signed_with_the_pinned_key(tmp_path):
     async def scenario():
         authority, other = Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate()

@@ -26,7 +26,7 @@ from tests.support.link.fleet_centre import reply_to
 from tests.support.link.world import SuperNode, link, until, world
 from tests.support.proxies import INSPECTION_CA, HAProxy, Squid, needs_haproxy, needs_squid
 
-pytestmark = [needs_squid, needs_haproxy, pytest.mark.variant]
+pytestmark = [needs_squid, needs_haproxy]
 
 NAME, ALIAS, FIXED = "fl.example.test", "alias.example.test", "gateway.fedfleet"
 """The gateway's certificate lists the first and the last."""

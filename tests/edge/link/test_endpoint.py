@@ -49,7 +49,6 @@ def test_pull_messages_is_a_single_long_poll(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_the_next_poll_waits_until_the_last_reply_is_uploaded(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:

@@ -22,8 +22,6 @@ from tests.support.link.direct_centre import RUN, DirectCentre, answer, arrived,
 from tests.support.link.fleet_centre import object_id
 from tests.support.link.world import SuperNode, link, until, world
 
-pytestmark = pytest.mark.variant
-
 RETRY, RECEIVED, CANCELLED, REFUSED = wire.Settlement.Outcome.values()
 LARGE = b"u" * (INLINE_FILE_BYTES + 1)
 

@@ -55,7 +55,6 @@ def slow_line(port):
     return Line(port, bytes_per_s=4 * MIB)
 
 
-@pytest.mark.variant
 def test_a_model_download_resumes_at_the_next_byte_after_an_outage(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
@@ -96,7 +95,6 @@ def test_a_reply_is_sent_after_its_attachment_and_both_are_removed(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_a_restarted_link_uploads_the_rest_of_a_file(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
@@ -117,7 +115,6 @@ def test_a_restarted_link_uploads_the_rest_of_a_file(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_a_damaged_partial_model_is_downloaded_again(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
@@ -168,7 +165,6 @@ def test_a_reply_with_a_damaged_attachment_is_abandoned(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_an_upload_pauses_while_the_daily_budget_is_spent(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
@@ -192,7 +188,6 @@ class BothRoutes(FileCentre, direct_centre.DirectCentre):
     """A centre with the direct route that transfers files with the gateway's code."""
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("is_direct", [True, False])
 def test_a_round_larger_than_the_daily_budget_takes_the_announced_days(tmp_path, monkeypatch, is_direct):
     async def scenario():
@@ -250,7 +245,6 @@ def test_an_inline_file_is_verified_and_protected_files_are_not_evicted(tmp_path
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("policy", "up_bytes", "words", "is_for_now"),
     [

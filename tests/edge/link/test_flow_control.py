@@ -16,8 +16,6 @@ from fl.link import link_pb2 as link
 from tests.support.link.file_centre import FileCentre
 from tests.support.link.world import until, world
 
-pytestmark = pytest.mark.variant
-
 MIB = 1 << 20
 CONTENT = bytes(range(251)) * 25_000
 DIGEST = hashlib.sha256(CONTENT).hexdigest()

@@ -9,7 +9,7 @@ from tests.support import killed_superlink
 from tests.support.centre import centre
 from tests.support.link.sites import Echo, RunningSite, online, wait
 
-pytestmark = [pytest.mark.federation, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
 
 INSTANTS = [
     ("runtime.push_messages", 1),
@@ -43,7 +43,6 @@ def it(tmp_path_factory):
             yield made
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("step", "call"), INSTANTS)
 def test_no_round_waits_for_a_message_lost_in_a_superlink_crash(it, step, call):
     before = len(it.run.rounds)

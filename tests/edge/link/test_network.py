@@ -20,7 +20,7 @@ from tests.support.link.fleet_centre import FleetCentre, reply_to
 from tests.support.link.netns import Wire, needs_namespaces
 from tests.support.link.world import World, make_home, read, serving, until
 
-pytestmark = [pytest.mark.chaos, needs_namespaces, pytest.mark.timeout(900)]
+pytestmark = [needs_namespaces, pytest.mark.timeout(900)]
 
 PARTITION_S = float(os.environ.get("FEDFLEET_PARTITION_S", "0"))
 KIB, COUNT = 64, 16

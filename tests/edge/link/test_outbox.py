@@ -26,7 +26,6 @@ def size(contents):
     return sum(map(len, contents.values()))
 
 
-@pytest.mark.variant
 def test_an_upload_resumes_at_the_next_object_after_a_partition(tmp_path):
     async def scenario():
         line = lambda port: Line(port, bytes_per_s=400 * KIB)  # noqa: E731
@@ -53,7 +52,6 @@ def test_an_upload_resumes_at_the_next_object_after_a_partition(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_an_expired_session_is_reopened_and_the_upload_completes(tmp_path):
     async def scenario():
         async def forget_once(centre):
@@ -73,7 +71,6 @@ def test_an_expired_session_is_reopened_and_the_upload_completes(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_a_session_is_renewed_during_a_slow_object(tmp_path, monkeypatch):
     monkeypatch.setattr(outbox, "SESSION_RENEWAL_S", 0.4)
 
@@ -91,7 +88,6 @@ def test_a_session_is_renewed_during_a_slow_object(tmp_path, monkeypatch):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_a_restarted_link_resumes_its_uploads(tmp_path):
     async def scenario():
         async with world(tmp_path, start=False) as it:
@@ -119,7 +115,6 @@ def test_a_restarted_link_resumes_its_uploads(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_an_object_truncated_by_a_power_failure_is_requested_again(tmp_path):
     async def scenario():
         async with world(tmp_path, start=False) as it:
@@ -144,7 +139,6 @@ def test_an_object_truncated_by_a_power_failure_is_requested_again(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_a_supernode_restart_drops_its_incomplete_replies(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
@@ -166,7 +160,6 @@ def test_a_supernode_restart_drops_its_incomplete_replies(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_an_upload_outlives_a_channel_that_is_closed_under_it(tmp_path):
     async def scenario():
         hangs, goes_on = asyncio.Event(), asyncio.Event()
@@ -189,7 +182,6 @@ def test_an_upload_outlives_a_channel_that_is_closed_under_it(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_an_unreadable_reply_is_logged_as_lost_and_the_next_one_is_sent(tmp_path, caplog):
     caplog.set_level(logging.INFO)
 
@@ -212,7 +204,6 @@ def test_an_unreadable_reply_is_logged_as_lost_and_the_next_one_is_sent(tmp_path
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("status", [400, 403, 404])
 def test_a_permanently_refused_reply_is_abandoned_and_reported(tmp_path, status):
     async def scenario():
@@ -245,7 +236,6 @@ def test_a_reply_waits_while_the_site_is_refused(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_a_full_outbox_makes_the_supernode_wait(tmp_path, monkeypatch):
     async def scenario():
         async with world(tmp_path, outbox_mib=1) as it:
@@ -287,7 +277,6 @@ def test_objects_that_the_centre_has_already_are_not_sent(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_the_status_shows_pending_replies(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:

@@ -33,7 +33,6 @@ async def refused(it):
     return reply
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("policy", "words"),
     [
@@ -82,7 +81,6 @@ def test_the_link_sends_an_error_reply_for_a_message_that_the_policy_refuses(tmp
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_refusals_are_counted_by_reason(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
@@ -159,7 +157,6 @@ def test_an_upload_waits_for_the_transfer_window(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.variant
 def test_transferred_bytes_are_counted(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:

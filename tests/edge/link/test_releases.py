@@ -30,8 +30,6 @@ from tests.support.link.killed_link import KILL_POINTS
 from tests.support.link.releases import SITE, Delivery
 from tests.support.link.world import link, until, world
 
-pytestmark = pytest.mark.variant
-
 MIB = 1 << 20
 STRANGER = Ed25519PrivateKey.from_private_bytes(bytes(32))
 SLOW = "[limits]\ndownload_mbit_per_s = 2\n"
@@ -387,7 +385,6 @@ def test_a_partial_file_that_was_damaged_while_the_link_was_down_is_downloaded_a
     assert it.requests == [0, 1000, 0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("step", KILL_POINTS)
 def test_a_release_completes_after_the_link_is_killed(it, step):
     async def resume():

@@ -186,7 +186,6 @@ def test_a_stale_status_is_shown_as_stopped(tmp_path):
     assert show.status_now(home, now + 1000)["state"] == "stopped"
 
 
-@pytest.mark.variant
 def test_a_lost_pod_and_the_end_of_a_refusal_reach_the_centre_and_the_owner(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:

@@ -1,7 +1,5 @@
 """A real runner decides which code runs and on which dataset, whatever the centre states."""
 
-import pytest
-
 from edge import studies
 from edge.home import Home
 from edge.policy import SAFE_POLICY
@@ -13,8 +11,6 @@ from server.flower import fab
 from server.flower.runs import PYPROJECT
 from tests.support.egress import entries
 from tests.support.supernode import app_of
-
-pytestmark = pytest.mark.variant
 
 APP = """
 @app.train()

@@ -6,8 +6,6 @@ import os
 import subprocess
 import sys
 
-import pytest
-
 from edge.runner.pods import agent_log, secagg_files
 from tests.edge.runner.test_pods import endpoint, job_of, write_message  # noqa: F401  # endpoint is a fixture
 from tests.support.marked_records import MARKER
@@ -23,7 +21,6 @@ def train(message, context):
 """
 
 
-@pytest.mark.slow
 def test_a_tasks_output_and_error_reach_the_runner_but_not_the_pods_log(endpoint, tmp_path):  # noqa: F811
     seat, fab = endpoint.seat(), app_of(APP)
     secrets, work, empty = tmp_path / "secrets", tmp_path / "work", tmp_path / "empty"

@@ -8,7 +8,6 @@ import signal
 import stat
 import time
 
-import pytest
 from flwr.app import ConfigRecord, RecordDict
 
 from edge import studies
@@ -21,8 +20,6 @@ from tests.support.egress import entries, findings
 from tests.support.runner import on_both_routes
 from tests.support.supernode import app_of
 from tests.support.waiting import wait_until
-
-pytestmark = pytest.mark.variant
 
 APP = """
 import os, pathlib, time

@@ -30,7 +30,6 @@ def error_of(message):
     return message.error
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("how", "code", "said"),
     [
@@ -38,19 +37,12 @@ def error_of(message):
         ("return 'no message'", 2, "the app returned a str, not a Message"),
         ("return Message(RecordDict(), 1, 'train')", 8, "invalid reply: it does not answer the message"),
         ("sys.exit('enough')", 8, "the app exited: SystemExit: see the site's log"),
-        pytest.param(
-            "os._exit(0)", 8, "the app's process exited with status 0 before it answered", marks=pytest.mark.variant
-        ),
+        ("os._exit(0)", 8, "the app's process exited with status 0 before it answered"),
         ("os._exit(3)", 8, "the app's process exited with status 3 before it answered"),
         ("os.kill(os.getpid(), signal.SIGKILL)", 8, "the app's process was killed by SIGKILL"),
-        pytest.param(
-            "os.kill(os.getpid(), signal.SIGTERM)",
-            8,
-            "the app's process was killed by SIGTERM",
-            marks=pytest.mark.variant,
-        ),
+        ("os.kill(os.getpid(), signal.SIGTERM)", 8, "the app's process was killed by SIGTERM"),
         ("ctypes.string_at(0)", 8, "the app's process was killed by SIGSEGV, in native code"),
-        pytest.param("os.abort()", 8, "the app's process was killed by SIGABRT", marks=pytest.mark.variant),
+        ("os.abort()", 8, "the app's process was killed by SIGABRT"),
     ],
 )
 def test_a_task_that_fails_is_an_error_reply_that_names_what_happened(site, how, code, said):
@@ -61,17 +53,16 @@ def test_a_task_that_fails_is_an_error_reply_that_names_what_happened(site, how,
     assert site.ask(app_of(FINE)).content["answer"]["fine"]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("at_import", "said"),
     [
         ("raise ValueError('while it is imported')", "ValueError: see the site's log"),
-        pytest.param("import no_such_module", "no_such_module is not installed", marks=pytest.mark.variant),
+        ("import no_such_module", "no_such_module is not installed"),
         ("from flwr.common import ClientApp", "flwr.common has no ClientApp: Flower"),
         ("import sys; sys.exit(4)", "sys.exit(4)"),
-        pytest.param("import ctypes; ctypes.string_at(0)", "SIGSEGV", marks=pytest.mark.variant),
+        ("import ctypes; ctypes.string_at(0)", "SIGSEGV"),
         ("del app", "Unable to load attribute app"),
-        pytest.param("app = 1", "probe_app:app is a int, not a ClientApp", marks=pytest.mark.variant),
+        ("app = 1", "probe_app:app is a int, not a ClientApp"),
     ],
 )
 def test_an_app_that_fails_to_be_imported_is_an_error_reply(site, at_import, said):
@@ -96,7 +87,6 @@ def narrow(tmp_path_factory):
         yield make(memory_mib=300, time_s=6, cpu_s=2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "said"),
     [
@@ -115,7 +105,6 @@ def test_a_task_over_a_limit_is_killed_and_the_limit_is_named(narrow, how, said)
     assert narrow.ask(app_of(FINE)).content["answer"]["fine"]
 
 
-@pytest.mark.slow
 def test_an_endless_import_is_killed_too(narrow, tmp_path):
     mark = tmp_path / "runs"
     narrow.deliver(app_of(f"import os, time\nopen({str(mark)!r}, 'w').write(str(os.getpid()))\ntime.sleep(60)"))
@@ -132,7 +121,6 @@ def sleeper(directory):
     return failing(how), mark
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("who", ["runner", "base"])
 @on_both_routes
 def test_a_restarted_runner_sends_an_error_reply_for_the_interrupted_task(make_site, tmp_path, who):
@@ -149,7 +137,6 @@ def test_a_restarted_runner_sends_an_error_reply_for_the_interrupted_task(make_s
     assert site.ask(app_of(FINE)).content["answer"]["fine"]
 
 
-@pytest.mark.variant
 def test_a_killed_zygote_of_an_app_is_replaced(site, tmp_path):
     fab, mark = sleeper(tmp_path)
     site.deliver(fab)
@@ -161,7 +148,6 @@ def test_a_killed_zygote_of_an_app_is_replaced(site, tmp_path):
     assert site.ask(app_of(FINE)).content["answer"]["fine"]
 
 
-@pytest.mark.slow
 @on_superlink_route
 def test_the_app_is_killed_when_the_supernode_loses_the_task(site, tmp_path):
     fab, mark = sleeper(tmp_path)
@@ -174,8 +160,7 @@ def test_the_app_is_killed_when_the_supernode_loses_the_task(site, tmp_path):
     assert site.ask(app_of(FINE)).content["answer"]["fine"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("has_begun", [pytest.param(False, marks=pytest.mark.variant), True])
+@pytest.mark.parametrize("has_begun", [False, True])
 @on_superlink_route
 def test_a_restarted_runner_replies_for_a_task_whose_message_it_had_not_pulled(make_site, has_begun):
     site = make_site(start=False)
@@ -192,8 +177,7 @@ def test_a_restarted_runner_replies_for_a_task_whose_message_it_had_not_pulled(m
     assert site.ask(app_of(FINE)).content["answer"]["fine"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("pushed", [pytest.param(0, marks=pytest.mark.variant), 1])
+@pytest.mark.parametrize("pushed", [0, 1])
 @on_superlink_route
 def test_a_restarted_runner_finishes_pushing_an_announced_reply(make_site, pushed):
     """Otherwise the SuperNode would wait forever for its objects."""

@@ -67,7 +67,6 @@ def look(site, limits, **keys):
     return logged, [words for name, words in show.rows(now, 0.0) if name == "GPU"], now["gpus"]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("limits", "nodes", "problem"),
     [
@@ -90,7 +89,6 @@ def test_missing_devices_are_reported_before_any_round(site, limits, nodes, prob
     assert logged == ([f"the cluster lacks {problem}"] if problem else [])
 
 
-@pytest.mark.variant
 def test_gpus_are_shown_as_the_cluster_offers_them(site):
     site[1][""] = (200, [{"nvidia.com/gpu": "6"}, {"nvidia.com/gpu": "2"}])
     _, shown, gpus = look(site, {"nvidia.com/gpu": "1"})

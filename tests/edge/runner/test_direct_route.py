@@ -22,8 +22,6 @@ from tests.support.egress import entries, findings
 from tests.support.supernode import PROJECT, app_of
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.variant
-
 COUNTS = app_of("""
 import os, pathlib, time
 @app.train()
@@ -143,7 +141,6 @@ runpy.run_module("edge.runner", run_name="__main__")
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("step", "outcomes"),
     [
@@ -182,7 +179,6 @@ def task_process(site, run_id, name="digits"):
     return site.children(site.zygote())
 
 
-@pytest.mark.slow
 def test_only_built_in_tasks_of_one_run_share_a_process_and_not_for_long(make_site):
     site = make_site()
     (first,) = task_process(site, 41)

@@ -35,7 +35,6 @@ print(json.dumps(reports))
 """
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("has_cgroup", [False, True])
 def test_the_meter_counts_shared_memory_and_child_processes(has_cgroup):
     if subprocess.run(["unshare", "-rm", "true"], capture_output=True).returncode:

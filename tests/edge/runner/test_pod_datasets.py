@@ -195,7 +195,6 @@ def run(cluster, tmp_path):
     executor.close()
 
 
-@pytest.mark.slow
 def test_an_idle_pod_is_reused_only_for_the_same_dataset_and_keeps_no_rows_in_memory(cluster, run):
     heart, lung = DataAccess(dataset="heart", columns=("age",)), DataAccess(dataset="lung")
     for path, access, pods in (("/data/tables/heart", heart, 1),) * 2 + (("/data/tables/lung", lung, 2),):
@@ -206,7 +205,6 @@ def test_an_idle_pod_is_reused_only_for_the_same_dataset_and_keeps_no_rows_in_me
         assert data_of(cluster.created[-1]) == [("tables", path, access.dataset)]
 
 
-@pytest.mark.slow
 def test_a_pod_that_was_starting_for_a_cancelled_message_takes_the_next_one(cluster, run):
     def cancel():
         raise MessageCancelledError
@@ -217,7 +215,6 @@ def test_a_pod_that_was_starting_for_a_cancelled_message_takes_the_next_one(clus
     assert len(cluster.created) == 1
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("path", "access"), [("/data/tables/heart", DataAccess(dataset="heart")), (None, DataAccess(is_confined=True))]
 )
@@ -228,7 +225,6 @@ def test_an_image_that_would_ignore_restrictions_gets_no_task(cluster, run, path
     assert [file.read_text() for file in cluster.folder.glob("*/response")] == ["410 "]
 
 
-@pytest.mark.variant
 def test_a_task_whose_dataset_is_on_no_volume_fails_with_the_reason(cluster, run):
     outcome, _ = run("/srv/heart", DataAccess(dataset="heart"))
     assert "the dataset is on none of the volumes" in outcome.failure

@@ -279,7 +279,6 @@ def test_a_pod_sees_its_own_task_and_no_other(endpoint, tmp_path):
         assert ask(endpoint, mine.token, path)[0] in (404, 410)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("token", ["", "wrong", "é"])
 def test_a_request_without_a_valid_token_gets_nothing(endpoint, tmp_path, token):
     endpoint.seat().offer(job_of(tmp_path))
@@ -305,7 +304,6 @@ def test_a_cancelled_task_accepts_no_reply(endpoint, tmp_path):
     assert not job.outputs["answered"].exists()
 
 
-@pytest.mark.variant
 def test_a_long_poll_returns_as_soon_as_there_is_a_task(endpoint, tmp_path):
     seat = endpoint.seat()
     threading.Timer(0.3, lambda: seat.offer(job_of(tmp_path, 7))).start()
@@ -366,7 +364,6 @@ def test_a_pod_of_an_earlier_release_gets_the_model_inside_its_message(endpoint,
     assert not received.with_suffix(".whole").exists()
 
 
-@pytest.mark.slow
 def test_the_agent_executes_a_task_and_exits_when_dismissed(endpoint, tmp_path):
     """Runs the real agent as a local process, without a container."""
     seat = endpoint.seat()

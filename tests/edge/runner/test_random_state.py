@@ -9,8 +9,6 @@ import torch
 from tests.support.runner import sites
 from tests.support.supernode import app_of
 
-pytestmark = pytest.mark.variant
-
 IMPORTS = "import os, random, time, numpy\nIMPORTED_BY = os.getpid()\n"
 DRAW = """
 @app.train()

@@ -1,14 +1,10 @@
 """A real runner removes row numbers under a version 2 policy, and logs the texts that it sends, whatever wrote them."""
 
-import pytest
-
 from edge.home import Home
 from fl.flower import records
 from fl.flower.node import STAGE_RECORD
 from tests.support.egress import entries
 from tests.support.supernode import app_of
-
-pytestmark = pytest.mark.variant
 
 RAISES = """
 from fl.errors import TaskError

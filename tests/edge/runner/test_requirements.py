@@ -34,7 +34,6 @@ def check(site, bundle):
     return Report.decode(site.ask(bundle, kind=REQUIREMENTS_MESSAGE_TYPE).content[REPORT_KEY][REPORT_KEY])
 
 
-@pytest.mark.variant
 def test_a_runner_reports_on_an_admitted_app_without_running_it(make_site, tmp_path):
     site = make_site()
     bundle = app_requiring(["numpy", "tool"], f"open({str(tmp_path / 'ran')!r}, 'w')\nimport tool")
@@ -43,7 +42,6 @@ def test_a_runner_reports_on_an_admitted_app_without_running_it(make_site, tmp_p
     assert [entry["outcome"] for entry in entries(Home(site.home)) if "outcome" in entry] == ["sent"]
 
 
-@pytest.mark.variant
 def test_an_app_that_is_not_admitted_gets_no_report_and_no_packages(make_site, tmp_path):
     site = make_site(wheelhouse=str(build_wheel(tmp_path / "wheels", "tool").parent))
     site.policy.write_text("[apps]\nallow = []\n")
@@ -51,7 +49,6 @@ def test_an_app_that_is_not_admitted_gets_no_report_and_no_packages(make_site, t
     assert not (site.work / "packages").exists()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("warm_apps", [3, 0])
 def test_a_task_imports_its_own_packages_from_the_wheelhouse(make_site, tmp_path, warm_apps):
     (wheels := tmp_path / "wheels").mkdir()
@@ -99,7 +96,6 @@ def pods(cluster, tmp_path):  # noqa: F811
     started[0].close()
 
 
-@pytest.mark.slow
 def test_the_pod_that_checked_an_app_has_its_image_and_wheels_and_runs_its_first_task(pods, cluster, tmp_path):  # noqa: F811
     wheels = build_wheel(tmp_path / "wheels", "tool").parent
     mounts = {"scans": "/data/scans", "wheels": str(wheels), "other": "/data/other"}
@@ -124,7 +120,6 @@ def test_the_pod_that_checked_an_app_has_its_image_and_wheels_and_runs_its_first
     assert [mount["name"] for mount in container["volumeMounts"] if mount["name"] in mounts] == ["scans", "wheels"]
 
 
-@pytest.mark.variant
 def test_an_old_task_image_is_unchecked_and_the_check_requests_no_gpu(pods, cluster):  # noqa: F811
     cluster.has_old_image, cluster.allocatable = True, lambda selector: [{"nvidia.com/gpu": "1"}]
     executor, app, received = pods(app_requiring(["tool"]), limits={"memory": "1Gi", "nvidia.com/gpu": "1"})

@@ -35,7 +35,6 @@ def answer_of(message):
     return dict(message.content["answer"])
 
 
-@pytest.mark.variant
 def test_tasks_of_an_app_are_forks_of_one_process_that_imported_it(site):
     first, second = (answer_of(site.ask(app_of(ECHO))) for _ in range(2))
     assert first["imported_by"] == second["imported_by"]
@@ -43,7 +42,6 @@ def test_tasks_of_an_app_are_forks_of_one_process_that_imported_it(site):
     assert len({first["pid"], second["pid"], first["imported_by"]}) == 3
 
 
-@pytest.mark.variant
 @on_both_routes
 def test_a_run_keeps_its_context_and_another_run_has_its_own(site):
     fab = app_of(ECHO)
@@ -51,7 +49,6 @@ def test_a_run_keeps_its_context_and_another_run_has_its_own(site):
     assert counts == [1, 1, 2, 2, 3]
 
 
-@pytest.mark.variant
 @on_both_routes
 def test_the_app_has_its_run_config_and_its_output_is_in_the_sites_log(site):
     assert answer_of(site.ask(app_of(ECHO)))["offset"] == 0
@@ -59,7 +56,6 @@ def test_the_app_has_its_run_config_and_its_output_is_in_the_sites_log(site):
     assert ", train: answered by app" in site.log.read_text()
 
 
-@pytest.mark.variant
 @on_both_routes
 def test_arrays_go_in_and_come_back(site):
     app = """
@@ -77,7 +73,6 @@ def train(message, context):
         assert received.dtype == sent.dtype
 
 
-@pytest.mark.variant
 def test_apps_with_modules_of_one_name_do_not_mix(site):
     body = """
 import helper
@@ -92,7 +87,6 @@ def train(message, context):
     wait_until(lambda: len(site.children()) == 3)  # the runner and two zygotes
 
 
-@pytest.mark.slow
 def test_without_warm_apps_each_task_imports_the_app_itself(make_site):
     site = make_site(warm_apps=0)
     for _ in range(2):
@@ -100,7 +94,6 @@ def test_without_warm_apps_each_task_imports_the_app_itself(make_site):
         assert got["imported_by"] == got["pid"]
 
 
-@pytest.mark.variant
 def test_a_lazily_imported_module_is_preloaded_for_the_next_task(site):
     app = """
 import sys
@@ -113,7 +106,6 @@ def train(message, context):
     assert [answer_of(site.ask(app_of(app)))["known"] for _ in range(2)] == [False, True]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("at_import", "cause"),
     [
@@ -131,7 +123,6 @@ def test_an_app_that_cannot_be_forked_is_imported_in_each_task(site, at_import, 
     assert cause in site.log.read_text()
 
 
-@pytest.mark.variant
 def test_an_app_with_pandas_is_forked_and_its_tables_are_read_with_all_threads(site, tmp_path):
     """The allocator of pyarrow, which pandas loads, has a thread of its own otherwise."""
     app = f"""
@@ -247,7 +238,6 @@ def test_an_app_that_cannot_be_unpacked_is_refused(site, tmp_path):
         unpack(b"no zip", hashlib.sha256(b"no zip").hexdigest(), tmp_path)
 
 
-@pytest.mark.slow
 @on_superlink_route
 def test_a_message_whose_run_ended_during_its_download_does_not_block_the_next(make_site):
     """The SuperNode then silently drops the message, and its objects never arrive."""

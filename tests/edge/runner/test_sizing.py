@@ -271,7 +271,6 @@ def make_site(tmp_path, cluster, monkeypatch):
     assert cluster.statuses == {}
 
 
-@pytest.mark.variant
 def test_a_warm_pod_is_replaced_between_secure_rounds_and_never_during_one(make_site, cluster):
     site = make_site()
     for number in range(1, 6):
@@ -281,7 +280,6 @@ def test_a_warm_pod_is_replaced_between_secure_rounds_and_never_during_one(make_
     assert (len(cluster.requests), len(cluster.statuses)) == (2, 1)
 
 
-@pytest.mark.variant
 def test_a_pod_grows_with_its_run_and_has_the_configured_requests_while_runs_share_it(make_site, cluster):
     site = make_site()
     assert site.train(1, 2, 3, 4, 5) == SMALL
@@ -291,7 +289,6 @@ def test_a_pod_grows_with_its_run_and_has_the_configured_requests_while_runs_sha
     assert len(cluster.requests) == 4
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("keys", "is_secure", "expected"),
     [
@@ -311,7 +308,6 @@ def test_without_room_for_two_pods_a_warm_pod_is_given_up_only_if_that_is_safe(
     assert len(cluster.statuses) <= 1
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("event", "reverted"),
     [
@@ -330,7 +326,6 @@ def test_an_eviction_or_oom_kill_reverts_the_requests_and_costs_no_retry(make_si
     assert site.attempt(training(11)).failure
 
 
-@pytest.mark.variant
 def test_a_reclaimed_node_does_not_revert_the_requests(make_site, cluster):
     site = make_site(idle_s=0)
     site.train(1, 2, 3)
@@ -338,7 +333,6 @@ def test_a_reclaimed_node_does_not_revert_the_requests(make_site, cluster):
     assert (site.train(4), site.reverted) == (SMALL, "")
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("idle_s", "memory_mib", "error"),
     [(0, 300, RefusedError), (60, 300, RefusedError), (0, 3000, BusyError), (0, 3000, None)],
@@ -356,7 +350,6 @@ def test_requests_that_the_cluster_does_not_accept_fail_no_task(make_site, clust
     assert site.reverted.startswith("the cluster")
 
 
-@pytest.mark.variant
 def test_invalid_figures_from_a_pod_are_ignored(make_site, cluster):
     site = make_site(idle_s=0)
     for number, value in enumerate([float("nan"), float("inf"), -1, 10**400, "9", True, None, [1]], 1):

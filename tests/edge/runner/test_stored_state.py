@@ -135,7 +135,6 @@ def test_an_idle_run_is_compacted_then_expires_and_its_results_stay(home):
     assert stored.versions.result("model")["w"].tobytes() == UPDATE["w"].tobytes()
 
 
-@pytest.mark.variant
 def test_the_owner_lists_and_deletes_a_runs_state(home):
     def fl_site_state(*arguments):
         return CliRunner().invoke(app, ["state", *arguments, "--home", str(home.path)], catch_exceptions=False).stdout

@@ -2,8 +2,6 @@
 
 import contextlib
 
-import pytest
-
 from edge import egress
 from edge.datagrams import NotificationSocket
 from edge.home import Home
@@ -26,7 +24,6 @@ def train(message, context):
 """
 
 
-@pytest.mark.variant
 @on_both_routes
 def test_a_reply_that_cannot_be_logged_is_not_sent_and_work_continues_afterwards(make_site):
     site = make_site()
@@ -48,7 +45,6 @@ def test_a_reply_that_cannot_be_logged_is_not_sent_and_work_continues_afterwards
     assert ([entry["protection"] for entry in entries(home)], findings(home)) == (["unknown", "unknown"], [])
 
 
-@pytest.mark.variant
 def test_an_error_that_the_runner_wrote_is_not_output_of_custom_code(make_site):
     site = make_site()
     assert site.ask(app_of("import os\n@app.train()\ndef train(message, context):\n    os._exit(3)\n")).has_error()

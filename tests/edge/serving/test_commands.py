@@ -31,7 +31,6 @@ def test_a_site_without_serving_says_how_to_opt_in(owner):
     assert "model" not in owner.run("status", status=4).replace(str(owner.directory), "")
 
 
-@pytest.mark.variant
 def test_the_owner_sees_metrics_and_drift_that_the_centre_does_not_and_can_reset_the_baseline(owner, site):
     def send(mean):
         site.post({"age": np.random.default_rng(mean).normal(mean, 10, 500).tolist(), "ward": ["surgery"] * 500})
@@ -52,7 +51,6 @@ def test_the_owner_sees_metrics_and_drift_that_the_centre_does_not_and_can_reset
     assert (model["drift"], model["features"][0]["psi"] > 0) == ([], True)
 
 
-@pytest.mark.variant
 def test_the_owner_rolls_back_without_the_centre(owner, site):
     assert "did you mean production?" in owner.run("model", "rollback", "prodution", status=2)
     assert "version 7 of production is not in use" in owner.run("model", "rollback", ALIAS, "--version", 7, status=2)
@@ -63,7 +61,6 @@ def test_the_owner_rolls_back_without_the_centre(owner, site):
     assert site.answering() is None
 
 
-@pytest.mark.variant
 def test_a_rollback_at_a_stopped_site_takes_effect_when_it_starts(owner, site):
     site.home.status.unlink()
     assert "the site is not running" in owner.run("model", "status")

@@ -59,7 +59,6 @@ def test_a_site_that_has_not_opted_in_reports_and_writes_nothing(empty):
         empty.controller.install(release, path, key=KEY)
 
 
-@pytest.mark.variant
 def test_a_release_is_reported_as_active_only_once_it_answers_and_old_files_are_pruned(site):
     assert (summary(site.served), site.answering()) == ((1, 0, 1, "active"), 1)
     release = site.install(2)
@@ -73,7 +72,6 @@ def test_a_release_is_reported_as_active_only_once_it_answers_and_old_files_are_
     assert serving_report.parse([dataclasses.asdict(site.served)]) == (site.served,)
 
 
-@pytest.mark.variant
 def test_a_first_version_waits_for_a_server_and_skips_the_shadow_period(empty):
     assert summary(empty.served) == (0, 0, 0, "")
     empty.release(1, shadow_s=3600)
@@ -82,7 +80,6 @@ def test_a_first_version_waits_for_a_server_and_skips_the_shadow_period(empty):
     assert summary(empty.tick(2)) == (1, 0, 1, "active")
 
 
-@pytest.mark.variant
 def test_the_shadow_period_continues_after_a_restart_and_ends_while_scaled_to_zero(replicas):
     site = replicas
     site.release(2, shadow_s=100)
@@ -93,7 +90,6 @@ def test_the_shadow_period_continues_after_a_restart_and_ends_while_scaled_to_ze
     assert summary(site.tick(elapsed_s=10)) == (2, 1, 2, "active")
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("options", "requests", "reason"),
     [
@@ -113,7 +109,6 @@ def test_a_candidate_that_fails_a_check_never_answers(site, options, requests, r
         site.controller.wants(release)
 
 
-@pytest.mark.variant
 def test_a_candidate_that_failed_its_few_shadow_requests_is_not_activated(site):
     site.release(2, shadow_s=100, broken="error")
     site.post()
@@ -122,7 +117,7 @@ def test_a_candidate_that_failed_its_few_shadow_requests_is_not_activated(site):
 
 
 @pytest.mark.guarantee
-@pytest.mark.parametrize("broken", ["nonfinite", pytest.param("error", marks=pytest.mark.variant)])
+@pytest.mark.parametrize("broken", ["nonfinite", "error"])
 def test_a_breach_is_rolled_back_at_the_next_tick_and_for_good(site, broken):
     release = site.release(2, broken=broken)
     assert site.post(times=2).status_code == 500
@@ -139,7 +134,6 @@ def test_a_breach_is_rolled_back_at_the_next_tick_and_for_good(site, broken):
     assert summary(site.served) == (3, 1, 3, "active")
 
 
-@pytest.mark.variant
 def test_client_errors_never_cause_a_rollback(site):
     site.release(2, limits={"window": 5, "max_error_rate": 0})
     for columns in ({"age": [1.0]}, {"age": ["old"], "ward": ["surgery"]}, {"age": [1.0, 2.0], "ward": ["surgery"]}):
@@ -149,7 +143,6 @@ def test_client_errors_never_cause_a_rollback(site):
     assert (site.tick().requests, site.served.errors, site.served.has_traffic) == (5, 0, True)
 
 
-@pytest.mark.variant
 def test_a_bad_first_version_is_taken_out_of_service(empty):
     empty.start_server()
     empty.release(1, broken="nonfinite")
@@ -159,7 +152,6 @@ def test_a_bad_first_version_is_taken_out_of_service(empty):
     assert empty.answering() == 2
 
 
-@pytest.mark.variant
 def test_the_only_version_stays_in_service_once_it_has_passed_a_window(empty):
     empty.start_server()
     empty.release(1, broken="nonfinite", limits={"window": 4})
@@ -170,7 +162,6 @@ def test_the_only_version_stays_in_service_once_it_has_passed_a_window(empty):
     assert empty.served.reason == "v1 stays active, because no earlier version is retained: 50 % errors, limit 1 %"
 
 
-@pytest.mark.variant
 def test_errors_add_up_over_replicas_that_come_and_go_and_over_restarts_of_the_link(replicas):
     site = replicas
     site.release(2, broken="error")
@@ -188,7 +179,6 @@ def test_errors_add_up_over_replicas_that_come_and_go_and_over_restarts_of_the_l
     assert summary(site.tick()) == (1, 0, 2, "rolled_back")
 
 
-@pytest.mark.variant
 def test_a_candidate_waits_for_every_replica(replicas):
     site = replicas
     slow = site.start_server("127.0.0.2")
@@ -199,7 +189,6 @@ def test_a_candidate_waits_for_every_replica(replicas):
     assert site.tick(2).active == 2
 
 
-@pytest.mark.variant
 def test_a_candidate_fails_if_the_container_stays_down_since_it_arrived(site):
     site.install(2)
     site.stop_server()
@@ -209,7 +198,6 @@ def test_a_candidate_fails_if_the_container_stays_down_since_it_arrived(site):
     assert site.tick(20, elapsed_s=10).active == 1  # the outage is not held against the active version
 
 
-@pytest.mark.variant
 def test_a_new_active_version_is_rolled_back_if_the_container_keeps_restarting(site):
     site.release(2)
     for active in (2, 2, 2, 2, 1):
@@ -275,7 +263,6 @@ def test_what_the_policy_ceases_to_allow_stops_at_once_and_is_deleted_later(site
     assert site.controller.wants(second)
 
 
-@pytest.mark.variant
 def test_an_invalid_policy_changes_nothing_and_rollbacks_continue(site):
     site.release(2, broken="error")
     site.policy = None
@@ -285,7 +272,6 @@ def test_an_invalid_policy_changes_nothing_and_rollbacks_continue(site):
     assert (site.tick().state, site.answering()) == ("rolled_back", 1)
 
 
-@pytest.mark.variant
 def test_another_project_can_take_over_an_alias(site):
     site.allow(models=(f"sepsis/{ALIAS}",))
     site.release(1, project="sepsis", bias=30.0)
@@ -293,7 +279,6 @@ def test_another_project_can_take_over_an_alias(site):
     assert site.post().json()["outputs"][1]["data"][1] == pytest.approx(1.0)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("damage", ["changed", "deleted"])
 def test_a_damaged_active_file_falls_back_and_is_downloaded_again(replicas, damage):
     site = replicas
@@ -308,7 +293,6 @@ def test_a_damaged_active_file_falls_back_and_is_downloaded_again(replicas, dama
     assert site.answering() == 2
 
 
-@pytest.mark.variant
 def test_a_damaged_rollout_state_keeps_the_model_in_service_and_refuses_releases(site):
     (site.home.serving / f"default@{ALIAS}" / "rollout.json").write_text("{")
     site.restart()
@@ -334,7 +318,6 @@ def rows(seed, shift=0.0, count=500):
 
 
 @pytest.mark.guarantee
-@pytest.mark.variant
 def test_drift_is_found_across_restarts_and_versions_and_is_reported_only_if_shared(replicas):
     site = replicas
     site.post(rows(1, count=300))
@@ -357,7 +340,6 @@ def test_drift_is_found_across_restarts_and_versions_and_is_reported_only_if_sha
 
 
 @pytest.mark.guarantee
-@pytest.mark.variant
 def test_without_shared_metrics_a_reason_has_no_measured_value(site):
     site.allow(share_metrics=False)
     site.release(2, broken="error")
@@ -396,7 +378,6 @@ class Killed(BaseException):
 
 
 @pytest.mark.guarantee
-@pytest.mark.variant
 def test_a_kill_before_any_change_of_a_file_leaves_a_valid_version_and_the_rollout_continues(site, monkeypatch):
     countdown = [-1]
 
@@ -469,7 +450,6 @@ with ServingSite(top, models_dir=disks[1]) as site:
 
 
 @pytest.mark.guarantee
-@pytest.mark.variant
 def test_on_full_volumes_a_release_is_refused_and_a_rollback_still_works(tmp_path):
     namespace = ["unshare", "--user", "--map-root-user", "--mount"]
     if not shutil.which("unshare") or subprocess.run([*namespace, "true"], check=False).returncode:

@@ -72,7 +72,6 @@ def site(tmp_path):
     site.supervisor.close()
 
 
-@pytest.mark.variant
 def test_the_server_follows_the_policy_needs_tokens_and_is_restarted_after_a_kill(site):
     site.home.policy.write_text("# no serving\n")
     site.supervisor.poll()
@@ -99,7 +98,6 @@ def test_the_server_follows_the_policy_needs_tokens_and_is_restarted_after_a_kil
     ]
 
 
-@pytest.mark.variant
 def test_a_model_that_kills_the_server_fails_and_the_active_version_returns(site, monkeypatch):
     (site.directory / "sitecustomize.py").write_text(CRASH_ON_VERSION_2)
     monkeypatch.setenv("PYTHONPATH", str(site.directory), prepend=os.pathsep)
@@ -109,7 +107,6 @@ def test_a_model_that_kills_the_server_fails_and_the_active_version_returns(site
     site.until(lambda: site.answering() == 1)
 
 
-@pytest.mark.variant
 def test_a_busy_port_is_reported_without_blaming_the_model_and_a_new_address_is_picked_up(site):
     with socket.create_server(("127.0.0.1", site.port)):
         site.release(1, "loading")

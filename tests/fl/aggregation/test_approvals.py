@@ -19,8 +19,6 @@ from tests.support.rounds.hospitals import TASK, answer, write_tables
 from tests.support.rounds.simulator import SimulatedTime
 from tests.support.rounds.working import measuring
 
-pytestmark = pytest.mark.variant
-
 SITES = ("site-1", "site-2", "site-3")
 HOUR_S, DAY_S = 3600.0, 86_400.0
 TRAINING = {"run": {"name": "study", "rounds": 3}, "task": TASK | {"missing": "mean"}, "round": {"attempts": 1}}

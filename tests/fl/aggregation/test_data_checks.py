@@ -53,7 +53,6 @@ def model(directory):
     return model_path(directory / "run", 1)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("task", [{}, {"group": "id"}])
 def test_a_model_of_coin_flips_stays_at_chance_when_the_data_changes(tmp_path, task):
     data = write(tmp_path / "data", rows=300, names="a")
@@ -67,7 +66,6 @@ def test_a_model_of_coin_flips_stays_at_chance_when_the_data_changes(tmp_path, t
     assert after == pytest.approx(before, abs=0.04)
 
 
-@pytest.mark.variant
 def test_a_warm_start_inherits_the_method_and_warns_that_position_is_not_stable(tmp_path):
     data = write(tmp_path / "data")
     old = run(tmp_path / "old", data, evaluation={"split": "position"})
@@ -78,7 +76,6 @@ def test_a_warm_start_inherits_the_method_and_warns_that_position_is_not_stable(
     assert (child.warnings, child.data_warnings) == ([data_checks.BY_POSITION], {})
 
 
-@pytest.mark.variant
 def test_a_warm_start_or_comparison_across_methods_warns(tmp_path):
     data = write(tmp_path / "data")
     run(tmp_path / "old", data, evaluation={"split": "position"})
@@ -108,10 +105,9 @@ def custom(**options):
     return lambda worker: dataclasses.replace(worker, task=task)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("question", "secure"),
-    [("evaluation", False), ("vote", False), pytest.param("evaluation", True, marks=pytest.mark.variant)],
+    [("evaluation", False), ("vote", False), ("evaluation", True)],
 )
 @pytest.mark.parametrize(
     ("options", "words"),
@@ -133,7 +129,6 @@ def test_changed_data_is_reported_unless_the_split_is_stable(tmp_path, options, 
     assert [it.startswith("a: the data has changed") and words in it for it in found] == [True] * bool(words)
 
 
-@pytest.mark.variant
 def test_the_lineage_follows_warm_starts_and_copies(tmp_path):
     data, old = write(tmp_path / "data"), {"evaluation": {"split": "position"}}
     run(tmp_path / "first", data, **old)
@@ -148,8 +143,7 @@ def test_the_lineage_follows_warm_starts_and_copies(tmp_path):
     assert list(ask(tmp_path / "known", data, copy)["site_warnings"]) == ["a"]
 
 
-@pytest.mark.variant
-@pytest.mark.parametrize("secure", [False, pytest.param(True, marks=pytest.mark.variant)])
+@pytest.mark.parametrize("secure", [False, True])
 def test_a_site_without_evaluation_examples_trains_and_does_not_distort_the_metrics(tmp_path, secure):
     data = write(tmp_path / "data", names="abcd")
     kept = divide(60, Site("d"), "training", keys=[f"d{row}" for row in range(60)])
@@ -170,7 +164,6 @@ class Suspicious(Tabular):
         return super().read_table(site)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("how", ["plain", "secure", "private"])
 def test_only_the_public_form_of_a_warning_leaves_the_site_and_none_under_privacy(tmp_path, how, caplog):
     scale = {name: [5, 3] for name in COLUMNS}

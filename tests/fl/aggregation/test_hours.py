@@ -79,7 +79,6 @@ def test_a_run_that_begins_at_noon_waits_for_the_night_and_ends_with_the_same_mo
     assert final_model(tmp_path / "run").tobytes() == final_model(tmp_path / "any hour").tobytes()
 
 
-@pytest.mark.variant
 def test_a_window_that_ends_between_two_rounds_uses_no_attempt(tmp_path: Path) -> None:
     time = at_noon()
     time.wall_offset_s -= 6 * HOUR_S + 12  # 5:59:48, and a round takes two seconds
@@ -157,7 +156,6 @@ def test_a_site_with_a_wrong_clock_is_retried_until_it_accepts(tmp_path: Path, c
     assert len(happened(tmp_path / "run", events.SiteWaits)) < 80
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("until_s", [0.0, 1e300, math.inf])
 def test_a_site_that_always_postpones_neither_ends_nor_delays_the_run(tmp_path: Path, until_s: float) -> None:
     never = SimulatedSite(fail=lambda request: Failure(code="refused", reason="not now", until_s=until_s))
@@ -178,7 +176,6 @@ def a_day_of(
     return simulator, {name: survivors.count(name) for name in simulator.sites}
 
 
-@pytest.mark.variant
 def test_a_round_that_stays_open_for_a_day_includes_the_night_sites(tmp_path: Path) -> None:
     _, short = a_day_of(tmp_path / "short", at_noon(), 3)
     assert [short[f"site-{i}"] for i in range(1, 11)] == [3] * 6 + [0] * 4
@@ -190,7 +187,6 @@ def test_a_round_that_stays_open_for_a_day_includes_the_night_sites(tmp_path: Pa
     assert when(tmp_path / "long", events.RoundClosed) == ["22:00"] * 3
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("begins", "heard"), [(23.5, ["12:00", "22:00", "23:30"]), (13.0, ["12:00", "22:00"])])
 def test_a_site_whose_window_is_postponed_during_a_round_is_asked_again_while_it_is_open(
     tmp_path: Path, begins: float, heard: list[str]
@@ -268,7 +264,6 @@ def test_an_unresponsive_site_does_not_delay_the_requests_of_a_long_round(tmp_pa
     assert when(tmp_path / "run", events.RoundClosed) == ["14:00"], "an hour after the last was asked"
 
 
-@pytest.mark.variant
 def test_a_long_round_that_is_resumed_asks_each_site_at_the_same_moment(tmp_path: Path) -> None:
     class Killed(BaseException):
         pass
@@ -297,7 +292,6 @@ def test_secure_rounds_cannot_stay_open_for_disjoint_windows() -> None:
         run_config(round={"open_for_s": 86_400.0}, secagg={})
 
 
-@pytest.mark.variant
 def test_killed_at_any_durable_step_of_a_day_the_run_ends_with_the_same_model(tmp_path: Path) -> None:
     def serve(directory: Path) -> None:
         """Each server process resumes the run half an hour after the previous one crashed."""

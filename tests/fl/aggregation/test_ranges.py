@@ -145,8 +145,8 @@ def clipped(state):
     ("secagg", "tolerance"),
     [
         ({}, 2e-6),
-        pytest.param({"clip": 0.5, "l2_clip": 2.0}, 2e-6, marks=pytest.mark.variant),
-        pytest.param({"profile": "packed16", "weight_cap": 48}, 1e-3, marks=pytest.mark.variant),
+        ({"clip": 0.5, "l2_clip": 2.0}, 2e-6),
+        ({"profile": "packed16", "weight_cap": 48}, 1e-3),
     ],
 )
 def test_buffers_of_any_scale_are_those_of_the_unmasked_run(tmp_path, secagg, tolerance):
@@ -261,7 +261,6 @@ def test_each_difference_from_the_unmasked_run_is_reported_once_with_its_key(tmp
     assert all(part in warning for part in parts), warning
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("task", "target"), [("Sensors", None), ("Level", 0.45), ("Level", 8.0)])
 def test_scaffold_matches_its_unmasked_run_or_names_control_clip(tmp_path, caplog, task, target):
     config = run_file(task, rounds=4, target=target, strategy={"name": "scaffold"})

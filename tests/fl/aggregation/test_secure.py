@@ -77,7 +77,6 @@ KEEP = {"keep_models": 9}
 # ---- the sum ----
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("profile", ["standard", "packed16"])
 def test_the_model_is_that_of_plain_averaging_within_the_quantisation_bound(tmp_path: Path, profile: str) -> None:
     credentials, sites = secure_simulator(tmp_path / "keys", secure_sites(4))
@@ -105,7 +104,6 @@ def test_without_a_weight_cap_every_site_weighs_the_same(tmp_path: Path) -> None
     np.testing.assert_allclose(model_after(tmp_path / "run", 1), expected, atol=2 * bound(3, 3 * WEIGHT_CAP), rtol=0)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("name", ["fedavgm", "fedadam", "fedprox"])
 def test_a_strategy_that_only_needs_the_mean_works(tmp_path: Path, name: str) -> None:
     credentials, sites = secure_simulator(tmp_path / "keys", secure_sites(3))
@@ -143,7 +141,6 @@ class Watched(SecureSimulator):
         super().ask(sites, request, model, payloads)
 
 
-@pytest.mark.variant
 def test_no_individual_result_is_on_the_servers_disk_or_in_a_message(tmp_path: Path) -> None:
     credentials, simulator = secure_simulator(tmp_path / "keys", secure_sites(4))
     sites = Watched(simulator.sites, simulator.secure)
@@ -178,7 +175,6 @@ def test_a_masked_update_differs_from_the_update(tmp_path: Path) -> None:
     assert np.median(np.abs(apart.astype(np.float64))) > 2**28
 
 
-@pytest.mark.variant
 def test_the_metrics_of_the_sum_are_those_of_all_sites_together(tmp_path: Path) -> None:
     sites = secure_sites(4)
     credentials, simulator = secure_simulator(tmp_path / "keys", sites)
@@ -195,7 +191,6 @@ def test_the_metrics_of_the_sum_are_those_of_all_sites_together(tmp_path: Path) 
 # ---- dropouts ----
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_dropout_leaves_an_exact_sum_over_the_survivors(tmp_path: Path, stage: str) -> None:
     silent = SecureSimulatedSite(num_examples=20, silent_at={(0, 0, stage)})
@@ -212,7 +207,6 @@ def test_a_dropout_leaves_an_exact_sum_over_the_survivors(tmp_path: Path, stage:
     assert error < bound(5, sum(sites[name].num_examples for name in survivors))
 
 
-@pytest.mark.variant
 def test_three_of_ten_sites_drop_out_at_different_stages_and_the_sum_is_exact(tmp_path: Path) -> None:
     silent = {
         f"site_{i}": SecureSimulatedSite(num_examples=10 * i, silent_at={(0, 0, stage)})
@@ -238,7 +232,6 @@ def test_three_of_ten_sites_drop_out_at_different_stages_and_the_sum_is_exact(tm
     assert error < bound(10, sum(sites[name].num_examples for name in survivors))
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("stage", ["share", "mask", "agree"])
 def test_too_many_dropouts_end_the_attempt_and_the_next_one_has_fresh_keys(tmp_path: Path, stage: str) -> None:
     sites = secure_sites(5)
@@ -272,7 +265,6 @@ def test_sites_erase_an_abandoned_attempt(tmp_path: Path) -> None:
     assert abandoned[0].because == "2 sites agreed to the survivors, but 3 are needed"
 
 
-@pytest.mark.variant
 def test_sites_that_revealed_shares_in_a_failed_attempt_continue_with_a_later_round_number(tmp_path: Path) -> None:
     """All three sites are needed to unmask, and one drops out then: no site reveals shares for that round again."""
     sites = secure_sites(3, site_2=SecureSimulatedSite(num_examples=20, silent_at={(1, 1, "unmask")}))
@@ -313,7 +305,6 @@ def test_after_the_quorum_and_linger_s_stragglers_are_not_waited_for(tmp_path: P
     assert simulator.time.now_s - start < 60
 
 
-@pytest.mark.variant
 def test_an_automatic_deadline_follows_how_long_the_masked_updates_took(tmp_path: Path) -> None:
     credentials, simulator = secure_simulator(
         tmp_path / "keys", secure_sites(3, site_3=SecureSimulatedSite(delay_s=50.0))
@@ -389,7 +380,6 @@ def test_a_site_refuses_unmasked_training_below_its_minimum_cohort(tmp_path: Pat
     assert enough.failure.code != "refused"  # it passes the policy, and fails on the missing model
 
 
-@pytest.mark.slow
 def test_a_site_that_makes_a_sparse_session_impossible_is_not_in_the_next_one(tmp_path: Path) -> None:
     sites = secure_sites(20, site_7=SecureSimulatedSite(silent_at={(0, 0, "share")}))
     credentials, simulator = secure_simulator(tmp_path / "keys", sites)
@@ -427,7 +417,6 @@ def test_a_site_missing_from_the_roster_is_excluded_and_named(tmp_path: Path) ->
     assert not [request for request in simulator.sites["new"].asked if request.phase == "secagg"]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("comes", "then"), [("newer", "1245"), ("older", "1234"), ("foreign", "1234"), ("cut", "1234")]
 )
@@ -484,7 +473,6 @@ def test_too_many_sites_for_the_ring_are_refused_before_training(tmp_path: Path)
     assert run_securely(tmp_path / "run", simulator, config, credentials).status == "completed"
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("number", [np.nan, np.inf])
 def test_a_site_whose_update_is_not_finite_refuses_to_send_it_and_the_sum_continues(
     tmp_path: Path, number: float
@@ -528,7 +516,6 @@ def test_a_site_whose_training_fails_is_excluded_with_its_reason(tmp_path: Path)
     assert reasons(tmp_path / "run")["site-2"] == ("task_failed", "column age is missing")
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("stage", STAGES[1:])
 def test_a_restarted_site_is_only_excluded_from_that_session(tmp_path: Path, stage: str) -> None:
     sites = secure_sites(5, site_2=SecureSimulatedSite(forgets_at={(1, 0, stage)}))
@@ -553,7 +540,6 @@ def interrupted(tmp_path: Path, stage: str, config: RunConfig):
     return credentials, again
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_resumed_round_restarts_its_attempt_before_the_masked_sum_and_continues_it_afterwards(
     tmp_path: Path, stage: str
@@ -571,7 +557,6 @@ def test_a_resumed_round_restarts_its_attempt_before_the_masked_sum_and_continue
     assert again.secure["site-1"].memory.keys() <= {"asked", "answer"}
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("stage", ["agree", "unmask"])
 def test_a_stored_session_that_no_longer_matches_is_abandoned(tmp_path: Path, stage: str) -> None:
     """The operator has replaced the server's key; sites that revealed shares continue with a later round number."""
@@ -585,7 +570,6 @@ def test_a_stored_session_that_no_longer_matches_is_abandoned(tmp_path: Path, st
     assert state.spent == (stage == "unmask")
 
 
-@pytest.mark.variant
 def test_an_incomplete_message_in_the_store_is_requested_again(tmp_path: Path) -> None:
     config = secure_config(2, journal=KEEP)
     credentials, again = interrupted(tmp_path, "unmask", config)
@@ -655,7 +639,6 @@ def accuracy(directory: Path, secagg: dict[str, object] | None = None) -> float:
     return state.rounds[DIGITS["run"]["rounds"]].evaluated["centre"].metrics["accuracy"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("section", "points"), [({}, 0.2), ({"profile": "packed16", "weight_cap": 300}, 0.5)], ids=["standard", "packed16"]
 )
@@ -667,7 +650,6 @@ def test_digits_reach_the_same_accuracy_as_without_masking(
     assert 100 * abs(reached - digits_in_clear) < points
 
 
-@pytest.mark.variant
 def test_a_whole_run_in_one_process_is_resumed_with_new_keys(tmp_path: Path) -> None:
     """``simulate`` generates keys on each start of the server; a run that lost its last event is resumed."""
     config = RunConfig.from_dict({**DIGITS, "run": {"rounds": 1}, "evaluation": {"sites_every": 0}, "secagg": {}})

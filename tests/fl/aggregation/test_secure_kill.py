@@ -148,7 +148,6 @@ def killed_and_resumed(tmp_path: Path, step: int) -> bool:
 STRIDE = 29
 
 
-@pytest.mark.variant
 def test_killed_at_durable_steps_the_run_ends_and_no_site_reveals_twice(tmp_path: Path) -> None:
     step = STRIDE
     while killed_and_resumed(tmp_path, step):
@@ -156,7 +155,6 @@ def test_killed_at_durable_steps_the_run_ends_and_no_site_reveals_twice(tmp_path
     assert step > 100, "the steps that can be killed are not counted"
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_killed_at_every_durable_step_the_run_ends_and_no_site_reveals_twice(tmp_path: Path) -> None:
     step = 1
@@ -165,7 +163,6 @@ def test_killed_at_every_durable_step_the_run_ends_and_no_site_reveals_twice(tmp
     assert step > 100, "the steps that can be killed are not counted"
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("stage", ["agree", "unmask"])
 def test_from_the_masked_sum_on_the_model_is_determined(tmp_path: Path, stage: str) -> None:
     """Two servers that resume copies of one journal end with bit-identical models."""
@@ -188,7 +185,6 @@ def test_from_the_masked_sum_on_the_model_is_determined(tmp_path: Path, stage: s
     assert models[0] == models[1]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("stage", ["agree", "unmask"])
 def test_sites_that_lost_their_sessions_in_the_crash_take_part_in_a_new_attempt(tmp_path: Path, stage: str) -> None:
     """As in Flower: a site's memory belongs to a Flower run, and resuming starts a new Flower run."""

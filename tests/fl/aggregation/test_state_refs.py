@@ -83,7 +83,6 @@ def is_at(reply, site, number):
     return (reply.site, reply.request.round) == (site, number)
 
 
-@pytest.mark.variant
 @MODES
 def test_a_lost_update_and_an_abandoned_attempt_do_not_advance_the_state(tmp_path, tables):
     sites = Federation(tmp_path, 4, round={"quorum": 4}, **tables)
@@ -113,7 +112,6 @@ def test_a_rejected_update_and_a_late_one_do_not_advance_the_state(tmp_path):
     assert [sites.histories()[name] for name in NAMES[:3]] == [[3, 4], [1, 2, 4], [1, 2, 3, 4]]
 
 
-@pytest.mark.variant
 def test_a_site_that_is_not_sampled_keeps_its_state_for_many_rounds(tmp_path):
     sites = Federation(tmp_path, 20, round={"cohort": 1}, evaluation={"sites_every": 0})
     sites.run()
@@ -121,7 +119,6 @@ def test_a_site_that_is_not_sampled_keeps_its_state_for_many_rounds(tmp_path):
     assert max(gaps) > 5
 
 
-@pytest.mark.variant
 @MODES
 @pytest.mark.parametrize("last_round", [4, 8], ids=["recent backup", "old backup"])
 def test_a_run_continues_after_a_crash_and_from_a_backup(tmp_path, tables, last_round):

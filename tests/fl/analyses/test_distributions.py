@@ -7,7 +7,6 @@ from scipy import special
 
 from fl.analyses import distributions
 
-pytestmark = pytest.mark.variant
 TAILS = (0.9, 0.5, 0.4999, 0.25, 0.025, 1e-5, 1e-17, 1e-100)
 
 

@@ -41,7 +41,6 @@ def predictions(cohort, table, journal):
         return rows, registry.create(table["name"], options(table)).predict(file.arrays(), given)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("kind", "tables"), [("binomial", {"secagg": {}}), ("gbdt", {})])
 def test_a_classifier_has_the_metrics_of_scikit_learn(cohort, kind, tables):
     from sklearn import metrics
@@ -63,7 +62,6 @@ def test_a_classifier_has_the_metrics_of_scikit_learn(cohort, kind, tables):
     assert list(found["sites"]) == ([] if tables else list(cohort.directories))
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("kind", ["gaussian", "poisson", "gbdt-regression"])
 def test_a_regression_has_the_metrics_of_scikit_learn(cohort, kind):
     from scipy import stats
@@ -84,7 +82,6 @@ def test_a_regression_has_the_metrics_of_scikit_learn(cohort, kind):
     assert answer(journal)["evaluation"]["metrics"] == pytest.approx(expected)
 
 
-@pytest.mark.variant
 def test_the_c_index_counts_all_pairs_within_each_site(cohort):
     from lifelines.utils.concordance import _concordance_summary_statistics
 
@@ -96,7 +93,6 @@ def test_the_c_index_counts_all_pairs_within_each_site(cohort):
     assert answer(journal)["evaluation"]["metrics"] == pytest.approx({"c_index": (concordant + tied / 2) / comparable})
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("kind", "column", "metric"), [("binomial", "ill", "auroc"), ("cox", "died", "c_index")])
 def test_a_site_with_few_test_events_withholds_their_counts(cohort, kind, column, metric):
     is_test = (cohort.table.site == "site-1") & (cohort.table.part == "test") & cohort.table.age.notna()
@@ -113,7 +109,6 @@ def test_a_site_with_few_test_events_withholds_their_counts(cohort, kind, column
     assert (0 <= found[0] <= 1, found[1]) == (True, None)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("refusing", [1, 3])
 def test_a_failed_evaluation_keeps_the_fit(cohort, refusing):
     @dataclasses.dataclass

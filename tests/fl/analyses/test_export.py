@@ -51,7 +51,6 @@ def from_journal(journal):
     return predict.load(journal / "model.onnx")
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("kind", ["binomial", "gaussian", "poisson", "cox"])
 def test_the_file_of_a_regression_predicts_like_statsmodels(tmp_path, kind):
     import statsmodels.api as sm
@@ -71,7 +70,6 @@ def test_the_file_of_a_regression_predicts_like_statsmodels(tmp_path, kind):
     np.testing.assert_allclose(predictor.predict(rows)[output], expected, rtol=1e-6, atol=1e-7)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("kind", ["gbdt", "gbdt-regression"])
 def test_the_file_of_fitted_trees_reproduces_the_training_loss(tmp_path, kind):
     cohort = Cohort(tmp_path)
@@ -173,7 +171,6 @@ def test_a_graph_that_differs_from_the_analysis_is_not_written(tmp_path):
     assert not (tmp_path / "m.onnx").exists()
 
 
-@pytest.mark.variant
 def test_an_analysis_without_a_model_and_a_custom_one_are_refused_with_the_reason(tmp_path):
     with pytest.raises(JournalError, match="has estimates, but no model that predicts"):
         export.from_journal(Cohort(tmp_path).fit(TASKS["binomial"] | {"site_effects": True}))
@@ -183,7 +180,6 @@ def test_an_analysis_without_a_model_and_a_custom_one_are_refused_with_the_reaso
         from_journal(study.directory)
 
 
-@pytest.mark.variant
 def test_evaluation_and_export_do_not_import_torch(tmp_path):
     script = """
 import pathlib, sys

@@ -10,8 +10,6 @@ from fl.analyses import glm as glm_module
 from fl.errors import RunError
 from tests.support.regressions import FAMILIES, column, fit_glm, generate, glm
 
-pytestmark = pytest.mark.variant
-
 
 def pooled(task, values, sizes, groups=None):
     """Fit with statsmodels, with any site indicators after the terms."""

@@ -9,8 +9,6 @@ from fl.analyses.kaplan_meier import KaplanMeier
 from tests.support.analyses import divide, fit
 from tests.support.survival import SIZES, column, patients
 
-pytestmark = pytest.mark.variant
-
 DIVISIONS = pytest.mark.parametrize("sizes", [SIZES, (400,), (3, 390, 7), (20,) * 20])
 STAGES = {"stage": ["I", "II", "III"]}
 TERMS = ["age", "smoker", "II", "III"]

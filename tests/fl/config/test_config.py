@@ -79,7 +79,6 @@ def test_an_integer_stays_a_count_and_a_float_a_fraction() -> None:
     assert isinstance(load(Outer, {"name": "x", "share": 1.0}).share, float)
 
 
-@pytest.mark.variant
 @given(
     st.fixed_dictionaries(
         {"name": st.text(min_size=1)},

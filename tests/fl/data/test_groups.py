@@ -14,7 +14,6 @@ from fl.tasks.shards import divide, partition
 people = st.lists(st.integers(0, 30), min_size=2, max_size=120).map(np.array)
 
 
-@pytest.mark.variant
 @settings(deadline=None, max_examples=100)
 @given(people, st.sampled_from(["iid", "dirichlet", "quantity"]), st.integers(1, 4), st.integers(0, 99))
 def test_no_split_separates_a_group(of, kind, sites, seed):

@@ -23,7 +23,6 @@ configs = st.builds(
 label_lists = st.lists(st.integers(0, 4), min_size=1, max_size=200).map(np.array)
 
 
-@pytest.mark.variant
 @settings(deadline=None, max_examples=300)
 @given(config=configs, labels=label_lists, sites=st.integers(1, 12), seed=st.integers(0, 2**62))
 def test_every_example_goes_to_one_site_and_no_site_is_below_the_minimum(config, labels, sites, seed):
@@ -63,7 +62,6 @@ def test_iid_parts_are_of_equal_size():
     assert sorted(len(part) for part in split(np.zeros(11, int), 3, "iid", 1)) == [3, 4, 4]
 
 
-@pytest.mark.variant
 @settings(deadline=None, max_examples=100)
 @given(labels_per_site=st.integers(1, 10), sites=st.integers(10, 30), seed=st.integers(0, 2**62))
 def test_each_site_gets_labels_per_site_labels(labels_per_site, sites, seed):

@@ -10,7 +10,6 @@ from fl.data import scaling
 ROWS = np.arange(20_000)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("mean", "deviation"), [(65, 10), (1.5e-30, 3e-31), (1e-200, 1e-201), (7e200, 1e200), (1.7e12, 1), (1.7e18, 1e5)]
 )

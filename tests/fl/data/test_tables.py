@@ -127,7 +127,6 @@ WRITTEN = {
 
 
 @pytest.mark.parametrize("content", WRITTEN.values(), ids=WRITTEN)
-@pytest.mark.variant
 def test_a_text_gives_the_tensors_of_the_clean_one(clean, save, content):
     assert tensors(save(content)) == tensors(clean)
 
@@ -275,7 +274,6 @@ def test_whole_numbers_beyond_what_a_float_holds_are_refused(tmp_path):
     assert "column cells holds 9007199254740993 in row 1, which has too many digits" in refused(tmp_path).message
 
 
-@pytest.mark.variant
 def test_a_million_columns_are_refused(save):
     names = ",".join(f"c{number}" for number in range(1_000_000))
     assert "columns, but the limit is 100,000" in refused(save(f"{names}\n{names}\n")).message

@@ -29,7 +29,6 @@ def release(superlink, known=(), *, replies=True):
     return database.release(superlink.path, known, replies=replies)
 
 
-@pytest.mark.variant
 def test_a_message_lost_in_delivery_is_requeued(superlink):
     message_id = superlink.send()
     (lost,) = superlink.given()
@@ -40,7 +39,6 @@ def test_a_message_lost_in_delivery_is_requeued(superlink):
     assert again.metadata.message_id == message_id
 
 
-@pytest.mark.variant
 def test_a_message_in_the_gateways_ledger_is_not_requeued(superlink):
     message_id = superlink.send()
     superlink.given()
@@ -48,7 +46,6 @@ def test_a_message_in_the_gateways_ledger_is_not_requeued(superlink):
     assert superlink.given() == []
 
 
-@pytest.mark.variant
 def test_a_confirmed_or_answered_message_is_not_requeued(superlink):
     superlink.send()
     superlink.state.object_store.delete(superlink.given()[0].metadata.message_id)
@@ -58,7 +55,6 @@ def test_a_confirmed_or_answered_message_is_not_requeued(superlink):
     assert superlink.given() == []
 
 
-@pytest.mark.variant
 def test_a_reply_lost_in_delivery_is_requeued(superlink):
     message_id = superlink.send()
     superlink.answer(superlink.given()[0])
@@ -95,7 +91,6 @@ def look(superlink):
     undelivered.close()
 
 
-@pytest.mark.variant
 def test_the_query_lists_the_nodes_with_pending_messages(superlink, look):
     assert look() == set()
     superlink.send()
@@ -107,7 +102,6 @@ def test_the_query_lists_the_nodes_with_pending_messages(superlink, look):
     assert look() == set()
 
 
-@pytest.mark.variant
 def test_an_expired_message_is_not_pending(superlink, look):
     superlink.send(ttl=3600.0)
     assert look() == {superlink.node}
@@ -117,7 +111,6 @@ def test_an_expired_message_is_not_pending(superlink, look):
     assert superlink.given() == []
 
 
-@pytest.mark.variant
 def test_the_query_follows_a_replaced_database_file(made, superlink, look):
     superlink.send()
     assert look() == {superlink.node}

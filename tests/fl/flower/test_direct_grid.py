@@ -202,7 +202,7 @@ def test_a_model_for_many_sites_is_written_once_and_files_are_deleted_after_use(
     [
         {"a": 60_000, "b": 60_000},
         {"secret": 70_000},
-        pytest.param(dict.fromkeys(range(600), 1), marks=pytest.mark.variant),
+        dict.fromkeys(range(600), 1),
     ],
 )
 def test_an_envelope_is_small_and_its_file_has_nothing_that_is_meant_for_another_site(grid, gateway, records):

@@ -151,7 +151,6 @@ def phases(peers, site):
     return [request.stage or request.phase for name, request, _ in peers.seen if name == site and request.round]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("protocols", [(3, 3, 3), (3, 2, 1), (1, 2, 3)], ids=str)
 def test_any_mix_of_routes_gives_the_simulated_model_with_two_messages_a_round(tmp_path, protocols):
     config = run_config(2, evaluation={"sites_every": 1})
@@ -163,7 +162,6 @@ def test_any_mix_of_routes_gives_the_simulated_model_with_two_messages_a_round(t
     assert not peers.directory.exists()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("protocol", [3, 2, 1])
 @pytest.mark.parametrize(("losses", "failed"), [(2, {}), (3, {"site-2": "message_lost"})])
 def test_a_lost_message_is_sent_three_times_at_most(tmp_path, protocol, losses, failed):
@@ -183,7 +181,6 @@ def test_a_deadline_of_several_days_reaches_the_site(tmp_path, count_late, group
     assert metadata.ttl == 200_000 > DEFAULT_TTL
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("parameters", "is_prefetched"), [(20, False), (70_000, True)])
 def test_a_secure_round_has_five_messages_and_announces_a_large_model_in_the_first(tmp_path, parameters, is_prefetched):
     write_arrays(tmp_path / "initial", Layout((("w", (parameters,)),)), [np.zeros(parameters)], durable=False)

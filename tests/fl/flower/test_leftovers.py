@@ -11,8 +11,6 @@ from fl.flower.wire import leftovers
 from tests.support.retention import row_counts, submit
 from tests.support.superlink_state import SuperLink, state_in
 
-pytestmark = pytest.mark.variant
-
 NOT_OF_A_RUN = {
     *("alembic_version", "sqlite_sequence", "node", "nonce_store", "objectstore_locks"),
     *("connector", "connector_oauth_session"),

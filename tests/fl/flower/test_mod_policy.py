@@ -69,7 +69,6 @@ def unmasked(context, kind, metrics):
     return read_release(context, message.metadata.message_id)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("version", [V2, ""])
 def test_a_site_with_too_few_examples_sends_no_masked_update_from_version_2(tmp_path, version):
     sites, start = masked(tmp_path, version + "[data]\nmin_rows = 15\n")
@@ -79,7 +78,6 @@ def test_a_site_with_too_few_examples_sends_no_masked_update_from_version_2(tmp_
     assert [it.reason for it in Ledger(ledger_path(sites.directories[-1], "heart")).read().unprotected] == ["train"]
 
 
-@pytest.mark.variant
 def test_a_budget_refuses_a_masked_update_without_noise(tmp_path):
     sites, start = masked(tmp_path, V2 + "[privacy]\nepsilon = 5.0\n")
     with pytest.raises(RunError):
@@ -88,7 +86,6 @@ def test_a_budget_refuses_a_masked_update_without_noise(tmp_path):
     assert "allow_unprotected" in sites.releases[0].refusal
 
 
-@pytest.mark.variant
 def test_a_private_app_is_charged_to_its_datasets_budget(tmp_path):
     sites = Recording(privacy_mod, by_records, tmp_path, V2 + "[data]\nmin_rows = 50\n[privacy]\nepsilon = 5.0\n")
     privacy = PrivacySection(epsilon=4.0, spare_rounds=0)
@@ -97,7 +94,6 @@ def test_a_private_app_is_charged_to_its_datasets_budget(tmp_path):
     assert list(ledger_paths(sites.directories[0])) == ["heart"]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("setting", ["min_rows = 5000", "min_people = 2"])
 def test_a_private_app_is_refused_below_the_minimum_counts_and_not_charged(tmp_path, setting):
     sites = Recording(privacy_mod, by_records, tmp_path, f"{V2}[data]\n{setting}\n")

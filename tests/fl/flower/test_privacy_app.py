@@ -53,7 +53,6 @@ def charged_answers(directory):
     return [run.answers for path in directory.rglob(FILE) for run in Ledger(path).read().runs.values()]
 
 
-@pytest.mark.variant
 def test_an_app_learns_with_record_level_privacy_and_keeps_its_last_model_when_the_budget_is_spent(tmp_path):
     result, grid = start(tmp_path, by_records, PrivacySection(epsilon=8, spare_rounds=0), rounds=4, more=1)
     arrays = {name: array.numpy() for name, array in result.arrays.items()}
@@ -83,13 +82,7 @@ def test_site_level_privacy_protects_any_train_function_even_if_it_fails(tmp_pat
     ("train", "privacy", "mod", "words"),
     [
         (ordinary_train, PrivacySection(epsilon=4), privacy_mod, "the app's reply is not clipped per record"),
-        pytest.param(
-            by_records,
-            PrivacySection(epsilon=4, protects="patient"),
-            privacy_mod,
-            "patients=",
-            marks=pytest.mark.variant,
-        ),
+        (by_records, PrivacySection(epsilon=4, protects="patient"), privacy_mod, "patients="),
         (by_records, None, privacy_mod, "an answer without noise"),
         (by_records, PrivacySection(epsilon=4), secagg_mod, "secagg_mod does not add"),
     ],

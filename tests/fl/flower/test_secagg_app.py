@@ -159,7 +159,6 @@ def secure_grid(sites: Sites, **options: Any) -> SecureGrid:
     return SecureGrid(sites, sites.credentials, dataclasses.replace(SECTION, stage_deadline_s=0.3), **options)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("strategy", [FedAvg, FedAdam])
 def test_a_flower_strategy_gives_the_same_result_as_without_masking(tmp_path: Path, strategy: Any) -> None:
     clear = Sites(client(secure=False), tmp_path / "clear")
@@ -209,7 +208,6 @@ def test_no_site_sends_anything_unmasked(tmp_path: Path) -> None:
     assert [(vector.dtype, vector.shape) for vector in masked] == [(np.dtype("<u4"), (3 + 4 + 3,))] * 4
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("stage", ["advertise", "share", "mask", "agree", "unmask"])
 @pytest.mark.parametrize("wrong", ["silent", "crashed"])
 def test_a_site_that_drops_out_leaves_the_exact_mean_of_the_others(tmp_path: Path, stage: str, wrong: str) -> None:
@@ -226,7 +224,6 @@ def test_a_site_that_drops_out_leaves_the_exact_mean_of_the_others(tmp_path: Pat
     np.testing.assert_allclose(found.arrays.to_numpy_ndarrays()[0], expected, atol=BOUND)
 
 
-@pytest.mark.variant
 def test_a_failed_attempt_is_retried_with_fresh_keys(tmp_path: Path) -> None:
     first = {"site-1", "site-2"}
 
@@ -243,7 +240,6 @@ def test_a_failed_attempt_is_retried_with_fresh_keys(tmp_path: Path) -> None:
     assert len(grid.workflow.results[0].survivors) == 4
 
 
-@pytest.mark.variant
 def test_sites_that_revealed_shares_in_a_failed_attempt_take_part_again(tmp_path: Path) -> None:
     first = {"site-1", "site-2"}
 
@@ -263,7 +259,6 @@ def test_sites_that_revealed_shares_in_a_failed_attempt_take_part_again(tmp_path
     assert found.survivors == tuple(NAMES)
 
 
-@pytest.mark.variant
 def test_a_site_that_refuses_is_left_out_of_the_next_attempt(tmp_path: Path) -> None:
     sites = Sites(client(), tmp_path / "keys", names=[*NAMES, "site-5"])
     for name in ("site-2", "site-5"):
@@ -350,7 +345,6 @@ def test_credentials_are_read_from_the_directory_that_the_run_config_names(tmp_p
         Credentials.from_directory(tmp_path)
 
 
-@pytest.mark.variant
 def test_the_example_learns_its_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

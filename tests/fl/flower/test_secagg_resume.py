@@ -102,7 +102,6 @@ def expected(owns=(1, 2, 3, 4)):
     return np.average(owns, weights=owns) * (1 - 0.5**ROUNDS)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("number", [1, 2])
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_crash_at_any_stage_gives_the_model_of_an_uninterrupted_run(tmp_path, stage, number):
@@ -116,7 +115,6 @@ def test_a_crash_at_any_stage_gives_the_model_of_an_uninterrupted_run(tmp_path, 
     assert not list((run.journal.directory / REPLAY).glob("secure-*"))
 
 
-@pytest.mark.variant
 def test_a_replay_restores_results_and_receipts_and_no_protocol_message_is_stored(tmp_path):
     run = Run(tmp_path, client(), receipts=tmp_path / "receipts")
     first, results = run.start(), run.grid.workflow.results
@@ -136,7 +134,6 @@ def test_a_replay_restores_results_and_receipts_and_no_protocol_message_is_store
         assert "fedfleet.vector" not in content or content["fedfleet.vector"]["vector"].numpy().tobytes() not in stored
 
 
-@pytest.mark.variant
 def test_a_round_that_may_have_been_unmasked_is_never_summed_with_fewer_sites(tmp_path):
     run = Run(tmp_path, client())
     run.crash("unmask", 1)
@@ -146,7 +143,6 @@ def test_a_round_that_may_have_been_unmasked_is_never_summed_with_fewer_sites(tm
     assert not {"agree", "unmask"} & set(run.centre.stages)
 
 
-@pytest.mark.variant
 def test_a_round_that_may_have_been_unmasked_is_never_summed_with_more_sites(tmp_path):
     run = Run(tmp_path, client())
     run.sites.goes_wrong = lambda site, stage: "crashed" if (site, stage) == ("site-4", "mask") else None
@@ -156,7 +152,6 @@ def test_a_round_that_may_have_been_unmasked_is_never_summed_with_more_sites(tmp
     assert [len(result.survivors) for result in run.grid.workflow.results] == [3, 4, 4]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("stage", "answers"), [("share", ROUNDS), ("mask", ROUNDS + 1), ("unmask", ROUNDS + 1)])
 def test_a_resumed_private_run_continues_its_budget_and_reports_what_the_sites_spent(tmp_path, stage, answers):
     app = ClientApp(mods=[privacy_mod])
@@ -170,7 +165,6 @@ def test_a_resumed_private_run_continues_its_budget_and_reports_what_the_sites_s
         assert result.train_metrics_clientapp[ROUNDS]["epsilon"] == pytest.approx(epsilon, rel=1e-3)
 
 
-@pytest.mark.variant
 def test_a_spent_budget_is_replayed_without_asking_the_sites(tmp_path):
     app = ClientApp(mods=[privacy_mod])
     app.train()(train)
@@ -181,7 +175,6 @@ def test_a_spent_budget_is_replayed_without_asking_the_sites(tmp_path):
     assert run.centre.stages == []
 
 
-@pytest.mark.variant
 def test_no_snapshot_skips_the_rounds_from_which_the_workflow_restores_its_counters(tmp_path, caplog):
     app = ClientApp(mods=[privacy_mod])
     app.train()(train)
@@ -218,7 +211,6 @@ def train(message, context):
 """
 
 
-@pytest.mark.slow
 def test_real_runners_advance_their_state_once_per_round(tmp_path):
     run, app = Run(tmp_path, client()), app_of(STATEFUL)
     with real_sites(tmp_path) as make:

@@ -38,7 +38,6 @@ def fail(play, name):
     return "".join(traceback.format_exception(raised.value))
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("table", "cause"),
     [
@@ -81,7 +80,6 @@ class Indiscreet(Digits):
         raise ValueError("cannot convert 'Meier'")
 
 
-@pytest.mark.variant
 def test_warnings_and_errors_of_libraries_are_redacted_too(tmp_path, caplog):
     config, private = RunConfig.from_dict({"task": {"name": "digits"}, **AT_CENTRE}), tmp_path / PRIVATE_LOG
     evaluate = centre_evaluation(config, Indiscreet(), private_log=private)

@@ -94,7 +94,6 @@ def test_a_wrapper_clips_the_updates_for_its_inner_strategy(tmp_path):
     assert options[1]["proximal_mu"] == 0.25
 
 
-@pytest.mark.variant
 def test_a_wrappers_noise_does_not_depend_on_numpys_seed(tmp_path):
     table = {
         "name": FLOWER + "DifferentialPrivacyServerSideFixedClipping",
@@ -109,7 +108,6 @@ def test_a_wrappers_noise_does_not_depend_on_numpys_seed(tmp_path):
     assert not np.allclose(vector(model_path(tmp_path / "a", 1)), vector(model_path(tmp_path / "b", 1)))
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("kind", [events.RoundOpened, events.RoundClosed, events.RoundCommitted])
 def test_an_adaptive_wrapper_and_its_inner_optimiser_resume_with_their_state(tmp_path, kind):
     table = {
@@ -127,7 +125,6 @@ def test_an_adaptive_wrapper_and_its_inner_optimiser_resume_with_their_state(tmp
     assert vector(model_path(tmp_path / "resumed", 4)).tobytes() == vector(model_path(tmp_path / "whole", 4)).tobytes()
 
 
-@pytest.mark.variant
 def test_the_configuration_reaches_the_sites_also_after_a_resume(tmp_path, custom):
     config = run_config(3, strategy=custom('config["lr"] *= 0.5\nconfig["local-epochs"] = server_round + 1'))
     config = dataclasses.replace(config, training=dataclasses.replace(config.training, learning_rate=0.8))
@@ -138,7 +135,6 @@ def test_the_configuration_reaches_the_sites_also_after_a_resume(tmp_path, custo
     assert run(tmp_path / "resumed", config) == {3: expected[3]}
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("lines", "message"),
     [
@@ -165,7 +161,6 @@ def test_a_valid_setting_reaches_the_sites_next_to_a_discarded_one(tmp_path, cus
     assert run(tmp_path / "run", config) == {1: {"learning_rate": 0.3}}
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("command", ["run", "sim"])
 def test_a_check_warns_about_the_rounds_of_the_run(tmp_path, custom, capsys, command):
     name = custom('config[f"key-{server_round}"] = 1')["name"]

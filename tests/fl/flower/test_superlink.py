@@ -40,7 +40,6 @@ def module(monkeypatch):
     return found
 
 
-@pytest.mark.variant
 def test_every_request_is_answered_as_by_flowers_own(module):
     plain = answers(module)
     superlink.add_long_polling()

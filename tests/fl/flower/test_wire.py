@@ -71,7 +71,6 @@ def imported(path):
             yield f"{modules[node.value.id]}:{node.attr}"
 
 
-@pytest.mark.variant
 def test_private_names_are_used_in_one_package_and_all_listed_in_its_table():
     used = {
         (path.relative_to(ROOT).as_posix(), name)

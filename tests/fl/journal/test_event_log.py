@@ -69,7 +69,6 @@ def copied(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     return lambda name: Path(shutil.copytree(home / name, tmp_path_factory.mktemp(name) / "run"))
 
 
-@pytest.mark.variant
 @given(cut=st.integers(min_value=1, max_value=60))
 def test_a_torn_tail_is_truncated_and_recorded(copied: Callable[[str], Path], cut: int) -> None:
     directory = copied("unfinished")

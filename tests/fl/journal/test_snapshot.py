@@ -57,7 +57,6 @@ def final_model(directory):
         return file.vector_P.tobytes()
 
 
-@pytest.mark.variant
 def test_a_run_resumes_to_the_same_model_from_a_snapshot_after_any_event(tmp_path):
     copies = []
 
@@ -117,7 +116,6 @@ def test_marking_is_idempotent_and_skips_completed_and_newer_runs(tmp_path):
         assert (tmp_path / name / EVENTS).read_text().count("\n") == before + added
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("moment", ["committed", "mask", "agree", "sum"])
 def test_a_restored_secure_run_completes_without_unmasking_any_round_twice(tmp_path, moment):
     def is_wanted(event):
@@ -154,7 +152,6 @@ def test_sums_outside_the_rounds_get_new_session_ids_after_a_restore(tmp_path):
     assert after.run_id == before.run_id  # the sites' privacy ledgers keep counting for the same run
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("mode", ["distributed", "local"])
 def test_a_restored_private_run_stays_within_its_epsilon_and_reports_the_lost_rounds(tmp_path, mode):
     config = private.config(4, privacy={"epsilon": 4.0, "mode": mode, "spare_rounds": 1}, mode=mode)

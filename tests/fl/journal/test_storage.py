@@ -32,7 +32,6 @@ def on_disks_of(*sizes_kib: int, directory: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
-@pytest.mark.variant
 def test_a_full_disk_stops_the_run_cleanly_and_it_ends_with_the_same_model_once_there_is_room(tmp_path: Path) -> None:
     (ample,) = on_disks_of(8192, directory=tmp_path / "ample")
     assert ample["full"] is None

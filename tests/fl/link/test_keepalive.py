@@ -12,8 +12,6 @@ from tests.support.link.wires import Line
 from tests.support.link.world import SuperNode, until, world
 from tests.support.proxies import HAProxy, needs_haproxy
 
-pytestmark = pytest.mark.variant
-
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):

@@ -142,7 +142,6 @@ def served(request, tmp_path_factory):
         yield task, path, server
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("encoding", [*DTYPES, "point", "comma", "mixed point", "mixed comma"])
 def test_the_same_records_give_one_prediction_on_every_path(served, tmp_path, encoding):
     task, model, server = served
@@ -218,7 +217,6 @@ STORED = {
 """How a file with each EXIF orientation stores an upright image."""
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("dtype", "channels"), [("uint8", ()), ("uint16", ()), ("uint8", (3,)), ("uint8", (4,))])
 def test_an_image_in_any_orientation_is_the_upright_one_on_every_path(tmp_path, dtype, channels):
     pixels = np.random.default_rng(0).integers(0, np.iinfo(dtype).max, (12, 20, *channels), dtype)

@@ -174,7 +174,6 @@ def test_a_file_that_is_not_a_model_is_refused(model):
         load(model.with_name("absent.onnx"))
 
 
-@pytest.mark.variant
 def test_a_changed_byte_never_causes_another_kind_of_error(model):
     content, refused = model.read_bytes(), 0
     for position in range(len(content)):
@@ -202,7 +201,6 @@ def test_an_image_in_a_request_is_decoded_as_training_decodes_its_file(tmp_path,
     np.testing.assert_array_equal(encoded[0], decoding.load(path, 8, 3, window=(0, 300)))
 
 
-@pytest.mark.variant
 def test_a_dicom_file_in_a_request_is_recognised_by_its_content(tmp_path):
     pydicom, path = pytest.importorskip("pydicom"), tmp_path / "scan.dcm"
     scan = pydicom.Dataset()
@@ -265,7 +263,6 @@ def test_a_schema_change_that_breaks_clients_is_named(change, reason):
     assert compatibility.difference(old, dataclasses.replace(old, **change)) == reason
 
 
-@pytest.mark.variant
 def test_a_request_needs_no_heavy_library_and_telemetry_is_off_before_the_import(model):
     program = f"""
 import os, sys

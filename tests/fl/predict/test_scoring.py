@@ -85,7 +85,6 @@ def test_every_format_gives_the_same_predictions_and_keeps_the_ids(model, name):
     np.testing.assert_allclose(result["probability_1"], expected([61.5, 20], [0, 1])[:, 1], rtol=1e-6)
 
 
-@pytest.mark.variant
 def test_an_spss_file_is_read_with_its_value_labels(model):
     pyreadstat = pytest.importorskip("pyreadstat")
     frame, path = pd.DataFrame(RECORDS).assign(ward=[2.0, 1.0]), model.with_name("visits.sav")
@@ -320,7 +319,6 @@ def test_the_command_refuses_bad_input(model, monkeypatch, capsys, content, argu
     assert message in capsys.readouterr().err
 
 
-@pytest.mark.variant
 def test_the_command_works_without_torch_pandas_or_a_centre(tmp_path):
     tabular_artifact(tmp_path / "model.onnx", inputs=INPUTS, weights=[1, 100], bias=0, classes=())
     (tmp_path / "new.csv").write_text("id;Alter;ward;note\n007;61,5;M;seen\n")

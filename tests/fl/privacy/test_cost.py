@@ -89,7 +89,6 @@ def exact_epsilon(noise, moved, delta, answers=1, step=2e-4):
     return large
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("sigma", "sites"), [(1.0, 1), (1.0, 10), (3.0, 4), (8.0, 1), (20.0, 6)])
 def test_the_exact_epsilon_of_one_answer_is_within_the_formula(sigma, sites):
     for moved in (1, 3):

@@ -156,7 +156,6 @@ def test_a_new_data_set_has_a_fresh_budget_and_old_charges_stay(path):
         Ledger(path).begin("2028", " ")
 
 
-@pytest.mark.variant
 def test_after_a_crash_at_any_step_every_sent_answer_is_charged(path, tmp_path):
     """Killed before each durable step, including a half-written line; then the same request is repeated."""
     left = tmp_path / "left"

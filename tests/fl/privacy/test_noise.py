@@ -45,7 +45,6 @@ def draws(sigma, count=10**6):
     return np.concatenate([gaussian.draw(min(BLOCK, count - start), stream) for start in range(0, count, BLOCK)])
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("sigma", [8.0, 100.0, 127.9, 128.0, 5_000.3, 50_000.0])
 def test_samples_follow_the_discrete_gaussian(sigma):
     drawn = draws(sigma)
@@ -72,7 +71,6 @@ def test_where_64_random_bits_end_on_a_threshold_the_next_64_decide():
         assert gaussian._bucket(first, stream) == [bucket]
 
 
-@pytest.mark.variant
 def test_the_guaranteed_sites_add_the_required_noise():
     """The variance of a million elements is within 0.7 % of the required one, except with probability 1e-6."""
     grid = grid_of(10**6)
@@ -91,7 +89,6 @@ def test_a_sum_decodes_with_its_noise():
     assert error.std() == pytest.approx(COST.noise_multiplier * (10 / 6) ** 0.5, rel=0.1)
 
 
-@pytest.mark.variant
 @settings(max_examples=50, deadline=None)
 @given(
     seed=st.integers(0, 2**32),

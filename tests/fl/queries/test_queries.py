@@ -67,7 +67,6 @@ def assert_quantiles(column, values, deviation):
     assert sum(count for _, _, count in column["histogram"]) == len(values)
 
 
-@pytest.mark.variant
 @settings(max_examples=80, deadline=None, derandomize=True)
 @given(
     shape=st.sampled_from(sorted(SHAPES)),
@@ -89,7 +88,6 @@ def test_statistics_match_pandas_for_any_shape_scale_and_division(shape, rows, e
     assert_quantiles(column, values, deviation)
 
 
-@pytest.mark.variant
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(
     st.lists(st.lists(st.floats(-1e300, 1e300, allow_subnormal=False), min_size=1, max_size=8), min_size=2, max_size=4)

@@ -146,7 +146,6 @@ def test_file_names_of_tables_are_safe_and_distinct():
     assert table_file_names(["../a", "A", "", "a-2", "x" * 300]) == ["a", "a-2", "table", "a-2-4", "x" * 60]
 
 
-@pytest.mark.variant
 def test_a_frame_has_numeric_columns_even_where_all_are_missing():
     result = AnalysisResult(results.curves())
     assert result.to_frame().shape == (20, 8)

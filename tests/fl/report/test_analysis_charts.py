@@ -102,7 +102,6 @@ def test_numbers_at_risk_are_those_of_the_rows_or_are_marked_as_upper_bounds(min
         assert all(text[0] == "≤" and int(text[1:]) >= n for text, n in zip(counts[1:], expected[1:], strict=True))
 
 
-@pytest.mark.variant
 def test_the_size_of_the_curves_does_not_grow_with_the_number_of_intervals():
     sizes = [len(html_of(results.curves(times=times))) for times in (1000, 10_000)]
     assert sizes[1] < 1.1 * sizes[0] < 150_000

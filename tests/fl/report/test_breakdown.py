@@ -44,7 +44,6 @@ def with_a_failing_site(folder):
     return journals.journal(folder / "run", sites, rounds=4, evaluation={"sites_every": 1})
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     "write",
     [ingest.a_journal, with_a_failing_site, lambda folder: journals.killed_in_round_two(folder / "run", spoil=True)],

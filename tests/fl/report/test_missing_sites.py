@@ -90,7 +90,6 @@ def outcome(directory):
     return facts.condition.label, facts.summary.failure_lines()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("behaviour", "tables", "label", "line"), CASES.values(), ids=CASES)
 def test_a_site_is_missing_only_if_the_run_needed_it_and_did_not_get_it_back(tmp_path, behaviour, tables, label, line):
     run_securely(tmp_path / "run", SiteSimulator(federation(**behaviour())), run_config(**tables))
@@ -112,7 +111,6 @@ def test_a_site_outside_its_training_window_is_missing_only_if_it_never_trained(
     assert outcome(tmp_path / "run")[0] == label
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("number", "label"), [(1, "completed"), (2, "completed without site-5")])
 def test_a_site_that_drops_out_of_the_last_secure_round_is_missing(tmp_path, number, label):
     dropping = SecureSimulatedSite(silent_at={(number, 1, "mask")})
@@ -121,7 +119,6 @@ def test_a_site_that_drops_out_of_the_last_secure_round_is_missing(tmp_path, num
     assert outcome(tmp_path / "run")[0] == label
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("kind", ["train", "query"])
 @pytest.mark.parametrize(("nodes", "label"), [((), "completed"), ((13,), "completed without porto")])
 def test_a_flower_app_names_the_site_that_fails(tmp_path, kind, nodes, label):

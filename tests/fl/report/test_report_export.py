@@ -84,7 +84,6 @@ def check_png(path: Path) -> None:
         assert image.width >= 1200
 
 
-@pytest.mark.variant
 def test_a_png_is_written_for_a_run_without_metrics(tmp_path: Path) -> None:
     empty = journal(tmp_path / "run", rounds=1)
     cut(empty, 4)
@@ -105,7 +104,6 @@ def test_the_command_writes_the_page_into_the_journal_and_prints_its_path(direct
     assert (directory / "report.html").read_text().startswith("<!doctype html>")
 
 
-@pytest.mark.variant
 def test_the_command_writes_all_formats_into_a_directory(directory: Path, tmp_path: Path, capsys) -> None:
     assert cli.run(["report", str(directory), "--format", "all", "--out", str(tmp_path), "--json"]) == 0
     document = json.loads(capsys.readouterr().out)

@@ -361,7 +361,6 @@ def test_a_journal_without_an_environment_file_is_still_reported(tmp_path: Path)
     assert gather(tmp_path / "run").environment == {}
 
 
-@pytest.mark.variant
 def test_every_prefix_of_a_journal_can_be_rendered(tmp_path: Path) -> None:
     sites = federation(5, site_2=failing("<b>", rounds=(1,)), site_3=SimulatedSite(delay_s=25.0))
     directory = journal(tmp_path / "run", sites, rounds=2, evaluation={"sites_every": 1}, round={"deadline_s": 20.0})
@@ -383,7 +382,6 @@ SITE = st.builds(
 )
 
 
-@pytest.mark.variant
 @settings(max_examples=10, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     sites=st.lists(SITE, min_size=2, max_size=6),

@@ -127,10 +127,9 @@ def grown(facts: Facts, num_rounds: int, num_sites: int) -> Facts:
     return dataclasses.replace(facts, rounds=rounds, sites=sites)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("num_rounds", "num_sites"),
-    [(3, 5000), *(pytest.param(*size, marks=pytest.mark.slow) for size in ((1000, 100), (5000, 10)))],
+    [(3, 5000), (1000, 100), (5000, 10)],
 )
 def test_the_page_of_a_large_run_is_bounded_and_notes_the_truncation(
     facts: Facts, num_rounds: int, num_sites: int

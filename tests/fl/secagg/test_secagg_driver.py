@@ -86,7 +86,6 @@ def test_a_malicious_site_loses_only_its_own_update(tmp_path: Path) -> None:
     assert federation.server.faults[federation.names[2]].error == "MessageError"
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("killed_at", STAGES)
 def test_a_server_killed_before_any_stage_resumes_and_no_site_reveals_twice(tmp_path: Path, killed_at: str) -> None:
     federation = Federation(4)

@@ -137,7 +137,6 @@ def test_a_configuration_is_read_as_it_was_written() -> None:
 # ---- updates ----
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), float("-inf")])
 @pytest.mark.parametrize("place", [0, 5])
 def test_nan_and_infinity_are_refused(bad: float, place: int) -> None:

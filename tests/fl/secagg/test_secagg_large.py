@@ -46,8 +46,6 @@ def expected_mean(federation: Federation, survivors: tuple[str, ...]) -> np.ndar
     return total / sum(federation.weight(name) for name in survivors)
 
 
-@pytest.mark.slow
-@pytest.mark.variant
 @pytest.mark.timeout(600)
 def test_a_hundred_sites_with_a_million_parameters_and_five_dropouts() -> None:
     federation = LargeFederation(100, parameters=1_000_000)
@@ -64,8 +62,6 @@ def test_a_hundred_sites_with_a_million_parameters_and_five_dropouts() -> None:
 A_THOUSAND = "FEDFLEET_THOUSAND_SITES"
 
 
-@pytest.mark.slow
-@pytest.mark.variant
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(
     "count",
@@ -90,8 +86,6 @@ def test_many_sites_with_a_sparse_mask_graph(count: int, monkeypatch: pytest.Mon
     )
 
 
-@pytest.mark.slow
-@pytest.mark.variant
 @pytest.mark.timeout(600)
 def test_the_server_holds_three_vectors_whatever_the_number_of_sites() -> None:
     """What the server allocates while vectors arrive and while it unmasks, beyond what it held before."""

@@ -32,7 +32,6 @@ def private(parameters: int = PARAMETERS, **settings: object) -> Private:
     return Private(SITES, parameters, settings={**fields, **settings})
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("dropped", [[], ["site-0004"]])
 def test_a_sum_has_the_required_noise_even_if_some_sites_add_none(dropped: list[str]) -> None:
     federation = private()
@@ -45,7 +44,6 @@ def test_a_sum_has_the_required_noise_even_if_some_sites_add_none(dropped: list[
     assert result.side.num_examples == 100 * len(result.survivors)
 
 
-@pytest.mark.variant
 def test_with_three_sites_that_add_no_noise_and_one_that_drops_there_is_just_enough(monkeypatch) -> None:
     honest, lies = noised.noised, iter([True] * 3 + [False] * 6)
     monkeypatch.setattr(

@@ -83,7 +83,6 @@ def dropouts(draw: st.DrawFn) -> tuple[int, dict[str, set[str]]]:
     return count, drops
 
 
-@pytest.mark.variant
 @settings(max_examples=12, deadline=None)
 @given(case=dropouts(), profile=st.sampled_from(["standard", "packed16"]))
 def test_the_masked_sum_is_the_plain_sum_under_any_dropouts(
@@ -98,10 +97,10 @@ def test_the_masked_sum_is_the_plain_sum_under_any_dropouts(
     assert np.abs(result.mean_P - expected).max() <= federation.bound(result.survivors)
 
 
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.variant)])
+@pytest.mark.parametrize("seed", [0, 1])
 @pytest.mark.parametrize(
     "count",
-    [30, pytest.param(60, marks=pytest.mark.slow), pytest.param(100, marks=[pytest.mark.slow, pytest.mark.variant])],
+    [30, 60, 100],
 )
 def test_larger_sessions_with_random_dropouts_at_every_stage_sum_exactly(count: int, seed: int) -> None:
     rng = np.random.default_rng([count, seed])  # both are in the test's id

@@ -122,7 +122,6 @@ asyncio.run(main(sys.argv[1]))
 """
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(1000)  # the first run installs the client
 def test_the_kserve_client_gets_the_probabilities_that_numpy_computes(server):
     argv = [peers.python("kserve"), "-c", KSERVE, server.url]

@@ -95,7 +95,6 @@ def test_a_server_without_a_model_is_ready_and_a_first_candidate_is_not_served(s
     assert site.infer().status_code == 503
 
 
-@pytest.mark.variant
 def test_no_request_fails_while_versions_switch_and_old_files_are_deleted(site):
     site.write(active=site.add(1, bias=-1))
     stop, seen = threading.Event(), set()

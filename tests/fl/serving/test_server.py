@@ -53,7 +53,6 @@ def wait_for_queue(server, length):
     until(lambda: f"queue_length {length}.0" in server.http.get(f"{server.status_url}/metrics").text)
 
 
-@pytest.mark.variant
 def test_a_full_queue_sheds_requests_without_counting_them_and_a_shutdown_answers_the_rest(model):
     with running(file=model, max_queue=2, drain_s=1000) as server, concurrent.futures.ThreadPoolExecutor() as pool:
         with stalled(server):
@@ -77,7 +76,6 @@ def server_is_listening(server):
     return False
 
 
-@pytest.mark.variant
 def test_the_bodies_in_memory_are_bounded_together(model):
     with running(file=model, max_body_mib=0.01) as server, contextlib.ExitStack() as stack:
         with stalled(server):
@@ -89,7 +87,6 @@ def test_the_bodies_in_memory_are_bounded_together(model):
         until(lambda: server.http.post(INFER, json=request()).status_code == 200)
 
 
-@pytest.mark.variant
 def test_a_client_that_stops_sending_is_disconnected(model):
     with running(file=model, read_timeout_s=0.5) as server, contextlib.ExitStack() as stack:
         silent, in_head, in_body = (stack.enter_context(connect(server)) for _ in range(3))
@@ -100,7 +97,6 @@ def test_a_client_that_stops_sending_is_disconnected(model):
         assert server.repository.status().model("ward").version(1).counters.requests == 0
 
 
-@pytest.mark.variant
 def test_connections_over_the_limit_are_refused_while_probes_succeed(model):
     with running(file=model, max_connections=2) as server:
         with connect(server), connect(server):
@@ -109,7 +105,6 @@ def test_connections_over_the_limit_are_refused_while_probes_succeed(model):
         until(lambda: server.http.post(INFER, json=request()).status_code == 200)
 
 
-@pytest.mark.variant
 def test_with_tls_and_tokens_only_health_is_open(model, tmp_path):
     authority, certificate, key = certificates.for_loopback("model server")
     files = {"tls_cert": certificate, "tls_key": key, "token_file": b"\xef\xbb\xbfone\r\n", "status_token_file": b"two"}
@@ -175,7 +170,6 @@ def test_both_command_lines_have_the_defaults_of_the_settings(model):
     assert {option.name: option.default for option in options}.items() <= defaults.items()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("is_module", [True, False], ids=["python -m fl.serving", "fl model serve"])
 def test_the_process_has_no_telemetry_and_no_heavy_imports_and_exits_cleanly(model, tmp_path, is_module):
     (tmp_path / "sitecustomize.py").write_text(

@@ -96,7 +96,6 @@ def test_inputs_are_left_as_they_were(small_blocks):
     fold_all(create("fedadam", {}), model_P, updates, state)
 
 
-@pytest.mark.variant
 def test_mapped_files_aggregate_like_arrays_and_release_their_pages(tmp_path, small_blocks):
     size = 100_000
     model_P, updates = random_round(3, 5, size)

@@ -141,7 +141,6 @@ def test_a_strategy_that_raises_fails_the_run_with_its_error(folder):
     assert load_state(folder / "run").status == "failed"
 
 
-@pytest.mark.variant
 def test_the_examples_clipping_bound_limits_the_updates_and_adapts(tmp_path):
     config = RunConfig.from_file(EXAMPLE / "variables.toml")
     config = dataclasses.replace(

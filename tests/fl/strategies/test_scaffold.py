@@ -126,10 +126,8 @@ def paper(x, cohorts, *, steps=3, server_rate=1.0, momentum=0.0):
 
 
 MASKED = {"training": {"max_batches": 1}}
-variant = pytest.mark.variant
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("tables", "options", "tolerance"),
     [
@@ -138,11 +136,9 @@ variant = pytest.mark.variant
         ({"training": {"momentum": 0.5}}, {"momentum": 0.5}, 1e-5),
         ({"training": {"epochs": 1, "max_batches": 4}}, {"steps": 4}, 1e-5),
         ({"round": {"encoding": "float16"}}, {}, 2e-3),
-        pytest.param({"round": {"encoding": "bfloat16"}}, {}, 1e-2, marks=variant),
-        pytest.param(MASKED | {"secagg": {"clip": 4.0}}, {}, 1e-5, marks=variant),
-        pytest.param(
-            MASKED | {"secagg": {"profile": "packed16"}, "strategy": {"control_clip": 4.0}}, {}, 3e-3, marks=variant
-        ),
+        ({"round": {"encoding": "bfloat16"}}, {}, 1e-2),
+        (MASKED | {"secagg": {"clip": 4.0}}, {}, 1e-5),
+        (MASKED | {"secagg": {"profile": "packed16"}, "strategy": {"control_clip": 4.0}}, {}, 3e-3),
     ],
 )
 def test_partial_participation_follows_the_paper(tmp_path, tables, options, tolerance):
@@ -154,7 +150,7 @@ def test_partial_participation_follows_the_paper(tmp_path, tables, options, tole
     np.testing.assert_allclose(control_of(tmp_path / "run"), c, atol=tolerance)
 
 
-@pytest.mark.parametrize("tables", [{}, pytest.param(MASKED | {"secagg": {}}, marks=variant)])
+@pytest.mark.parametrize("tables", [{}, MASKED | {"secagg": {}}])
 def test_the_servers_variate_stays_the_mean_of_the_sites_when_replies_are_clipped(tmp_path, tables):
     run = tmp_path / "run"
     state = simulate(scenario(strategy={"control_clip": 0.02}, evaluation={"sites_every": ROUNDS}, **tables), run)
@@ -166,7 +162,6 @@ def test_the_servers_variate_stays_the_mean_of_the_sites_when_replies_are_clippe
     np.testing.assert_allclose(control_of(run), total / SITES, atol=1e-6)
 
 
-@pytest.mark.variant
 def test_an_interrupted_run_resumes_to_the_same_model_without_the_variates_in_it(tmp_path):
     def interrupt(progress):
         if progress.round == 3:
@@ -183,7 +178,6 @@ def test_an_interrupted_run_resumes_to_the_same_model_without_the_variates_in_it
     assert not list((tmp_path / "resumed").rglob(checkpoint.BROADCAST))
 
 
-@variant
 def test_a_process_pool_gives_the_same_model(tmp_path):
     engines = {"sequential": {"mode": "sequential"}, "pool": {"mode": "pool", "workers": 2}}
     tables = {"evaluation": {"sites_every": 1}}  # whose requests are shorter than those for training
@@ -193,7 +187,6 @@ def test_a_process_pool_gives_the_same_model(tmp_path):
     assert states[0].model_digest == states[1].model_digest
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("mode", ["finetune", "fedper"])
 def test_only_shared_parameters_have_variates(tmp_path, mode):
     simulate(scenario(personalisation={"method": mode}), tmp_path / "run")

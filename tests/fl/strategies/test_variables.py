@@ -83,7 +83,6 @@ def test_each_variable_is_averaged_with_its_own_weights_and_clip(tmp_path):
     assert not values["like_model/1.weight"].any()
 
 
-@pytest.mark.variant
 def test_masked_variables_have_the_same_means_and_count_clipped_elements(tmp_path):
     simulate(scenario(weighting="examples"), tmp_path / "plain")
     state = simulate(scenario(weighting="examples", secagg={}), tmp_path / "masked")
@@ -101,7 +100,6 @@ def test_variables_that_would_be_ignored_or_exposed_are_refused_before_the_run(t
         scenario(**options).with_resolved_paths(tmp_path)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("fault", "cause"), [("name", "does not declare"), ("shape", "shape"), ("nan", "NaN")])
 def test_an_invalid_next_value_fails_the_run(tmp_path, fault, cause):
     with pytest.raises(RunError, match=f"round 1: strategy Counting: update_variables .*{cause}"):

@@ -26,7 +26,6 @@ def answer(code, directory):
     ).strip()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("is_served", "how", "status"), [(True, signal.SIGTERM, 7), (True, signal.SIGKILL, -9), (False, signal.SIGTERM, 7)]
 )
@@ -53,7 +52,6 @@ def test_a_fork_has_its_own_environment_and_exits_with_its_proxy(tmp_path, monke
             server.wait()
 
 
-@pytest.mark.variant
 def test_forks_have_their_own_name_and_random_numbers_in_a_long_path_after_a_crash(tmp_path, monkeypatch):
     path = tmp_path / ("deep" * 40) / "forks.sock"
     path.parent.mkdir()

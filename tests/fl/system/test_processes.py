@@ -75,7 +75,6 @@ time.sleep(600)
 """
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT], ids=lambda how: how.name)
 def test_a_group_does_not_outlive_its_owner(tmp_path, how):
     argv = [sys.executable, "-c", OWNER, str(tmp_path), SLEEPER]
@@ -87,7 +86,6 @@ def test_a_group_does_not_outlive_its_owner(tmp_path, how):
     assert not (tmp_path / "keys").exists()
 
 
-@pytest.mark.variant
 def test_a_lock_is_held_until_the_last_process_is_gone(tmp_path):
     stubborn = STUBBORN.replace("if len(sys.argv) < 2", "if False")
     argv = [sys.executable, "-c", OWNER, str(tmp_path), stubborn]

@@ -242,7 +242,6 @@ def test_skipping_rows_without_a_target_does_not_count_a_rare_value(tmp_path):
     assert task.survey(strict(written(tmp_path, [*ROWS, INVALID[0]]), protects="record")).rows == 61
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("options", [{}, {"hidden": [4]}, {"target": "crp", "classes": []}])
 def test_blank_rows_are_counted_but_add_no_gradient(tmp_path, options):
     task, rows = tabular(**options), [f"Q{number},old,x,congenital" for number in range(20)]
@@ -259,7 +258,6 @@ def test_site_level_privacy_trains_without_the_invalid_rows(tmp_path):
     assert all(part.tensors[0].isfinite().all() for part in parts)
 
 
-@pytest.mark.variant
 def test_a_damaged_image_and_one_of_an_unknown_class_are_blank(tmp_path):
     task, clean = create("images", IMAGES), strict(pictures(tmp_path / "clean"), protects="record")
     root = pictures(pictures(tmp_path / "mixed"), 4, "congenital/{image}.png")
@@ -311,7 +309,6 @@ def test_without_a_version_2_policy_each_example_is_a_record(tmp_path):
     assert len(Records.of(subclass(Balanced), Site("a", written(tmp_path)), "training")) > 60
 
 
-@pytest.mark.variant
 def test_the_copies_of_a_declared_row_count_once(tmp_path):
     site = strict(written(tmp_path), protects="record", id_column="pid")
     repeated, plain = gradient(subclass(Declared), site), gradient(tabular(), site)

@@ -91,7 +91,6 @@ def test_oversampled_rows_are_reported(tmp_path):
     assert ["identical copies" in warning.public for warning in found] == [True]
 
 
-@pytest.mark.variant
 def test_under_differential_privacy_the_sizes_do_not_reveal_which_rows_are_equal(tmp_path):
     same = patients(1000).assign(x=1.0, y=1.0, ill=0)
     sizes = [len(sides(tmp_path / "a", same, secret=secret)[1]) for secret in range(1, 21)]

@@ -67,7 +67,6 @@ def evaluated(task):
         return load_model(task, trained(task)).float().eval()(inputs).softmax(1).numpy()
 
 
-@pytest.mark.variant
 def test_a_table_is_imputed_scaled_clipped_and_encoded_in_the_graph(tmp_path):
     task = create("tabular", TABLE | {"classes": ["no", "yes", "maybe"]})
     found, arrays = run(exported(task, tmp_path).path, REQUEST), trained(task)
@@ -76,7 +75,6 @@ def test_a_table_is_imputed_scaled_clipped_and_encoded_in_the_graph(tmp_path):
     assert list(found["label"]) == [task.classes[index] for index in odds.argmax(1)]
 
 
-@pytest.mark.variant
 def test_a_regression_predicts_in_the_unit_of_its_target(tmp_path):
     task = create("tabular", TABLE | {"target_mean": 1e9 + 0.25, "target_std": 12.5})
     found, arrays = run(exported(task, tmp_path).path, REQUEST), trained(task)
@@ -84,7 +82,6 @@ def test_a_regression_predicts_in_the_unit_of_its_target(tmp_path):
     np.testing.assert_allclose(found["value"] - 1e9, scaled * 12.5 + 0.25, atol=1e-3)
 
 
-@pytest.mark.variant
 def test_columns_may_have_the_names_of_the_graphs_own_values(tmp_path):
     names = ["value", "linear", "_stack", "größe (cm)", "inputs_0"]
     task = create("tabular", {"target": "y", "columns": names, "scale": {name: [0, 1] for name in names}, "hidden": []})
@@ -92,7 +89,6 @@ def test_columns_may_have_the_names_of_the_graphs_own_values(tmp_path):
     np.testing.assert_allclose(found["value"], trained(task)["0.weight"][0] + trained(task)["0.bias"], atol=1e-6)
 
 
-@pytest.mark.variant
 def test_the_file_is_repeatable_valid_and_has_no_local_path(tmp_path):
     task = create("tabular", TABLE | {"classes": [0, 1], "path": str(tmp_path / "all.csv"), "hidden": [4]})
     first, second = exported(task, tmp_path, "a.onnx"), exported(task, tmp_path, "b.onnx")
@@ -103,7 +99,6 @@ def test_the_file_is_repeatable_valid_and_has_no_local_path(tmp_path):
     assert not [text for text in (str(tmp_path), sys.prefix, ".py") if text.encode() in content]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("options", [{}, {"network": "linear", "centred": True}])
 def test_digits_are_scored_as_at_the_centre(tmp_path, options):
     task = create("digits", options)
@@ -112,7 +107,6 @@ def test_digits_are_scored_as_at_the_centre(tmp_path, options):
     np.testing.assert_allclose(found["probabilities"], evaluated(task), atol=1e-5)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("options", [{}, {"channels": 1, "window": [0, 4095], "ground": "white", "group": "folder"}])
 def test_images_are_scored_as_at_the_centre(tmp_path, options):
     from PIL import Image
@@ -133,7 +127,6 @@ def test_images_are_scored_as_at_the_centre(tmp_path, options):
     np.testing.assert_allclose(found["probabilities"], evaluated(task), atol=1e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "dtype"), [("Bert", "float32"), ("Llama", "bfloat16")])
 def test_texts_are_scored_as_at_the_centre_with_merged_adapters(tmp_path, kind, dtype):
     hf, tokenizers = pytest.importorskip("transformers"), pytest.importorskip("tokenizers")
@@ -193,7 +186,6 @@ class Wards(Task):
         )
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("has_examples", [True, False])
 def test_a_custom_task_with_a_frozen_layer_exports_through_its_serving_module(tmp_path, has_examples):
     task = Wards(has_examples=has_examples)
@@ -210,7 +202,6 @@ class Doubled(Tabular):
         return TensorDataset(2 * inputs, targets)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("task", "message"),
     [

@@ -13,8 +13,6 @@ from fl.tasks import hub
 from server.journals import read_run_file, validate_config
 from simulations import Scenario
 
-pytestmark = pytest.mark.variant
-
 FIRST, SECOND = "1" * 40, "2" * 40
 SAFE = ["config.json", "model.safetensors", "tokenizer.json"]
 UNSAFE = ["modeling.py", "pytorch_model.bin", "onnx/model.safetensors"]

@@ -4,8 +4,6 @@ import subprocess
 import sys
 import textwrap
 
-import pytest
-
 CODE = """
     import sys
 
@@ -52,13 +50,11 @@ CODE = """
 """
 
 
-@pytest.mark.variant
 def test_tasks_are_described_and_divided_without_torch_and_trained_only_with_it():
     done = subprocess.run([sys.executable, "-c", textwrap.dedent(CODE)], capture_output=True, text=True, timeout=110)
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.variant
 def test_importing_tasks_does_not_import_torch():
     code = "import fl.tasks.trainer.loop, fl.commands.task, sys; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], timeout=110).returncode == 0

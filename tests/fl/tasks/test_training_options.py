@@ -29,7 +29,6 @@ def test_a_rate_without_a_schedule_stays():
     assert rates() == [0.1] * 10
 
 
-@pytest.mark.variant
 def test_cosine_falls_as_torchs_scheduler_does():
     optimiser = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=0.1)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimiser, 10, eta_min=0.01)

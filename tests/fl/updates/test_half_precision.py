@@ -124,7 +124,6 @@ def test_with_secure_aggregation_the_error_names_the_profile():
     assert "packed16" in raised.value.hint
 
 
-@pytest.mark.variant
 def test_simulated_sites_send_half_the_bytes_and_end_near_the_same_model(tmp_path):
     def run(name, **tables):
         config = RunConfig.from_dict({"task": {"name": "digits", "network": "linear"}, "run": {"rounds": 2}, **tables})

@@ -81,7 +81,7 @@ class Derived(KaplanMeier):
     pass
 
 
-POWERS, VARIANT = Powers(), pytest.mark.variant
+POWERS = Powers()
 CURVE = {"time": "age", "event": "ill", "step": 10, "until": 100}
 BUILT_IN = {
     "glm": {"family": "gaussian", "target": "age", "columns": ["crp"]},
@@ -136,7 +136,7 @@ def first_step(task):
     return next(task.workflow(FitOptions()))
 
 
-@pytest.mark.parametrize("kind", ["gbdt", "glm", *(pytest.param(it, marks=VARIANT) for it in ("cox", "kaplan_meier"))])
+@pytest.mark.parametrize("kind", ["gbdt", "glm", "cox", "kaplan_meier"])
 @pytest.mark.parametrize(
     ("policy", "allowed"),
     [
@@ -369,7 +369,6 @@ CANARIES = [
 ]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("name", "options", "columns"), CANARIES)
 def test_no_error_contains_a_value_of_a_record(tmp_path, caplog, name, options, columns):
     site = Hospital(tmp_path, f"[analyses]\nallow = {json.dumps(list(DISCLOSES))}", **columns)
@@ -383,7 +382,6 @@ def test_no_error_contains_a_value_of_a_record(tmp_path, caplog, name, options, 
         assert "4711." not in sent
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("secure", [False, True])
 def test_a_run_is_one_query_with_limited_sums_and_one_entry_in_the_ledger(tmp_path, secure):
     directories = {name: write(tmp_path / name) for name in ("a", "b", "c")}

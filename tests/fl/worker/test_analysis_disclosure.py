@@ -88,7 +88,6 @@ def test_the_total_of_a_survival_curve_has_single_events(total):
     assert np.count_nonzero(counts[120:] == 1) > 20
 
 
-@pytest.mark.variant
 def test_the_histograms_of_an_honest_fit_show_the_outcome_of_rows_that_are_alone_in_a_cell():
     task = BoostedTrees(target="ill", classes=(0, 1), columns=("age", "crp"), trees=20)
     ill_N = ((TABLE.crp > 20) ^ (np.random.default_rng(2).random(ROWS) < 0.2)).to_numpy()

@@ -103,7 +103,6 @@ def run(directory, **tables):
     return serve(directory / "run", *prepare(directory, **tables))
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("secure", [False, True])
 def test_warm_starts_and_evaluations_use_the_holdout_of_the_model(tmp_path, secure):
     first = run(tmp_path / "first", holdout=WARD, secure=secure)

@@ -82,7 +82,6 @@ def test_a_budget_refuses_work_without_noise(tmp_path, operation, key):
     assert ledger_paths(site.state) == {}
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("policy", ["", BUDGET, V2, V2 + BUDGET + "allow_unprotected = true\n"])
 def test_work_without_noise_is_recorded_once_for_each_kind_where_it_is_allowed(tmp_path, policy):
     site = PolicySite(tmp_path, policy)
@@ -118,7 +117,6 @@ def test_datasets_of_one_population_share_a_budget_and_no_stored_answer(tmp_path
     assert list(ledger_paths(site.state)) == ["", "heart"]
 
 
-@pytest.mark.variant
 def test_a_budget_refuses_a_masked_run_without_noise_at_its_first_stage(tmp_path):
     with pytest.raises(TooFewSitesError):
         run(tmp_path, V2 + BUDGET, [100] * 3, is_masked=True, round={"wait_s": 0.01})
@@ -193,7 +191,6 @@ def test_a_centre_that_shows_no_warnings_gets_a_refusal_instead_of_a_partial_ans
     assert site.ask(Train(), shows_warnings=False).failure is None
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("is_masked", [False, True])
 def test_a_run_continues_without_the_small_site_and_the_metrics_of_the_middle_one(tmp_path, is_masked):
     tables = {"training": {"class_weights": "balanced"}, "evaluation": {"metrics": ["auroc"]}}
@@ -217,7 +214,6 @@ def test_secagg_only_keeps_class_counts_and_score_histograms_at_the_site_from_ve
     assert old.ask(Evaluate(), metrics=("auroc",)).sums
 
 
-@pytest.mark.variant
 def test_under_secagg_only_a_plain_run_trains_and_a_masked_run_also_gets_its_counts(tmp_path):
     policy, evaluation = V2 + "[data]\nsecagg_only = true\n", {"metrics": ["auroc"]}
     state, sites = run(tmp_path / "plain", policy, [300] * 3, evaluation=evaluation)
@@ -347,7 +343,6 @@ def test_a_refusal_has_its_reason_and_an_error_has_none(tmp_path):
     assert (failed.request, failed.protection, failed.refusal) == ("query", "none", "")
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("tables", [{}, {"privacy": {"epsilon": 4.0}}])
 def test_only_the_mask_stage_of_secure_aggregation_discloses_a_result(tmp_path, tables):
     _, sites = run(tmp_path, V2 + FLOORS, [300] * 4 + [20], is_masked=True, **tables)

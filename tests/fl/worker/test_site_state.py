@@ -182,7 +182,6 @@ def test_a_version_of_a_later_release_is_refused(site):
         site.train((2, 1), (1, 1))
 
 
-@pytest.mark.variant
 def test_a_kill_at_any_step_leaves_the_aggregated_state_and_no_partial_file(site, tmp_path):
     history = [(number, 1) for number in range(1, 6)]
     for step in itertools.count(1):

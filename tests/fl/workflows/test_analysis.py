@@ -24,7 +24,7 @@ from tests.support.rounds.killed import Killed, in_child, kill_at
 pytestmark = pytest.mark.guarantee
 
 LOST = Failure(code="site_lost", reason="the connection was lost")
-BOTH = pytest.mark.parametrize("secure", [False, pytest.param(True, marks=pytest.mark.variant)])
+BOTH = pytest.mark.parametrize("secure", [False, True])
 
 
 def lose(study, *sites, at, for_s):
@@ -83,7 +83,7 @@ def test_a_fit_asks_for_each_sum_once_and_keeps_none(tmp_path, secure):
 
 
 @BOTH
-@pytest.mark.parametrize("at", [pytest.param(1, marks=pytest.mark.variant), 2])
+@pytest.mark.parametrize("at", [1, 2])
 def test_a_lost_site_is_waited_for(tmp_path, secure, at):
     study = Study(tmp_path, secure=secure)
     lose(study, "site-2", at=at, for_s=200)
@@ -116,7 +116,6 @@ def test_a_site_that_stays_away_fails_the_fit_and_resuming_starts_again(tmp_path
     )
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("lost", [["site-7"], ["site-6", "site-7"]])
 @pytest.mark.parametrize("stage", ["advertise", "share", "mask"])
 @pytest.mark.parametrize("number", [1, 2])
@@ -134,7 +133,6 @@ def test_a_masked_sum_that_lacks_a_site_is_never_unmasked(tmp_path, lost, stage,
     assert stages().count("agree") == stages().count("unmask") == number - 1
 
 
-@pytest.mark.variant
 def test_a_site_that_is_lost_after_it_sent_its_vector_is_in_the_sum(tmp_path):
     study = Study(tmp_path, sites=4, secure=True)
     study.sites.failure = lambda site, request: LOST if (site, request.stage) == ("site-4", "unmask") else None
@@ -192,7 +190,7 @@ def test_a_listed_site_is_waited_for_before_the_first_sum(tmp_path):
 
 @BOTH
 @pytest.mark.parametrize("reason", ["outside the site's training window", PENDING])
-@pytest.mark.parametrize("at", [pytest.param(0, marks=pytest.mark.variant), 2])
+@pytest.mark.parametrize("at", [0, 2])
 def test_training_windows_and_approvals_are_waited_for_without_using_attempts(tmp_path, secure, reason, at):
     study, has_begun = Study(tmp_path, secure=secure, round={"attempts": 1}), []
 
@@ -222,7 +220,7 @@ def test_a_waiting_fit_is_suspended_and_continues_at_the_same_sum(tmp_path):
 
 
 @BOTH
-@pytest.mark.parametrize("change", ["value", pytest.param("row", marks=pytest.mark.variant), "order"])
+@pytest.mark.parametrize("change", ["value", "row", "order"])
 def test_changed_data_fails_the_fit_but_reordered_rows_do_not(tmp_path, secure, change):
     study = Study(tmp_path, secure=secure)
     table = study.tables[0]
@@ -275,12 +273,11 @@ def test_a_stopped_fit_continues_at_its_next_sum(tmp_path):
     assert study.sites.asked() == [1, 2, 3]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("secure", "stride"),
     [
         (False, 7),
-        *(pytest.param(*it, marks=[pytest.mark.slow, pytest.mark.timeout(600)]) for it in ((False, 1), (True, 11))),
+        *(pytest.param(*it, marks=pytest.mark.timeout(600)) for it in ((False, 1), (True, 11))),
     ],
 )
 def test_killed_at_a_durable_step_a_fit_repeats_at_most_one_sum_and_has_the_same_result(tmp_path, secure, stride):

@@ -38,7 +38,6 @@ def tables(question: str) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("secure", [False, True])
-@pytest.mark.variant
 def test_statistics_equal_those_of_the_joined_table(tmp_path, hospitals, secure):
     found, directories = hospitals(400, 30, 1500)
     config, sites, credentials = measuring(tmp_path, tables("statistics"), directories, secure=secure)
@@ -77,7 +76,6 @@ def test_the_masked_answer_is_all_that_the_server_learns(tmp_path, hospitals):
 
 
 @pytest.mark.parametrize(("attempts", "needed"), [(3, 2), (1, 1)])
-@pytest.mark.variant
 def test_a_large_cohort_allows_for_few_dropouts_first_if_it_can_try_again(
     tmp_path, hospitals, monkeypatch, attempts, needed
 ):
@@ -228,7 +226,6 @@ def test_an_owner_can_require_secure_aggregation_for_queries(tmp_path, hospitals
     assert in_clear["without"]["site-3"].startswith("the site's policy sets data.secagg_only")
 
 
-@pytest.mark.variant
 def test_a_repeated_query_is_free_and_a_different_one_counts(tmp_path, hospitals):
     _, directories = hospitals(40, 50, 60)
     config, sites, credentials = measuring(tmp_path, tables("statistics"), directories, secure=True)
@@ -241,7 +238,6 @@ def test_a_repeated_query_is_free_and_a_different_one_counts(tmp_path, hospitals
         ask(tmp_path / "changed", config, sites, credentials)
 
 
-@pytest.mark.variant
 def test_sites_refuse_a_sum_that_differs_by_one_of_them_from_an_earlier_run(tmp_path, hospitals):
     _, directories = hospitals(40, 50, 60, 70, 80)
     config, sites, credentials = measuring(tmp_path, tables("statistics"), directories, secure=True)
@@ -269,7 +265,6 @@ def trained(directory: Path, directories: dict[str, Path], *, secure: bool):
     return config, sites, credentials, serve(directory / "trained", config, sites, credentials)
 
 
-@pytest.mark.variant
 def test_the_last_round_of_a_secure_run_is_evaluated_at_the_sites(tmp_path, hospitals):
     _, directories = hospitals(200, 90, 150)
     (tmp_path / "secure").mkdir()
@@ -283,7 +278,6 @@ def test_the_last_round_of_a_secure_run_is_evaluated_at_the_sites(tmp_path, hosp
     assert found.metrics == {name: pytest.approx(value, rel=1e-5) for name, value in expected.metrics.items()}
 
 
-@pytest.mark.variant
 def test_masked_and_unmasked_evaluation_agree(tmp_path, hospitals):
     _, directories = hospitals(200, 90, 150)
     config, sites, _, state = trained(tmp_path, directories, secure=False)
@@ -304,7 +298,6 @@ def test_masked_and_unmasked_evaluation_agree(tmp_path, hospitals):
     assert said[False][1]["sites"]["site-2"]["metrics"]["loss"] == pytest.approx(of_one.metrics["loss"], rel=1e-6)
 
 
-@pytest.mark.variant
 def test_an_owner_who_counts_people_still_lets_models_be_evaluated(tmp_path, hospitals):
     _, directories = hospitals(200, 90, 150)
     _, sites, _, _ = trained(tmp_path, directories, secure=False)
@@ -317,7 +310,6 @@ def test_an_owner_who_counts_people_still_lets_models_be_evaluated(tmp_path, hos
     assert len(ask(tmp_path / "masked" / "run", config, sites, credentials)["sites"]) == 3
 
 
-@pytest.mark.variant
 def test_two_models_are_compared_at_the_same_sites_when_one_is_lost_in_between(tmp_path, hospitals):
     _, directories = hospitals(60, 90, 70)
     trained(tmp_path, directories, secure=False)
@@ -352,7 +344,6 @@ def voters(tmp_path, hospitals):
     return config, sites, credentials
 
 
-@pytest.mark.variant
 def test_an_unmasked_vote_reveals_only_yes_or_no(tmp_path, voters):
     config, sites, _ = voters
     said = ask(tmp_path / "run", dataclasses.replace(config, secagg=None), sites, None)
@@ -361,7 +352,6 @@ def test_an_unmasked_vote_reveals_only_yes_or_no(tmp_path, voters):
     assert not any(reply.report or reply.metrics or reply.num_examples for reply in sites.seen)
 
 
-@pytest.mark.variant
 def test_a_masked_vote_reveals_the_count_and_leaves_a_receipt(tmp_path, voters):
     config, sites, credentials = voters
     said = ask(tmp_path / "run", config, sites, credentials)
@@ -374,7 +364,6 @@ def test_a_masked_vote_reveals_the_count_and_leaves_a_receipt(tmp_path, voters):
         ask(tmp_path / "without one", config, sites, credentials, of="site-1 site-2 site-3")
 
 
-@pytest.mark.variant
 def test_a_site_has_one_vote(tmp_path, voters):
     config, sites, _ = voters
     replies = sites.replies

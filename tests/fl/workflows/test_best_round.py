@@ -30,7 +30,6 @@ def scripted(directory, **tables):
     return state, [number for number in range(8) if model_path(directory / "run", number).exists()]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("best_by", "best"), [("loss", 4), ("accuracy", 2)])
 def test_the_best_model_is_kept_besides_the_newest(tmp_path, best_by, best):
     state, kept = scripted(tmp_path, journal={"keep_best": True, "keep_models": 1}, evaluation={"best_by": best_by})

@@ -12,7 +12,7 @@ from fl.workflows import confined
 from fl.workflows.central_evaluation import PRIVATE_LOG
 from tests.support.uploads import needs_confinement
 
-pytestmark = [needs_confinement, pytest.mark.variant]
+pytestmark = needs_confinement
 
 TASK = b"""
 from dataclasses import dataclass
@@ -43,7 +43,6 @@ def evaluator(folder, source, granted=()):
     return confined.ConfinedEvaluator(config, {"uploaded_line.py": source}, folder)
 
 
-@pytest.mark.slow
 def test_a_task_is_evaluated_on_granted_data_with_amended_options_and_never_imported_here(tmp_path):
     (other := tmp_path / "other.txt").write_text("1 1\n2 1\n3 0\n")
     evaluate = evaluator(tmp_path, TASK, [tmp_path / "held-out.txt", other])
@@ -54,7 +53,6 @@ def test_a_task_is_evaluated_on_granted_data_with_amended_options_and_never_impo
     assert "uploaded_line" not in sys.modules
 
 
-@pytest.mark.slow
 def test_data_without_a_grant_fails_the_run_with_a_hint(tmp_path):
     with pytest.raises(RunError, match="evaluation at the centre: PermissionError") as failure:
         evaluator(tmp_path, TASK)

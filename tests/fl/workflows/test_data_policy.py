@@ -21,7 +21,7 @@ from simulations.engine.secure import secure_federation
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import WorkingSites, serve
 
-pytestmark = [pytest.mark.guarantee, pytest.mark.variant]
+pytestmark = pytest.mark.guarantee
 
 V1, V2 = "[data]\nmin_rows = 50\n", "version = 2\n[data]\n"
 TASK = {"name": "tabular", "target": "ill", "classes": ["no", "yes"], "columns": ["age"]}

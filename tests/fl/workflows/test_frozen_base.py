@@ -43,7 +43,6 @@ def whole(path):
     return parameters.get(load_model(Head(network="mlp"), path))
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("strategy", ["fedavg", "fedadam", "flwr.serverapp.strategy:FedAvg"])
 def test_less_is_uploaded_and_the_model_is_the_same(tmp_path, strategy):
     lean, part = trained(tmp_path / "lean", strategy=strategy)
@@ -54,7 +53,6 @@ def test_less_is_uploaded_and_the_model_is_the_same(tmp_path, strategy):
         np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-6 * (":" in strategy))  # Flower averages frozen ones
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("damaged", "secure"), [("a", False), ("e", False), ("b", True)])
 def test_the_site_with_a_changed_weight_is_excluded_even_if_it_was_asked_first(tmp_path, damaged, secure):
     state, _ = trained(tmp_path, damaged=damaged, secure=secure)
@@ -64,14 +62,12 @@ def test_the_site_with_a_changed_weight_is_excluded_even_if_it_was_asked_first(t
     assert state.initialised.base[:16] in failure.reason
 
 
-@pytest.mark.variant
 def test_the_masked_sum_is_the_plain_mean(tmp_path):
     plain, masked = (whole(trained(tmp_path / str(secure), secure=secure)[1]) for secure in (False, True))
     for name in plain:
         np.testing.assert_allclose(masked[name], plain[name], atol=1e-4)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("send_frozen", [False, True])
 def test_a_warm_start_with_another_seed_keeps_the_models_frozen_part(tmp_path, send_frozen):
     _, first = trained(tmp_path / "first", send_frozen=send_frozen)
@@ -86,7 +82,6 @@ def strictly(path):
     return parameters.get(model)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("secure", [False, True])
 def test_the_final_model_loads_strictly_although_rounds_send_only_trained_tensors(tmp_path, secure):
     state, final = trained(tmp_path, secure=secure)
@@ -120,7 +115,6 @@ class Chosen(Head):
         return tensor.requires_grad
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("options", [{"send_frozen": False}, {"task": Chosen}])
 def test_the_file_stays_partial_if_the_run_or_the_task_requires_it(tmp_path, options):
     state, final = trained(tmp_path, **options)
@@ -128,7 +122,6 @@ def test_the_file_stays_partial_if_the_run_or_the_task_requires_it(tmp_path, opt
     assert not state.warnings
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("step", ["install_pending", "spool.spool"])
 def test_a_crash_while_the_file_is_completed_is_resumed(tmp_path, monkeypatch, step):
     _, undisturbed = trained(tmp_path / "calm")

@@ -77,12 +77,11 @@ def killed_and_resumed(directory: Path, step: int, undisturbed: bytes) -> bool:
     return True
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     "stride",
     [
         pytest.param(17, id="some"),
-        pytest.param(1, id="every one", marks=[pytest.mark.slow, pytest.mark.timeout(600)]),
+        pytest.param(1, id="every one", marks=pytest.mark.timeout(600)),
     ],
 )
 def test_killed_at_durable_steps_the_resumed_run_ends_with_the_same_model(
@@ -94,8 +93,7 @@ def test_killed_at_durable_steps_the_resumed_run_ends_with_the_same_model(
     assert step > 100, "the steps that can be killed are not counted"
 
 
-@pytest.mark.variant
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.variant) for seed in range(1, 6))])
+@pytest.mark.parametrize("seed", range(6))
 def test_killed_again_and_again_at_random_instants_it_still_ends_with_the_same_model(
     tmp_path: Path, undisturbed: bytes, seed: int
 ) -> None:

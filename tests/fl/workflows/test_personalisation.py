@@ -91,11 +91,8 @@ def finished(tmp_path_factory):
     return directory
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("method", TABLES)
-@pytest.mark.parametrize(
-    "condition", ["plain", *(pytest.param(name, marks=pytest.mark.variant) for name in list(CONDITIONS)[1:])]
-)
+@pytest.mark.parametrize("condition", CONDITIONS)
 def test_models_and_metrics_equal_those_of_the_reference(finished, method, condition):
     directory, tolerance = finished(method, condition), 2e-4 if condition == "secure" else 1e-5
     state = load_state(directory)
@@ -122,7 +119,6 @@ def test_a_site_that_has_not_trained_its_local_layers_is_not_in_the_evaluation(f
     assert evaluated == set(first.closed.survivors) != set(SITES)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("method", ["fedbn", "ditto", "finetune"])
 @pytest.mark.parametrize(
     ("condition", "kind", "count"),
@@ -166,7 +162,6 @@ def refuse_final_step(monkeypatch, sites, failure, times):
     monkeypatch.setattr(Worker, "answer", answer)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("times", "without"), [(2, {}), (3, {"site-2": "disk full"})])
 def test_a_site_has_three_attempts_at_the_final_step(tmp_path, monkeypatch, times, without):
     refuse_final_step(monkeypatch, ["site-2"], Failure(code="task_failed", reason="disk full"), times)
@@ -183,7 +178,6 @@ def test_a_run_in_which_no_site_stores_a_model_fails_and_can_be_resumed(tmp_path
     assert list(simulate(what, tmp_path / "run").personalised.survivors) == SITES
 
 
-@pytest.mark.variant
 def test_fine_tuning_after_a_private_run_releases_nothing(tmp_path):
     private = {"task": {"name": "digits", "network": "linear"}, "privacy": {"epsilon": 4}, "secagg": {}}
     private["training"] = {"epochs": 1}
@@ -238,7 +232,6 @@ def test_a_global_model_without_its_local_layers_is_never_used(finished, tmp_pat
             simulate(scenario({"measure": {"question": question, "models": [str(path)]}}), tmp_path / question)
 
 
-@pytest.mark.variant
 def test_local_layers_start_from_the_values_of_a_complete_initial_model(tmp_path):
     start = reference.descend(reference.network(), "site-9")
     start.bn.num_batches_tracked.zero_()
@@ -260,7 +253,6 @@ def test_a_warm_start_from_an_incomplete_model_needs_the_same_local_layers_and_w
     assert len(local_names(load_file(model_path(tmp_path / "run", 1)))) == 4
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("strategy", ["fedadam", "fedprox", "median", "scaffold", "flwr.serverapp.strategy:FedAvg"])
 @pytest.mark.parametrize("method", ["fedbn", "ditto"])
 def test_methods_combine_with_server_strategies(tmp_path, method, strategy):
@@ -269,7 +261,6 @@ def test_methods_combine_with_server_strategies(tmp_path, method, strategy):
     assert state.personalised.metrics["loss"] < np.log(2)
 
 
-@pytest.mark.variant
 def test_a_process_pool_gives_the_same_personalised_models(finished, tmp_path):
     simulate(scenario(TABLES["ditto"], {"engine": {"mode": "pool", "workers": 2}}), tmp_path / "run")
     np.testing.assert_equal(stored(tmp_path / "run"), stored(finished("ditto")))

@@ -76,7 +76,6 @@ def run(directory, sites, what):
             return err, engine.state
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("mode", ["distributed", "local"])
 def test_a_site_charges_each_answer_and_the_journal_records_the_spent_epsilon(tmp_path, mode):
     sites = Sites(tmp_path)
@@ -133,7 +132,6 @@ def test_an_error_caused_by_a_record_is_redacted(tmp_path):
     assert not sites.ledger("site-1").read().runs
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("mode", ["distributed", "local"])
 def test_a_spent_budget_ends_the_run_with_its_last_model(tmp_path, mode):
     sites = Sites(tmp_path)
@@ -185,7 +183,6 @@ def test_settings_that_conflict_with_privacy_are_refused_by_name(tables, words):
         RunConfig.from_dict({name: table for name, table in tables.items() if table is not None})
 
 
-@pytest.mark.variant
 def test_ten_private_sites_learn_digits(tmp_path):
     what = config(60, evaluation={"centre_every": 60})
     state = simulate(what, tmp_path / "run", sites=10)

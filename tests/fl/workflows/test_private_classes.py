@@ -78,7 +78,6 @@ def summed(what, inputs, labels, owners=None):
     return np.split(vector, [-terms.metric_elements])
 
 
-@pytest.mark.variant
 def test_class_weights_scale_each_clipped_gradient(table):
     what = config(table, **WEIGHTED)
     inputs, labels = 9 * torch.randn(6, 2, generator=torch.manual_seed(1)), torch.tensor([0, 1, 0, 0, 1, 0])
@@ -91,7 +90,6 @@ def test_class_weights_scale_each_clipped_gradient(table):
     np.testing.assert_allclose(summed(what, inputs, labels)[0], CLIP_NORM * wanted, atol=1e-5)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("rows", [1, 5])
 @pytest.mark.parametrize(("value", "label"), [(1e3, 0), (1e3, 1), (-1e3, 1), (math.nan, 1), (1, 7), (1, -100)])
 def test_no_record_or_patient_changes_the_weighted_sum_or_the_histogram_by_more_than_1(table, value, label, rows):
@@ -141,7 +139,6 @@ def run(directory, sites, what):
         return Engine(journal, what, sites, create_aggregator(what.strategy, None), credentials=sites.credentials).run()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("capabilities", [frozenset(), CAPABILITIES - {PRIVATE_CLASSES}])
 def test_an_older_site_stops_the_run_before_any_budget_is_spent_and_it_resumes_after_the_upgrade(
     tmp_path, table, capabilities
@@ -156,7 +153,6 @@ def test_an_older_site_stops_the_run_before_any_budget_is_spent_and_it_resumes_a
     assert run(tmp_path / "run", sites, what).status == "completed"
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("mode", ["distributed", "local"])
 def test_real_sites_count_scores_within_the_budget_of_the_run(tmp_path, table, mode):
     what = config(table, 2, mode, **WEIGHTED)
@@ -174,7 +170,6 @@ def test_real_sites_count_scores_within_the_budget_of_the_run(tmp_path, table, m
     assert state.rounds[2].committed.metrics["epsilon"] <= 4
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("mode", ["distributed", "local"])
 def test_the_batched_simulator_and_the_site_code_agree_and_add_the_stated_noise_to_the_histogram(tmp_path, table, mode):
     """192 counts estimate the standard deviation to 5 %, so a 25 % bound fails for one seed in a million."""
@@ -195,7 +190,6 @@ def test_the_batched_simulator_and_the_site_code_agree_and_add_the_stated_noise_
         assert np.sqrt(np.mean((found - without) ** 2)) == pytest.approx(stated, rel=0.25)
 
 
-@pytest.mark.variant
 def test_a_resumed_run_gives_the_same_model_auroc_and_warnings(tmp_path, table):
     what = config(table, 8, **WEIGHTED)
 
@@ -211,14 +205,12 @@ def test_a_resumed_run_gives_the_same_model_auroc_and_warnings(tmp_path, table):
     assert 0.5 < whole.rounds[7].evaluated["sites"].metrics["auroc"] <= 1
 
 
-@pytest.mark.variant
 def test_an_auroc_that_the_noise_hides_is_undefined_and_the_run_is_not_reported_as_diverged(tmp_path, table):
     state = simulate(config(table, 2, epsilon=0.02, evaluation={"metrics": ["auroc"]}), tmp_path / "run", sites=4)
     assert state.rounds[1].evaluated["sites"].undefined == {"auroc": TOO_NOISY}
     assert not state.not_finite
 
 
-@pytest.mark.variant
 def test_a_private_evaluation_of_the_model_reports_its_auroc_with_the_noise(tmp_path, table):
     what = config(table, 5, evaluation={"metrics": ["auroc"]})
     simulate(what, tmp_path / "run", sites=4)
@@ -233,7 +225,6 @@ def test_a_private_evaluation_of_the_model_reports_its_auroc_with_the_noise(tmp_
     assert 0.005 < found["noise"]["auroc"] < 0.05
 
 
-@pytest.mark.slow
 def test_a_table_is_learned_with_only_epsilon_set(tmp_path, table):
     what = config(table)
     state = simulate(what, tmp_path / "run", sites=4)
@@ -245,7 +236,6 @@ def test_a_table_is_learned_with_only_epsilon_set(tmp_path, table):
     assert state.rounds[100].committed.metrics["epsilon"] <= 4
 
 
-@pytest.mark.slow
 def test_class_weights_find_more_cases_and_the_noised_scores_show_the_auroc_and_the_bad_calibration(tmp_path, table):
     what = config(table, **WEIGHTED)
     state = simulate(what, tmp_path / "run", sites=4)
@@ -257,7 +247,6 @@ def test_class_weights_find_more_cases_and_the_noised_scores_show_the_auroc_and_
     assert any("badly calibrated: on the sites' noised scores" in warning for warning in state.warnings)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("clip", "is_warned"), [(0.01, True), (8, False)])
 def test_the_centre_detects_the_overconfidence_that_a_small_clipping_norm_causes(tmp_path, table, clip, is_warned):
     tables = {"strategy": {"name": "fedavg"}, "training": {"learning_rate": 20}, "evaluation": {"centre_every": 15}}
@@ -267,7 +256,6 @@ def test_the_centre_detects_the_overconfidence_that_a_small_clipping_norm_causes
     assert any("badly calibrated: on the centre's data" in warning for warning in state.warnings) == is_warned
 
 
-@pytest.mark.variant
 def test_a_regression_is_learned_with_only_epsilon_and_rounds_set(tmp_path):
     random = np.random.default_rng(1)
     inputs = random.normal(size=1000)

@@ -91,7 +91,6 @@ def summed(task, inputs, targets, owners=None, clip=0.5):
 # ---- sensitivity ----
 
 
-@pytest.mark.variant
 @settings(max_examples=20, deadline=None)
 @given(
     st.sets(st.integers(0, 6), min_size=1),
@@ -116,7 +115,6 @@ def test_a_patient_under_record_level_clipping_moves_the_sum_further():
     assert np.linalg.norm(summed(LINEAR, inputs, targets)) > 6.9
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     "task", [Digits(), Digits(network="mlp"), Images(classes=tuple("0123456789"), size=8, channels=1, width=8)]
 )
@@ -130,7 +128,6 @@ def test_one_backward_pass_gives_the_per_example_gradients(task, monkeypatch):
     assert np.allclose(at_once, summed(task, inputs, targets), atol=1e-4)
 
 
-@pytest.mark.variant
 def test_metrics_of_a_batch_are_those_of_each_record_alone(monkeypatch):
     def measure():
         return per_example.sum_metrics(
@@ -228,7 +225,6 @@ class BodyTravels(FrozenBody):
         return True
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("protects", ["record", "site"])
 @pytest.mark.parametrize(
     ("mode", "kind"), [("distributed", BodyStays), ("distributed", BodyTravels), ("local", FrozenBody)]
@@ -242,7 +238,6 @@ def test_untrained_tensors_are_bit_identical_after_a_private_run(tmp_path, mode,
         assert (one.layout.size == 650) == (kind is BodyStays)
 
 
-@pytest.mark.variant
 def test_a_patient_level_run_counts_patients_and_records_that_in_its_receipt(tmp_path):
     table = {**TABLE, "group": "who"}
     sites = hospitals(tmp_path, table)
@@ -338,7 +333,6 @@ class Watched(Sites):
             yield reply
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["distributed", "local"])
 def test_a_server_that_is_killed_at_any_step_gets_no_uncharged_answer(tmp_path, mode):
     what, most = config(2, mode=mode), 0
@@ -390,7 +384,6 @@ def test_a_request_with_terms_never_gets_an_exact_answer(tmp_path):
         assert worker.answer(Request(phase=phase, round=1, attempt=1, seed=1, options=wanted, cohort=4), model).failure
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("mode", ["distributed", "local"])
 def test_a_marker_and_a_value_that_is_not_finite_change_no_length_code_or_text(tmp_path, mode, monkeypatch):
     monkeypatch.setattr(PrivateSite, "_secret", staticmethod(lambda home: 7))  # the set sizes are drawn from the secret
@@ -454,7 +447,6 @@ def measured(directory, sites, what):
     return json.loads((directory / "measured.json").read_text())
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("mode", "protects", "changes"),
     [("distributed", "record", {}), ("local", "record", {"scale": {}}), ("distributed", "patient", {"group": "who"})],
@@ -494,7 +486,6 @@ def test_any_row_changes_the_statistics_by_at_most_1(tmp_path, protects, line):
     assert 0.8 < np.linalg.norm(vector) <= 1
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("mode", ["distributed", "local"])
 def test_evaluation_errors_are_within_the_reported_noise(tmp_path, mode):
     """Six standard deviations: a false alarm in 1e8 runs."""

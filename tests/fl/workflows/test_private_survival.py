@@ -124,7 +124,6 @@ def test_noise_and_blank_rows_are_reported_instead_of_being_shown_as_curves():
         noisy(task, {name: values[:0] for name, values in data.items()}, 2.0, blank=400)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("mode", "is_secure", "protects"),
     [("local", False, "record"), ("distributed", True, "record"), ("local", True, "patient")],

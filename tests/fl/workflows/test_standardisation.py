@@ -44,7 +44,6 @@ def rewrite(hospitals, change):
         change(table).to_csv(directory / "patients.csv", index=False)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("secure", [False, True])
 def test_journal_and_model_have_the_scale_of_the_joined_table(tmp_path, hospitals, secure):
     state, _ = run(tmp_path, RUN, hospitals[1], secure=secure)
@@ -57,7 +56,6 @@ def test_journal_and_model_have_the_scale_of_the_joined_table(tmp_path, hospital
     assert "quantiles" not in json.dumps(answer(tmp_path / "run"))
 
 
-@pytest.mark.variant
 def test_a_row_is_the_same_input_at_every_site_also_where_values_are_missing(tmp_path, hospitals):
     def every_second_the_same(table):
         table.loc[::2, ["age", "crp", "ward", "admitted", "smoker"]] = [500, np.nan, None, pd.NaT, None]
@@ -69,8 +67,7 @@ def test_a_row_is_the_same_input_at_every_site_also_where_values_are_missing(tmp
     assert len({tuple(rows[rows[:, 0].argmax()].tolist()) for rows in inputs}) == 1
 
 
-@pytest.mark.variant
-@pytest.mark.parametrize("mode", ["sequential", pytest.param("vectorised", marks=pytest.mark.variant)])
+@pytest.mark.parametrize("mode", ["sequential", "vectorised"])
 def test_simulated_sites_and_the_centre_behave_as_if_the_run_file_had_the_scale(tmp_path, hospitals, mode):
     task = FILLED | {"centre": str(hospitals[1]["site-1"] / "patients.csv")}
     tables = RUN | {"task": task, "evaluation": {"centre_every": 1}, "engine": {"mode": mode}}
@@ -83,7 +80,6 @@ def test_simulated_sites_and_the_centre_behave_as_if_the_run_file_had_the_scale(
     assert own.rounds[1].evaluated != measured.rounds[1].evaluated
 
 
-@pytest.mark.variant
 def test_parity_recomputes_the_scale_and_detects_different_data(tmp_path, hospitals):
     run(tmp_path, RUN, hospitals[1])
     prove(tmp_path / "run", tmp_path / "same", data=tmp_path / "data").check()
@@ -94,7 +90,6 @@ def test_parity_recomputes_the_scale_and_detects_different_data(tmp_path, hospit
     )
 
 
-@pytest.mark.variant
 def test_a_model_keeps_its_scale_when_it_is_evaluated_or_trained_further(tmp_path, hospitals):
     first, _ = run(tmp_path, RUN, hospitals[1])
     file = str(model_path(tmp_path / "run", 1))
@@ -105,7 +100,6 @@ def test_a_model_keeps_its_scale_when_it_is_evaluated_or_trained_further(tmp_pat
     assert (further.measured, header(tmp_path / "further")) == (None, header(tmp_path))
 
 
-@pytest.mark.variant
 def test_categories_and_classes_that_no_site_has_are_removed_from_the_model(tmp_path, hospitals):
     rewrite(hospitals, lambda table: table.assign(ward=["burns", *table.ward[1:]]))
     task = FILLED | {"classes": ["no", "maybe", "yes"], "categories": {"ward": ["eyes", "surgery", "burns"]}}
@@ -129,7 +123,6 @@ def test_a_target_is_scaled_a_constant_is_not_and_a_configured_scale_is_kept(tmp
     assert [found["target_mean"], found["target_std"]] == pytest.approx([age.mean(), age.std()])
 
 
-@pytest.mark.variant
 def test_a_site_without_a_table_is_named_and_too_many_of_them_end_the_run(tmp_path, hospitals):
     (hospitals[1]["site-2"] / "patients.csv").unlink()
     assert run(tmp_path, RUN, hospitals[1])[0].measured.survivors == ("site-1", "site-3")
@@ -138,7 +131,6 @@ def test_a_site_without_a_table_is_named_and_too_many_of_them_end_the_run(tmp_pa
         run(tmp_path / "few", RUN, hospitals[1])
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("more", [{}, {"secagg": {}}, {"round": {"open_for_s": 86_400}}])
 def test_statistics_and_class_counts_wait_for_training_windows(tmp_path, hospitals, more):
     population = {"sites": 3, "data": str(tmp_path / "data")}
@@ -153,8 +145,7 @@ def test_statistics_and_class_counts_wait_for_training_windows(tmp_path, hospita
     assert "site_waits" in (tmp_path / "run/events.jsonl").read_text()
 
 
-@pytest.mark.variant
-@pytest.mark.parametrize("secure", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("secure", [False, True])
 def test_killed_at_each_durable_step_the_run_has_the_same_scale(tmp_path, hospitals, secure):
     config, sites, credentials = measuring(tmp_path, RUN, hospitals[1], secure=secure)
     serve(tmp_path / "run", config, sites, credentials)

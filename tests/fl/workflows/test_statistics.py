@@ -118,7 +118,6 @@ def assert_matches(result, joined, *, quantiles=5):
             assert abs(value - values.quantile(float(share))) <= values.std() / 10
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("secure", [False, True])
 def test_columns_of_any_scale_match_pandas(tmp_path, secure):
     federation = Federation(tmp_path, DESCRIBE, sites="abc", secure=secure)
@@ -129,8 +128,7 @@ def test_columns_of_any_scale_match_pandas(tmp_path, secure):
     assert f"median {joined.year.median():g}, quartiles" in data.render(result, "awkward")
 
 
-@pytest.mark.variant
-@pytest.mark.parametrize("secure", [False, pytest.param(True, marks=pytest.mark.variant)])
+@pytest.mark.parametrize("secure", [False, True])
 def test_a_global_scale_standardises_columns_of_any_scale(tmp_path, secure):
     federation = Federation(tmp_path, TRAIN, sites="abc", secure=secure)
     state = federation.run()
@@ -146,7 +144,6 @@ def test_a_global_scale_standardises_columns_of_any_scale(tmp_path, secure):
     assert inputs.std(0, ddof=1) == pytest.approx(1, abs=1e-5)
 
 
-@pytest.mark.variant
 def test_both_passes_count_as_one_query(tmp_path):
     federation = Federation(tmp_path, DESCRIBE, sites="abc", secure=True)
     for worker in federation.sites.workers.values():
@@ -174,7 +171,6 @@ def test_a_first_pass_covers_exactly_one_second_pass_of_its_own(tmp_path):
     count(second_pass(2.0), 3)
 
 
-@pytest.mark.variant
 def test_after_an_unmasked_drop_out_between_passes_the_other_sites_are_described(tmp_path):
     federation = Federation(tmp_path, DESCRIBE)
     federation.intercept("b", lost_in_second_pass)
@@ -183,7 +179,6 @@ def test_after_an_unmasked_drop_out_between_passes_the_other_sites_are_described
     assert_matches(result, federation.joined("acd"))
 
 
-@pytest.mark.variant
 def test_a_masked_drop_out_between_passes_reveals_no_difference_and_omits_the_quantiles(tmp_path):
     federation = Federation(tmp_path, DESCRIBE, secure=True)
     federation.intercept("b", lost_in_second_pass)
@@ -195,7 +190,6 @@ def test_a_masked_drop_out_between_passes_reveals_no_difference_and_omits_the_qu
     assert_matches(federation.describe("again"), federation.joined())
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("changes", [1, 99])
 def test_data_that_changes_between_passes_is_never_mixed(tmp_path, changes):
     federation, seeds = Federation(tmp_path, DESCRIBE, sites="ab"), iter(range(changes))
@@ -214,7 +208,6 @@ def test_data_that_changes_between_passes_is_never_mixed(tmp_path, changes):
     assert changes == 1 or "data changed between the passes" in result["columns"][0]["omitted"]
 
 
-@pytest.mark.variant
 def test_a_centre_that_stops_between_passes_resumes_within_the_daily_limit(tmp_path):
     federation = Federation(tmp_path, DESCRIBE, sites="abc", secure=True)
     for worker in federation.sites.workers.values():
@@ -284,14 +277,12 @@ def evaluation(tmp_path, target, *, secure=False):
     return Federation(tmp_path, run_file | asks, sites="abc", secure=secure), expected
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("target", "secure"), [("huge", False), ("molar", True)])
 def test_metrics_are_exact_in_any_unit_of_the_target(tmp_path, target, secure):
     federation, expected = evaluation(tmp_path, target, secure=secure)
     assert federation.describe()["models"][0]["metrics"] == pytest.approx(expected, rel=1e-4, abs=0)
 
 
-@pytest.mark.variant
 def test_a_cohort_with_an_earlier_release_is_still_evaluated(tmp_path):
     federation, expected = evaluation(tmp_path, "ph")
     federation.intercept("b", as_earlier_release)

@@ -112,7 +112,6 @@ def test_a_site_that_fails_is_excluded_with_its_reason_and_the_round_continues(t
     assert state.rounds[1].failed["site-2"].reason == "the disk of the scanner is full"
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("spoil", "code", "words"),
     [
@@ -299,7 +298,6 @@ def test_the_journal_holds_the_resolved_configuration_and_the_environment(tmp_pa
     assert json.loads((tmp_path / "run/environment.json").read_text())["packages"]["numpy"] == np.__version__
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("name", ["fedavgm", "fedadam", "median", "flwr.serverapp.strategy:FedAdam"])
 def test_a_resumed_run_continues_with_the_strategys_state(tmp_path: Path, name: str) -> None:
     config = run_config(rounds=4, strategy={"name": name})

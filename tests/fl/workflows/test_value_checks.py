@@ -43,7 +43,6 @@ def as_older_release(study):
     return study
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("task", [COX, CURVE, COVARIATE], ids=["cox", "curve", "covariate"])
 @pytest.mark.parametrize(
     ("yes", "codes"), [([2], [1, 2]), ([0], [0, 1]), ("2", [0.0, 1.0, 2.0]), (["02"], ["01", "02"]), ("N", ["Y", "N"])]

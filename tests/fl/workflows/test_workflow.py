@@ -114,7 +114,6 @@ def kill_after_sum(step, run):
     assert process.exitcode == -signal.SIGKILL
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("secure", [False, True])
 @pytest.mark.parametrize("step", range(1, STEPS + 1))
 def test_a_workflow_killed_after_any_sum_asks_only_for_the_remaining_ones(tmp_path, step, secure):
@@ -139,7 +138,6 @@ def test_a_masked_sum_is_exact_beyond_the_precision_of_float32(tmp_path):
     assert total.vector_P[HEAD] == 3 * large - 1
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("tables", "secure"),
     [

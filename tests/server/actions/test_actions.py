@@ -43,7 +43,6 @@ def run(actions, name):
         return session.query(Run).filter_by(name=name).one()
 
 
-@pytest.mark.variant
 def test_a_run_that_is_submitted_has_a_journal_and_a_place_in_the_queue(actions):
     actions.sites.invite(ADA, "north-1")
     actions.sites.label(ADA, "north-1", {"region": "north"})
@@ -188,7 +187,6 @@ def test_an_alias_is_unchanged_if_the_model_file_is_missing(three):
     assert rows(three) == before
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("name", ["", "1", "a/b", "..", "x" * 64])
 def test_an_invalid_alias_is_refused(three, name):
     with pytest.raises(ConfigError, match="is not valid as a model alias"):
@@ -220,7 +218,6 @@ def test_each_step_of_a_sites_lifecycle_is_audited(actions):
     assert token.encode() not in json.dumps(rows(actions))
 
 
-@pytest.mark.variant
 def test_an_operator_approves_with_the_fingerprint_only(tmp_path):
     actions = Actions(members.make_centre(tmp_path / "home", approval="operator"))
     reply = members.ask(actions.registrar, actions.sites.invite(ADA, "north"), members.make_keys())

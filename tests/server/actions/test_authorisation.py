@@ -53,7 +53,6 @@ def trained(actions, task, *, project="sepsis", beside=None):
     return {"question": "evaluation", "models": [str(path)]}
 
 
-@pytest.mark.variant
 def test_a_grant_applies_without_a_restart_to_its_project_or_to_all(actions):
     task = {**TABULAR, "path": "/only/at/sites/table.csv"}
     for projects in ({}, {"xray": {"paths": ["/only"]}}, {"sepsis": {"paths": ["/only/at/site"]}}):
@@ -66,7 +65,6 @@ def test_a_grant_applies_without_a_restart_to_its_project_or_to_all(actions):
         assert submit(actions, task=task)
 
 
-@pytest.mark.variant
 def test_a_grant_of_a_parent_directory_does_not_expose_the_state_directory(actions, tmp_path):
     foreign = trained(actions, {"name": "digits"}, project="xray")["models"][0]
     grant(actions, {"sepsis": {"paths": [str(tmp_path), "runs", "data/sepsis"]}})
@@ -136,7 +134,6 @@ def test_a_strategy_module_is_imported_only_after_it_was_granted(actions, tmp_pa
         sys.modules.pop("installed_strategy", None)
 
 
-@pytest.mark.variant
 def test_flowers_strategies_need_no_grant(actions):
     assert submit(actions, strategy={"name": "flwr.serverapp.strategy:FedAvg", "weighted_by_key": "num-examples"})
 
@@ -147,7 +144,6 @@ def test_a_path_in_the_untyped_simulation_table_needs_a_grant(actions):
         submit(actions, simulation={"sites": {"source": "/srv/xray"}})
 
 
-@pytest.mark.variant
 def test_a_resume_is_checked_against_the_current_grants_unless_an_admin_is_involved(actions):
     task = {**TABULAR, "centre": "/srv/a.csv"}
     grant(actions, {"sepsis": {"paths": ["/srv"]}})

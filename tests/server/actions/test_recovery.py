@@ -27,8 +27,6 @@ from server.store.tables import Run
 from tests.support import members
 from tests.support.rooms import OPERATOR, a_run
 
-pytestmark = pytest.mark.variant
-
 RUN = "20261126-digits"
 CONFIG = RunConfig.from_dict({"task": {"name": "digits"}, "run": {"rounds": 3}}).to_dict()
 
@@ -68,7 +66,7 @@ def restored(file, path):
         yield Actions(registrar)
 
 
-@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
+@pytest.fixture(params=["sqlite", "postgresql"])
 def actions(lost, tmp_path, request, monkeypatch):
     if request.param == "postgresql":
         monkeypatch.setenv(VARIABLE, request.getfixturevalue("postgres").database())

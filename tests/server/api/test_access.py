@@ -41,7 +41,6 @@ def test_a_wrong_token_is_refused(same_room, token):
     assert status(answer, 401).json()["title"] == "SignInError"
 
 
-@pytest.mark.variant
 def test_a_token_is_invalid_after_expiry_revocation_or_disabling_its_user(room):
     room.users.add_user(rooms.OPERATOR, "ada", "viewer")
     made = room.users.add_token(rooms.OPERATOR, "ada", days=1)
@@ -105,7 +104,6 @@ def test_a_lower_role_is_refused_and_nothing_changes(same_room, lower, method, p
         assert len(list(audit.rows(session))) == before
 
 
-@pytest.mark.variant
 def test_a_run_of_another_project_is_indistinguishable_from_a_missing_one(room):
     client = room.user("ada", "operator", ["default"])
     for method, path in (
@@ -264,7 +262,6 @@ def test_anonymous_view_allows_reads_but_no_changes(tmp_path):
     status(nobody.post("/api/v1/users/anonymous/tokens", json={}), 401)
 
 
-@pytest.mark.variant
 def test_every_response_has_security_headers(room):
     for path in ("/api/v1/runs", "/api/v1/nothing", "/metrics"):
         headers = room.client().get(path).headers

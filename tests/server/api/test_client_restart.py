@@ -10,7 +10,6 @@ from tests.server.api.test_events import served
 from tests.support import rooms
 
 
-@pytest.mark.variant
 def test_a_local_client_finds_the_new_token_and_port(room, tmp_path):
     def announce(url, token):
         (tmp_path / "control.json").write_text(json.dumps({"url": url, "token": token}))

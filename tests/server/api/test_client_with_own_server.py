@@ -26,7 +26,6 @@ print(server.OWNER, again is server)
 IMPORTS = ["import server", "from fl.client import Client"]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("imports", [IMPORTS, IMPORTS[::-1]], ids=["own module first", "client first"])
 def test_a_program_uses_its_own_server_module_and_the_client(room, tmp_path, imports):
     folder = tmp_path / "program"

@@ -121,7 +121,6 @@ def test_a_reconnecting_subscriber_receives_missed_events(running):
     assert [name for name in ("s0", "s1", "s2") if f'"name":"{name}"' in text] == ["s0", "s1", "s2"]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("last", ["0badc0de-1", "x", "0badc0de-"])
 def test_a_subscriber_is_asked_to_reload_after_a_server_restart(running, last):
     _, url = running
@@ -181,7 +180,6 @@ def test_nothing_is_lost_between_many_threads_that_publish_and_many_that_watch()
     assert live.watching == 0
 
 
-@pytest.mark.variant
 def test_the_client_reports_a_lost_connection(room):
     with served(room.app) as url:
         events = Client(url, rooms.LOCAL_TOKEN).events()

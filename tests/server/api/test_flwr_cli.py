@@ -19,7 +19,7 @@ from tests.support import rooms
 from tests.support.flwr_cli import Flwr
 from tests.support.uploads import needs_confinement
 
-pytestmark = [pytest.mark.variant, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture(scope="module")

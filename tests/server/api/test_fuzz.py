@@ -8,8 +8,6 @@ from hypothesis import HealthCheck, Phase, given, settings, strategies
 
 from tests.support import rooms
 
-pytestmark = pytest.mark.slow
-
 CASES = 25
 """Requests per operation and mode."""
 
@@ -48,7 +46,6 @@ def operations(tmp_path_factory):
     return [operation for operation in found if operation.path != ENDLESS]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("mode", ["positive", "negative"], ids=["allowed", "forbidden"])
 @pytest.mark.timeout(500)
 def test_no_request_causes_a_500_and_every_response_matches_the_schema(operations, mode):

@@ -9,7 +9,7 @@ from tests.support import rooms
 
 BACK = "https://fl.example.org/api/v1/oidc/callback"
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(idp.missing()), reason=idp.missing())]
+pytestmark = pytest.mark.skipif(bool(idp.missing()), reason=idp.missing())
 
 
 def sign_in(folder, issuer, room=None, **options):

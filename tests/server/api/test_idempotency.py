@@ -83,7 +83,6 @@ def test_an_invalid_key_is_refused(same_room, header, field, complaint):
     assert complaint in answer.json()["detail"]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_concurrent_requests_with_one_key_submit_one_run(same_room, monkeypatch, kind):
     count, enqueue = 4, RunActions._enqueue
@@ -102,7 +101,6 @@ def test_concurrent_requests_with_one_key_submit_one_run(same_room, monkeypatch,
     assert [after - earlier for after, earlier in zip(submitted(same_room), before, strict=True)] == [{name}] * 3
 
 
-@pytest.mark.variant
 def test_an_app_that_is_bundled_and_uploaded_again_is_the_same_run(same_room, monkeypatch):
     monkeypatch.setattr(uploaded_tasks, "check_confinement", lambda home, kind: None)  # depends on the kernel
     bodies = [{"bundle": base64.b64encode(fab.from_directory(APP)).decode()} for _ in range(2)]

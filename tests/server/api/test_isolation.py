@@ -366,7 +366,6 @@ def without(names, response):
     return response.status_code, re.sub(rf"(model[s /]+){names['model']}\b", r"\1", text)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("route", sorted(ROUTES, key=lambda route: not route.startswith("GET")))  # before runs stop
 def test_a_route_needs_its_role_and_hides_foreign_projects(centre, route):
     if "/sites/{" in route:
@@ -540,10 +539,7 @@ def start(centre, user, tables, *, form=False):
 
 @pytest.mark.parametrize(
     ("owner", "key", "hint"),
-    [
-        pytest.param(*it, id=f"{it[0]}-{it[1]}", marks=() if it[0] in ("run", "task:tabular") else pytest.mark.variant)
-        for it in PATHS
-    ],
+    [pytest.param(*it, id=f"{it[0]}-{it[1]}") for it in PATHS],
 )
 def test_a_path_setting_accepts_only_what_the_project_may_use(centre, places, owner, key, hint):
     kind = "model" if "path of a model" in str(hint) else "data"

@@ -79,7 +79,6 @@ def test_counters_grow_with_the_rounds_and_count_none_twice(room):
         assert found["fedfleet_replies_total", ("outcome", "late"), ("phase", "train")] == 1
 
 
-@pytest.mark.variant
 def test_a_thousand_sites_have_no_more_series_than_a_few(room):
     few = len(scrape(room))
     with room.store.write() as session:
@@ -152,7 +151,6 @@ def promtool(*arguments, **options):
     return ran.stdout + ran.stderr
 
 
-@pytest.mark.slow
 def test_promtool_finds_nothing_wrong_with_metrics_rules_and_dashboard(room, tmp_path):
     assert promtool("check", "metrics", input=room.client().get("/metrics").text) == ""
     assert "30 rules found" in promtool("check", "rules", str(FILES / "alerts.yaml"))

@@ -99,7 +99,6 @@ def test_rotated_keys_are_fetched_with_a_minimum_interval(room, idp, monkeypatch
     assert answer.status_code == 303, answer.text
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     "lie",
     [
@@ -163,7 +162,6 @@ def test_a_code_that_another_browser_was_given_is_refused(room, idp):
     )
 
 
-@pytest.mark.variant
 def test_a_sign_in_started_at_one_replica_completes_at_another(room, idp, tmp_path):
     browser = room.client(None)
     link = come_back(idp, browser)
@@ -180,7 +178,6 @@ def test_a_sign_in_started_at_one_replica_completes_at_another(room, idp, tmp_pa
     assert browser.get("/api/v1/me").json()["name"] == "ada"
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("change", [{"state": "x"}, {"verifier": "x" * 43}, {"nonce": "x"}, {"until_s": 1.0}, None])
 def test_a_tampered_cookie_fails_the_sign_in(room, idp, change):
     browser = room.client(None)

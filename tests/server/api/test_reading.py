@@ -8,7 +8,6 @@ from server.views.condition import clock
 from tests.support import rooms
 
 
-@pytest.mark.variant
 def test_the_openapi_document_describes_every_route(same_room):
     document = same_room.client().get("/api/v1/openapi.json").json()
     assert {"/api/v1/runs", "/api/v1/sites/{id}", "/api/v1/events", "/api/v1/audit/verify"} <= set(document["paths"])

@@ -10,8 +10,6 @@ import pytest
 from server.api.security import MAX_BODY_BYTES
 from tests.support.releases import Fleet
 
-pytestmark = pytest.mark.variant
-
 URL = "/api/v1/releases/production"
 CONTENT = bytes(range(256)) * (MAX_BODY_BYTES // 200)
 ARTIFACT = f"{URL}/artifacts/{hashlib.sha256(CONTENT).hexdigest()}"

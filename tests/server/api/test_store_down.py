@@ -10,7 +10,6 @@ from tests.support.postgres import PostgresServer, programs
 HTML = {"accept": "text/html"}
 
 
-@pytest.mark.slow
 def test_a_stopped_postgresql_gives_503_everywhere_until_it_restarts(tmp_path, monkeypatch):
     if programs() is None:
         pytest.skip("no PostgreSQL is installed")

@@ -94,7 +94,6 @@ def shown(capsys):
     return " ".join((output.out + output.err).split())
 
 
-@pytest.mark.variant
 def test_a_strategys_rounds_are_shown_compared_and_traced(play, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "200")
     name, longer = train(play), train(play, 3)
@@ -133,7 +132,6 @@ def test_a_strategys_rounds_are_shown_compared_and_traced(play, capsys, monkeypa
     assert (names.count("train"), names.count("evaluate"), names.count("round 2")) == (4, 4, 1)
 
 
-@pytest.mark.variant
 def test_the_offline_table_prefers_the_sites_evaluation_loss_and_has_no_site_count_for_round_0(play, capsys):
     name = train(play)
     capsys.readouterr()
@@ -146,7 +144,6 @@ def test_the_offline_table_prefers_the_sites_evaluation_loss_and_has_no_site_cou
     assert (last["from_sites"], "from_training" in last) == (["loss"], False)
 
 
-@pytest.mark.variant
 def test_the_commands_compare_apps_and_download_their_model(play, capsys, monkeypatch, tmp_path):
     for command in (run_command, model_command):
         monkeypatch.setattr(command, "required_client", lambda *_: contextlib.nullcontext(play.client))
@@ -160,7 +157,6 @@ def test_the_commands_compare_apps_and_download_their_model(play, capsys, monkey
     assert load_file(tmp_path / "model.safetensors")["mean"].tolist() == [1.5] * 3  # the mean of the sites' 1 and 2
 
 
-@pytest.mark.variant
 def test_the_end_of_an_apps_run_is_notified(play, tmp_path):
     with Webhook() as receiver:
         webhook = {"url": receiver.url, "secret_file": secret_file(tmp_path, WEBHOOK_SECRET)}
@@ -180,7 +176,6 @@ def test_the_end_of_an_apps_run_is_notified(play, tmp_path):
     ]
 
 
-@pytest.mark.variant
 def test_the_final_model_is_registered_with_its_lineage_and_gated_on_server_side_metrics(play):
     name = train(play)
     (found,) = play.client.models()
@@ -203,7 +198,6 @@ def test_the_final_model_is_registered_with_its_lineage_and_gated_on_server_side
             ask()
 
 
-@pytest.mark.variant
 def test_an_apps_own_loop_shows_rounds_without_a_total_and_whether_it_is_resumable(play, capsys):
     name, process, grid, _ = start(play)
     grid.inner.failing = {"south"}
@@ -223,7 +217,6 @@ def test_an_apps_own_loop_shows_rounds_without_a_total_and_whether_it_is_resumab
     process.die()
 
 
-@pytest.mark.variant
 def test_a_reply_to_an_old_round_updates_its_request_and_an_offline_site_raises_an_alert(play):
     name, process, grid, _ = start(play)
     slow = [*grid.push_messages(messages("train", [1])), *grid.push_messages(messages("train", [2]))]
@@ -244,7 +237,6 @@ def test_a_reply_to_an_old_round_updates_its_request_and_an_offline_site_raises_
     process.die()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("is_ingested", [False, True])
 def test_rounds_that_a_resumed_app_repeats_replace_the_failed_ones(play, is_ingested):
     name, process, grid, _ = start(play)
@@ -286,7 +278,6 @@ def test_secure_rounds_are_known_by_their_events_and_give_the_model_its_epsilon(
     assert (found.app.is_secure, found.app.epsilon, found.app.sites) == (True, 1.25, ("north", "south"))
 
 
-@pytest.mark.variant
 def test_run_config_keys_that_are_tables_of_a_run_file_mean_nothing_to_the_centre(play):
     names = [submit(play), submit(play)]
     keys = ("secagg", "measure", "privacy", "journal", "evaluation", "round", "task", "run", "strategy", "data")
@@ -323,7 +314,6 @@ def with_secrets(play):
     return name, process
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("role", "projects"), [("operator", ["xray"]), ("operator", ["*"]), ("admin", ["*"])])
 def test_a_run_file_can_start_from_an_apps_float32_model_but_cannot_name_its_replay(play, role, projects):
     name, process = with_secrets(play)
@@ -344,7 +334,6 @@ def test_a_run_file_can_start_from_an_apps_float32_model_but_cannot_name_its_rep
     process.die()
 
 
-@pytest.mark.variant
 def test_no_route_reveals_the_seed(play):
     name, process = with_secrets(play)
     paths = [path for path, methods in play.room.app.openapi()["paths"].items() if "get" in methods]
@@ -390,7 +379,6 @@ def test_an_app_may_truncate_its_file_during_a_backup(play):
     process.die()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("journals", ["none", "unfinished"])
 @pytest.mark.parametrize("suspend", [False, True])
 def test_a_restored_app_fails_if_it_had_started_and_otherwise_gets_a_new_state_id(play, tmp_path, journals, suspend):
@@ -419,7 +407,6 @@ def test_a_restored_app_fails_if_it_had_started_and_otherwise_gets_a_new_state_i
     registrar.close()
 
 
-@pytest.mark.variant
 def test_the_model_of_a_failed_run_stays_when_the_resumed_run_replaces_it(play):
     name, process, grid, _ = start(play)
     grid.inner.failing = {"south"}

@@ -198,7 +198,6 @@ def test_a_rounds_state_follows_its_events(after, state):
     assert progress.round_facts(run.rounds[1])["state"] == state
 
 
-@pytest.mark.variant
 def test_the_demo_is_compared_with_central_training_on_the_centres_data(monkeypatch):
     monkeypatch.setitem(demo_run.TRAINING, "epochs", 1)
     config = demo_run.run_config(sites=3, rounds=2, seed=5, secagg=True)
@@ -209,7 +208,6 @@ def test_the_demo_is_compared_with_central_training_on_the_centres_data(monkeypa
     assert reference["accuracy"] > 0.5
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_the_demo_comes_within_a_point_of_central_training(tmp_path):
     """The same rounds, in this process: the sites' data, seeds and secure aggregation are those of ``fl demo``."""

@@ -59,7 +59,6 @@ def run(path, **columns):
     return predictor.run(predictor.encode(columns))
 
 
-@pytest.mark.variant
 def test_a_simulation_is_exported_without_a_centre_and_scales_new_rows_as_in_training(fl, tmp_path):
     fl("sim", "run", study(tmp_path), "--out", "a", "--set", "data.scale=all")
     status, out, _ = fl("model", "export", "a", "a.onnx", "--json")
@@ -79,7 +78,6 @@ def test_a_simulation_is_exported_without_a_centre_and_scales_new_rows_as_in_tra
     assert predict.load("a.onnx").digest == json.loads(out)["digest"]
 
 
-@pytest.mark.variant
 def test_per_site_scaling_warns_at_the_start_and_is_refused_with_the_same_setting(fl, tmp_path):
     assert "cannot be exported" in fl("sim", "run", study(tmp_path), "--out", "a")[2]
     status, _, err = fl("model", "export", "a", "a.onnx")
@@ -93,14 +91,12 @@ def test_a_path_that_is_not_a_journal_is_not_looked_up_at_a_centre(fl):
     assert (status, "runs/none" in err, "control plane" in err) == (2, True, False)
 
 
-@pytest.mark.variant
 def test_a_run_file_that_a_program_simulated_is_marked_as_simulated(fl, tmp_path):
     simulate(RunConfig.from_dict({"task": {"name": "digits"}, "run": {"rounds": 1}}), tmp_path / "journal")
     manifest = json.loads(fl("model", "export", tmp_path / "journal", "a.onnx", "--json")[1])["manifest"]
     assert manifest["lineage"]["is_simulated"]
 
 
-@pytest.mark.variant
 def test_a_private_model_has_the_same_epsilon_from_its_journal_and_from_the_registry(fl, tmp_path, monkeypatch):
     room = rooms.open_room(tmp_path)
     journal = tmp_path / "home/runs/private"
@@ -128,7 +124,6 @@ def test_a_private_model_has_the_same_epsilon_from_its_journal_and_from_the_regi
     assert found[1] == found[0] | {"model": 1, "run": "private"}
 
 
-@pytest.mark.variant
 def test_the_guides_custom_task_is_imported_only_from_a_directory_that_the_user_names(fl, tmp_path):
     task, data, *others = pages.fences(GUIDE, "python")
     imports, _, method = next(block for block in others if "serving_module" in block).partition("\n\n\n")
@@ -172,7 +167,6 @@ class Weighted(Task):
 """
 
 
-@pytest.mark.variant
 def test_a_flower_apps_model_is_exported_with_a_task_that_the_user_names(fl, tmp_path, monkeypatch):
     play = app_runs.open_play(tmp_path)
     name = app_runs.submit(play, {"rounds": 2})

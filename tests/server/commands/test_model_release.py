@@ -19,8 +19,6 @@ from tests.support import rooms
 from tests.support.artifacts import tabular_artifact
 from tests.support.releases import LABELS, Fleet
 
-pytestmark = pytest.mark.variant
-
 RELEASE = "release production --key release.key --file 1.onnx"
 
 

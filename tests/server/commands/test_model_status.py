@@ -13,8 +13,6 @@ from server.views.health import list_problems
 from tests.support import rooms
 from tests.support.releases import NORTH, Fleet
 
-pytestmark = pytest.mark.variant
-
 ROLLED_BACK = {"active": 1, "reason": "4.1 % errors, limit 1 %"}
 
 

@@ -16,8 +16,6 @@ from server.commands import connect, pipeline, pipeline_client, pipeline_files
 from server.store import pipelines as stored
 from tests.support import rooms
 
-pytestmark = pytest.mark.variant
-
 EXAMPLE = Path(__file__).parents[3] / "examples/pipelines"
 INLINE = '[run.task]\nname = "digits"\n'
 

@@ -17,8 +17,6 @@ from tests.support import executions, rooms
 from tests.support.artifacts import tabular_artifact
 from tests.support.releases import KEY, NORTH, Fleet
 
-pytestmark = pytest.mark.variant
-
 OPTIONS = {"canary": NORTH, "soak_s": 60.0, "shadow_s": 5.0, "limits": {"window": 50}}
 
 

@@ -35,8 +35,6 @@ from server.store.tables import Model, Run, Site
 from tests.support import rooms
 from tests.support.uploads import needs_confinement
 
-pytestmark = pytest.mark.variant
-
 PROJECTS = {"bob": ["xray"], "eve": ["sepsis"], "both": ["xray", "sepsis"]}
 DIGITS = '[task]\nname = "digits"\n'
 MODULE = b"\xef\xbb\xbfraise SystemExit('the centre imported an upload')\r\n"

@@ -50,7 +50,6 @@ def client(tmp_path_factory):
     room.store.close()
 
 
-@pytest.mark.variant
 def test_following_a_run_ends_with_its_findings(client, monkeypatch, capsys):
     monkeypatch.setattr(client, "events", lambda **_: (None for _ in range(3)))
     with pytest.raises(RunError, match=UNDEFINED):
@@ -62,7 +61,6 @@ def test_following_a_run_ends_with_its_findings(client, monkeypatch, capsys):
     assert "best round: 4: loss " in err
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("is_running", [True, False])
 def test_show_prints_the_summary_with_and_without_a_control_plane(client, capsys, is_running):
     def show(as_json):

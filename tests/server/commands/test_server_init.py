@@ -5,7 +5,6 @@ import pytest
 from fl import cli
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("options", "is_reported"),
     [

@@ -100,7 +100,6 @@ def test_an_operator_rejects_a_site(fl, path):
     assert asks(path, token, keys)[1].message == "who is this?"
 
 
-@pytest.mark.variant
 def test_the_lifecycle_of_a_site_in_commands(fl, path):
     token = add(fl)
     keys, _ = asks(path, token)

@@ -14,8 +14,6 @@ from server.store import postgres as driver
 from server.store.backends import from_url
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def replicas(postgres):

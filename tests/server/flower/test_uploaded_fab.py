@@ -119,7 +119,6 @@ def test_only_flowers_compression_is_accepted():
         fab.uploaded(bundle_of(compression=zipfile.ZIP_BZIP2), {})
 
 
-@pytest.mark.variant
 def test_damage_at_any_byte_is_harmless_or_a_config_error():
     bundle, refused = bundle_of(), 0
     for place in range(len(bundle)):

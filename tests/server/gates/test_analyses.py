@@ -62,7 +62,6 @@ def test_thresholds_at_the_centre_are_refused():
         plan.plan(Gate.from_dict({"centre": BOUND}), planned(1, TASKS["gbdt"]), None)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("task", "change", "metric", "tables"),
     [
@@ -84,7 +83,6 @@ def test_a_gate_finds_the_test_metrics_of_both_fits(tmp_path, task, change, metr
     assert all(one.holds and not one.warnings for one in found)
 
 
-@pytest.mark.variant
 def test_a_gate_warns_if_fitted_rows_may_have_moved_into_the_test_set(tmp_path):
     cohort = Cohort(tmp_path)
     model = cohort.model(TASKS["binomial"], **MARKED)

@@ -104,7 +104,6 @@ def federation(tmp_path):
     return Federation(tmp_path)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("first", "second", "secagg"),
     [
@@ -127,7 +126,6 @@ def test_each_model_is_evaluated_with_its_own_architecture_on_the_same_examples(
     assert json.loads(json.dumps(against.to_dict())) == against.to_dict()
 
 
-@pytest.mark.variant
 def test_a_baseline_with_a_larger_holdout_is_evaluated_on_the_models_examples(federation):
     model, baseline = federation.train(), federation.train(holdout={"fraction": 0.5})
     (against,) = verdicts.judge(AGAINST, model.row, federation.results(AGAINST, model, baseline))
@@ -135,7 +133,6 @@ def test_a_baseline_with_a_larger_holdout_is_evaluated_on_the_models_examples(fe
     assert against.warnings == ()
 
 
-@pytest.mark.variant
 def test_a_split_that_a_warm_start_inherited_cannot_expose_the_baselines_training_examples(federation):
     parent, baseline = federation.train(holdout={"fraction": 0.5}), federation.train()
     model = federation.train(run={"initial_model": parent.row.path})
@@ -143,7 +140,6 @@ def test_a_split_that_a_warm_start_inherited_cannot_expose_the_baselines_trainin
         verdicts.judge(AGAINST, model.row, federation.results(AGAINST, model, baseline))
 
 
-@pytest.mark.variant
 def test_a_baseline_of_an_earlier_release_is_evaluated_on_its_own_split_with_a_warning(federation):
     model, baseline = federation.train({"hidden": []}), federation.train(evaluation={"split": "position"})
     (against,) = verdicts.judge(AGAINST, model.row, federation.results(AGAINST, model, baseline))
@@ -167,7 +163,6 @@ def rows_compared(federation, model, baseline, **options):
     return rows
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("secagg", [False, True])
 def test_the_categories_found_do_not_decide_which_rows_are_held_out(federation, secagg):
     baseline = federation.train(WARDS, **FOUND)
@@ -177,7 +172,6 @@ def test_the_categories_found_do_not_decide_which_rows_are_held_out(federation, 
     assert rows_compared(federation, model, baseline, secagg=secagg) == len(listed)
 
 
-@pytest.mark.variant
 def test_a_stored_model_keeps_its_split_and_is_never_compared_on_its_training_rows(federation):
     federation.transport = ReleasedSites
     stored = federation.train(WARDS, **FOUND)
@@ -197,7 +191,6 @@ def test_a_stored_model_keeps_its_split_and_is_never_compared_on_its_training_ro
     assert rows_compared(federation, of_pipeline, stored) == len(old_rows)
 
 
-@pytest.mark.variant
 def test_categories_do_not_matter_for_a_test_file_even_at_released_sites(federation):
     federation.transport, tables = ReleasedSites, FOUND | {"holdout": {"file": "test.csv"}}
     federation.write(lambda seed: table(30, seed + 20), "test.csv")
@@ -222,7 +215,6 @@ def test_invalid_split_categories_are_refused(entries):
         registry.create("tabular", WARDS | {"target": "urgent", "split_categories": entries})
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("sites", [1, 3])
 def test_a_class_that_the_baseline_lacks_is_named(federation, sites):
     task, data = {"classes": ["no", "maybe", "yes"]}, {"classes": "found"}
@@ -242,7 +234,6 @@ def stays(seed, in_hours=0):
 STAYS = {"target": "days", "classes": [], "columns": ["age"], "yes_no": [], "hidden": []}
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("secagg", [False, True])
 def test_outliers_that_inflate_the_unit_of_the_loss_pass_no_threshold_and_no_vote(federation, secagg):
     tables = {"data": {"scale": "all"}, "holdout": {"file": "test.csv"}}
@@ -280,7 +271,6 @@ def test_outliers_that_inflate_the_unit_of_the_loss_pass_no_threshold_and_no_vot
     assert back[0].found == pytest.approx(squared_error(good) / variance, rel=1e-4)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("in_hours", [0, 10])
 def test_outliers_that_inflate_the_unit_of_the_loss_pass_no_threshold_at_the_centre(tmp_path, in_hours):
     test, days = stays(1), stays(2, in_hours).days
@@ -298,7 +288,6 @@ def test_outliers_that_inflate_the_unit_of_the_loss_pass_no_threshold_at_the_cen
     assert (verdict.holds, len(verdict.warnings)) == ((False, 1) if in_hours else (True, 0))
 
 
-@pytest.mark.variant
 def test_losses_with_a_written_target_std_are_compared_in_the_baselines_unit(federation):
     federation.write(stays)
     model, baseline = federation.train(STAYS | {"target_std": 100.0}), federation.train(STAYS)
@@ -306,7 +295,6 @@ def test_losses_with_a_written_target_std_are_compared_in_the_baselines_unit(fed
     assert against.found == pytest.approx(federation.loss(model)[0] * 100**2 - federation.loss(baseline)[0], rel=1e-5)
 
 
-@pytest.mark.variant
 def test_private_losses_that_were_clipped_in_different_units_do_not_pass(federation):
     federation.write(stays)
     model, baseline = (federation.train(STAYS | {"target_std": std}, **PRIVATE) for std in (0.1, 5.0))
@@ -314,7 +302,6 @@ def test_private_losses_that_were_clipped_in_different_units_do_not_pass(federat
     assert (against.holds, against.words.startswith("not comparable")) == (False, True)
 
 
-@pytest.mark.variant
 def test_class_weights_and_per_site_scaling_do_not_change_the_unit_of_the_loss(federation):
     model, baseline = federation.train({"scale": {}}, training={"class_weights": [0.01, 0.05]}), federation.train()
     (against,) = verdicts.judge(AGAINST, model.row, federation.results(AGAINST, model, baseline))
@@ -322,7 +309,6 @@ def test_class_weights_and_per_site_scaling_do_not_change_the_unit_of_the_loss(f
     assert against.found == pytest.approx(federation.loss(unweighted)[0] - federation.loss(baseline)[0], abs=1e-6)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("tables", [PRIVATE, {"privacy": {"epsilon": 1.0}, "secagg": {}}], ids=["local", "distributed"])
 def test_the_noise_of_a_private_verdict_is_stated_and_was_predicted(federation, tables):
     gate = Gate(against={"accuracy": {"at_least": 0.01}})
@@ -337,7 +323,6 @@ def test_the_noise_of_a_private_verdict_is_stated_and_was_predicted(federation, 
     assert not list(_preflight.warnings(gate, config, sites=3, examples=10**6, compares=True))
 
 
-@pytest.mark.variant
 def test_data_that_arrives_between_the_two_evaluations_fails_the_gate(federation):
     model, baseline = federation.train({"hidden": [4]}), federation.train()
     config = plan.plan(AGAINST, model, baseline)["evaluation"]

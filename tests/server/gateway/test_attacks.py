@@ -32,7 +32,7 @@ from tests.support.waiting import wait_until
 NODES = 2
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
 
-BOTH = pytest.mark.parametrize("door", [pytest.param("bare", marks=pytest.mark.variant), "gateway"])
+BOTH = pytest.mark.parametrize("door", ["bare", "gateway"])
 
 
 @contextlib.contextmanager

@@ -205,7 +205,6 @@ def test_a_stream_ends_when_its_site_gets_another_node(centre, site):
     assert site.next() == grpc.StatusCode.OK
 
 
-@pytest.mark.variant
 def test_frames_are_counted_for_their_run_and_in_the_readiness_statistics(tmp_path):
     with DirectCentre(tmp_path) as centre:
         site, app, running = centre.link(), centre.serverapp(), centre.gateway
@@ -218,7 +217,6 @@ def test_frames_are_counted_for_their_run_and_in_the_readiness_statistics(tmp_pa
     assert centre.registry.counts[site.site.site, app.run_id] == (up.ByteSize(), down.ByteSize(), 0)
 
 
-@pytest.mark.variant
 def test_a_centre_that_is_set_to_the_superlink_route_offers_no_other(tmp_path):
     with DirectCentre(tmp_path, route="superlink") as centre:
         site, app = centre.link(), centre.serverapp()
@@ -230,7 +228,6 @@ def test_a_centre_that_is_set_to_the_superlink_route_offers_no_other(tmp_path):
         assert app.outcome().use_superlink
 
 
-@pytest.mark.variant
 def test_messages_fail_when_their_site_is_lost_but_not_while_its_stream_is_open(tmp_path):
     with DirectCentre(tmp_path, lost_after_s=1.0) as centre:
         busy, lost, app = centre.link(), centre.link(), centre.serverapp()
@@ -244,7 +241,6 @@ def test_messages_fail_when_their_site_is_lost_but_not_while_its_stream_is_open(
         assert app.outcome() == reply_to(kept)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("first", ["site", "serverapp"])
 def test_a_message_is_executed_once_across_a_restart_of_the_gateway(tmp_path, first):
     with DirectCentre(tmp_path) as centre:
@@ -269,7 +265,6 @@ def test_a_message_is_executed_once_across_a_restart_of_the_gateway(tmp_path, fi
         assert site.next() == settled(unwanted, CANCELLED)
 
 
-@pytest.mark.variant
 def test_held_messages_that_no_serverapp_claims_are_cancelled_after_the_recovery_period(tmp_path):
     with DirectCentre(tmp_path) as centre:
         site = centre.link(held=["0" * 64])

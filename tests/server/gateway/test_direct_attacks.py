@@ -126,7 +126,6 @@ def test_an_invalid_opening_is_refused_and_leaves_the_open_stream_alone(centre, 
     delivered(app, site)
 
 
-@pytest.mark.variant
 def test_a_site_that_does_not_read_its_stream_loses_it_and_does_not_block_the_shutdown(tmp_path, monkeypatch):
     monkeypatch.setattr(exchange, "MAX_UNSENT_SETTLEMENTS", 10)
     with DirectCentre(tmp_path) as centre:
@@ -153,7 +152,6 @@ def test_a_site_that_does_not_read_its_stream_loses_it_and_does_not_block_the_sh
         stream.cancel()
 
 
-@pytest.mark.variant
 def test_frames_count_against_the_rate_limit_of_their_site(tmp_path):
     with DirectCentre(tmp_path, calls_per_s=0.001, calls_burst=3) as centre:
         site, app = centre.link(), centre.serverapp()

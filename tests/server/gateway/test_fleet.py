@@ -37,7 +37,6 @@ def test_a_body_that_is_no_protobuf_is_refused(method):
         fleet.parse(method, b"\xff\xff", fleet.METHODS)
 
 
-@pytest.mark.variant
 @given(st.binary(max_size=200), st.sampled_from(sorted(fleet.METHODS)))
 def test_any_body_is_parsed_or_refused_and_nothing_else(body, method):
     try:

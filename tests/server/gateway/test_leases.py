@@ -117,7 +117,6 @@ def test_a_failed_heartbeat_is_retried_after_a_few_seconds(nodes):
     assert 0 < node.renew_at - time.monotonic() < 4
 
 
-@pytest.mark.variant
 def test_a_thousand_sites_that_connect_together_stay_online(nodes, monkeypatch):
     clock = types.SimpleNamespace(now=1e6)
     clock.monotonic = lambda: clock.now

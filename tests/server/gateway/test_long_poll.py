@@ -167,7 +167,6 @@ class Clock:
         return found
 
 
-@pytest.mark.variant
 def test_round_robin_polls_every_node_within_the_rate(monkeypatch):
     clock = Clock(monkeypatch, polls_per_s=5.0)
     taken = clock.taken(range(1000), 210)
@@ -187,7 +186,6 @@ def test_round_robin_polls_a_few_idle_nodes_every_two_seconds(monkeypatch):
     assert len(Clock(monkeypatch).taken(range(3), 20)) == pytest.approx(3 * 10, abs=3)
 
 
-@pytest.mark.variant
 def test_round_robin_speeds_up_after_an_unannounced_message_most_of_all_for_its_node(monkeypatch):
     clock = Clock(monkeypatch, polls_per_s=0.5, busy_polls_per_s=40.0)
     clock.taken(range(1000), 5)
@@ -232,7 +230,6 @@ def test_a_second_long_poll_replaces_the_first():
     assert asyncio.run(scenario()) == (b"", b"one")
 
 
-@pytest.mark.variant
 @both_ways
 def test_a_superlink_outage_does_not_end_a_long_poll(readable):
     async def scenario():

@@ -7,8 +7,6 @@ from server.gateway import presence
 from tests.support.gateway.direct import DirectCentre
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.variant
-
 
 @pytest.fixture
 def centre(tmp_path, monkeypatch):

@@ -53,7 +53,6 @@ def now(store, now_s=None, certificates=()):
         return list(conditions.current_conditions(session, now_s or time.time(), certificates))
 
 
-@pytest.mark.variant
 def test_an_offline_site_is_notified_once_per_outage(store):
     it = Clocked(store)
     it.seen("berlin", "oslo")
@@ -130,7 +129,6 @@ def test_expiring_certificates_of_the_centre_are_notified(store, tmp_path):
     assert found.summary.startswith("the gateway's certificate expires at ")
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("left", "words"),
     [

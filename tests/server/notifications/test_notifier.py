@@ -57,7 +57,6 @@ def delivered(server):
     return [json.loads(body)["data"]["summary"] for _, body in server.heard]
 
 
-@pytest.mark.variant
 def test_a_recipient_is_notified_once_per_run_end_and_only_of_later_ones(play, tmp_path):
     fail_a_run(play)
     with Webhook() as server:
@@ -109,7 +108,6 @@ def test_a_crash_before_recording_the_response_resends_with_the_same_id(play, tm
         assert first == second
 
 
-@pytest.mark.variant
 def test_a_rejected_notification_is_retried_with_backoff_and_then_abandoned(play, tmp_path, caplog):
     with Webhook(BUSY) as server:
         one = to_webhook(tmp_path, server.url)
@@ -130,7 +128,6 @@ def test_a_rejected_notification_is_retried_with_backoff_and_then_abandoned(play
     assert pending_by_recipient(play.store) == {"webhook": (0, "127.0.0.1 answered 500 Oh no")}
 
 
-@pytest.mark.variant
 def test_a_full_disk_causes_no_flood_of_notifications(play, tmp_path, monkeypatch):
     with Webhook() as server:
         one = to_webhook(tmp_path, server.url)
@@ -153,7 +150,6 @@ def test_a_full_disk_causes_no_flood_of_notifications(play, tmp_path, monkeypatc
         assert len(server.heard) == 1
 
 
-@pytest.mark.variant
 def test_a_rejected_notification_does_not_block_the_others(play, tmp_path):
     with Webhook(BUSY, TAKEN) as server:
         one = to_webhook(tmp_path, server.url)
@@ -166,7 +162,6 @@ def test_a_rejected_notification_does_not_block_the_others(play, tmp_path):
         assert [summary.split()[1] for summary in delivered(server)] == [*names, names[0]]
 
 
-@pytest.mark.variant
 def test_simultaneous_notifications_share_one_email(play):
     with mail_server() as (address, mails):
         one = to_mailbox(address)
@@ -177,7 +172,6 @@ def test_simultaneous_notifications_share_one_email(play):
     assert all(f"fl run show {name}" in mail.get_content() for name in names)
 
 
-@pytest.mark.variant
 def test_a_recipient_that_is_no_longer_configured_is_deleted(play, tmp_path):
     with Webhook(BUSY) as server:
         old, new = (to_webhook(tmp_path, server.url, name=name) for name in ("old", "new"))
@@ -191,7 +185,6 @@ def test_a_recipient_that_is_no_longer_configured_is_deleted(play, tmp_path):
         assert session.scalars(select(Notification)).all() == []
 
 
-@pytest.mark.variant
 def test_a_hanging_webhook_blocks_neither_the_scheduler_nor_email(play, tmp_path, monkeypatch):
     monkeypatch.setattr("server.notifications.notifier.POLL_INTERVAL_S", 0.02)
     came, ended = threading.Event(), threading.Event()

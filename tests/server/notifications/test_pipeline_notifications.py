@@ -9,8 +9,6 @@ from server.store.pipelines import MAX_FAILURES
 from tests.support import executions, rooms
 from tests.support.releases import Fleet
 
-pytestmark = pytest.mark.variant
-
 EMAIL = {"to": ["night@example.org"], "sender": "fedfleet@example.org", "server": "smtp.example.org:587"}
 RECIPIENTS = [load(NotifyConfig, {"name": "all", "email": EMAIL, "about": list(KINDS)})]
 RECIPIENTS.append(load(NotifyConfig, {"name": "default", "email": EMAIL}))

@@ -12,8 +12,6 @@ from server.settings.notify import KINDS, NotifyConfig
 from tests.support.post import SECRET, Webhook, mail_server, secret_file
 from tests.support.releases import LABELS, NORTH, Fleet
 
-pytestmark = pytest.mark.variant
-
 
 def deliver(fleet, *recipients):
     """Collect and deliver twice, each time with a new notifier, as after a restart."""

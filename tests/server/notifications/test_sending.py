@@ -89,7 +89,6 @@ def test_a_webhook_gets_what_the_library_of_standard_webhooks_verifies(hook):
         standardwebhooks.Webhook(SECRET).verify(body + b" ", headers)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("talk", [hang, drip])
 def test_a_hanging_or_slow_webhook_times_out(hook, short, talk):
     with speaking(talk) as address, pytest.raises(UnreachableError, match=r"did not answer within 0\.5 s"):
@@ -214,7 +213,6 @@ def test_rejected_recipients_are_named_and_the_others_get_the_email(mail):
     assert len(mails) == 1
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("talk", [hang, drip])
 @pytest.mark.parametrize("encryption", ["starttls", "tls"])
 def test_a_hanging_or_slow_mail_server_times_out(mail, short, talk, encryption):

@@ -18,8 +18,6 @@ from tests.support.rounds.cohort import TASKS
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import serve
 
-pytestmark = pytest.mark.variant
-
 FIFTH = {"holdout": {"fraction": 0.2}}
 CURVE = {"name": "kaplan_meier", "time": "days", "event": "died", "step": 30, "until": 300}
 SITE_EFFECTS = TASKS["binomial"] | {"site_effects": True}

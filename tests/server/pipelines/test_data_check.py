@@ -58,7 +58,7 @@ def federation(tmp_path):
     return Federation(tmp_path)
 
 
-@pytest.mark.parametrize("secure", [False, pytest.param(True, marks=pytest.mark.variant)])
+@pytest.mark.parametrize("secure", [False, True])
 def test_a_pipeline_trains_first_and_then_only_when_the_data_has_grown(federation, secure):
     first = federation.check(0.05, secure=secure)
     assert (first.action, first.reason) == ("train", "650 rows at 4 sites, and no earlier count")
@@ -90,13 +90,11 @@ def test_a_site_that_was_offline_or_has_left_is_not_growth_or_loss(federation):
     assert federation.check(10, first, at="124").reason.startswith("300 to 310 rows at 2 sites")
 
 
-@pytest.mark.variant
 def test_a_masked_count_keeps_its_cohort_when_a_site_joins(federation):
     first = federation.check(10, secure=True, at="123")
     assert federation.check(10, first, secure=True).reason.startswith("600 to 600 rows at 3 sites")
 
 
-@pytest.mark.variant
 def test_a_masked_count_that_would_reveal_a_missing_site_is_refused_and_the_pipeline_trains(federation):
     first = federation.check(10, secure=True)
     second = federation.check(10, first, secure=True, at="123")

@@ -22,8 +22,6 @@ from tests.support import members
 from tests.support.pipelines import ADA, COMPARES, PASSES, PROJECT, ROOT, RUN, Centre
 from tests.support.rounds.working import WorkingSites
 
-pytestmark = pytest.mark.variant
-
 UNTRAINED = RUN | {"training": {"learning_rate": 1e-9}}
 FULL = {"min_new_data": 0.1, "gate": PASSES | COMPARES, "promote": "production"}
 
@@ -155,7 +153,7 @@ class Killed(BaseException):
     pass
 
 
-@pytest.mark.parametrize("store", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("store", ["sqlite", "postgresql"])
 def test_a_kill_before_and_after_every_commit_starts_nothing_twice(store, tmp_path, request, monkeypatch):
     if store == "postgresql":
         monkeypatch.setenv(VARIABLE, request.getfixturevalue("postgres").database())

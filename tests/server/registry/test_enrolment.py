@@ -149,7 +149,6 @@ def test_a_proof_for_another_token_does_not_fit(centre):
         members.ask(centre, token, keys, node_proof=seen.node_proof)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("kind", ["transport", "node", "identity"])
 def test_two_sites_cannot_have_one_key(centre, kind):
     first = members.join(centre, "berlin")
@@ -400,7 +399,6 @@ def test_revoking_a_site_does_not_affect_another(centre):
         centre.site_of_certificate(berlin.certificate)
 
 
-@pytest.mark.variant
 def test_many_sites_may_join_at_once(centre):
     with concurrent.futures.ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda number: members.join(centre, f"site-{number}"), range(6)))

@@ -74,7 +74,6 @@ def test_a_site_cannot_fill_the_store_with_marks(centre):
     assert list(stored(centre, number)) == ["a" * size for size in range(1, marks.MAX_MARKS + 1)]
 
 
-@pytest.mark.variant
 def test_a_site_learns_of_its_spending_after_a_live_restore_and_after_a_rejoin(centre, tmp_path):
     old, new = Home(tmp_path / "old"), Home(tmp_path / "new")
 

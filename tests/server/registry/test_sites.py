@@ -31,7 +31,6 @@ def test_a_revocation_holds_for_the_next_message(centre):
         centre.site_of_certificate(joined.certificate)
 
 
-@pytest.mark.variant
 def test_a_revocation_by_another_process_takes_effect_without_a_notification(centre):
     joined = members.join(centre, "berlin")
     assert centre.site_of_certificate(joined.certificate).site == "berlin"
@@ -111,7 +110,6 @@ def test_an_invalid_state_transition_names_the_state(centre):
         centre.registry.revoke("berlin", "")
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("name", ["", "-x", "a/b", "a b", "x" * 64, "ä"])
 def test_an_invalid_site_id_is_refused(centre, name):
     members.join(centre, "berlin")

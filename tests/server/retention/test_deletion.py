@@ -33,8 +33,6 @@ from tests.support.retention import DAY_S, row_counts, submit
 from tests.support.rooms import OPERATOR
 from tests.support.superlink_state import state_in
 
-pytestmark = pytest.mark.variant
-
 API = "/api/v1"
 
 

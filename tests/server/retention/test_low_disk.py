@@ -14,8 +14,6 @@ from server.views.disk import disk_space, remaining_bytes
 from tests.support import rooms
 from tests.support.retention import Centre
 
-pytestmark = pytest.mark.variant
-
 MIB = 1024**2
 
 

@@ -44,7 +44,6 @@ def fill(centre):
         centre.now_s += DAY_S
 
 
-@pytest.mark.variant
 def test_the_policy_selects_by_age_and_count_within_each_project_and_category(centre):
     fill(centre)
 
@@ -61,7 +60,6 @@ def test_the_policy_selects_by_age_and_count_within_each_project_and_category(ce
     assert selected(keep_last=1, model_max_age_days=5.5) == "a1 failed a2 2"
 
 
-@pytest.mark.variant
 def test_the_thread_applies_a_changed_policy_and_audits_it_although_one_run_cannot_be_deleted(centre, monkeypatch):
     fill(centre)
     centre.actions.models.set_alias(OPERATOR, "production", 3)
@@ -88,7 +86,6 @@ def test_the_thread_applies_a_changed_policy_and_audits_it_although_one_run_cann
     assert [row["subject"] for row in reversed(rows)] == ["failed", "query", "x1", "4", "5"]
 
 
-@pytest.mark.variant
 def test_disk_use_levels_off_with_the_policy_and_not_without(centre):
     def growing(days):
         """The directories and files that grow, and the tables that gain rows."""

@@ -87,7 +87,6 @@ def test_an_app_runs_from_its_journal_and_its_replay_is_discarded_at_the_end(pla
         assert [row.action for row in audit.rows(session)] == ["run.start", "run.start", "run.complete"]
 
 
-@pytest.mark.variant
 def test_a_crashed_app_restarts_with_the_same_state_id_until_it_crashes_too_often(play):
     name, app = running(play)
     other = submit(play)
@@ -135,7 +134,6 @@ def test_an_app_that_cannot_be_replayed_refuses_pause_and_resume_and_fails_on_a_
         play.actions.runs.resume(ADA, name)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("how", "details", "state"),
     [
@@ -180,7 +178,6 @@ def test_a_run_has_no_description_until_its_submission_is_confirmed(play):
     assert study_of(play.store, 99) == Study()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("create", [submit, without_journal])
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), UnreachableError("no response")], ids=["crash", "timeout"])
 @pytest.mark.parametrize("is_accepted", [False, True])
@@ -204,7 +201,6 @@ def test_a_lost_submission_is_stopped_even_if_its_run_was_stopped_meanwhile(play
     assert (play.run(name).state, play.superlink.alive()) == ("stopped", [1])
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("create", [submit, without_journal])
 def test_a_linked_submission_is_adopted_after_a_controller_crash(play, create):
     names = [create(play), create(play)]
@@ -280,7 +276,6 @@ def add_site(play, name, labels=None, **datasets):
         session.add(rooms.a_site(name, labels=json.dumps(labels or {}), report=report))
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
@@ -363,7 +358,6 @@ def test_an_app_without_a_journal_is_stopped(play, is_direct):
     assert (play.run(name).state, play.superlink.alive()) == ("stopped", [])
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("create", "state"), [(without_journal, "failed"), (submit, "starting")])
 def test_an_app_survives_a_superlink_outage_and_with_a_journal_also_the_loss_of_its_database(play, create, state):
     name = create(play)

@@ -109,7 +109,6 @@ def test_a_metric_of_a_model_that_diverged_is_kept_as_not_finite_and_stops_nothi
     assert found == {"accuracy": 0.1, "loss": math.inf}
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("at_once", [1, 3, 50])
 def test_batched_ingestion_with_restarts_and_failures_gives_the_same_tables(store, tmp_path, at_once):
     journal = a_journal(tmp_path)
@@ -160,7 +159,6 @@ def test_replies_of_secure_rounds_are_derived_from_the_sum(store, tmp_path):
     }
 
 
-@pytest.mark.slow
 def test_five_thousand_events_per_second_are_ingested(store, tmp_path):
     sites = tuple(f"site-{number:03}" for number in range(100))
     journal = a_journal(tmp_path, rounds=100, sites=sites)

@@ -69,7 +69,6 @@ def test_rounds_become_spans_once_even_across_a_controller_crash(play):
     assert names == [["fold", "round 1"], ["fold", "round 2", f"run {name}"]]
 
 
-@pytest.mark.variant
 def test_a_dead_serverapp_is_detected_by_its_lock_and_the_same_run_resumes(play):
     name = play.submit()
     play.tick()
@@ -104,7 +103,6 @@ def test_two_serverapps_never_have_one_journal(play):
     assert (play.run(name).state, play.superlink.alive()) == ("starting", [2])
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("was_submitted", [False, True])
 def test_a_controller_crash_during_submission_starts_no_second_run(play, was_submitted):
     name = play.submit()
@@ -125,7 +123,6 @@ def test_a_controller_crash_during_submission_starts_no_second_run(play, was_sub
     assert play.run(name).flower_run == str(play.superlink.alive()[0])
 
 
-@pytest.mark.variant
 def test_a_superlink_outage_changes_no_state_and_journals_are_still_ingested(play):
     name = play.submit()
     play.tick()
@@ -143,7 +140,6 @@ def test_a_superlink_outage_changes_no_state_and_journals_are_still_ingested(pla
     assert (play.run(name).state, play.run(later).state) == ("running", "starting")
 
 
-@pytest.mark.variant
 def test_a_run_that_keeps_crashing_in_one_round_fails_and_can_be_resumed(play):
     name = play.submit()
     for _ in range(MAX_CRASHES):
@@ -206,7 +202,6 @@ def test_a_run_that_completes_while_it_is_being_stopped_is_complete(play):
     assert play.run(name).state == "completed"
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("looks", [0, 1])
 def test_a_serverapp_that_was_presumed_dead_but_finishes_completes_the_run(play, monkeypatch, looks):
     name = play.submit()
@@ -225,7 +220,6 @@ def test_a_serverapp_that_was_presumed_dead_but_finishes_completes_the_run(play,
     assert (play.run(name).state, play.superlink.alive()) == ("completed", [])
 
 
-@pytest.mark.variant
 def test_slots_are_shared_fairly_and_a_start_time_is_respected(play):
     play.new_controller(runs_at_once=2)
     first, second, third = play.submit(), play.submit(), play.submit(project="other")

@@ -15,8 +15,6 @@ from server.store import releases
 from tests.support.releases import LABELS, NORTH, Fleet
 from tests.support.rooms import OPERATOR
 
-pytestmark = pytest.mark.variant
-
 HOUR_S = 3600
 
 

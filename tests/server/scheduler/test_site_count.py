@@ -32,7 +32,6 @@ def usage_periods(play, name):
         return [(use.sites, use.to_s is None) for use in found]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("table", "options", "sites"),
     [
@@ -71,7 +70,6 @@ def test_a_change_of_cohort_size_starts_a_new_usage_period(play):
     assert usage_periods(play, name) == [(19, False), (1, False)]
 
 
-@pytest.mark.variant
 def test_the_project_that_held_fewer_sites_for_the_same_time_starts_next(play):
     play.new_controller(runs_at_once=2)
     large, small = submit(play, project="a-large"), submit(play, "cohort = 2", project="b-small")

@@ -30,8 +30,6 @@ from tests.support import app_runs, members, rooms
 from tests.support.play import ADA, Play
 from tests.support.rounds.simulator import SimulatedSite, SiteSimulator
 
-pytestmark = pytest.mark.variant
-
 DAY_S = 24 * HOUR_S
 NIGHTS = "waits for the training window of berlin until 22:00"
 

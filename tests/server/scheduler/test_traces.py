@@ -82,7 +82,6 @@ def test_replayed_records_give_the_same_spans(tmp_path):
     assert len(set(keys)) == len(keys)
 
 
-@pytest.mark.variant
 def test_an_unavailable_collector_only_loses_spans(tmp_path, monkeypatch):
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:9")
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "1")

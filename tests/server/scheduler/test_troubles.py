@@ -57,7 +57,6 @@ def assert_completed_consistently(play, name):
     assert play.run(name).lives == 1
 
 
-@pytest.mark.slow
 def test_a_run_continues_during_a_postgresql_outage_and_its_rounds_are_ingested_afterwards(
     tmp_path, monkeypatch, caplog
 ):
@@ -102,7 +101,6 @@ def started_run(tmp_path):
     return play, name, app
 
 
-@pytest.mark.variant
 def test_a_commit_whose_response_was_lost_is_not_repeated(tmp_path, monkeypatch):
     play, name, app = started_run(tmp_path)
     write = play.store.write
@@ -127,7 +125,6 @@ def test_a_commit_whose_response_was_lost_is_not_repeated(tmp_path, monkeypatch)
     assert play.run(name).rounds_done == 2
 
 
-@pytest.mark.variant
 def test_rounds_that_a_failover_lost_are_ingested_again(tmp_path):
     play, name, app = started_run(tmp_path)
     play.controller.tick()
@@ -143,7 +140,6 @@ def test_rounds_that_a_failover_lost_are_ingested_again(tmp_path):
     assert_completed_consistently(play, name)
 
 
-@pytest.mark.variant
 def test_one_crash_is_counted_once_while_the_store_cannot_be_written(tmp_path, monkeypatch):
     play, name, _ = started_run(tmp_path)
     play.controller.tick()
@@ -181,7 +177,6 @@ def fill(folder):
             pass
 
 
-@pytest.mark.variant
 def test_a_full_disk_is_logged_once_and_ingestion_catches_up_when_there_is_space(small_disk, tmp_path, caplog):
     play = Play(small_disk)
     (tmp_path / "runs").mkdir()
@@ -222,7 +217,6 @@ def test_a_full_disk_is_logged_once_and_ingestion_catches_up_when_there_is_space
     play.centre.close()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("is_store_alone", [False, True])
 def test_a_submission_on_a_full_disk_leaves_neither_a_journal_nor_a_row(small_disk, tmp_path, is_store_alone):
     play = Play(small_disk)

@@ -12,7 +12,7 @@ from server.views.models import alias_history, find_alias
 from tests.support.schemas import STEPS, contents, file_of, load, migrate, shape
 
 
-@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+@pytest.fixture(params=["sqlite", "postgres"])
 def places(request, tmp_path):
     """A factory of empty databases."""
     if request.param == "postgres":
@@ -31,7 +31,6 @@ def test_every_revision_has_a_schema_dump():
         assert file_of(step, "postgresql").exists()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("step", STEPS)
 def test_a_migration_creates_the_same_schema_as_when_it_was_released(places, step):
     load(step, released := places("released"))
@@ -41,7 +40,6 @@ def test_a_migration_creates_the_same_schema_as_when_it_was_released(places, ste
     then.dispose()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("step", STEPS)
 def test_a_store_of_any_release_is_migrated_without_data_loss(places, step):
     load(step, released := places("released"))
@@ -60,7 +58,6 @@ def test_a_store_of_any_release_is_migrated_without_data_loss(places, step):
     fresh.close()
 
 
-@pytest.mark.variant
 def test_migrations_are_applied_atomically(places, monkeypatch):
     """A migration that fails halfway leaves the store unchanged."""
     import alembic.op
@@ -90,7 +87,6 @@ def test_migrations_are_applied_atomically(places, monkeypatch):
     store.close()
 
 
-@pytest.mark.variant
 def test_an_alias_that_moved_between_projects_still_resolves_to_its_last_model(places):
     load("0006", place := places("released"))
     engine, metadata = place.engine(), sa.MetaData()

@@ -16,8 +16,6 @@ from server.store.tables import Revision
 from tests.support.postgres import PostgresServer
 from tests.support.waiting import wait_until
 
-slow = pytest.mark.slow
-
 
 @pytest.fixture
 def open_store():
@@ -66,7 +64,6 @@ def test_a_url_can_list_several_hosts(servers, shown, host, port):
     assert (parameters["host"], parameters.get("port"), parameters["password"]) == (host, port, "pass,word")
 
 
-@slow
 def test_a_hung_server_fails_each_operation_and_the_store_recovers(postgres, open_store, short_deadlines):
     store = open_store(postgres.database())
     bump(store)
@@ -88,7 +85,6 @@ def test_a_hung_server_fails_each_operation_and_the_store_recovers(postgres, ope
     assert revision(store) == 2
 
 
-@slow
 def test_hung_connections_in_the_pool_are_replaced_without_an_error(postgres, open_store, short_deadlines):
     store = open_store(postgres.database())
     with store.engine.connect(), store.engine.connect(), store.engine.connect():
@@ -98,7 +94,6 @@ def test_hung_connections_in_the_pool_are_replaced_without_an_error(postgres, op
         assert store.watch().revision() == 1
 
 
-@slow
 def test_an_abandoned_transaction_causes_a_one_line_error_and_then_loses_its_lock(postgres, open_store, monkeypatch):
     url = postgres.database()
     lost, store = open_store(url), open_store(url)
@@ -121,7 +116,6 @@ def test_an_abandoned_transaction_causes_a_one_line_error_and_then_loses_its_loc
     assert revision(lost) == 1
 
 
-@slow
 def test_a_migration_outlasts_the_deadlines_and_another_process_waits_for_it(
     postgres, open_store, short_deadlines, monkeypatch
 ):
@@ -144,7 +138,6 @@ def test_a_migration_outlasts_the_deadlines_and_another_process_waits_for_it(
         assert open_store(url).revision() == first.result().revision() == database.REVISION
 
 
-@slow
 def test_a_backup_outlasts_the_deadlines_and_a_failure_names_its_source(
     postgres, open_store, short_deadlines, tmp_path, monkeypatch
 ):
@@ -170,7 +163,6 @@ def test_a_backup_outlasts_the_deadlines_and_a_failure_names_its_source(
             copying.copy(source, target)
 
 
-@slow
 def test_the_store_follows_a_failover_and_never_uses_a_standby(postgres, open_store, short_deadlines):
     name = postgres.database().rpartition("/")[2]
     bump(open_store(f"{postgres.address}/{name}"))
@@ -197,7 +189,6 @@ def test_the_store_follows_a_failover_and_never_uses_a_standby(postgres, open_st
         replica.end()
 
 
-@slow
 def test_the_store_works_through_pgbouncer_in_transaction_mode_and_leaves_no_session_state(postgres, open_store):
     name = postgres.database().rpartition("/")[2]
     with postgres.pgbouncer("transaction") as address:
@@ -216,7 +207,6 @@ def test_the_store_works_through_pgbouncer_in_transaction_mode_and_leaves_no_ses
             assert session.scalar(text("SHOW statement_timeout")) == "0"
 
 
-@slow
 def test_a_process_waits_for_a_stopped_server_but_not_for_a_missing_database(postgres, monkeypatch, caplog):
     monkeypatch.setattr(database, "RETRY_S", 0.05)
     place = from_url(postgres.database(), "the test")

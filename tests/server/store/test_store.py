@@ -86,7 +86,6 @@ def open_and_write(path, name):
         session.add(a_site(name))
 
 
-@pytest.mark.variant
 def test_processes_that_open_a_new_store_concurrently_migrate_it_once(tmp_path):
     path = tmp_path / "store.db"
     context = multiprocessing.get_context("fork")

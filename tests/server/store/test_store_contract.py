@@ -20,7 +20,7 @@ from tests.support.ingest import a_journal, take_all
 ME = Actor(who="tester", via="cli", address="")
 
 
-@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+@pytest.fixture(params=["sqlite", "postgres"])
 def place(request, tmp_path):
     if request.param == "sqlite":
         return SqliteFile(tmp_path / "store.db")
@@ -57,7 +57,6 @@ def a_run(name="r", state: State = "queued", **more):
     )
 
 
-@pytest.mark.variant
 def test_the_migrations_create_the_declared_tables(store):
     assert compare(store) == []
 
@@ -91,7 +90,6 @@ def test_a_dangling_foreign_key_is_refused(store):
         session.add(Event(site=7, at_s=1.0, what="x"))
 
 
-@pytest.mark.variant
 def test_writers_are_serialised_so_that_no_update_is_lost(store):
     def write():
         for _ in range(10):
@@ -143,7 +141,6 @@ def test_a_watcher_sees_what_others_commit(store):
     assert watch.revision() == 1
 
 
-@pytest.mark.variant
 def test_the_tables_of_a_journal_and_the_views_over_them_are_those_of_sqlite(store, tmp_path):
     journal = a_journal(tmp_path)
     other = Store(tmp_path / "other.db")
@@ -163,7 +160,6 @@ def test_the_tables_of_a_journal_and_the_views_over_them_are_those_of_sqlite(sto
     assert len(found[0][0][0]) > 30
 
 
-@pytest.mark.slow
 def test_a_postgresql_outage_is_reported_and_the_store_reconnects(postgres):
     store = Store(from_url(postgres.database(), "the test"))
     with store.write() as session:

@@ -22,7 +22,7 @@ from server.store.database import REVISION
 from tests.support import old_release, schemas
 
 
-@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+@pytest.fixture(params=["sqlite", "postgres"])
 def new_database(request, monkeypatch):
     """Selects an empty database; with SQLite, each state directory has its own."""
 
@@ -53,7 +53,6 @@ def stored(place):
         engine.dispose()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("step", ["0003", "0005", "0010"])
 def test_a_migration_first_copies_the_store_and_says_so_once(new_database, tmp_path, caplog, step):
     home = old_home(tmp_path / "home", step)
@@ -66,7 +65,6 @@ def test_a_migration_first_copies_the_store_and_says_so_once(new_database, tmp_p
     assert caplog.text.count(f"from revision {step} to {REVISION}; {copy} is a copy") == 1
 
 
-@pytest.mark.variant
 def test_nothing_migrates_without_its_copy(new_database, tmp_path):
     home = old_home(tmp_path / "home")
     (home.path / "store-0005.db").mkdir()
@@ -76,7 +74,6 @@ def test_nothing_migrates_without_its_copy(new_database, tmp_path):
     assert not list(home.path.glob("*.part*"))
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("locked", ["server", "."], ids=["fl server up", "fl up"])
 def test_only_a_centre_of_this_revision_may_run_during_a_migration(tmp_path, locked):
     home = old_home(tmp_path / "server")
@@ -90,7 +87,6 @@ def test_only_a_centre_of_this_revision_may_run_during_a_migration(tmp_path, loc
             assert store.revision() == REVISION
 
 
-@pytest.mark.slow
 def test_a_restore_does_not_migrate_the_database_of_another_centre(postgres, tmp_path, monkeypatch):
     monkeypatch.setenv(VARIABLE, postgres.database())
     home = old_home(tmp_path / "home")
@@ -123,7 +119,6 @@ def running(python):
             log += centre.stderr.readlines()
 
 
-@pytest.mark.variant
 @pytest.mark.federation
 @pytest.mark.timeout(900)
 def test_the_real_older_release_opens_the_backup_and_the_copy(new_database, tmp_path, monkeypatch):

@@ -266,7 +266,6 @@ def test_a_private_run_is_forecast_from_private_runs_and_has_no_separate_evaluat
     assert not centre.forecast(private).estimate.is_lower_bound
 
 
-@pytest.mark.variant
 def test_the_backtest_compares_stored_forecasts_and_its_errors_widen_the_interval(centre):
     centre.add_run(project="xray", start_s=NOW_S - 20 * DAY_S, slowdown=9)
     for index in range(11):
@@ -320,7 +319,6 @@ def test_the_completion_time_of_a_run_with_training_windows_is_forecast_again(ce
     assert centre.stored(number).initial == initial
 
 
-@pytest.mark.variant
 def test_the_commands_and_the_run_page_show_forecasts(centre, monkeypatch, tmp_path):
     def fl(*arguments):
         client = Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=centre.room.client()._transport)

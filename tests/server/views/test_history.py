@@ -20,7 +20,7 @@ from tests.support import rooms
 MIDNIGHT_S = 20_800 * DAY_S
 
 
-@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+@pytest.fixture(params=["sqlite", "postgres"])
 def store(request, tmp_path):
     is_postgres = request.param == "postgres"
     place = from_url(request.getfixturevalue("postgres").database(), "test") if is_postgres else None

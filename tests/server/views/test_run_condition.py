@@ -168,7 +168,6 @@ def test_every_state_and_condition_has_a_case():
     assert {case.state for case in CASES.values()} == set(TRANSITIONS)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("condition", CASES)
 def test_a_run_has_the_same_condition_everywhere(client, condition, capsys, monkeypatch):
     case, name = CASES[condition], NAMES[condition]
@@ -223,7 +222,6 @@ def test_a_run_has_the_same_condition_everywhere(client, condition, capsys, monk
     assert series == [expected] * bool(in_status or problems)
 
 
-@pytest.mark.variant
 def test_a_missing_site_is_named_with_its_error(client, capsys, monkeypatch):
     name = NAMES["completed_without_sites"]
     (message,) = (message for message in client.notifications if message.subject == name)
@@ -246,7 +244,6 @@ def centre(tmp_path):
     room.store.close()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("code", "reason", "hint"),
     [
@@ -282,7 +279,6 @@ def test_a_run_that_fails_while_it_is_first_read_shows_its_error_and_advice_that
     assert [(problem.command, reason in problem.cause) for problem in centre.status().troubles[-1:]] == [(hint, True)]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("stored", "before"),
     [

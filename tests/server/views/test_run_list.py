@@ -43,7 +43,7 @@ def runs_and_metrics():
     return runs, metrics
 
 
-@pytest.fixture(scope="module", params=["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+@pytest.fixture(scope="module", params=["sqlite", "postgres"])
 def places(request, tmp_path_factory):
     if request.param == "postgres":
         server = request.getfixturevalue("postgres")
@@ -149,7 +149,6 @@ def derived(store):
         return summaries, sorted(map(tuple, session.execute(sa.select(Run.number, Run.category))))
 
 
-@pytest.mark.variant
 def test_the_migration_derives_the_same_summaries_and_categories(store, places):
     engine, old, (runs, metrics) = migrate("0009", place := places()), sa.MetaData(), runs_and_metrics()
     old.reflect(engine)
@@ -164,7 +163,6 @@ def test_the_migration_derives_the_same_summaries_and_categories(store, places):
     migrated.close()
 
 
-@pytest.mark.variant
 def test_summaries_follow_ingested_and_replaced_values(places, tmp_path):
     store, draw = Store(places()), random.Random(1)
     with store.write() as session:

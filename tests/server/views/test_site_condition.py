@@ -141,7 +141,6 @@ def room(tmp_path_factory):
     room.store.close()
 
 
-@pytest.mark.variant
 def test_no_page_or_status_offers_the_fingerprint_that_the_owner_must_give(room):
     for path in ("/", "/sites/approve", "/api/v1/status", "/api/v1/sites"):
         text = text_of(room.client(), path)
@@ -154,7 +153,6 @@ def test_every_condition_has_a_case():
     assert {case.condition for case in cases(0.0).values()} == set(typing.get_args(condition.Condition))
 
 
-@pytest.mark.variant
 def test_the_cli_api_dashboard_notifications_and_metrics_agree_on_each_condition(room):
     client, expected = room.client(), cases(0.0)
     listed = {row["id"]: row for row in client.get("/api/v1/sites").json()["sites"]["items"]}
@@ -200,7 +198,6 @@ def test_the_cli_api_dashboard_notifications_and_metrics_agree_on_each_condition
         assert sample.value == sum(case.condition == sample.labels["condition"] for case in expected.values())
 
 
-@pytest.mark.variant
 def test_repeated_errors_are_shown_once_with_their_count(room):
     (error,) = room.client().get("/api/v1/sites/failing").json()["errors"]
     assert (error["reason"], error["count"], error["run"], error["round"]) == (NO_COLUMN, 4, "digits", 4)
@@ -260,7 +257,6 @@ def it(tmp_path):
     store.close()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("text", "allowed_s"),
     [
@@ -341,7 +337,6 @@ def test_a_successful_reply_resolves_a_refused_run_but_not_a_refused_release(it,
     assert it.after(2) == level
 
 
-@pytest.mark.variant
 def test_the_reason_of_a_refusal_is_shown_only_to_the_project_of_its_run(tmp_path):
     room, reasons = rooms.open_room(tmp_path), {7: "a complaint", 8: "an unknown run", 0: "a refused release"}
     web.install(room.app)

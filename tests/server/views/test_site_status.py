@@ -57,7 +57,6 @@ QUERIES = [
 ]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("asked", QUERIES, ids=str)
 def test_a_list_is_the_same_with_a_fresh_or_stale_cache(store, asked):
     with store.write() as session:

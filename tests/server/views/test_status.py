@@ -165,7 +165,6 @@ def test_the_status_hides_runs_of_other_projects(store, journal):
     assert "column" not in str(found)
 
 
-@pytest.mark.variant
 def test_a_thousand_offline_sites_give_one_sentence_and_a_hundred_rows(store):
     with store.write() as session:
         session.add_all([rooms.a_site(f"clinic-{number}", seen_s=1.0) for number in range(1000)])
@@ -186,7 +185,6 @@ def test_the_summary_also_counts_sites_that_are_not_listed(store, journal):
     assert ", 1 is failing, 1 has a warning, " in found.sentence
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("settings", "is_waiting"),
     [({}, False), ({"min_online": 4}, True), ({"sites": ["oslo", "lyon"]}, True), ({"quorum": 4}, True)],

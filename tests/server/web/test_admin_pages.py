@@ -56,7 +56,6 @@ def project_of(room, name):
     return next(row for row in room.client().get("/api/v1/projects").json() if row["name"] == name)
 
 
-@pytest.mark.variant
 def test_a_new_user_can_work_until_they_are_disabled(room, admin):
     token = admin.token_from("users", name=" bob+x@example.org ", role="operator", project=["xray", "mri"])
     bob, path = room.client(token), "users/bob%2Bx%40example.org"
@@ -120,7 +119,6 @@ def test_the_identity_provider_decides_its_users_projects(room, admin):
     assert project_of(room, "eyes")["members"] == ["dee"]
 
 
-@pytest.mark.variant
 def test_an_archived_project_starts_and_resumes_no_runs(room, admin):
     api, body = room.client(), {"file": DIGITS, "project": "old"}
     run = api.post("/api/v1/runs", json=body).json()["name"]

@@ -13,8 +13,6 @@ from tests.support.rounds.cohort import MARKED, TASKS, Cohort, sites_for
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import serve
 
-pytestmark = pytest.mark.variant
-
 
 def test_the_card_shows_the_fit_and_a_run_without_a_model_says_why(tmp_path):
     cohort, room = Cohort(tmp_path), rooms.open_room(tmp_path)

@@ -25,8 +25,6 @@ from tests.support import analysis_results, browser, rooms
 from tests.support.html_page import Page
 from tests.support.rounds.fits import Study
 
-pytestmark = pytest.mark.variant
-
 GLM = {"name": "glm", "target": "urgent", "classes": ["no", "yes"], "columns": ["age", "crp"]}
 TASKS = {
     "logistic": GLM,

@@ -15,8 +15,6 @@ from tests.support import rooms
 from tests.support.ingest import take_all
 from tests.support.rounds.simulator import SimulatedSite, SiteSimulator, federation, run_config
 
-pytestmark = pytest.mark.slow
-
 ROUNDS = 1000
 
 

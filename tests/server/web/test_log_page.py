@@ -2,15 +2,12 @@
 
 import time
 
-import pytest
-
 from fl.journal import run_log
 from server import web
 from server.store.tables import Run
 from tests.support import rooms, seeds
 
 
-@pytest.mark.variant
 def test_the_page_shows_the_last_lines_as_text_after_their_times(tmp_path):
     room = rooms.open_room(tmp_path)
     web.install(room.app)

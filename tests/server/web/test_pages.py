@@ -51,7 +51,6 @@ def csrf_of(browser, path="/runs"):
     return re.search(r'name="csrf" value="([^"]+)"', browser.get(path).text)[1]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("path", PAGES)
 def test_a_viewer_sees_every_page_and_nothing_inline(room, path):
     text = room.client().get(path, headers=HTML).text
@@ -183,7 +182,6 @@ def test_signing_out_ends_the_session(room):
     assert browser.get("/runs").headers["location"].startswith("/sign-in")
 
 
-@pytest.mark.variant
 def test_the_page_of_an_invited_site_shows_how_to_join_with_the_safe_policy(room, tmp_path):
     assert "--policy safe" not in room.client().get("/sites/clinic-0001", headers=HTML).text
     made = rooms.open_room(tmp_path)
@@ -239,7 +237,6 @@ def test_an_unavailable_store_gives_503_until_it_recovers(room, monkeypatch):
     assert room.client().get("/", headers=HTML).status_code == 200
 
 
-@pytest.mark.variant
 def test_the_first_page_of_a_thousand_sites_is_small(tmp_path):
     made = rooms.open_room(tmp_path)
     web.install(made.app)

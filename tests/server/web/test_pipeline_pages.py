@@ -18,8 +18,6 @@ HOSTILE = "<script>alert(1)</script>"
 SEPSIS, RUN = "/pipelines/default/sepsis", "20261126-digits"
 MONITORING = {"model": "production"} | dict.fromkeys(("run", "min_new_data", "promote", "release"))
 
-pytestmark = pytest.mark.variant
-
 
 def seed(room):
     """``sepsis`` waits for a release, the model of ``monitor`` is rejected, and ``broken`` is suspended."""

@@ -14,8 +14,6 @@ from tests.support.releases import NORTH, Fleet
 HOSTILE = "<script>alert(1)</script>"
 FORM = {"name": "production", "project": "default", "version": "2"}
 
-pytestmark = pytest.mark.variant
-
 
 @pytest.fixture
 def fleet(tmp_path):

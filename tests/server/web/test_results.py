@@ -30,8 +30,6 @@ from tests.support.releases import Fleet
 from tests.support.rounds import hospitals
 from tests.support.rounds.working import WorkingSites, serve
 
-pytestmark = pytest.mark.variant
-
 TASK = {key: hospitals.TASK[key] for key in ("name", "target", "classes", "categories")}
 TASK |= {"columns": ["age", "ward"], "hidden": [], "scale": {"age": [50, 30]}}
 PURPOSE = "<b>triage</b>"

@@ -69,7 +69,6 @@ def link(text, label):
 # ---- the list ----
 
 
-@pytest.mark.variant
 def test_a_column_sorts_all_pages_and_a_second_click_reverses_it(room):
     browser = room.client()
     first = browser.get(link(browser.get("/runs?project=default").text, "accuracy")).text

@@ -136,7 +136,6 @@ def test_one_seed_or_a_diverged_one_gives_no_interval():
     assert Estimate.of([0.5, math.nan]).as_dict() == {"mean": None, "low": None, "high": None, "values": [0.5, None]}
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("arm", ["federated", "pooled", "local east", "local west"])
 def test_each_arm_is_tested_on_the_same_rows_with_the_statistics_of_its_own_training_rows(data, result, arm):
     table = data[1]
@@ -156,7 +155,6 @@ def test_each_arm_is_tested_on_the_same_rows_with_the_statistics_of_its_own_trai
         assert found["brier"] == pytest.approx(metrics.brier_score_loss(is_ill, risk), abs=0.002)
 
 
-@pytest.mark.variant
 def test_with_one_full_batch_per_round_the_federation_equals_pooled_training(result):
     """Both are then gradient descent on all training rows, so this checks the budget and the initial parameters."""
     for seed in result.seeds:
@@ -186,7 +184,6 @@ def test_a_metric_that_is_undefined_at_a_site_is_left_out_of_the_site_mean(resul
     assert any("west" in note and "auroc" in note for note in result.notes)
 
 
-@pytest.mark.variant
 def test_the_command_prints_tables_csv_and_json_and_writes_a_page(data, result, capsys):
     command = ["sim", "baselines", str(data[0] / "run.toml"), "--seeds", "1-2", "--out", str(result.directory)]
     accuracy = result.arms["federated"]["all rows"]["accuracy"]
@@ -215,7 +212,6 @@ def test_the_command_prints_tables_csv_and_json_and_writes_a_page(data, result, 
     assert "Calibration: pooled" in page
 
 
-@pytest.mark.variant
 def test_a_held_out_site_contributes_nothing(data, tmp_path):
     _, table, scenario = data
     result = compared(scenario, tmp_path / "out", leave_one_site_out=True)
@@ -236,7 +232,6 @@ def test_a_held_out_site_contributes_nothing(data, tmp_path):
     assert result.arms["local, mean"]["all rows"]["loss"].mean == pytest.approx(expected)
 
 
-@pytest.mark.variant
 def test_cross_validation_tests_each_training_row_once_and_never_uses_the_test_set(data, tmp_path):
     _, table, scenario = data
     changed = table.assign(age=table["age"].where(table["part"] == "train", 500.0))
@@ -249,7 +244,6 @@ def test_cross_validation_tests_each_training_row_once_and_never_uses_the_test_s
     assert sum(trained) == first.test_examples["all rows"]
 
 
-@pytest.mark.variant
 def test_without_a_holdout_the_standardisation_still_ignores_the_test_rows(data, tmp_path):
     tables = {name: table for name, table in data[2].to_dict().items() if name != "holdout"}
     result = compared(Scenario.from_dict(tables), tmp_path / "out", arms=["federated", "pooled"])
@@ -268,7 +262,6 @@ FEATURES = {
 }
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("feature", FEATURES)
 def test_a_feature_of_the_federation_does_not_change_the_baselines(data, result, tmp_path, feature):
     found = compared(data[2].changed(FEATURES[feature]), tmp_path / "out")
@@ -283,7 +276,6 @@ def test_a_feature_of_the_federation_does_not_change_the_baselines(data, result,
         )
 
 
-@pytest.mark.variant
 def test_the_baselines_of_a_private_run_have_its_rounds_and_the_general_defaults(tmp_path):
     tables = {
         "task": {"name": "digits", "network": "linear"},
@@ -301,7 +293,6 @@ def test_the_baselines_of_a_private_run_have_its_rounds_and_the_general_defaults
     assert "centre data" not in result.arms["local, own site"]
 
 
-@pytest.mark.variant
 def test_a_private_federation_has_the_training_rows_of_its_baselines(data, tmp_path):
     changes = {"holdout": {}, "data": {}, "task.scale": {"age": [55, 15], "crp": [30, 9]}}
     scenario = data[2].changed(changes | {"privacy": {"epsilon": 8, "mode": "local"}})
@@ -349,7 +340,6 @@ def test_a_design_that_would_mislead_is_refused_before_anything_is_written(data,
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.variant
 def test_runs_are_not_reused_after_the_data_has_changed(tmp_path):
     table, scenario = write_table(tmp_path), Scenario.from_file(tmp_path / "run.toml")
     compared(scenario, tmp_path / "out", arms=["pooled"])
@@ -365,7 +355,6 @@ def small(task, **tables):
     )
 
 
-@pytest.mark.variant
 def test_regression_reports_errors_in_the_targets_unit_and_no_loss(data, tmp_path):
     scenario = data[2].changed({"task.target": "crp", "task.columns": ["age"], "task.classes": []})
     result = compared(scenario, tmp_path / "out", baseline_settings={"training.learning_rate": 0.2})
@@ -373,7 +362,6 @@ def test_regression_reports_errors_in_the_targets_unit_and_no_loss(data, tmp_pat
     assert 7 < result.arms["pooled"]["all rows"]["rmse"].mean < 12  # the column is noise with a deviation of 9
 
 
-@pytest.mark.variant
 def test_images_are_pooled_and_cross_validated(tmp_path):
     for number in range(40):
         file = tmp_path / "images" / ("dark", "light")[number % 2] / f"{number}.png"
@@ -385,7 +373,6 @@ def test_images_are_pooled_and_cross_validated(tmp_path):
     assert result.arms["pooled"]["all rows"]["auroc"].mean == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", [CLASSIFY, WRITE])
 def test_adapters_of_a_language_model_are_compared(place, tmp_path, kind):  # noqa: F811
     result = compared(small({"name": "text", **options(place, **kind, group="who")}), tmp_path / "out")
@@ -395,7 +382,6 @@ def test_adapters_of_a_language_model_are_compared(place, tmp_path, kind):  # no
     assert ("auroc" in result.metrics) == (kind is CLASSIFY)
 
 
-@pytest.mark.variant
 def test_a_task_with_its_own_split_and_local_layers_is_compared_but_has_no_folds(tmp_path):
     (tmp_path / "own_split.py").write_text(OWN_SPLIT)
     scenario = small({"name": "own_split:LocalHead"}, run={"rounds": 2, "site_state": True})
@@ -408,7 +394,6 @@ def test_a_task_with_its_own_split_and_local_layers_is_compared_but_has_no_folds
         compare_baselines(scenario, tmp_path / "sites", leave_one_site_out=True, search_path=tmp_path)
 
 
-@pytest.mark.slow
 def test_an_arm_with_a_failed_run_is_not_reported(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("failing_split.py").write_text(OWN_SPLIT)

@@ -30,7 +30,6 @@ def fl(capsys, tmp_path, monkeypatch):
     return fl
 
 
-@pytest.mark.variant
 def test_the_result_names_untrained_sites_data_warnings_and_the_cause_of_an_undefined_metric(fl, tmp_path):
     status, out, err = fl("sim", "run", troubled_study(tmp_path), "--out", "a")
     assert status == 1
@@ -76,7 +75,6 @@ def test_a_metric_without_evaluation_is_labelled_as_a_training_metric(fl, tmp_pa
     assert json.loads(fl("sim", "run", "run.toml", "--json")[1])["from_training"] == ["accuracy", "loss"]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("keep", [False, True])
 def test_the_best_round_is_named_with_its_model_or_the_setting_that_keeps_it(fl, tmp_path, keep):
     """All sites send the opposite of their updates, so every round is worse than the one before."""
@@ -90,7 +88,6 @@ def test_the_best_round_is_named_with_its_model_or_the_setting_that_keeps_it(fl,
     assert Path(model).exists() == keep
 
 
-@pytest.mark.variant
 def test_per_site_scaling_is_warned_about_and_labels_the_comparison(fl, tmp_path):
     file = study(tmp_path)
     assert SCALING in fl("sim", "run", file, "--out", "a")[2].splitlines()[0]
@@ -108,7 +105,6 @@ def test_a_single_site_or_fixed_scaling_needs_no_warning(fl, tmp_path):
         assert ("cannot be exported" in err) == (arguments == [alone])
 
 
-@pytest.mark.variant
 def test_runs_with_different_split_methods_are_different_variants_and_are_warned_about(fl, tmp_path):
     fl("sim", "run", study(tmp_path), "--out", "a")
     fl("sim", "run", "run.toml", "--out", "b", "--set", "evaluation.split=position")

@@ -57,7 +57,7 @@ def output(capfd):
     "tables",
     [
         SHARED,
-        pytest.param(SHARED | {"split": {"kind": "dirichlet"}}, marks=pytest.mark.variant),
+        SHARED | {"split": {"kind": "dirichlet"}},
         SHARED | {"population": {"column": "site"}},
         {"task": GLM, "population": {"data": "sites"}},
     ],
@@ -69,7 +69,6 @@ def test_the_result_does_not_depend_on_how_the_sites_get_their_rows(tmp_path, ta
     np.testing.assert_allclose(coefficients, np.polyfit(complete.x, complete.y, 1)[::-1], rtol=1e-9)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("secagg", [{}, {"secagg": {}}])
 def test_faults_delay_a_fit_without_changing_it(tmp_path, table, secagg):
     faults = {"faults": {"crash": 0.2, "dropout": 0.1}, "round": {"attempts": 30}}
@@ -80,7 +79,6 @@ def test_faults_delay_a_fit_without_changing_it(tmp_path, table, secagg):
     assert any(isinstance(record.event, events.ReplyFailed) for record in read(tmp_path / "out"))
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("tables", [{"secagg": {}}, {"privacy": {"epsilon": 4.0, "mode": "local"}}])
 def test_the_planned_noise_is_that_of_the_run(tmp_path, capfd, tables):
     tables = {"task": CURVE, "privacy": {"epsilon": 4.0}, **tables}
@@ -92,7 +90,6 @@ def test_the_planned_noise_is_that_of_the_run(tmp_path, capfd, tables):
     assert json.loads(capfd.readouterr().out)["epsilon"] == 4.0
 
 
-@pytest.mark.variant
 def test_no_command_imports_torch_or_scipy_for_an_analysis():
     write({"task": CURVE, "privacy": {"epsilon": 4.0}, "secagg": {}, "population": {"data": "sites"}})
     commands = [["sim", "run", "run.toml"], ["task", "check", "run.toml"], ["site", "selftest", "--analyses-only"]]
@@ -148,7 +145,6 @@ def test_options_of_the_command_override_the_run_file(tmp_path):
     assert json.loads((tmp_path / "out" / RESULT).read_text())["confidence"] == 0.9
 
 
-@pytest.mark.variant
 def test_repeating_an_analysis_without_a_model_compares_its_tables(capfd, table):
     assert cli.run(["sim", "run", write(SHARED | {"task": CURVE | {"path": "all.csv"}}), "--out", "out"]) == 0
     assert cli.run(["sim", "run", "out"]) == 0

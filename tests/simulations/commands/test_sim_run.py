@@ -102,7 +102,6 @@ def test_invalid_input_is_rejected_with_a_hint(
     assert not list(file.parent.glob("runs/*"))
 
 
-@pytest.mark.variant
 def test_a_run_prints_its_results_and_expectations(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
     assert cli.run(["sim", "run", "small.toml", "--out", "first"]) == 0
     reported = output(capfd)
@@ -111,7 +110,6 @@ def test_a_run_prints_its_results_and_expectations(file: Path, capfd: pytest.Cap
     assert "journal first" in reported
 
 
-@pytest.mark.variant
 def test_a_missed_expectation_sets_the_exit_status(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
     miss = ["sim", "run", "small.toml", "--set", "scenario.expect.accuracy.at_least=0.999"]
     assert cli.run([*miss, "--out", "first"]) == 1
@@ -122,7 +120,6 @@ def test_a_missed_expectation_sets_the_exit_status(file: Path, capfd: pytest.Cap
     assert reported["figures"]["rounds"] == 2
 
 
-@pytest.mark.variant
 def test_a_completed_run_is_repeated_and_is_bit_identical(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
     assert cli.run(["sim", "run", "small.toml", "--out", "first", "--set", "training.epochs=2", "--seed", "9"]) == 0
     capfd.readouterr()
@@ -146,7 +143,6 @@ def test_a_different_scenario_cannot_resume_an_unfinished_run(file: Path, capfd:
     assert "to resume it with its original settings: fl sim run begun" in reported
 
 
-@pytest.mark.variant
 def test_a_custom_task_is_copied_into_the_journal(file: Path) -> None:
     Path("mine.py").write_text(OWN_TASK)
     file.write_text(SCENARIO.replace('"digits"', '"mine:Mine"'))
@@ -187,7 +183,6 @@ def stop_early(file: Path, directory: str, rounds: int = 60, after: int = 3) -> 
     return reported
 
 
-@pytest.mark.slow
 def test_a_run_interrupted_by_ctrl_c_resumes_to_the_same_model(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
     reported = stop_early(file, "stopped")
     assert "to resume: fl sim run stopped" in reported
@@ -202,7 +197,6 @@ def test_a_run_interrupted_by_ctrl_c_resumes_to_the_same_model(file: Path, capfd
     assert model_path(Path("stopped"), 60).read_bytes() == model_path(Path("whole"), 60).read_bytes()
 
 
-@pytest.mark.variant
 def test_the_journal_of_a_deployed_run_is_simulated_on_as_many_sites(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

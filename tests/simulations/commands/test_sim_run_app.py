@@ -32,7 +32,6 @@ def simulated(capsys, *words):
     return json.loads(capsys.readouterr().out)
 
 
-@pytest.mark.variant
 def test_an_app_gets_a_journal_that_the_report_commands_read(capsys):
     first = simulated(capsys, LEGACY, "--sites", "3", "-c", "rounds=2")
     assert re.fullmatch(r"runs/\d{8}-\d{6}-legacy-app", first["journal"])
@@ -49,7 +48,6 @@ def test_an_app_gets_a_journal_that_the_report_commands_read(capsys):
     assert [(row["variant"], row["seeds"]) for row in rows] == [("sites 3", "2"), ("sites 5", "1")]
 
 
-@pytest.mark.variant
 def test_the_journal_of_an_app_is_not_resumed_repeated_or_overwritten(capsys):
     simulated(capsys, LEGACY, "--sites", "2", "--out", "run")
     before = Path("run/events.jsonl").read_bytes()
@@ -65,7 +63,6 @@ def test_the_journal_of_an_app_is_not_resumed_repeated_or_overwritten(capsys):
     assert Path("run/events.jsonl").read_bytes() == before
 
 
-@pytest.mark.variant
 def test_an_error_code_leads_to_its_traceback_and_a_node_config_reaches_the_clients(capsys):
     client = Path(shutil.copytree(LEGACY, "app")) / "legacy_app" / "client.py"
     client.write_text(client.read_text().replace("+ 1.0", '+ context.node_config["offset"]'))
@@ -84,7 +81,6 @@ def test_an_error_code_leads_to_its_traceback_and_a_node_config_reaches_the_clie
     assert load_config(Path("b"))["simulation"]["node_config"] == {"offset": 10, "name": "a b"}
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("workers", ["1", "2"])
 def test_an_app_with_secure_aggregation_gets_keys_and_its_journal_has_no_sites_metrics(workers, capsys):
     facts = simulated(
@@ -99,7 +95,6 @@ def test_an_app_with_secure_aggregation_gets_keys_and_its_journal_has_no_sites_m
     assert any("loss" in event.get("metrics", {}) for event in events)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("strategy", "options", "count"),
     [("FedAvg", "", 0), ("FedMedian", "", 1), ("Krum", "", 1), ("FedAvg", "weighted_by_key='loss', ", 1)],
@@ -118,13 +113,11 @@ def test_a_journal_in_the_apps_directory_is_not_part_of_its_bundle(monkeypatch, 
     assert bundles.pack_directory(Path()) == before
 
 
-@pytest.mark.variant
 def test_an_app_runs_where_python_cannot_list_the_usable_cores(monkeypatch, capsys):
     monkeypatch.delattr("os.sched_getaffinity")
     assert simulated(capsys, MEAN, "--sites", "2")["answered"] == 2
 
 
-@pytest.mark.variant
 def test_an_app_runs_unmodified(capsys):
     assert cli.run(["sim", "run", MEAN, "--sites", "20", "--set", "rounds=2", "--workers", "2"]) == 0
     out = capsys.readouterr().out
@@ -139,7 +132,6 @@ def test_the_run_config_is_overridden_as_with_flwr_run(tmp_path, capsys):
         assert "6 answered" in capsys.readouterr().out
 
 
-@pytest.mark.variant
 def test_json_output_excludes_the_apps_own_output(capsys):
     assert cli.run(["sim", "run", MEAN, "--sites", "4", "--json"]) == 0
     reported = capsys.readouterr()
@@ -148,7 +140,6 @@ def test_json_output_excludes_the_apps_own_output(capsys):
     assert "the mean is [2.5, 2.5, 2.5]" in reported.err
 
 
-@pytest.mark.slow
 def test_the_example_learns_the_same_with_any_number_of_workers(capsys):
     metrics = []
     for workers in ("1", "2"):
@@ -159,7 +150,6 @@ def test_the_example_learns_the_same_with_any_number_of_workers(capsys):
     assert metrics[0]["result.accuracy"] > 0.6
 
 
-@pytest.mark.variant
 def test_failing_sites_are_reported_and_the_run_continues(tmp_path, capsys):
     app = tmp_path / "app"
     app.mkdir()
@@ -218,7 +208,6 @@ def test_a_directory_that_is_neither_journal_nor_app_is_rejected(tmp_path, capsy
     assert "is neither a journal nor a Flower app" in capsys.readouterr().err
 
 
-@pytest.mark.variant
 def test_sites_option_also_applies_to_scenarios(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert cli.run(
@@ -229,7 +218,6 @@ def test_sites_option_also_applies_to_scenarios(tmp_path, monkeypatch, capsys):
     assert cli.run(["sim", "run", "first-steps", "--sites", "0"]) == 2
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("code", "reason", "value"), ending_app.ENDINGS)
 def test_an_app_that_exits_or_raises_keeps_its_model(capsys, code, reason, value):
     ending_app.write(Path("app"))

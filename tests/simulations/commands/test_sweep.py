@@ -142,7 +142,6 @@ def test_an_invalid_sweep_is_rejected_before_anything_runs(
     assert not (file.parent / "runs").exists()
 
 
-@pytest.mark.slow
 def test_a_sweep_runs_every_variant_with_every_seed_and_compares_them(
     file: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -180,7 +179,6 @@ def test_a_sweep_runs_every_variant_with_every_seed_and_compares_them(
     assert "swept/epochs-1_seed-1 was started with a different [run] table" in " ".join(capfd.readouterr().err.split())
 
 
-@pytest.mark.slow
 def test_a_failed_or_crashed_run_is_reported_and_the_others_continue(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -203,7 +201,6 @@ def test_a_failed_or_crashed_run_is_reported_and_the_others_continue(
     assert "no data today" in Path("swept/how-fails.log").read_text()
 
 
-@pytest.mark.slow
 def test_invalid_runs_leave_no_journal_and_missed_expectations_are_reported(
     file: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -265,7 +262,6 @@ def members(group: int) -> set[int]:
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc")
 @pytest.mark.parametrize(
     "to_all",
@@ -298,7 +294,6 @@ def test_ctrl_c_stops_all_processes_and_the_sweep_resumes_to_the_same_models(
     assert digests(Path("alone")) == digests(Path("swept"))
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc")
 def test_a_killed_sweep_leaves_no_process_and_can_be_resumed(file: Path) -> None:
     long = ["small.toml", "--set", "run.rounds=30", "--seeds", "1", "--out", "swept"]
@@ -311,7 +306,6 @@ def test_a_killed_sweep_leaves_no_process_and_can_be_resumed(file: Path) -> None
     assert committed(Path("swept")) == 60
 
 
-@pytest.mark.slow
 def test_a_terminal_shows_one_bar_for_all_runs(file: Path) -> None:
     mine, theirs = pty.openpty()
     argv = [FL, "sim", "sweep", "small.toml", "--out", "swept", "--seeds", "1"]

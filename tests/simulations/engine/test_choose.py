@@ -81,7 +81,6 @@ def test_a_short_run_skips_the_trial() -> None:
     assert list(choice.seconds) == ["sequential"]
 
 
-@pytest.mark.variant
 def test_exact_never_vectorises() -> None:
     _, choice = chosen(EngineConfig(workers=2), exact=True)
     assert choice.plan == Plan(workers=2)
@@ -89,7 +88,6 @@ def test_exact_never_vectorises() -> None:
         chosen(EngineConfig(mode="vectorised"), exact=True)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("config", "plan"),
     [
@@ -128,7 +126,6 @@ def test_a_task_that_cannot_be_vectorised_falls_back_and_logs_the_reason(make: A
         chosen(EngineConfig(mode="vectorised", workers=1), task, training=training)
 
 
-@pytest.mark.variant
 def test_every_plan_gives_the_same_updates() -> None:
     task = MadeUp(make=mlp, sizes=(8, 3, 9, 8, 5))
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
@@ -174,7 +171,6 @@ def test_a_wrong_engine_table_is_refused(table: dict[str, Any], message: str) ->
         Scenario.from_dict({"task": {"name": "digits"}, "run": {"rounds": 1}, "engine": table})
 
 
-@pytest.mark.variant
 def test_a_cohort_is_divided_evenly_among_the_processes_that_are_tried(monkeypatch: pytest.MonkeyPatch) -> None:
     def convolved() -> nn.Module:
         return nn.Sequential(nn.Conv2d(1, 8, 3, padding=1), nn.ReLU(), nn.Flatten(), nn.Linear(8 * 196, 3))
@@ -190,7 +186,6 @@ def test_a_cohort_is_divided_evenly_among_the_processes_that_are_tried(monkeypat
         assert asked.plan == dataclasses.replace(choice.plan, workers=workers)
 
 
-@pytest.mark.variant
 def test_native_kernels_are_compiled_for_a_run_longer_than_a_second() -> None:
     task = MadeUp(make=lambda: nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3)), sizes=(8,) * 12)
     _, choice = chosen(EngineConfig(), task)
@@ -200,7 +195,6 @@ def test_native_kernels_are_compiled_for_a_run_longer_than_a_second() -> None:
     assert not choice.plan.is_compiled
 
 
-@pytest.mark.slow
 def test_a_long_run_is_compiled_and_the_compile_time_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     def convolved() -> nn.Module:
         return nn.Sequential(

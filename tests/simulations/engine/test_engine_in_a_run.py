@@ -56,7 +56,6 @@ def children(pid: int) -> list[int]:
     return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-@pytest.mark.variant
 def test_every_mode_gives_the_same_model(tmp_path: Path) -> None:
     for mode in ("sequential", "pool", "vectorised"):
         simulate(scenario(mode=mode, workers=2 if mode == "pool" else 1), tmp_path / mode)
@@ -66,7 +65,6 @@ def test_every_mode_gives_the_same_model(tmp_path: Path) -> None:
     assert np.linalg.norm(model_of(tmp_path / "vectorised", 3) - one) < 1e-5 * np.linalg.norm(one)
 
 
-@pytest.mark.variant
 def test_a_journals_scenario_uses_the_stored_mode(tmp_path: Path) -> None:
     simulate(scenario(), tmp_path / "first")
     chosen = Scenario.from_journal(tmp_path / "first").engine
@@ -83,8 +81,6 @@ def test_exact_rejects_the_vectorised_mode(tmp_path: Path) -> None:
         simulate(scenario(mode="vectorised"), tmp_path / "run", exact=True)
 
 
-@pytest.mark.variant
-@pytest.mark.slow
 @pytest.mark.parametrize("disturbance", ["Ctrl-C", "a killed worker"])
 def test_a_disturbed_run_with_workers_ends_with_the_model_of_an_undisturbed_one(
     tmp_path: Path, disturbance: str
@@ -122,8 +118,6 @@ def test_a_disturbed_run_with_workers_ends_with_the_model_of_an_undisturbed_one(
     assert np.array_equal(model_of(directory, ROUNDS), model_of(tmp_path / "whole", ROUNDS))
 
 
-@pytest.mark.slow
-@pytest.mark.variant
 @pytest.mark.timeout(900)
 def test_ten_sites_train_a_model_of_a_hundred_million_parameters(tmp_path: Path) -> None:
     tables = {

@@ -281,14 +281,9 @@ def assert_same(found: Any, expected: Any) -> None:
     assert found[1] == pytest.approx(expected[1], abs=1e-4)
 
 
-FAST = [
-    mode if mode == "auto" else pytest.param(mode, marks=pytest.mark.variant)
-    for mode in get_args(Mode)
-    if mode != "sequential"
-]
+FAST = [mode for mode in get_args(Mode) if mode != "sequential"]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("mode", FAST)
 @pytest.mark.parametrize("name", FEATURES)
 def test_an_engine_computes_the_sequential_model_or_refuses(name: str, mode: Mode, load: Any, caplog: Any) -> None:
@@ -309,7 +304,6 @@ def test_an_engine_computes_the_sequential_model_or_refuses(name: str, mode: Mod
         assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("config", [engine("pool"), engine("vectorised"), engine("vectorised", workers=2, width=2)])
 def test_state_that_another_part_of_the_run_changes_later_is_followed(config: Any, load: Any, caplog: Any) -> None:
     code = "IS_LATE = False\ndef shift(site): return float(IS_LATE)"
@@ -322,7 +316,6 @@ def test_state_that_another_part_of_the_run_changes_later_is_followed(config: An
     assert "engine: sequential from round 2, because the task keeps Python-side state in case.IS_LATE" in caplog.text
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("config", [engine("pool"), engine("vectorised", width=1)])
 def test_state_that_only_one_site_changes_is_followed(config: Any, load: Any, caplog: Any) -> None:
     code = "SEEN = []\ndef shift(site): SEEN.extend([1] * (site.id == 'site-4')); return len(SEEN)"
@@ -332,7 +325,6 @@ def test_state_that_only_one_site_changes_is_followed(config: Any, load: Any, ca
     assert "engine: sequential from round 1, because the task keeps Python-side state in case.SEEN" in caplog.text
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     "code",
     [
@@ -351,7 +343,6 @@ def test_randomness_that_the_comparison_does_not_reach_is_trained_sequentially(
     assert "cannot vectorise" in caplog.text
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("options", [{"optimiser": "adam"}, {"max_gradient_norm": 0.1}, {"precision": "bfloat16"}])
 def test_settings_that_a_strategy_sends_later_reach_the_native_function(options: Any, load: Any) -> None:
     later = {2: options}.get
@@ -383,7 +374,6 @@ def test_state_in_a_module_that_a_method_imports_is_restored(load: Any, tmp_path
         sys.modules.pop("site_counters", None)
 
 
-@pytest.mark.variant
 def test_every_engine_reports_the_same_data_warnings_and_fingerprints(tmp_path: Path) -> None:
     (tmp_path / "warning_task.py").write_text(
         HEAD

@@ -64,7 +64,6 @@ def same(mine: list[Reply], theirs: list[Reply]) -> bool:
     )
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("workers", "group"), [(1, 1), (2, 1), (3, 2), (2, 100)])
 def test_any_number_of_workers_is_bit_identical_to_one_process(workers: int, group: int, closing: list[Pool]) -> None:
     task = MadeUp(make=mlp, sizes=(7, 12, 3, 12, 10, 1, 30, 8, 9, 10, 11))
@@ -83,7 +82,6 @@ def test_updates_wait_when_all_slots_are_in_use(closing: list[Pool], monkeypatch
     assert same(kept(pool.execute(jobs, model)), kept(alone(task, TRAINING).execute(jobs, model)))
 
 
-@pytest.mark.variant
 def test_a_killed_workers_jobs_are_repeated_with_the_same_result(
     tmp_path: Path, closing: list[Pool], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -96,7 +94,6 @@ def test_a_killed_workers_jobs_are_repeated_with_the_same_result(
     assert "died (SIGKILL); repeating its jobs" in caplog.text
 
 
-@pytest.mark.variant
 def test_a_worker_that_is_killed_from_outside_is_replaced(
     closing: list[Pool], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -112,7 +109,6 @@ def test_a_worker_that_is_killed_from_outside_is_replaced(
     assert same(kept(pool.execute(jobs, model)), mine)
 
 
-@pytest.mark.variant
 def test_a_site_that_kills_every_worker_is_reported_lost_and_the_others_reply(
     closing: list[Pool], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -179,7 +175,6 @@ def test_workers_end_with_the_pool() -> None:
             os.kill(pid, 0)
 
 
-@pytest.mark.variant
 def test_vectorised_groups_do_not_depend_on_the_number_of_workers(
     closing: list[Pool],
 ) -> None:

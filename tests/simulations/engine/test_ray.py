@@ -15,7 +15,6 @@ from simulations.engine.ray.environment import Environment, fingerprint, importe
 from tests.support import ray_cluster
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(1500)
 def test_simulations_work_on_a_ray_cluster():
     if reason := ray_cluster.missing():
@@ -52,7 +51,7 @@ def write(directory, files):
         ("run first-steps --ray-address auto --ray-gpus 2", "must be 0, or from 0.001 to 1"),
         ("run first-steps --ray-address auto --ray-gpus nan", "must be 0, or from 0.001 to 1"),
         *(
-            pytest.param(*case, marks=pytest.mark.variant)
+            case
             for case in [
                 ("run first-steps --ray-address auto", "needs Ray, which is not installed"),
                 ("sweep first-steps --seeds 1 --ray-address auto", "needs Ray, which is not installed"),

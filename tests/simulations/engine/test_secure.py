@@ -21,7 +21,6 @@ def forks_for_few(monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda process: {0, 1})
 
 
-@pytest.mark.variant
 def test_the_sum_is_the_plain_one_and_no_process_is_left(tmp_path):
     before = {*multiprocessing.active_children()}
     simulate(RunConfig.from_dict(RUN | {"secagg": {}}), tmp_path / "masked", sites=5)

@@ -30,8 +30,6 @@ from simulations.parity import prove
 from tests.support.made_up import MadeUp
 from tests.support.rounds.killed import Killed, model_after
 
-pytestmark = pytest.mark.variant
-
 ROUNDS = 4
 UNRELIABLE = {
     "round": {"cohort": 3, "over_selection": 0.4, "quorum": 3, "attempts": 20, "deadline_s": 900.0},

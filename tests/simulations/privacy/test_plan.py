@@ -31,7 +31,6 @@ def plan(file, capsys, examples=1150):
     return exit_.value.code, capsys.readouterr()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("text", "message"),
     [
@@ -72,7 +71,6 @@ def test_without_data_the_plan_still_checks_the_metrics_and_reports_what_it_skip
     assert "not tried on a record" in skipped
 
 
-@pytest.mark.variant
 def test_the_plan_refuses_an_initial_model_of_another_shape(tmp_path, capsys):
     simulate(
         RunConfig.from_dict({"task": {"name": "digits", "network": "linear"}, "run": {"rounds": 1}}), tmp_path / "a"

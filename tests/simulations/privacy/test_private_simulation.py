@@ -40,8 +40,7 @@ def trained(what, directory, **how):
         return model.vector_P.astype(float), state.rounds[1].committed.num_examples
 
 
-@pytest.mark.variant
-@pytest.mark.parametrize("protects", ["record", pytest.param("site", marks=pytest.mark.variant)])
+@pytest.mark.parametrize("protects", ["record", "site"])
 @pytest.mark.parametrize(("mode", "times"), [("distributed", 5 / 3), ("local", 5), ("central", 1)])
 def test_both_paths_are_reproducible_and_have_the_guaranteed_noise(tmp_path, mode, times, protects):
     """4,810 parameters estimate the standard deviation to 1 %, so a 5 % bound fails for one seed in a million."""
@@ -56,7 +55,6 @@ def test_both_paths_are_reproducible_and_have_the_guaranteed_noise(tmp_path, mod
         assert any((tmp_path / f"{exact}1").rglob("receipt.json")) == (exact and mode == "distributed")
 
 
-@pytest.mark.variant
 def test_whole_sites_take_turns_drop_out_and_learn_with_a_trusted_centre(tmp_path):
     privacy = {"epsilon": 20, "mode": "central", "protects": "site", "rounds_each": 4, "spare_rounds": 0}
     what = config(
@@ -91,7 +89,6 @@ def test_settings_that_every_site_would_refuse_are_rejected_before_the_run(tmp_p
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(("name", "mode"), [("secure-cohort", "distributed"), ("hospital-hours", "local")])
 def test_a_private_run_continues_despite_dropouts_and_closed_training_windows(tmp_path, name, mode):
     changes = {"run.rounds": 3, "training": {}, "sweep": {}, "privacy": {"epsilon": 4, "mode": mode, "max_dropouts": 2}}
@@ -115,7 +112,6 @@ def test_an_audit_detects_halved_noise_and_accepts_correct_noise():
     assert audits(20)[0].epsilon_lower_bound == pytest.approx(math.log(sure / (1 - sure)), abs=1e-3)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("fault", [None, "half the noise", "cut too long"])
 @pytest.mark.parametrize("mode", ["distributed", "local", "central"])
 def test_canaries_show_a_fault_in_the_real_protocol(monkeypatch, mode, fault):
@@ -135,7 +131,6 @@ def test_canaries_show_a_fault_in_the_real_protocol(monkeypatch, mode, fault):
     assert found.mu > found.allowed_mu - 5 * found.error  # it does see them
 
 
-@pytest.mark.variant
 def test_the_commands_try_and_audit_a_run_file(tmp_path, capsys):
     (file := tmp_path / "run.toml").write_text(RUN)
     fl(["privacy", "audit", str(file), "--canaries", "1000", "--json"])
@@ -147,7 +142,6 @@ def test_the_commands_try_and_audit_a_run_file(tmp_path, capsys):
     assert "noise is larger than its gradient" in output["warnings"][0]
 
 
-@pytest.mark.variant
 def test_a_report_states_the_guarantee_and_smooths_the_noise(tmp_path):
     simulate(config(7), tmp_path / "run", sites=4)
     fl(["report", str(tmp_path / "run"), "--out", str(tmp_path / "page.html")])

@@ -11,8 +11,6 @@ from fl.report.analysis import AnalysisResult
 from simulations.outcome import SimulatedRun
 from tests.support.rounds.hospitals import write_tables
 
-pytestmark = pytest.mark.variant
-
 TASK = {"name": "glm", "target": "urgent", "classes": ["no", "yes"], "columns": ["age"]}
 
 

@@ -46,7 +46,6 @@ def trial(run: Path) -> Trial:
     return read_trial(run)
 
 
-@pytest.mark.variant
 def test_final_metrics_come_from_the_last_models(sweep: Path, comparison: Comparison) -> None:
     assert (comparison.metric, comparison.place) == ("accuracy", "centre")
     for line in comparison.lines:
@@ -63,7 +62,6 @@ def test_final_metrics_come_from_the_last_models(sweep: Path, comparison: Compar
         assert len(worst) == 2
 
 
-@pytest.mark.variant
 def test_a_target_is_reached_in_the_first_round_that_meets_it(trial: Trial) -> None:
     one = curve(trial, [0.2, 0.6, 0.5, 0.8])
     for target, number in ((0.1, 1), (0.2, 1), (0.21, 2), (0.6, 2), (0.61, 4)):
@@ -102,7 +100,6 @@ def test_the_default_target_is_the_best_value_that_all_runs_reached(trial: Trial
     assert best_common(losses, "centre", "loss") == 1.5
 
 
-@pytest.mark.variant
 def test_untimed_runs_report_no_simulated_time(untimed: Path) -> None:
     (line,) = compare(untimed).lines
     assert line.simulated_s is None

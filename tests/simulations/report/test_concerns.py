@@ -127,7 +127,6 @@ def test_nothing_measured_yet_is_a_note(trial: Trial) -> None:
     assert ("note", "nothing has been measured yet") in reported(dataclasses.replace(trial, points=()))
 
 
-@pytest.mark.variant
 def test_a_personalised_run_says_that_it_is_compared_by_its_global_model(tmp_path: Path) -> None:
     tables = {"task": {"name": "digits", "network": "linear"}, "run": {"rounds": 1}, "population": {"sites": 2}}
     simulate(Scenario.from_dict(tables | {"personalisation": {"method": "finetune"}}), tmp_path / "run", exact=True)

@@ -99,7 +99,6 @@ def test_a_completed_run_keeps_its_last_value_and_an_unfinished_one_ends_the_cur
         assert drawn[-1][1] == pytest.approx(value, abs=0.05)
 
 
-@pytest.mark.variant
 @given(st.lists(st.lists(st.floats(0, 1), min_size=1, max_size=6), min_size=1, max_size=4))
 def test_bands_enclose_their_curve(trial: Trial, curves: list[list[float]]) -> None:
     timed = [

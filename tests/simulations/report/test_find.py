@@ -63,7 +63,6 @@ def test_a_directory_without_journals_is_an_error(tmp_path: Path) -> None:
         find(tmp_path)
 
 
-@pytest.mark.variant
 def test_a_sweep_of_which_nothing_can_be_read_is_an_error(broken: Path) -> None:
     for path in broken.glob("strategy-fedadam_*"):
         shutil.rmtree(path)

@@ -13,7 +13,6 @@ from tests.support import pages
 PAGE = "docs/how-to/read-a-simulation.md"
 
 
-@pytest.mark.variant
 def test_the_lines_of_the_guide_run(sweep: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("pandas")
     pytest.importorskip("tensorboard")

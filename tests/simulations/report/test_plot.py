@@ -28,7 +28,6 @@ def written(sweep: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-@pytest.mark.variant
 def test_an_svg_has_the_names_of_the_variants_and_is_the_same_every_time(sweep: Path, written: Path) -> None:
     content = (written / "plot.svg").read_bytes()
     assert draw(compare(sweep), "svg") == content
@@ -37,7 +36,6 @@ def test_an_svg_has_the_names_of_the_variants_and_is_the_same_every_time(sweep: 
         assert words in content.decode()
 
 
-@pytest.mark.variant
 def test_a_png_is_wide_and_not_empty(written: Path) -> None:
     with Image.open(written / "plot.png") as image:
         assert image.width > 2 * image.height
@@ -47,14 +45,12 @@ def test_a_png_is_wide_and_not_empty(written: Path) -> None:
     assert {(0x2F, 0x6F, 0xDE), (0xC8, 0x50, 0x1A)} <= seen
 
 
-@pytest.mark.variant
 def test_a_run_without_time_sites_and_seeds_is_drawn(untimed: Path) -> None:
     content = draw(compare(untimed), "svg").decode()
     assert "by simulated time" not in content
     assert "paler" not in content
 
 
-@pytest.mark.variant
 def test_a_run_name_is_not_parsed_as_mathtext(run: Path, tmp_path: Path) -> None:
     trial = read_trial(run)
     facts = dataclasses.replace(trial.facts, run=dataclasses.replace(trial.facts.run, name=r"$\frac{1}{$ <b>"))

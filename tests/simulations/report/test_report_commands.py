@@ -59,7 +59,6 @@ def test_compare_prints_json_and_csv_and_nothing_else_on_stdout(
     assert fl(["sim", "compare", str(sweep), "--csv", "--json"]) == 2
 
 
-@pytest.mark.variant
 def test_compare_writes_a_plot(sweep: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert fl(["sim", "compare", str(sweep), "--plot", str(tmp_path / "plot.svg")]) == 0
     assert (tmp_path / "plot.svg").stat().st_size > 10_000

@@ -225,7 +225,6 @@ def test_labels_become_unique_directory_names_without_path_traversal(labels: lis
         assert len(name.encode("utf-8", "surrogatepass")) < 255
 
 
-@pytest.mark.variant
 def test_importing_the_report_needs_none_of_the_packages() -> None:
     packages = ("pandas", "pyarrow", "tensorboard", "mlflow", "matplotlib", "torch")
     script = (

@@ -122,7 +122,6 @@ def test_only_the_most_severe_of_many_problems_are_shown_with_a_note(run: Path) 
     assert f"Showing the {MAX_CONCERNS} most severe of 1 000." in page.text  # Page makes all white space alike
 
 
-@pytest.mark.variant
 def test_the_report_is_written_next_to_the_journals_by_default(
     sweep: Path, run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

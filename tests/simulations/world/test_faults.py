@@ -23,7 +23,6 @@ def test_by_default_nothing_goes_wrong() -> None:
     assert all(sample_faults(FaultConfig(), 1, site, number, 1) == SampledFaults() for site, number in MANY[:50])
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("chance", [0.05, 0.5, 0.9])
 def test_sites_drop_out_and_crash_at_the_configured_rates(chance: float) -> None:
     assert share(FaultConfig(dropout=chance), "silent") == pytest.approx(chance, abs=0.04)

@@ -135,7 +135,6 @@ def test_a_local_federation_gives_the_sites_the_same_rows(tmp_path):
     assert rows_of(deployed, "evaluation") == rows_of(scenario, "evaluation")
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("mode", ["sequential", "vectorised"])
 def test_a_simulation_standardises_trains_and_evaluates_on_the_marked_rows(tmp_path, mode):
     tables = {"holdout": MARKED, "data": {"scale": "all"}, "engine": {"mode": mode}}

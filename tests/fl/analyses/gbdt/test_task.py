@@ -317,7 +317,6 @@ def test_a_site_refuses_an_unknown_sum_and_one_without_tensors(step):
         task_of().fields(step)
 
 
-@pytest.mark.variant
 def test_a_simulated_run_reads_gaps_and_unlisted_categories_and_masks_do_not_change_its_model(tmp_path):
     from fl.journal.checkpoint import model_path
     from fl.runfile import RunConfig
@@ -341,7 +340,6 @@ def test_a_simulated_run_reads_gaps_and_unlisted_categories_and_masks_do_not_cha
         assert all(np.array_equal(model[key], tensor) for key, tensor in expected.items())
 
 
-@pytest.mark.variant
 @BOTH_LOSSES
 def test_the_defaults_are_about_as_accurate_as_scikit_learn_in_107_sums(classes):
     from sklearn import datasets, ensemble, metrics

@@ -71,10 +71,6 @@ def main(grid, context):
 """
 
 
-def confined(test):
-    return pytest.mark.variant(needs_confinement(test))
-
-
 @pytest.fixture(autouse=True)
 def _identity():
     with identity(7, 1):
@@ -182,7 +178,6 @@ def loaded(example):
 # ---- results ----
 
 
-@pytest.mark.slow
 @needs_confinement
 def test_the_example_gives_the_same_model_confined_killed_and_unconfined(tmp_path):
     import torch
@@ -228,7 +223,7 @@ def child_of(parent, directory):
     raise AssertionError(f"no confined process in {directory}")
 
 
-@confined
+@needs_confinement
 def test_a_secure_round_is_signed_by_the_centre_whose_key_the_app_cannot_read(tmp_path, capsys):
     credentials, secure = secure_federation(tmp_path, NAMES)
     (keys := tmp_path / "keys").mkdir()
@@ -258,7 +253,7 @@ def test_a_secure_round_is_signed_by_the_centre_whose_key_the_app_cannot_read(tm
         run_confined(Sites(), context_with(), directory, SEED)
 
 
-@confined
+@needs_confinement
 def test_a_killed_app_continues_from_a_snapshot(tmp_path, monkeypatch):
     monkeypatch.setattr(Recording, "wants_snapshot", lambda recording: not recording.remaining)
     body = """
@@ -286,7 +281,7 @@ def test_a_killed_app_continues_from_a_snapshot(tmp_path, monkeypatch):
     assert load_state(killed).final_model.model_digest == load_state(whole).final_model.model_digest
 
 
-@confined
+@needs_confinement
 def test_a_legacy_app_runs_confined(tmp_path):
     from flwr.client import NumPyClient
 
@@ -315,7 +310,7 @@ app = ServerApp(server_fn=server_fn)
     assert sites.observed[-1].kind == "finished"
 
 
-@confined
+@needs_confinement
 def test_threads_of_the_app_wait_for_their_replies_at_the_same_time(tmp_path):
     sites = Sites()
     sites.before_pull = threading.Barrier(4, timeout=60).wait
@@ -334,7 +329,7 @@ def test_threads_of_the_app_wait_for_their_replies_at_the_same_time(tmp_path):
 # ---- guards ----
 
 
-@confined
+@needs_confinement
 def test_an_app_reads_only_its_bundle_and_grants_and_writes_only_its_output(tmp_path, monkeypatch):
     granted, foreign, directory = tmp_path / "granted", tmp_path / "foreign", tmp_path / "run"
     for folder in (granted, foreign):
@@ -386,7 +381,7 @@ def test_an_app_reads_only_its_bundle_and_grants_and_writes_only_its_output(tmp_
     assert not (directory / SCRATCH).exists()
 
 
-@confined
+@needs_confinement
 def test_an_app_can_neither_connect_to_the_gateways_socket_nor_inherit_the_connection(tmp_path, monkeypatch):
     """That socket accepts messages for any site, without the checks of the parent's Grid."""
     shared = tmp_path / "shared"
@@ -420,7 +415,7 @@ def test_an_app_can_neither_connect_to_the_gateways_socket_nor_inherit_the_conne
             gateway.accept()
 
 
-@confined
+@needs_confinement
 def test_output_reaches_the_log_as_bounded_text_and_an_exception_is_the_reason(tmp_path, capsys):
     body = r"""
         print("\x1b[32mgreen\x1b[0m \x1b]0;title\x07")
@@ -436,7 +431,7 @@ def test_output_reaches_the_log_as_bounded_text_and_an_exception_is_the_reason(t
     assert output.endswith("x\nthe app's output exceeds 3,000 bytes; dropping the rest\n")
 
 
-@confined
+@needs_confinement
 def test_an_error_of_the_grid_can_be_caught_and_otherwise_arrives_unchanged(tmp_path):
     sites, error = Sites(), StorageError("the disk is full", hint="free some space")
 
@@ -458,7 +453,7 @@ def test_an_error_of_the_grid_can_be_caught_and_otherwise_arrives_unchanged(tmp_
     assert (tmp_path / "run" / FILES / "hint").read_text() == "free some space"
 
 
-@confined
+@needs_confinement
 @pytest.mark.parametrize(
     ("body", "limits", "message"),
     [
@@ -477,7 +472,7 @@ def test_an_app_that_breaks_a_rule_fails_instead_of_being_restarted(tmp_path, bo
     assert not list((tmp_path / "run" / FILES).iterdir())
 
 
-@confined
+@needs_confinement
 def test_files_next_to_the_source_and_in_the_home_directory_outlast_a_failure(tmp_path):
     body = """
         for path in (Path(__file__).with_name("history.json"), Path(__file__), Path.home() / "plot.svg"):
@@ -491,7 +486,7 @@ def test_files_next_to_the_source_and_in_the_home_directory_outlast_a_failure(tm
     assert kept == dict.fromkeys(["_app/history.json", "_app/server.py", "_home/plot.svg"], "output")
 
 
-@confined
+@needs_confinement
 def test_output_that_equals_a_bundled_file_is_kept(tmp_path):
     body = """
         path = Path(__file__)
@@ -502,14 +497,14 @@ def test_output_that_equals_a_bundled_file_is_kept(tmp_path):
     assert [path.name for path in (tmp_path / "run" / FILES / "_app").iterdir()] == ["server.py"]
 
 
-@confined
+@needs_confinement
 def test_the_log_says_that_a_thread_was_killed_after_the_app_returned(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("fl.flower.apps.confined.EXIT_TIMEOUT_S", 0.1)
     run(tmp_path, "threading.Thread(target=threading.Event().wait).start()")
     assert "its files may be incomplete" in capsys.readouterr().out
 
 
-@confined
+@needs_confinement
 def test_the_app_dies_with_its_parent(tmp_path):
     directory = new_run(tmp_path / "run", bundle_of("print('running'); time.sleep(600)"))
     code = f"""

@@ -277,7 +277,6 @@ def test_a_legacy_app_is_recorded(tmp_path, main):
     assert asked == (["other"] if main is server_fn else [])
 
 
-@pytest.mark.variant
 def test_flowers_own_secure_aggregation_records_nothing_about_one_site(tmp_path):
     workflow = SecAggPlusWorkflow(num_shares=3, reconstruction_threshold=2)
     state = run(tmp_path, lambda *arguments: default_workflow(*arguments, workflow), legacy_grid([secaggplus_mod]))
@@ -329,7 +328,6 @@ def test_a_run_in_which_every_reply_is_an_error_fails(tmp_path):
     assert load_state(tmp_path).final_model is None
 
 
-@pytest.mark.variant
 def test_hostile_metrics_are_bounded_and_the_report_shows_the_rest(tmp_path):
     def answer(message):
         content = train_or_evaluate(message)
@@ -426,7 +424,6 @@ def many_rounds(grid, context):
 APPS = [fedavg, two_strategies, own_loop, asynchronous, queries, strategy_with_queries, server_fn, secure]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("main", APPS)
 def test_a_restart_after_any_event_gives_the_same_journal(tmp_path, main):
     new_grid = legacy_grid if main is server_fn else FunctionGrid
@@ -439,7 +436,6 @@ def test_a_restart_after_any_event_gives_the_same_journal(tmp_path, main):
     assert recorded(tmp_path / "killed") == expected
 
 
-@pytest.mark.variant
 def test_a_restart_from_a_snapshot_gives_the_same_journal(tmp_path):
     run(tmp_path / "whole", many_rounds)
     expected, loaded = recorded(tmp_path / "whole"), []
@@ -454,7 +450,6 @@ def test_a_restart_from_a_snapshot_gives_the_same_journal(tmp_path):
     assert recorded(tmp_path / "killed") == expected
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("first_error", [3, 6], ids=["evaluation", "training"])
 def test_resuming_a_failed_run_replaces_the_rounds_that_had_only_errors(tmp_path, first_error):
     def main(grid, context):
@@ -494,7 +489,6 @@ def test_only_the_journal_of_an_app_is_refused_by_earlier_releases(tmp_path, mon
         load_state(tmp_path / "app")
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("main", APPS)
 def test_the_report_of_an_app_has_every_format_and_no_advice_for_run_files(tmp_path, main):
     state = run(tmp_path, main, {server_fn: legacy_grid(), asynchronous: None}.get(main, FunctionGrid(failing(13))))

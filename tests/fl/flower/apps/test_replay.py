@@ -44,7 +44,6 @@ def mean(replies):
     return ArrayRecord({"w": Array(np.mean(values, axis=0) + np.random.default_rng().normal())})
 
 
-@pytest.mark.variant
 def test_a_crash_at_any_call_changes_neither_the_model_nor_the_work_of_the_sites(tmp_path):
     check_every_crash(tmp_path, fedavg)
 
@@ -79,7 +78,6 @@ SNAPSHOT_LIMIT_BYTES = 100_000
 """Forces snapshots, and has room for torch's generator, which they include if an earlier test has imported torch."""
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("limit_bytes", [10**9, SNAPSHOT_LIMIT_BYTES], ids=["replayed", "from snapshots"])
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_flowers_strategies_resume_bit_for_bit(tmp_path, name, limit_bytes):
@@ -104,7 +102,6 @@ def own_loop(grid):
     return arrays["w"].data
 
 
-@pytest.mark.variant
 def test_an_app_with_its_own_loop_resumes(tmp_path):
     check_every_crash(tmp_path, own_loop)
 
@@ -215,7 +212,6 @@ def test_a_refused_message_has_no_id_and_one_for_a_node_that_has_gone_gets_an_er
     assert app.run() == app.run() == ([False, True, True], [False, True])
 
 
-@pytest.mark.variant
 def test_an_app_that_calls_the_grid_from_a_thread_pool_resumes(tmp_path):
     def main(grid):
         def call(message):
@@ -231,7 +227,6 @@ def test_an_app_that_calls_the_grid_from_a_thread_pool_resumes(tmp_path):
     check_every_crash(tmp_path, main, lambda: Sites(5), patience_s=20)
 
 
-@pytest.mark.variant
 def test_a_legacy_app_resumes(tmp_path):
     def client(message, state):
         class Client(NumPyClient):
@@ -397,7 +392,6 @@ def test_damage_before_the_last_entry_is_refused(tmp_path, marker):
     assert (app.network.steps, app.calls.read_bytes()) == (0, damaged)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("limit_bytes", [10**9, 200_000], ids=["replayed", "from snapshots"])
 def test_a_full_disk_stops_the_app_and_loses_nothing(tmp_path, limit_bytes):
     def main(grid):

@@ -141,7 +141,6 @@ def test_the_centre_stops_the_run_only_for_a_package_that_the_server_app_imports
         check(app_requiring(["absent-tool"], server="import absent"), a=Report())
 
 
-@pytest.mark.variant
 def test_fl_run_check_warns_about_what_this_computer_lacks(tmp_path, capsys):
     for path, text in app_files(["numpy", "absent-tool>=2"], client="import undeclared").items():
         (tmp_path / path).write_text(text)

@@ -74,7 +74,6 @@ def test_forks_of_the_app_do_not_get_equal_generators():
         assert draw_in_fork() != draw_in_fork()
 
 
-@pytest.mark.variant
 def test_torch_is_seeded_beyond_32_bits_when_the_app_imports_it():
     script = """
 import sys

@@ -62,14 +62,12 @@ def stateful(grid):
     return outcome(first), outcome(second), noise, best
 
 
-@pytest.mark.variant
 def test_snapshots_restore_the_state_of_the_strategy_of_evaluate_fn_and_of_main(tmp_path):
     whole = check_every_crash(tmp_path, stateful, stride=13, limit_bytes=250_000)
     assert whole.calls.read_bytes().count(b'"kind":"snapshot"') == 2
     assert whole.run() == AppUnderTest(tmp_path / "without", stateful).run()
 
 
-@pytest.mark.variant
 def test_snapshots_keep_a_long_run_resumable_within_the_limit(tmp_path):
     def main(grid):
         return outcome(strategy.FedAdam().start(grid, model(1000), 8))
@@ -109,7 +107,6 @@ def test_an_app_that_starts_with_other_objects_does_not_load_the_snapshot(tmp_pa
         app.run()
 
 
-@pytest.mark.variant
 def test_a_torch_model_in_a_closure_is_restored_in_place_and_unchanged_data_is_not_stored():
     import torch
 

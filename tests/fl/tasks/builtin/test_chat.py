@@ -18,8 +18,6 @@ from fl.tasks.trainer.loop import initial_arrays
 from simulations import Scenario, simulate
 from tests.support.pretrained import pretrained
 
-pytestmark = pytest.mark.slow  # transformers takes ten seconds to import
-
 EACH = "{% for m in messages %}"
 CHATML = EACH + "<s>{{ m.role }}\n{{ m.content }}<end>\n{% endfor %}"
 ROWS = [

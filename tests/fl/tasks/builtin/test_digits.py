@@ -20,7 +20,6 @@ def test_all_digits_are_different():
     assert len(set().union(*map(images, everything))) == 1797 == sum(len(part) for part in everything)
 
 
-@pytest.mark.variant
 def test_a_cnn_reaches_97_percent_in_few_epochs():
     result = centralised(DIGITS, TrainingConfig(), epochs=8, seed=1)
     assert result.num_examples == 359
@@ -28,7 +27,6 @@ def test_a_cnn_reaches_97_percent_in_few_epochs():
     assert result.metrics["accuracy"] > 0.97
 
 
-@pytest.mark.variant
 def test_an_mlp_learns_too():
     assert (
         centralised(create("digits", {"network": "mlp"}), TrainingConfig(), epochs=8, seed=1).metrics["accuracy"] > 0.93

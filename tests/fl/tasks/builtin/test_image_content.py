@@ -261,7 +261,6 @@ def test_previews_are_not_pages(tmp_path):
     assert images(frames="all").labels(tmp_path).tolist() == [0, 0]
 
 
-@pytest.mark.variant
 def test_the_pages_of_a_file_stay_together_in_splits_and_shards(tmp_path):
     for number in range(20):
         pages(

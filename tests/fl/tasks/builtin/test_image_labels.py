@@ -169,7 +169,6 @@ def test_a_shard_is_read_like_the_same_examples_of_the_common_data(patients, tmp
     assert task.example_groups(shard).tolist() == task.example_groups(None)[indices].tolist()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     "protection",
     [{}, {"secagg": {}}, {"secagg": {}, "privacy": {"protects": "patient", "epsilon": 8, "delta": 1e-5}}],

@@ -28,7 +28,6 @@ def zoo(tmp_path):
     return tmp_path
 
 
-@pytest.mark.variant
 def test_a_model_learns_real_images(tmp_path):
     digits = load_digits(n_class=3)
     for number, (pixels, digit) in enumerate(zip(digits.images, digits.target, strict=True)):

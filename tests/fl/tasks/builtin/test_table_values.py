@@ -316,7 +316,6 @@ def test_none_in_a_workbook_is_not_lost_among_numbers(tmp_path):
     assert read(tmp_path, yes_no=["x"])[0].tolist() == [1, 0]
 
 
-@pytest.mark.variant
 def test_a_model_learns_from_the_time_of_day(tmp_path):
     minutes = range(0, 1440, 5)
     path = write(tmp_path, [f"2021-01-01 {it // 60:02}:{it % 60:02}" for it in minutes], [it // 720 for it in minutes])

@@ -418,7 +418,6 @@ def test_a_row_without_a_group_is_refused(tmp_path):
 # ---- columns and targets of odd sizes ----
 
 
-@pytest.mark.variant
 def test_one_odd_value_in_a_constant_column_outweighs_nothing(tmp_path):
     for odd in range(60):  # in training and in evaluation
         rows = [(20 + row, 21.3 + 1e-13 * (row % 2) + (0.4 if row == odd else 0), "ill") for row in range(60)]

@@ -20,8 +20,6 @@ from fl.tasks.trainer.loop import evaluate, initial_arrays, train
 from simulations import Scenario, simulate
 from tests.support.pages import ROOT
 
-pytestmark = pytest.mark.slow  # transformers takes ten seconds to import
-
 WORDS = ["<unk>", "</s>", "fever", "cough", "calm", "sleeps", "the", "patient", "then", "doctor", "home"]
 ROWS = [
     {"text": f"{'the ' * (n % 3)}patient {WORDS[2 + n % 4]}", "label": label, "answer": f"then {answer}", "who": n // 4}

@@ -44,7 +44,6 @@ class BackboneWithFit(Backbone):
         return {"moved": float((copied[0][1].running_mean - 0.3).abs().max())}
 
 
-@pytest.mark.variant
 def test_a_frozen_backbone_normalises_with_its_stored_statistics():
     task, one_step = Backbone(), dataclasses.replace(CPU, batch_size=10_000, epochs=1)
     inputs, targets = task.train_data(SITE)[:]

@@ -118,7 +118,6 @@ def test_another_number_of_threads_in_the_process_changes_nothing():
     assert same(*results)
 
 
-@pytest.mark.variant
 def test_trainings_in_two_threads_do_not_disturb_each_other():
     task, training = Largest(dropout=0.5), dataclasses.replace(CPU, epochs=40)  # long enough to meet
     arrays = initial_arrays(task, 1)

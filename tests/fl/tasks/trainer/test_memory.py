@@ -198,7 +198,6 @@ def child():
     return {**json.loads(done.stdout), "log": done.stderr}
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="limits of address space are Linux's")
 def test_a_real_lack_of_memory_is_survived_with_the_same_update(child):
     names: dict = {}
@@ -213,14 +212,12 @@ def test_a_real_lack_of_memory_is_survived_with_the_same_update(child):
     assert "out of memory on cpu with 256 examples at once: continuing with 128" in child["log"]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="limits of address space are Linux's")
 def test_a_real_lack_of_memory_for_one_example_is_an_error(child):
     assert len(child["refusals"]) == 2
     assert all("out of memory on cpu with one example at a time: " in message for message in child["refusals"])
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the child needs Linux")
 def test_another_process_computes_the_same_bits(child):
     digits = create("digits", {})
@@ -228,7 +225,6 @@ def test_another_process_computes_the_same_bits(child):
     assert hashlib.sha256(b"".join(array.tobytes() for array in update.values())).hexdigest() == child["digest"]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the child needs Linux")
 def test_training_does_not_import_torchs_compiler(child):
     assert child["compiler"] == []

@@ -30,7 +30,6 @@ def _trained(model: nn.Sequential, optimiser: Any) -> list[float]:
     return torch.cat([parameter.detach().flatten() for parameter in model.parameters()]).tolist()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("training", "theirs"),
     [

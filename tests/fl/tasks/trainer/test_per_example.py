@@ -189,7 +189,6 @@ def test_a_metric_that_is_not_per_example_is_named():
         per_example.sum_metrics(Own(), initial_arrays(Own(), 1), SITE, CPU, limits=LIMITS)
 
 
-@pytest.mark.variant
 def test_a_model_that_branches_on_values_is_taken_and_a_record_that_it_fails_on_counts_for_nothing():
     class Choosy(nn.Module):
         def forward(self, values):

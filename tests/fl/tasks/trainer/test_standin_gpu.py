@@ -7,7 +7,6 @@ import pytest
 from tests.support import standin_gpu
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)  # the first run compiles the stand-in
 def test_training_works_on_the_standin_gpu():
     standin_gpu.run_tests(Path(__file__).with_name("on_standin_gpu.py"))

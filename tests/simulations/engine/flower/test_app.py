@@ -80,7 +80,6 @@ def test_an_import_error_in_the_app_is_reported(make_app):
         simulate_app(app, sites=2)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("workers", [1, 2])
 def test_a_node_keeps_its_context_and_only_its_own(make_app, workers):
     app = make_app(
@@ -155,7 +154,6 @@ def evaluate(message: Message, context: Context) -> Message:
 """
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("workers", [1, 3])
 def test_a_client_that_raises_is_an_error_reply_and_a_traceback_that_is_shown_once(make_app, flower_log, workers):
     app = make_app(
@@ -308,7 +306,6 @@ def test_without_the_extra_the_ray_backend_names_it(make_app, monkeypatch):
     assert raised.value.hint == "pip install 'flwr[simulation]<1.43,>=1.41'"
 
 
-@pytest.mark.variant
 def test_importing_the_function_imports_neither_flower_nor_torch():
     code = "import sys, simulations.app; print(sorted({'flwr', 'torch'} & set(sys.modules)))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
@@ -373,7 +370,6 @@ def evaluate(message: Message, context: Context) -> Message:
 """
 
 
-@pytest.mark.variant
 def test_an_app_that_shuffles_without_a_seed_gives_the_same_model_again_with_another_number_of_workers(make_app):
     app = make_app(FEDAVG, TRAINING, digits=DIGITS)
     alone, shared = (simulate_app(app, sites=4, workers=workers) for workers in (1, 3))

@@ -20,7 +20,6 @@ def train(message: Message, context: Context) -> Message:
 """
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("workers", [1, 2])
 def test_messages_have_ids_that_their_replies_refer_to(make_app, workers):
     app = make_app(
@@ -46,7 +45,6 @@ def test_messages_have_ids_that_their_replies_refer_to(make_app, workers):
     assert simulate_app(app, sites=3, workers=workers).metrics == {"it.replies": 3}
 
 
-@pytest.mark.variant
 def test_replies_of_send_and_receive_come_in_the_order_of_the_messages(make_app):
     app = make_app(
         """
@@ -62,7 +60,6 @@ def test_replies_of_send_and_receive_come_in_the_order_of_the_messages(make_app)
     assert simulate_app(app, sites=3, workers=3).answered == 3
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("workers", [1, 2])
 def test_late_replies_are_omitted_and_can_be_pulled_afterwards(make_app, workers):
     app = make_app(
@@ -82,7 +79,6 @@ def test_late_replies_are_omitted_and_can_be_pulled_afterwards(make_app, workers
     assert simulate_app(app, sites=2, workers=workers).metrics == {"it.late": 2}
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("workers", [1, 2])
 def test_an_expired_message_gets_flowers_error_and_the_run_continues(make_app, workers):
     app = make_app(
@@ -251,7 +247,6 @@ def evaluate(message: Message, context: Context) -> Message:
 """
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("workers", [1, 2])
 def test_mutations_are_not_visible_to_other_apps(make_app, workers):
     app = make_app(MUTATING_SERVER, MUTATING_CLIENT, "rate = 1")

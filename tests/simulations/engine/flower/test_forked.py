@@ -61,14 +61,12 @@ def is_alive(pid):
         return False
 
 
-@pytest.mark.variant
 def test_results_are_bit_identical_for_any_number_of_workers(make_app):
     app = make_app(DRAWING_SERVER, DRAWING_CLIENT)
     alone = model(simulate_app(app, sites=6, seed=11))
     assert [model(simulate_app(app, sites=6, seed=11, workers=workers)) for workers in (2, 3, 9)] == [alone] * 3
 
 
-@pytest.mark.variant
 def test_a_killed_workers_message_is_repeated_with_the_same_result(make_app, tmp_path):
     undisturbed = make_app(DRAWING_SERVER, DRAWING_CLIENT)
     disturbed = make_app(DRAWING_SERVER, DRAWING_CLIENT + DEATH, f"directory = {str(tmp_path)!r}")
@@ -79,7 +77,6 @@ def test_a_killed_workers_message_is_repeated_with_the_same_result(make_app, tmp
     assert {path.name for path in tmp_path.iterdir() if path.is_file()} & {"1", "4"}
 
 
-@pytest.mark.variant
 def test_a_message_that_kills_every_worker_is_an_error_reply(make_app):
     app = make_app(
         """
@@ -104,7 +101,6 @@ def test_a_message_that_kills_every_worker_is_an_error_reply(make_app):
     assert result.errors == {1: ["3 worker processes crashed while handling this message"]}
 
 
-@pytest.mark.variant
 def test_a_model_is_sent_to_a_worker_once_and_evicted_when_unused(make_app):
     app = make_app(
         """
@@ -127,7 +123,6 @@ def test_a_model_is_sent_to_a_worker_once_and_evicted_when_unused(make_app):
     assert simulate_app(app, sites=20, workers=2).errors == {}
 
 
-@pytest.mark.variant
 def test_a_node_handles_its_messages_in_order(make_app):
     app = make_app(
         """
@@ -146,7 +141,6 @@ def test_a_node_handles_its_messages_in_order(make_app):
     assert simulate_app(app, sites=2, workers=3).answered == 6
 
 
-@pytest.mark.variant
 def test_no_process_is_left_when_the_server_raises_while_workers_work(make_app, tmp_path):
     app = make_app(
         """
@@ -208,10 +202,9 @@ def train(message, context):
 """
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("workers", "inside"),
-    [pytest.param(1, False, marks=pytest.mark.variant), pytest.param(2, False, marks=pytest.mark.variant), (2, True)],
+    [(1, False), (2, False), (2, True)],
 )
 def test_ctrl_c_ends_the_run_and_its_workers(make_app, tmp_path, workers, inside):
     app = make_app("grid.send_and_receive(ask())", SLEEPING, f"directory = {str(tmp_path)!r}")
@@ -222,7 +215,6 @@ def test_ctrl_c_ends_the_run_and_its_workers(make_app, tmp_path, workers, inside
     assert not [pid for pid in pids if is_alive(pid)]
 
 
-@pytest.mark.variant
 def test_workers_end_when_the_simulator_is_killed(make_app, tmp_path):
     app = make_app("grid.send_and_receive(ask())", SLEEPING, f"directory = {str(tmp_path)!r}")
     process, pids = _start(app, 2, tmp_path)

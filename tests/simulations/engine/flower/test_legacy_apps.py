@@ -88,7 +88,6 @@ def test_fedavg_averages_numpy_clients_that_keep_their_state(tmp_path, monkeypat
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.variant
 def test_a_seed_gives_the_same_model_with_any_number_of_workers_and_with_a_journal(tmp_path):
     def model(**options):
         strategy = Keeping(fraction_fit=0.5, fraction_evaluate=0.1)
@@ -183,7 +182,6 @@ def test_the_legacy_mod_for_differential_privacy_clips_the_updates():
     assert np.linalg.norm(inner.model) == pytest.approx(0.5)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("workers", [1, 2])
 def test_the_legacy_workflow_for_secure_aggregation_gives_the_mean(workers, tmp_path):
     server, strategy = ServerApp(), Keeping()
@@ -199,7 +197,6 @@ def test_the_legacy_workflow_for_secure_aggregation_gives_the_mean(workers, tmp_
     assert load_state(tmp_path / "run").committed_rounds == 2
 
 
-@pytest.mark.variant
 def test_a_server_with_its_own_thread_pool_gets_the_same_replies_with_any_number_of_workers(flower_log, tmp_path):
     class Threaded(Server):
         def fit_round(self, server_round, timeout):

@@ -100,7 +100,6 @@ TRAININGS = {
 }
 
 
-@pytest.mark.variant
 @pytest.mark.usefixtures("stepless")
 @pytest.mark.parametrize(
     ("name", "training"),
@@ -253,7 +252,6 @@ def digest(**environment: str) -> str:
     ).stdout
 
 
-@pytest.mark.slow
 def test_freshly_compiled_and_cached_kernels_are_bit_identical(tmp_path: Path) -> None:
     def kept_files() -> dict[Path, int]:
         return {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*.o")}
@@ -265,7 +263,6 @@ def test_freshly_compiled_and_cached_kernels_are_bit_identical(tmp_path: Path) -
     assert kept_files() == written
 
 
-@pytest.mark.slow
 def test_results_are_bit_identical_for_any_register_width(tmp_path: Path) -> None:
     import llvmlite.binding
 

@@ -112,7 +112,6 @@ class Smooth(MadeUp):
         return (losses * weights[targets]).mean()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("of", [MadeUp, Smooth, Counting])
 @pytest.mark.parametrize(
     "special",

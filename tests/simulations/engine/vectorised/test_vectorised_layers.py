@@ -139,7 +139,6 @@ def compare(task: MadeUp, training: TrainingConfig = TRAINING, program: str = ""
     assert all(reply.report["device"] == "cpu" for reply in mine)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("name", KERNELS)
 def test_a_batched_layer_matches_sequential_training(name: str) -> None:
     compare(MadeUp(**KERNELS[name]), program="batched kernels")
@@ -156,7 +155,6 @@ def test_a_layer_releases_its_activations_after_each_step(name: str) -> None:
             assert not [name for name, value in vars(part).items() if isinstance(value, torch.Tensor)]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("name", FUNCTIONAL)
 def test_a_model_without_kernels_matches_sequential_training(name: str) -> None:
     compare(MadeUp(**FUNCTIONAL[name]), program="torch.func")
@@ -166,7 +164,6 @@ def mlp() -> nn.Module:
     return nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3))
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("make", [mlp, Inline], ids=["kernels", "torch.func"])
 @pytest.mark.parametrize(
     "settings",
@@ -189,7 +186,6 @@ def test_a_batched_optimiser_matches_sequential_training(
     compare(MadeUp(make=make), TrainingConfig(**{"epochs": 3, "batch_size": 5, "device": "cpu"} | settings))
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("make", [mlp, Inline], ids=["kernels", "torch.func"])
 def test_sites_with_only_full_batches_match_sequential_training(make: Callable[[], nn.Module], momentum: float) -> None:
@@ -212,7 +208,6 @@ def test_vectorised_mixed_precision_is_as_close_to_float32_as_sequential(make: C
     assert 0 <= distance(mine, theirs) < 4 * 2**-8
 
 
-@pytest.mark.slow
 def test_compiled_pooling_is_bit_identical() -> None:
     task = MadeUp(**KERNELS["two convolutions"])
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
@@ -226,7 +221,6 @@ def test_compiled_pooling_is_bit_identical() -> None:
     assert distance(compiled, plain) == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("convolution", "side", "rectified"),
     [
@@ -255,7 +249,6 @@ def test_a_compiled_first_convolution_matches_sequential_training(
         assert executor.problem is None
 
 
-@pytest.mark.slow
 def test_a_compiled_model_matches_sequential_training() -> None:
     task = MadeUp(make=Inline, sizes=(10, 10, 10))
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
