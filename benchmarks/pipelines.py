@@ -22,8 +22,8 @@ from sqlalchemy import func, insert, select
 from benchmarks.support.report import Row, main
 from server.store.pipelines import HISTORY_LIMIT
 from server.store.tables import Execution, Pipeline, Run, StageRun
-from tests.support.control_room import Room
 from tests.support.pipelines import ADA, PROJECT, RUN, Centre
+from tests.support.real_centre import RealCentre
 
 TICK_MS, START_S = 20.0, 2.0
 
@@ -69,9 +69,9 @@ def start(quick: bool) -> Iterable[Row]:
     """Measure the delay of one pipeline among idle ones, and then that of all pipelines at the same time."""
     count = 20 if quick else 500
     with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(sys.stderr):
-        room = Room(Path(folder), sites=0)
+        centre = RealCentre(Path(folder), sites=0)
         try:
-            with room.client() as client, contextlib.closing(room.home.open_store()) as store:
+            with centre.client() as client, contextlib.closing(centre.home.open_store()) as store:
 
                 def schedule_at(at_s: float) -> dict[str, object]:
                     at = datetime.datetime.fromtimestamp(at_s, datetime.UTC)
@@ -88,11 +88,11 @@ def start(quick: bool) -> Iterable[Row]:
                     raise RuntimeError("applying the pipelines took too long; repeat this on an idle machine")
                 time.sleep(first_s + 60 + START_S - time.time())
                 delays = select(Execution.created_s - Execution.scheduled_s).order_by(Execution.id)
-                room.wait(lambda: len(query(delays)) == count, "the executions")
+                centre.wait(lambda: len(query(delays)) == count, "the executions")
                 one_s, *all_s = query(delays)
                 queued_s = query(select(Run.submitted_s).order_by(Run.number))[0] - first_s
         finally:
-            room.end()
+            centre.end()
     measured = {"start_delay_one": one_s, "first_run_queued_one": queued_s, "start_delay_last_of_all": max(all_s)}
     return [Row(name, value, "s", "", "", f"<= {START_S:.0f}", value <= START_S) for name, value in measured.items()]
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.support.report import Row, main
-from tests.support.control_room import Room
+from tests.support.real_centre import RealCentre
 from tests.support.retention import Centre, Template
 
 RUN_FILE = Path(__file__).parents[1] / "examples/digits/run.toml"
@@ -60,15 +60,17 @@ def _real_run(folder: Path) -> Template:
     from fl.flower.wire.leftovers import stored_runs
 
     folder.mkdir()
-    room = Room(folder, sites=3)
+    centre = RealCentre(folder, sites=3)
     try:
-        with room.client() as client:
+        with centre.client() as client:
             name = client.start_run(file=RUN_FILE.read_text())
-            room.wait(lambda: client.run_state(name).state == "completed", "the run")
-        room.wait(lambda: all(run.is_finished for run in stored_runs(room.home.superlink_database)), "its Flower run")
+            centre.wait(lambda: client.run_state(name).state == "completed", "the run")
+        centre.wait(
+            lambda: all(run.is_finished for run in stored_runs(centre.home.superlink_database)), "its Flower run"
+        )
     finally:
-        room.end()
-    return Template(room.home.runs / name, room.home.superlink_database)
+        centre.end()
+    return Template(centre.home.runs / name, centre.home.superlink_database)
 
 
 def _simulate(folder: Path, template: Template, months: int, **policy: float) -> tuple[list[Any], dict[str, float]]:
@@ -83,7 +85,7 @@ def _simulate(folder: Path, template: Template, months: int, **policy: float) ->
             if day % 30 == 0:
                 sizes.append(centre.sizes())
                 print(f"day {day}: {sizes[-1]}", file=sys.stderr, flush=True)
-        client = centre.room.client()
+        client = centre.control_plane.client()
         return sizes, {page: _median_ms(client, path.format(last=30 * months)) for page, path in PAGES.items()}
 
 

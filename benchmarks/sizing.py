@@ -30,8 +30,8 @@ from edge.home import Home
 from fl.journal.event_log import load_state
 from server.local import shards
 from tests.support import cgroups
-from tests.support.control_room import Room
 from tests.support.local_pods import LocalPods
+from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.up import fl
 
@@ -69,37 +69,37 @@ def tabular(quick: bool) -> Iterator[Row]:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fl-sizing-")))
         pods = stack.enter_context(contextlib.closing(_LimitedPods(folder / "pods")))
         stack.enter_context(mock.patch.dict(os.environ, KUBECONFIG=str(pods.kubeconfig)))
-        room = Room(folder, sites=0)
-        stack.callback(room.end)
+        centre = RealCentre(folder, sites=0)
+        stack.callback(centre.end)
         config = tomllib.loads((shutil.copytree(EXAMPLE, folder / "example") / "run.toml").read_text())
-        _start_sites(room, pods, config["task"])
+        _start_sites(centre, pods, config["task"])
         config["round"] = {"min_online": len(SITES), "quorum": len(SITES)}
-        yield from _measure("tabular", room, pods, config | {"run": {"rounds": 60}})
+        yield from _measure("tabular", centre, pods, config | {"run": {"rounds": 60}})
         if not quick:
             secure = {"run": {"rounds": 30}, "secagg": {"clip": 4.0, "weight_cap": 200}}
-            yield from _measure("tabular, secure aggregation", room, pods, config | secure)
+            yield from _measure("tabular, secure aggregation", centre, pods, config | secure)
 
 
-def _start_sites(room: Room, pods: LocalPods, task: dict[str, Any]) -> None:
-    directories = [room.folder / site / "data" for site in SITES]
+def _start_sites(centre: RealCentre, pods: LocalPods, task: dict[str, Any]) -> None:
+    directories = [centre.folder / site / "data" for site in SITES]
     for directory in directories:
         directory.mkdir(parents=True)
     options = {key: task[key] for key in ("target", "columns", "classes")}
     shards.write(shards.ShardsConfig(task="tabular", options=options, source=EXAMPLE / "tumours.csv"), directories)
-    room.start_site(SITES[0], pods=pods.config_for(room.folder / SITES[0], auto_size=True))
+    centre.start_site(SITES[0], pods=pods.config_for(centre.folder / SITES[0], auto_size=True))
     for site in SITES[1:]:
-        room.start_site(site)
-    room.wait(lambda: online_nodes(room.home) == set(SITES), "the sites")
-    room.wait((room.home.path / "secagg" / "roster.json").exists, "the roster")
+        centre.start_site(site)
+    centre.wait(lambda: online_nodes(centre.home) == set(SITES), "the sites")
+    centre.wait((centre.home.path / "secagg" / "roster.json").exists, "the roster")
 
 
-def _measure(name: str, room: Room, pods: _LimitedPods, config: dict[str, Any]) -> Iterator[Row]:
-    run_file, home = room.folder / "example" / "run.toml", Home(room.folder / SITES[0])
+def _measure(name: str, centre: RealCentre, pods: _LimitedPods, config: dict[str, Any]) -> Iterator[Row]:
+    run_file, home = centre.folder / "example" / "run.toml", Home(centre.folder / SITES[0])
     run_file.write_text(tomli_w.dumps(config))
-    started = fl("run", "start", run_file, "--detach", "--json", home=room.home.path)
+    started = fl("run", "start", run_file, "--detach", "--json", home=centre.home.path)
     assert started.returncode == 0, started.stderr
     journal = Path(json.loads(started.stdout)["journal"])
-    room.wait(lambda: load_state(journal).ended, "the run", timeout_s=900)
+    centre.wait(lambda: load_state(journal).ended, "the run", timeout_s=900)
     state = load_state(journal)
     assert state.status == "completed", state.ended
 

@@ -29,7 +29,7 @@ from fl import console  # noqa: E402
 from fl.system import ports  # noqa: E402
 from server import web  # noqa: E402
 from server.store.tables import Site  # noqa: E402
-from tests.support import history_seeds, rooms, seeded_details, seeds  # noqa: E402
+from tests.support import control_planes, history_seeds, seeded_details, seeds  # noqa: E402
 from tests.support.browser import launched  # noqa: E402
 from tests.support.releases import NORTH, Fleet  # noqa: E402
 
@@ -56,19 +56,19 @@ VIVID = 60
 
 def training_centre(folder: Path) -> Any:
     """Return a control plane with sample sites, runs and models."""
-    room = rooms.open_room(folder)
-    seeds.fill(room.store, room.actions.home.models, time.time())
-    seeded_details.add(room.store, room.actions.home, time.time())
-    history_seeds.fill(room.store, time.time())
+    control_plane = control_planes.create(folder)
+    seeds.fill(control_plane.store, control_plane.actions.home.models, time.time())
+    seeded_details.add(control_plane.store, control_plane.actions.home, time.time())
+    history_seeds.fill(control_plane.store, time.time())
     for name, role, projects in (("bob", "operator", ["radiology"]), ("eve", "viewer", ["radiology", "sepsis"])):
-        room.users.add_user(rooms.OPERATOR, name, role, projects)
-        room.users.add_token(rooms.OPERATOR, name)
-    return room
+        control_plane.users.add_user(control_planes.OPERATOR, name, role, projects)
+        control_plane.users.add_token(control_planes.OPERATOR, name)
+    return control_plane
 
 
-def keep_online(room: Any) -> None:
+def keep_online(control_plane: Any) -> None:
     """Renew the last contact of the sample sites that are online, because the screenshots take over a minute."""
-    with room.store.write() as session:
+    with control_plane.store.write() as session:
         online = update(Site).where(Site.seen_s > time.time() - 300)
         session.execute(online.values(seen_s=time.time() - 5, holds_until_s=0.0))
 
@@ -84,26 +84,26 @@ def serving_centre(folder: Path) -> Any:
     fleet.report("berlin", 2, "active", requests=41_202, errors=0, p95_ms=3.0, drift=("crp",))
     fleet.report("oslo", 2, "active", requests=8_455, errors=0, p95_ms=2.0)
     fleet.advance()
-    return fleet.room
+    return fleet.control_plane
 
 
 @contextlib.contextmanager
-def dashboard(room: Any) -> Iterator[str]:
+def dashboard(control_plane: Any) -> Iterator[str]:
     """Serve a control plane's dashboard; yield its address and an access token."""
-    web.install(room.app)
-    room.users.add_user(rooms.OPERATOR, "ada", "admin", ("*",))
+    web.install(control_plane.app)
+    control_plane.users.add_user(control_planes.OPERATOR, "ada", "admin", ("*",))
     port = ports.free_port()
-    server = uvicorn.Server(uvicorn.Config(room.app, port=port, log_level="warning"))
+    server = uvicorn.Server(uvicorn.Config(control_plane.app, port=port, log_level="warning"))
     thread = threading.Thread(target=server.run)
     thread.start()
     while not server.started:
         time.sleep(0.05)
     try:
-        yield f"http://127.0.0.1:{port} {room.users.add_token(rooms.OPERATOR, 'ada').secret}"
+        yield f"http://127.0.0.1:{port} {control_plane.users.add_token(control_planes.OPERATOR, 'ada').secret}"
     finally:
         server.should_exit = True
         thread.join()
-        room.store.close()
+        control_plane.store.close()
 
 
 def small(png: bytes) -> bytes:
@@ -127,14 +127,14 @@ def main(names: list[str]) -> None:
     FOLDER.mkdir(exist_ok=True)
     with (
         tempfile.TemporaryDirectory() as folder,
-        dashboard(room := training_centre(Path(folder, "training"))) as training,
+        dashboard(control_plane := training_centre(Path(folder, "training"))) as training,
         dashboard(serving_centre(Path(folder, "serving"))) as serving,
         launched() as browser,
     ):
         for name in names or SHOTS:
             address, token = (serving if name == "releases" else training).split()
             path, scheme, width, height = SHOTS[name]
-            keep_online(room)
+            keep_online(control_plane)
             context = browser.new_context(
                 base_url=address, color_scheme=scheme, viewport={"width": width, "height": height}
             )

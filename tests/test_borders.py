@@ -26,7 +26,7 @@ from fl.report import trackers
 from fl.report.export import table_csv
 from fl.system.log_stream import CombinedLog
 from server.store.tables import Metric
-from tests.support import charts, rooms
+from tests.support import charts, control_planes
 from tests.support.fleet import made
 
 seeded = settings(derandomize=True)
@@ -132,11 +132,11 @@ def test_a_spreadsheet_reads_every_cell_as_text(cells):
 @settings(seeded, max_examples=10)
 @given(name=TEXT.filter(lambda text: "\0" not in text and 0 < len(text) <= 64))
 @example(name='F1 "macro" \\ {a="b"}\nfedfleet_up 0')
-def test_prometheus_reads_the_name_that_a_task_gave_its_metric(room, name):
-    with room.store.write() as session:
+def test_prometheus_reads_the_name_that_a_task_gave_its_metric(control_plane, name):
+    with control_plane.store.write() as session:
         session.query(Metric).delete()
         session.add(Metric(run=1, place="sites", name=name, round=1, value=0.5))
-    families = text_string_to_metric_families(room.client().get("/metrics").text)
+    families = text_string_to_metric_families(control_plane.client().get("/metrics").text)
     found = [sample for family in families for sample in family.samples if sample.name == "fedfleet_run_metric"]
     assert [(sample.labels["metric"], sample.value) for sample in found] == [(name, 0.5)]
 
@@ -159,10 +159,10 @@ def test_tensorboard_reads_the_names_of_metrics(tmp_path_factory, names):
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory):
+def control_plane(tmp_path_factory):
     """A control plane with a run."""
-    found = rooms.open_room(tmp_path_factory.mktemp("room"))
-    rooms.fill(found.store, tmp_path_factory.mktemp("models"))
+    found = control_planes.create(tmp_path_factory.mktemp("centre"))
+    control_planes.fill(found.store, tmp_path_factory.mktemp("models"))
     yield found
     found.store.close()
 

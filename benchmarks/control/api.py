@@ -30,14 +30,14 @@ AHEAD_S = 1000.0
 
 
 @contextlib.contextmanager
-def room(sites: int, rounds: int, cohort: int, runs: int = 3) -> Iterator[tuple[Any, Any]]:
+def control_plane(sites: int, rounds: int, cohort: int, runs: int = 3) -> Iterator[tuple[Any, Any]]:
     """Yield a control plane with a populated store, and a client for it."""
     from server.views import site_status
-    from tests.support import rooms, seeds
+    from tests.support import control_planes, seeds
 
     logging.disable(logging.WARNING)
     with tempfile.TemporaryDirectory() as name, contextlib.redirect_stderr(open(os.devnull, "w")):
-        plane = rooms.open_room(Path(name))
+        plane = control_planes.create(Path(name))
         size = seeds.Size(sites=sites, rounds=rounds, cohort=cohort, runs=runs)
         seeds.fill(plane.store, Path(name) / "home/models", time.time() + AHEAD_S, size)
         while site_status.refresh_stale(plane.store, time.time()) is not None:  # as the control plane does continuously
@@ -48,7 +48,7 @@ def room(sites: int, rounds: int, cohort: int, runs: int = 3) -> Iterator[tuple[
 def sites_page_ratio(quick: bool) -> Iterable[Row]:
     """Compare the CPU time for a page of 100 sites in a large fleet and in a fleet of 1,000."""
     many = 10_000 if quick else 100_000
-    with room(1000, 20, 100) as (_, few_client), room(many, 20, 100) as (_, client):
+    with control_plane(1000, 20, 100) as (_, few_client), control_plane(many, 20, 100) as (_, client):
         for query, suffix in (("limit=100", ""), ("limit=100&state=ready", "_filtered")):
             took: dict[Any, list[float]] = {few_client: [], client: []}
             for _ in range(15 if quick else 40):
@@ -72,7 +72,7 @@ def sites_page_ratio(quick: bool) -> Iterable[Row]:
 def run_show_ratio(quick: bool) -> Iterable[Row]:
     """Compare ``fl run show`` with many runs and with 50, through the API and from the journals alone."""
     many = 500 if quick else 5000
-    with room(20, 20, 10, 50) as (_, few), room(20, 20, 10, many) as (_, client):
+    with control_plane(20, 20, 10, 50) as (_, few), control_plane(20, 20, 10, many) as (_, client):
 
         def fetch(one: Any, number: int) -> None:
             for path in ("", "/rounds"):
@@ -128,7 +128,7 @@ def metrics_ms(quick: bool) -> Iterable[Row]:
 
 
 def _metrics_ms(quick: bool, sites: int, most_ms: float) -> Row:
-    with room(sites, 50 if quick else 500, 100) as (_, client):
+    with control_plane(sites, 50 if quick else 500, 100) as (_, client):
         client.get("/metrics")  # the first scrape sums the history
         took = []
         for _ in range(5 if quick else 20):
@@ -172,13 +172,13 @@ def _serve(plane: Any) -> Iterator[str]:
 def event_latency_ms(quick: bool) -> Iterable[Row]:
     """Time from publishing a change until ``Client.events`` yields it."""
     from server.client import Client
-    from tests.support import rooms
+    from tests.support import control_planes
 
     latencies_ms = []
     with (
-        room(10, 2, 5) as (made, _),
+        control_plane(10, 2, 5) as (made, _),
         _serve(made) as address,
-        contextlib.closing(Client(address, rooms.LOCAL_TOKEN).events()) as events,
+        contextlib.closing(Client(address, control_planes.LOCAL_TOKEN).events()) as events,
     ):
         next(events)  # the first keep-alive confirms the subscription
         for number in range(5 if quick else 20):
@@ -192,14 +192,22 @@ def event_latency_ms(quick: bool) -> Iterable[Row]:
 
 def viewers_cpu(quick: bool) -> Iterable[Row]:
     """Measure CPU usage with live viewers and 20 events per second, half of them for the watched run."""
-    from tests.support import rooms
+    from tests.support import control_planes
 
     watch_s = 5.0 if quick else 20.0
-    with room(10, 2, 5) as (plane, _), _serve(plane) as address:
+    with control_plane(10, 2, 5) as (plane, _), _serve(plane) as address:
         url = f"{address}/api/v1/events"
-        headers = {"Authorization": f"Bearer {rooms.LOCAL_TOKEN}"}
+        headers = {"Authorization": f"Bearer {control_planes.LOCAL_TOKEN}"}
         names = [run["name"] for run in httpx.get(url[:-6] + "runs", headers=headers).json()["items"]]
-        argv = [sys.executable, "-m", "benchmarks.control.viewers", url, rooms.LOCAL_TOKEN, names[0], str(VIEWERS)]
+        argv = [
+            sys.executable,
+            "-m",
+            "benchmarks.control.viewers",
+            url,
+            control_planes.LOCAL_TOKEN,
+            names[0],
+            str(VIEWERS),
+        ]
         with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as viewers:
             while plane.live.watching < VIEWERS:
                 time.sleep(0.05)
@@ -236,7 +244,7 @@ def ingest_events_s(quick: bool) -> Iterable[Row]:
     from server.scheduler.ingest import BATCH_LINES, Ingest
     from server.store import Store
     from server.store.tables import Run
-    from tests.support import rooms
+    from tests.support import control_planes
 
     rounds, cohort = (20 if quick else 200), tuple(f"site-{number:03d}" for number in range(100))
     report = {"device": "cuda", "wall_s": 1.0, "energy_j": 100.0, "samples_per_s": 1e3, "precision": "float32"}
@@ -262,7 +270,7 @@ def ingest_events_s(quick: bool) -> Iterable[Row]:
         only_read = count / (time.perf_counter() - begun)
         store = Store(home / "store.db")
         with store.write() as session:
-            session.add(rooms.a_run(directory.name, rounds_done=0))
+            session.add(control_planes.a_run(directory.name, rounds_done=0))
         ingest, begun = Ingest(1, directory, 0, is_secure=False), time.perf_counter()
         while records := ingest.more()[:BATCH_LINES]:
             with store.write() as session:

@@ -33,13 +33,13 @@ def change_seen_s(quick: bool) -> Iterator[Row]:
     """Time from a round's commit in the journal until a viewer has received the event and fetched the run's state."""
     from fl.journal import events
     from fl.journal.event_log import read
-    from tests.support.control_room import Room
+    from tests.support.real_centre import RealCentre
 
     rounds, seen_s = 5 if quick else 30, {}
     with tempfile.TemporaryDirectory() as folder:
-        room = Room(Path(folder), sites=1)
+        centre = RealCentre(Path(folder), sites=1)
         try:
-            with room.client() as client:
+            with centre.client() as client:
                 config = {"task": {"name": "digits"}, "run": {"rounds": rounds}, "round": {"min_online": 1}}
                 name = client.start_run(config=config)
                 for _ in client.events(run=name):
@@ -48,9 +48,9 @@ def change_seen_s(quick: bool) -> Iterator[Row]:
                         seen_s.setdefault(number, time.time())
                     if run.state in ("completed", "failed"):
                         break
-            committed = [it for it in read(room.home.runs / name) if isinstance(it.event, events.RoundCommitted)]
+            committed = [it for it in read(centre.home.runs / name) if isinstance(it.event, events.RoundCommitted)]
         finally:
-            room.end()
+            centre.end()
     assert len(committed) == rounds
     took = [seen_s[number] - it.time.timestamp() for number, it in enumerate(committed, 1)]
     median = f"{statistics.median(took):.2f} s median"

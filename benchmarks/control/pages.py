@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from benchmarks.control.api import room
+from benchmarks.control.api import control_plane
 from benchmarks.support.report import Row
 
 FLEET_MS, FLEET_KB = 150.0, 200.0
@@ -110,7 +110,7 @@ def _history_cost(plane: Any, sites: int) -> Iterator[Row]:
 def _dashboard(*size: int) -> Iterator[Any]:
     from server import web
 
-    with room(*size) as (plane, _):
+    with control_plane(*size) as (plane, _):
         web.install(plane.app)
         yield plane
 

@@ -22,39 +22,41 @@ def restore_s(quick: bool) -> Iterator[Row]:
     has reached its maximum and SuperLink's leases have expired.
     The baseline is a restart after an equally long outage, without a restore.
     """
-    from tests.support.control_room import Room
+    from tests.support.real_centre import RealCentre
     from tests.support.recovery import online_nodes, renew_certificates
 
     sites, outage_s = (2, 5.0) if quick else (6, 120.0)
     with tempfile.TemporaryDirectory() as folder:
-        room, file = Room(Path(folder), sites=sites), f"{folder}/centre.backup"
+        centre, file = RealCentre(Path(folder), sites=sites), f"{folder}/centre.backup"
 
         def server(*words: str) -> None:
-            subprocess.run([program("fl"), "server", *words, "--home", room.home.path], check=True, capture_output=True)
+            subprocess.run(
+                [program("fl"), "server", *words, "--home", centre.home.path], check=True, capture_output=True
+            )
 
         def are_online() -> bool:
-            return len(online_nodes(room.home)) == sites
+            return len(online_nodes(centre.home)) == sites
 
         def recover(*, is_restore: bool) -> float:
-            room.crash()
+            centre.crash()
             time.sleep(outage_s)
             if is_restore:
-                shutil.rmtree(room.home.path)
+                shutil.rmtree(centre.home.path)
                 server("restore", file, "--suspend")
-            (room.home.path / "control.json").unlink(missing_ok=True)
+            (centre.home.path / "control.json").unlink(missing_ok=True)
             started_s = time.monotonic()
-            room.start()
+            centre.start()
             if is_restore:
                 server("confirm", "--yes")
-            room.wait(are_online, "all sites")
+            centre.wait(are_online, "all sites")
             return time.monotonic() - started_s
 
         try:
-            room.wait(are_online, "all sites")
+            centre.wait(are_online, "all sites")
             server("backup", file)
-            renew_certificates(room)
+            renew_certificates(centre)
             restart_s, took_s = recover(is_restore=False), recover(is_restore=True)
         finally:
-            room.end()
+            centre.end()
     limit = f"{sites} sites, after an outage of {outage_s:.0f} s"
     yield Row("restore_s", took_s, "s", f"{restart_s:.1f} s restart", limit, f"≤ {TARGET_S:.0f} s", took_s <= TARGET_S)

@@ -65,22 +65,22 @@ def held_out(quick: bool) -> Iterable[Row]:
 
 def deployed(quick: bool) -> Iterable[Row]:
     """Runs on a real federation on this machine."""
-    from tests.support.control_room import Room
+    from tests.support.real_centre import RealCentre
 
     fleet, rounds = cases.DEPLOYED_TUNING if quick else cases.DEPLOYED_HELD_OUT, {}
     with tempfile.TemporaryDirectory() as folder:
-        room = Room(Path(folder), sites=3)
+        centre = RealCentre(Path(folder), sites=3)
         try:
-            with room.client() as client, contextlib.closing(room.home.open_store()) as store:
-                room.wait(lambda: _num_reporting(store) == 3, "the sites")
+            with centre.client() as client, contextlib.closing(centre.home.open_store()) as store:
+                centre.wait(lambda: _num_reporting(store) == 3, "the sites")
                 for settings in fleet.runs():
                     name = client.start_run(config=_tables(settings))
                     rounds[name] = settings["run.rounds"]
-                    room.wait(lambda name=name: client.run_state(name).state == "completed", "the run")
-                room.wait(lambda: len(_stored(store)[0]) == len(rounds), "the last forecast")
+                    centre.wait(lambda name=name: client.run_state(name).state == "completed", "the run")
+                centre.wait(lambda: len(_stored(store)[0]) == len(rounds), "the last forecast")
                 durations_s, outcomes = _stored(store)
         finally:
-            room.end()
+            centre.end()
     return _rows("deployed", list(_results(fleet, rounds, durations_s, outcomes)))
 
 

@@ -18,8 +18,8 @@ from fl.privacy.ledger import Ledger, ledger_path
 from fl.runfile import RunConfig
 from fl.workflows.analytics import RESULT
 from simulations import simulate
-from tests.support.control_room import Room
 from tests.support.local_pods import LocalPods
+from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.up import fl, processes_of
 
@@ -72,7 +72,7 @@ def pooled():
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory):
+def centre(tmp_path_factory):
     folder = tmp_path_factory.mktemp("analyses")
     (hidden := folder / "hidden").mkdir()
     (hidden / "sitecustomize.py").write_text(HIDE_PACKAGES)
@@ -81,30 +81,30 @@ def room(tmp_path_factory):
         environment.setenv("PYTHONPATH", str(hidden), prepend=os.pathsep)
         pods = stack.enter_context(contextlib.closing(LocalPods(folder / "pods")))
         environment.setenv("KUBECONFIG", str(pods.kubeconfig))
-        room = Room(folder, sites=0)
-        stack.callback(room.end)
-        room.pods = None if subprocess.run(["unshare", "-rm", "true"], capture_output=True).returncode else pods
+        centre = RealCentre(folder, sites=0)
+        stack.callback(centre.end)
+        centre.pods = None if subprocess.run(["unshare", "-rm", "true"], capture_output=True).returncode else pods
         for seed, site in enumerate(SITES):
             (folder / site / "data").mkdir(parents=True)
             table(seed).to_csv(folder / site / "data" / "table.csv", index=False)
             policy = Home(folder / site).policy
             policy.parent.mkdir(mode=0o700, exist_ok=True)
             policy.write_text(tomli_w.dumps({"analyses": {"allow": ["glm", "gbdt", "kaplan_meier", "custom"]}}))
-            room.start_site(site, **({"pods": pods.config_for(folder / site)} if room.pods and seed == 2 else {}))
-        room.wait(lambda: online_nodes(room.home) == set(SITES), "the sites")
-        room.wait((room.home.path / "secagg" / "roster.json").exists, "the roster")
-        yield room
+            centre.start_site(site, **({"pods": pods.config_for(folder / site)} if centre.pods and seed == 2 else {}))
+        centre.wait(lambda: online_nodes(centre.home) == set(SITES), "the sites")
+        centre.wait((centre.home.path / "secagg" / "roster.json").exists, "the roster")
+        yield centre
 
 
-def start(room, folder, tables):
+def start(centre, folder, tables):
     (folder / "run.toml").write_text(tomli_w.dumps({"round": {"sites": list(SITES)}, "secagg": {}, **tables}))
-    done = fl("run", "start", folder / "run.toml", "--detach", "--json", home=room.home.path)
+    done = fl("run", "start", folder / "run.toml", "--detach", "--json", home=centre.home.path)
     assert done.returncode == 0, done.stderr
     return Path(json.loads(done.stdout)["journal"])
 
 
-def finish(room, journal):
-    ended = room.wait(lambda: load_state(journal).ended, "the run")
+def finish(centre, journal):
+    ended = centre.wait(lambda: load_state(journal).ended, "the run")
     assert ended.status == "completed", ended.reason
     assert not (journal / "sums").exists()
     found = json.loads((journal / RESULT).read_text())
@@ -112,61 +112,63 @@ def finish(room, journal):
     return found
 
 
-def test_a_secure_regression_without_torch_equals_statsmodels_on_the_pooled_rows(room, pooled, tmp_path):
+def test_a_secure_regression_without_torch_equals_statsmodels_on_the_pooled_rows(centre, pooled, tmp_path):
     import statsmodels.api as sm
 
-    found = finish(room, start(room, tmp_path, {"task": {"name": "glm", **COLUMNS}}))
+    found = finish(centre, start(centre, tmp_path, {"task": {"name": "glm", **COLUMNS}}))
     expected = sm.Logit(pooled.ill, sm.add_constant(pooled[["age", "dose"]])).fit(tol=1e-12, disp=False)
     terms = pd.DataFrame(found["tables"]["coefficients"])
     assert np.abs((terms.coefficient - expected.params.to_numpy()) / expected.bse.to_numpy()).max() < 1e-6
     np.testing.assert_allclose(terms.std_error, expected.bse, rtol=1e-6)
 
     libraries = ""
-    for pid in processes_of(room.folder):
+    for pid in processes_of(centre.folder):
         with contextlib.suppress(OSError):
             libraries += Path(f"/proc/{pid}/maps").read_text()
     assert "libarrow" in libraries
     assert "libtorch" not in libraries
-    assert room.pods is None or room.pods.created
-    with room.client() as client:
+    assert centre.pods is None or centre.pods.created
+    with centre.client() as client:
         assert {run.category for run in client.runs()} == {"analysis"}
 
 
-def test_boosted_trees_survive_a_crash_of_the_centre_and_equal_their_simulation(room, tmp_path):
+def test_boosted_trees_survive_a_crash_of_the_centre_and_equal_their_simulation(centre, tmp_path):
     tables = {"task": {"name": "gbdt", "trees": 6, "depth": 2, **COLUMNS}}
-    journal = start(room, tmp_path, tables)
-    room.wait(lambda: len(load_state(journal).sums.get("measure", ())) >= 3, "the third sum")
-    room.crash()
+    journal = start(centre, tmp_path, tables)
+    centre.wait(lambda: len(load_state(journal).sums.get("measure", ())) >= 3, "the third sum")
+    centre.crash()
     assert not load_state(journal).measured
-    (room.home.path / "control.json").unlink(missing_ok=True)
-    room.start()
-    found, state = finish(room, journal), load_state(journal)
+    (centre.home.path / "control.json").unlink(missing_ok=True)
+    centre.start()
+    found, state = finish(centre, journal), load_state(journal)
     steps = [it.event.step for it in read(journal) if isinstance(it.event, events.SumRecorded)]
     assert (state.sessions, steps) == (2, [*range(1, found["sums"] + 1), 1])  # the last one is the evaluation
 
     (data := tmp_path / "data").mkdir()
     for site in SITES:
-        (data / site).symlink_to(room.folder / site / "data")
+        (data / site).symlink_to(centre.folder / site / "data")
     assert simulate(RunConfig.from_dict(tables), tmp_path / "simulated", data=data).model_digest == state.model_digest
     assert found["evaluation"]["metrics"]["auroc"] > 0.55
 
 
-def test_a_private_survival_curve_is_near_the_exact_one_and_is_charged_once(room, pooled, tmp_path):
+def test_a_private_survival_curve_is_near_the_exact_one_and_is_charged_once(centre, pooled, tmp_path):
     task = {"name": "kaplan_meier", "time": "months", "event": "ill", "step": 12, "until": 36}
-    found = finish(room, start(room, tmp_path, {"task": task, "privacy": {"epsilon": 4.0}}))
+    found = finish(centre, start(centre, tmp_path, {"task": task, "privacy": {"epsilon": 4.0}}))
     assert found["privacy"].startswith("ε ≤ 4 ")
     first_year = next(row for row in found["tables"]["survival"] if row["time"] == 12)
     exact = 1 - ((pooled.months <= 12) & (pooled.ill == 1)).mean()
     assert first_year["survival"] == pytest.approx(exact, abs=0.03)  # more than 10 standard deviations of the noise
     assert first_year["lower"] is None
-    spent = {Ledger(ledger_path(Home(room.folder / site).secagg)).read().rho for site in SITES}
+    spent = {Ledger(ledger_path(Home(centre.folder / site).secagg)).read().rho for site in SITES}
     assert len(spent) == 1
     assert spent.pop() == pytest.approx(
         0.5 / found["summary"]["noise_per_count"] ** 2 * 3 / 2, rel=1e-3
     )  # 2 of 3 sites suffice
 
 
-def test_a_custom_analysis_is_submitted_with_its_module(room, pooled, tmp_path):
+def test_a_custom_analysis_is_submitted_with_its_module(centre, pooled, tmp_path):
     (tmp_path / "count.py").write_text(COUNT)
-    found = finish(room, start(room, tmp_path, {"task": {"name": "count:Count", "columns": ["age"]}, "analysis": {}}))
+    found = finish(
+        centre, start(centre, tmp_path, {"task": {"name": "count:Count", "columns": ["age"]}, "analysis": {}})
+    )
     assert found["tables"] == {"count": [{"ill": pooled.ill.sum()}]}

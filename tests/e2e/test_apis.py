@@ -16,8 +16,8 @@ from server.client import Client
 from server.registry.registrar import Registrar
 from server.store.audit import Actor
 from server.store.backends import VARIABLE
-from tests.support.control_room import Room
 from tests.support.members import make_centre
+from tests.support.real_centre import RealCentre
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
 
@@ -29,10 +29,10 @@ RUN = {
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory, postgres):
+def centre(tmp_path_factory, postgres):
     with pytest.MonkeyPatch.context() as environment:
         environment.setenv(VARIABLE, postgres.database())
-        made = Room(tmp_path_factory.mktemp("room"), control={"listen": f"127.0.0.1:{ports.free_port()}"})
+        made = RealCentre(tmp_path_factory.mktemp("centre"), control={"listen": f"127.0.0.1:{ports.free_port()}"})
         try:
             yield made
         finally:
@@ -42,15 +42,15 @@ def room(tmp_path_factory, postgres):
 class Api:
     """An API replica process."""
 
-    def __init__(self, room, folder, token):
+    def __init__(self, centre, folder, token):
         address = f"127.0.0.1:{ports.free_port()}"
         self.url, self.log = f"https://{address}", folder / "api.log"
-        with room.client() as main:
-            argv = [program("fl"), "server", "api", "--home", str(room.home.path), "--beside", main.url]
+        with centre.client() as main:
+            argv = [program("fl"), "server", "api", "--home", str(centre.home.path), "--beside", main.url]
         with self.log.open("ab") as log:
             self.process = subprocess.Popen([*argv, "--listen", address], stdout=log, stderr=log)
-        self.ca, self.token = room.home.control / "authorities.pem", token
-        room.wait(self.answers, "the API")
+        self.ca, self.token = centre.home.control / "authorities.pem", token
+        centre.wait(self.answers, "the API")
 
     def answers(self):
         assert self.process.poll() is None, self.log.read_text()
@@ -69,13 +69,13 @@ class Api:
 
 
 @pytest.fixture(scope="module")
-def apis(room, tmp_path_factory):
-    centre = Registrar(room.home)
-    users.UserActions(centre.registry.store).add_user(Actor(who="test", via="cli"), "ada", "admin")
-    token = users.UserActions(centre.registry.store).add_token(Actor(who="test", via="cli"), "ada", "test").secret
-    centre.close()
+def apis(centre, tmp_path_factory):
+    registrar = Registrar(centre.home)
+    users.UserActions(registrar.registry.store).add_user(Actor(who="test", via="cli"), "ada", "admin")
+    token = users.UserActions(registrar.registry.store).add_token(Actor(who="test", via="cli"), "ada", "test").secret
+    registrar.close()
     with contextlib.ExitStack() as ends:
-        made = [Api(room, tmp_path_factory.mktemp(f"api{number}"), token) for number in (1, 2)]
+        made = [Api(centre, tmp_path_factory.mktemp(f"api{number}"), token) for number in (1, 2)]
         for one in made:
             ends.callback(one.end)
         yield made
@@ -89,7 +89,7 @@ def change(api, path, body):
         assert answer.status_code == 204, answer.text
 
 
-def test_a_run_is_started_at_one_replica_and_followed_at_another(room, apis):
+def test_a_run_is_started_at_one_replica_and_followed_at_another(centre, apis):
     with apis[0].client() as first, apis[1].client() as second:
         name = first.start_run(config=RUN)
         seen = []
@@ -104,8 +104,8 @@ def test_a_run_is_started_at_one_replica_and_followed_at_another(room, apis):
         assert [row.name for row in first.runs()] == [row.name for row in second.runs()]
 
 
-def test_a_site_revoked_at_one_replica_is_revoked_at_all(room, apis):
-    with apis[0].client() as first, apis[1].client() as second, room.client() as main:
+def test_a_site_revoked_at_one_replica_is_revoked_at_all(centre, apis):
+    with apis[0].client() as first, apis[1].client() as second, centre.client() as main:
         events = second.events()
         next(events)
         change(apis[0], "/sites/site-2/revoke", {"reason": "a test"})
@@ -115,9 +115,9 @@ def test_a_site_revoked_at_one_replica_is_revoked_at_all(room, apis):
 
 def test_an_api_replica_requires_postgresql(tmp_path, monkeypatch):
     monkeypatch.delenv(VARIABLE, raising=False)
-    centre = make_centre(tmp_path / "home")
-    centre.close()
-    argv = [program("fl"), "server", "api", "--home", str(centre.home.path), "--beside", "https://127.0.0.1:1"]
+    registrar = make_centre(tmp_path / "home")
+    registrar.close()
+    argv = [program("fl"), "server", "api", "--home", str(registrar.home.path), "--beside", "https://127.0.0.1:1"]
     done = subprocess.run(argv, capture_output=True, text=True, check=False)
     assert done.returncode == 2
     assert "an API replica needs a store in PostgreSQL" in done.stderr

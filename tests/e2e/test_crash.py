@@ -18,9 +18,9 @@ from edge.home import Home
 from fl.journal import events
 from fl.journal.event_log import load_state, read
 from fl.privacy.ledger import ledger_path
-from tests.e2e.test_control_room import check_tables, model_of, undisturbed
+from tests.e2e.test_control_plane import check_tables, model_of, undisturbed
 from tests.support import egress, gates
-from tests.support.control_room import Room
+from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.routes import SuperLinkMessages, relay
 from tests.support.up import fl, processes_of
@@ -49,30 +49,30 @@ def run_file(rounds, **tables):
 class Fleet:
     """A centre with three sites, of which one connects through a relay."""
 
-    def __init__(self, room, disconnected):
-        self.room, self.disconnected = room, disconnected
-        self.home = Home(room.folder / SITE)
+    def __init__(self, centre, disconnected):
+        self.centre, self.disconnected = centre, disconnected
+        self.home = Home(centre.folder / SITE)
 
     def start(self, folder, config):
         """Start a run that is held at the site's gate."""
-        self.room.wait(lambda: online_nodes(self.room.home) == set(SITES), "the sites")
-        self.gates = gates.gates_of(self.room.folder)
+        self.centre.wait(lambda: online_nodes(self.centre.home) == set(SITES), "the sites")
+        self.gates = gates.gates_of(self.centre.folder)
         self.gate = self.gates[SITE]
         self.gate.allow(0)
-        self.journal = gates.start(self.room.home.path, folder, config)
+        self.journal = gates.start(self.centre.home.path, folder, config)
 
     def hold(self, number):
-        self.room.wait(lambda: self.gate.reach(self.journal, number), f"the training of round {number}")
+        self.centre.wait(lambda: self.gate.reach(self.journal, number), f"the training of round {number}")
 
     def finish(self):
         self.gate.allow()
-        self.room.wait(lambda: load_state(self.journal).ended, "the run")
+        self.centre.wait(lambda: load_state(self.journal).ended, "the run")
         state = load_state(self.journal)
         assert state.status == "completed", state.ended
         return state
 
     def pids(self, victim):
-        home = self.room.home if victim in AT_CENTRE else self.home
+        home = self.centre.home if victim in AT_CENTRE else self.home
         return {pid for pid, argv in processes_of(home.path).items() if (AT_CENTRE | AT_SITE)[victim] in argv}
 
     def kill(self, victim):
@@ -86,13 +86,13 @@ class Fleet:
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, number)
-        self.room.wait(lambda: (now := self.pids(victim)) and not now & pids, f"the restart of the {victim}")
+        self.centre.wait(lambda: (now := self.pids(victim)) and not now & pids, f"the restart of the {victim}")
 
     def kill_with_a_reply_in_the_outbox(self, victim):
-        self.room.wait(lambda: not self.replies(), "the settlement of earlier replies")
+        self.centre.wait(lambda: not self.replies(), "the settlement of earlier replies")
         with self.disconnected():
             self.gate.allow(self.gate.passed + 1)
-            self.room.wait(self.replies, "the reply")
+            self.centre.wait(self.replies, "the reply")
             if victim != "connection":
                 self.kill(victim)
 
@@ -101,7 +101,7 @@ class Fleet:
 
     def logged(self, site, outcome="sent"):
         """The number of this run's replies in a site's egress log, which must be intact."""
-        home = Home(self.room.folder / site)
+        home = Home(self.centre.folder / site)
         assert egress.findings(home) == []
         wanted = {"run": self.journal.name, "request": "train", "outcome": outcome}
         return sum(entry.items() >= wanted.items() for entry in egress.entries(home))
@@ -109,15 +109,15 @@ class Fleet:
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory):
-    room = Room(tmp_path_factory.mktemp("crash"), sites=0)
+    centre = RealCentre(tmp_path_factory.mktemp("crash"), sites=0)
     try:
-        with relay(int(room.home.config().addresses[0].rpartition(":")[2])) as (address, disconnected):
-            counter = SuperLinkMessages(room.home)
-            room.start_sites({site: {"gateways": [address]} if site == SITE else {} for site in SITES})
-            yield Fleet(room, disconnected)
+        with relay(int(centre.home.config().addresses[0].rpartition(":")[2])) as (address, disconnected):
+            counter = SuperLinkMessages(centre.home)
+            centre.start_sites({site: {"gateways": [address]} if site == SITE else {} for site in SITES})
+            yield Fleet(centre, disconnected)
             assert counter.take() == {}, "messages took the SuperLink route"
     finally:
-        room.end()
+        centre.end()
 
 
 @pytest.fixture(autouse=True)
@@ -125,7 +125,7 @@ def stop_the_run(fleet):
     """Leave the federation free for the next test, even after a failure."""
     yield
     if load_state(fleet.journal).status not in ("completed", "failed", "stopped"):
-        fl("run", "stop", fleet.journal.name, home=fleet.room.home.path)
+        fl("run", "stop", fleet.journal.name, home=fleet.centre.home.path)
     fleet.gate.allow()
 
 
@@ -138,12 +138,12 @@ def test_no_crash_changes_the_model_or_repeats_a_finished_training(fleet, tmp_pa
     fleet.start(tmp_path, config)
     for number, victim in enumerate([*victims, "serverapp"], start=1):
         fleet.hold(number)
-        fleet.room.wait(lambda: len(load_state(fleet.journal).round(number).landed) == 2, "the other sites")  # noqa: B023
+        fleet.centre.wait(lambda: len(load_state(fleet.journal).round(number).landed) == 2, "the other sites")  # noqa: B023
         expected = {site: number - (site == SITE) for site in SITES}
         assert {site: gate.passed for site, gate in fleet.gates.items()} == expected, f"before the {victim}"
         assert {site: fleet.logged(site) for site in SITES} == expected, f"before the {victim}"
         crash(victim)
-    assert fl("run", "resume", fleet.journal, "--detach", home=fleet.room.home.path).returncode == 0  # has no effect
+    assert fl("run", "resume", fleet.journal, "--detach", home=fleet.centre.home.path).returncode == 0  # has no effect
     state = fleet.finish()
 
     assert state.sessions == 2
@@ -155,8 +155,8 @@ def test_no_crash_changes_the_model_or_repeats_a_finished_training(fleet, tmp_pa
     assert fleet.logged(SITE, "error") == len(lost)
     assert [fleet.logged(site) for site in SITES if site != SITE] == [len(VICTIMS) + 1] * 2
     assert len(VICTIMS) + 1 <= fleet.logged(SITE) <= len(VICTIMS) + 2
-    assert model_of(fleet.journal, len(VICTIMS) + 1) == undisturbed(fleet.room, config, tmp_path)
-    fleet.room.wait(lambda: not fleet.replies(), "an empty outbox")
+    assert model_of(fleet.journal, len(VICTIMS) + 1) == undisturbed(fleet.centre, config, tmp_path)
+    fleet.centre.wait(lambda: not fleet.replies(), "an empty outbox")
 
 
 def test_no_crash_changes_a_secure_sum(fleet, tmp_path):
@@ -171,16 +171,16 @@ def test_no_crash_changes_a_secure_sum(fleet, tmp_path):
     # A round's keys are only in the memory of the ServerApp and the runner, so only their loss repeats the round.
     attempts = {victim: len(state.round(number).opened) for number, victim in enumerate(VICTIMS, start=1)}
     assert attempts == {victim: 1 + (victim in ("serverapp", "runner", "site")) for victim in VICTIMS}
-    with fleet.room.client() as client:
-        fleet.room.wait(lambda: client.run(fleet.journal.name).row.state == "completed", "the store")
+    with fleet.centre.client() as client:
+        fleet.centre.wait(lambda: client.run(fleet.journal.name).row.state == "completed", "the store")
         assert client.verify_audit().holds
-    check_tables(fleet.room, fleet.journal.name)
+    check_tables(fleet.centre, fleet.journal.name)
     ours, before, theirs = (
         np.frombuffer(model, np.float32)
         for model in (
             model_of(fleet.journal, len(VICTIMS)),
             model_of(fleet.journal, len(VICTIMS) - 1),
-            undisturbed(fleet.room, config, tmp_path),
+            undisturbed(fleet.centre, config, tmp_path),
         )
     )
     # The sums are exact, but sites use stochastic rounding before masking, so runs are not bit-identical.
@@ -196,19 +196,19 @@ def test_the_privacy_ledger_is_charged_once_for_a_redelivered_reply(fleet, tmp_p
         fleet.kill_with_a_reply_in_the_outbox(victim)
     fleet.finish()
     for site in SITES:
-        lines = ledger_path(Home(fleet.room.folder / site).secagg, "").read_text().splitlines()
+        lines = ledger_path(Home(fleet.centre.folder / site).secagg, "").read_text().splitlines()
         assert [entry["round"] for entry in map(json.loads, lines) if "rho" in entry] == [1, 2, 3]
         assert fleet.logged(site) == len(victims)
 
 
 def test_stopping_a_run_frees_the_site_and_the_run_resumes_with_the_same_model(fleet, tmp_path):
-    home, config = fleet.room.home.path, run_file(2)
+    home, config = fleet.centre.home.path, run_file(2)
     fleet.start(tmp_path, config)
     fleet.hold(2)
     assert fl("run", "stop", fleet.journal.name, home=home).returncode == 0
-    with fleet.room.client() as client:  # the gate stays closed, and this run does not use it
+    with fleet.centre.client() as client:  # the gate stays closed, and this run does not use it
         other = client.start_run(config=run_file(1))
-        fleet.room.wait(lambda: client.run(other).row.state == "completed", "another run at the same site")
+        fleet.centre.wait(lambda: client.run(other).row.state == "completed", "another run at the same site")
     assert (fleet.gate.passed, fleet.logged(SITE)) == (1, 1)
 
     fleet.gate.allow()
@@ -216,4 +216,4 @@ def test_stopping_a_run_frees_the_site_and_the_run_resumes_with_the_same_model(f
     assert resumed.returncode == 0, resumed.stderr
     assert json.loads(resumed.stdout)["status"] == "completed"
     assert (fleet.gate.passed, load_state(fleet.journal).sessions) == (2, 2)
-    assert model_of(fleet.journal, 2) == undisturbed(fleet.room, config, tmp_path)
+    assert model_of(fleet.journal, 2) == undisturbed(fleet.centre, config, tmp_path)

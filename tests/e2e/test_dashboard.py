@@ -16,7 +16,7 @@ from server.store.audit import Actor
 from server.store.backends import VARIABLE
 from server.store.tables import User, WebSession
 from tests.support.browser import Watched, is_as_wide_as_the_screen, serious
-from tests.support.control_room import Room
+from tests.support.real_centre import RealCentre
 
 pytestmark = [pytest.mark.browser, pytest.mark.federation, pytest.mark.timeout(600)]
 
@@ -47,31 +47,31 @@ BY = Actor(who="test", via="cli")
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory, postgres):
+def centre(tmp_path_factory, postgres):
     with pytest.MonkeyPatch.context() as environment:
         environment.setenv(VARIABLE, postgres.database())
-        made = Room(tmp_path_factory.mktemp("room"))
+        made = RealCentre(tmp_path_factory.mktemp("centre"))
         yield made
         made.end()
 
 
 @pytest.fixture(scope="module")
-def store(room):
+def store(centre):
     """The centre's store."""
-    opened = room.home.open_store()
+    opened = centre.home.open_store()
     yield opened
     opened.close()
 
 
 @pytest.fixture(scope="module")
-def runs(room):
+def runs(centre):
     """Two completed runs with different settings, so that each test also passes on its own."""
-    with room.client() as client:
+    with centre.client() as client:
         names = [
             client.start_run(config=tomllib.loads(FILE.format(name=f"short-{rounds}", rounds=rounds)))
             for rounds in (2, 3)
         ]
-        room.wait(lambda: all(client.run(name).row.state == "completed" for name in names), "two runs")
+        centre.wait(lambda: all(client.run(name).row.state == "completed" for name in names), "two runs")
     return names
 
 
@@ -94,9 +94,9 @@ def sign_in(page: Page, token: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def cookies(chromium: Browser, room, token):
+def cookies(chromium: Browser, centre, token):
     """The browser storage state of a signed-in user."""
-    context = chromium.new_context(ignore_https_errors=True, base_url=room.client().url)
+    context = chromium.new_context(ignore_https_errors=True, base_url=centre.client().url)
     sign_in(context.new_page(), token)
     kept = context.storage_state()
     context.close()
@@ -104,9 +104,9 @@ def cookies(chromium: Browser, room, token):
 
 
 @pytest.fixture
-def page(chromium: Browser, room, cookies):
+def page(chromium: Browser, centre, cookies):
     """A signed-in page. A script error or a Content Security Policy violation fails the test."""
-    context = chromium.new_context(ignore_https_errors=True, base_url=room.client().url, storage_state=cookies)
+    context = chromium.new_context(ignore_https_errors=True, base_url=centre.client().url, storage_state=cookies)
     shown = context.new_page()
     watched = Watched(shown)
     yield shown
@@ -133,15 +133,15 @@ def wait_for_state(page: Page, state: str) -> None:
     page.locator("h1 .state", has_text=state).wait_for(timeout=240 * SECONDS)
 
 
-def test_the_run_page_updates_live_and_stops_the_run(page, room):
+def test_the_run_page_updates_live_and_stops_the_run(page, centre):
     name = start(page, "watched", 100_000)
     page.evaluate("window.stays = true")
     wait_for_state(page, "running")
     rows = page.locator("#rounds tbody tr", has_text=re.compile("2 of 2 sites(?!,| answered)"))
     rows.first.wait_for(timeout=240 * SECONDS)
-    with room.client() as client:
+    with centre.client() as client:
         done = client.run(name).row.rounds_done
-        room.wait(lambda: client.run(name).row.rounds_done > done, "a round")
+        centre.wait(lambda: client.run(name).row.rounds_done > done, "a round")
         number = client.run(name).row.rounds_done
     page.wait_for_function(
         "number => Number(document.querySelector('#tiles dd').firstChild.textContent) >= number",
@@ -159,13 +159,13 @@ def test_the_run_page_updates_live_and_stops_the_run(page, room):
     assert page.get_by_text(f"fl run resume {name}").count() == 1
 
 
-def test_the_fleets_history_updates_live_in_the_selected_range(page, room, runs):
+def test_the_fleets_history_updates_live_in_the_selected_range(page, centre, runs):
     page.goto("/")
     page.get_by_role("link", name="1h", exact=True).click()
     page.get_by_text("Show as a table").click()
-    with room.client() as client:
+    with centre.client() as client:
         name = client.start_run(config=tomllib.loads(FILE.format(name="history", rounds=2)))
-        room.wait(lambda: client.run(name).row.state == "completed", "the run")
+        centre.wait(lambda: client.run(name).row.state == "completed", "the run")
         rounds = sum(run.rounds_done for run in client.runs())
     page.get_by_text(f"median of {formatting.count(rounds)} rounds").wait_for(timeout=120 * SECONDS)
     page.get_by_text("sites online on average").wait_for(timeout=120 * SECONDS)
@@ -235,8 +235,8 @@ def site_link(page: Page):
     return page.get_by_role("region", name="Table of sites").get_by_role("link", name="site-1")
 
 
-def test_pages_work_without_scripts(chromium, room, token):
-    context = chromium.new_context(ignore_https_errors=True, base_url=room.client().url, java_script_enabled=False)
+def test_pages_work_without_scripts(chromium, centre, token):
+    context = chromium.new_context(ignore_https_errors=True, base_url=centre.client().url, java_script_enabled=False)
     page = context.new_page()
     page.goto("/")
     page.get_by_label("Access token").fill(token)
@@ -251,8 +251,8 @@ def test_pages_work_without_scripts(chromium, room, token):
     context.close()
 
 
-def test_an_expired_session_redirects_to_sign_in_and_back(chromium, room, store):
-    context = chromium.new_context(ignore_https_errors=True, base_url=room.client().url)
+def test_an_expired_session_redirects_to_sign_in_and_back(chromium, centre, store):
+    context = chromium.new_context(ignore_https_errors=True, base_url=centre.client().url)
     page, token = context.new_page(), token_of(store, "vera", "viewer")
 
     def end_session():
@@ -274,8 +274,8 @@ def test_an_expired_session_redirects_to_sign_in_and_back(chromium, room, store)
     context.close()
 
 
-def test_a_run_of_another_project_is_not_found(chromium, room, runs, store):
-    context = chromium.new_context(ignore_https_errors=True, base_url=room.client().url)
+def test_a_run_of_another_project_is_not_found(chromium, centre, runs, store):
+    context = chromium.new_context(ignore_https_errors=True, base_url=centre.client().url)
     page = context.new_page()
     sign_in(page, token_of(store, "paul", "operator", ("hearts",)))
     page.get_by_text("No runs yet").wait_for()
@@ -305,8 +305,8 @@ def test_a_store_outage_is_shown_until_it_ends(page, postgres):
     page.get_by_role("link", name="watched").first.wait_for()
 
 
-def test_a_control_plane_crash_is_shown_until_it_restarts(page, room):
+def test_a_control_plane_crash_is_shown_until_it_restarts(page, centre):
     page.goto("/runs")
-    assert room.kill_part("server.control_plane")
+    assert centre.kill_part("server.control_plane")
     page.get_by_text(re.compile("reconnecting|Retrying")).wait_for(timeout=20 * SECONDS)
     page.locator("#pulse").wait_for(state="hidden", timeout=60 * SECONDS)

@@ -16,7 +16,7 @@ from fl.journal.event_log import load_state
 from fl.system import ports
 from server.settings.gateway import GatewayConfig
 from server.store.backends import VARIABLE
-from tests.support import control_room, gates
+from tests.support import gates, real_centre
 from tests.support.postgres import PostgresServer
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
@@ -47,11 +47,11 @@ def test_a_followed_run_completes_despite_a_hang_a_failover_and_restarts(postgre
     stack.callback(replica.end)
     monkeypatch.setenv(VARIABLE, f"postgresql://fl@127.0.0.1:{postgres.port},127.0.0.1:{replica.port}/{database}")
     health = f"127.0.0.1:{ports.free_port()}"
-    monkeypatch.setattr(control_room, "GatewayConfig", functools.partial(GatewayConfig, health=health))
-    room = control_room.Room(tmp_path)
-    stack.callback(room.end)
-    client = stack.enter_context(room.client())
-    trust = ssl.create_default_context(cafile=room.home.control / "authorities.pem")
+    monkeypatch.setattr(real_centre, "GatewayConfig", functools.partial(GatewayConfig, health=health))
+    centre = real_centre.RealCentre(tmp_path)
+    stack.callback(centre.end)
+    client = stack.enter_context(centre.client())
+    trust = ssl.create_default_context(cafile=centre.home.control / "authorities.pem")
     http = stack.enter_context(httpx.Client(verify=trust, timeout=60, trust_env=False))
 
     def statuses(*urls):
@@ -64,15 +64,15 @@ def test_a_followed_run_completes_despite_a_hang_a_failover_and_restarts(postgre
     gate = gates.gates_of(tmp_path)["site-1"]
     gate.allow(2)
     output = tmp_path / "follower.log"
-    argv = [sys.executable, "-m", "fl.cli", "run", "start", str(tmp_path / "run.toml"), "--home", str(room.home.path)]
+    argv = [sys.executable, "-m", "fl.cli", "run", "start", str(tmp_path / "run.toml"), "--home", str(centre.home.path)]
     with output.open("wb") as log:
         follower = subprocess.Popen(argv, stdout=log, stderr=log, env={**os.environ, "COLUMNS": "4000"})
     stack.callback(follower.wait)
     stack.callback(follower.kill)
-    room.wait(lambda: "round 1:" in output.read_text() or follower.poll() is not None, "the first round")
+    centre.wait(lambda: "round 1:" in output.read_text() or follower.poll() is not None, "the first round")
     assert follower.poll() is None, output.read_text()
-    (journal,) = room.home.runs.iterdir()
-    processes = sorted(room.pids("server", "gateway", "--home"))
+    (journal,) = centre.home.runs.iterdir()
+    processes = sorted(centre.pids("server", "gateway", "--home"))
 
     replica.catch_up(postgres)
     with postgres.frozen():
@@ -82,20 +82,20 @@ def test_a_followed_run_completes_despite_a_hang_a_failover_and_restarts(postgre
         assert rounds < ROUNDS
         replica.promote()  # the old primary stays frozen, as if its node were lost
         gate.allow(ROUNDS // 2)
-        room.wait(lambda: load_state(journal).committed_rounds > rounds, "a round after the failover")
+        centre.wait(lambda: load_state(journal).committed_rounds > rounds, "a round after the failover")
 
         replica.stop()
         assert statuses(*readiness) == {503}
         assert statuses(*liveness) == {200}
         replica.start()
-        room.wait(lambda: statuses(*readiness) == {200}, "readiness after the restart")
-        assert sorted(room.pids("server", "gateway", "--home")) == processes
+        centre.wait(lambda: statuses(*readiness) == {200}, "readiness after the restart")
+        assert sorted(centre.pids("server", "gateway", "--home")) == processes
         gate.allow()
-        room.wait(lambda: follower.poll() is not None, "the run")
+        centre.wait(lambda: follower.poll() is not None, "the run")
         assert follower.returncode == 0, output.read_text()
 
         assert all(f"round {number}: 2 sites" in output.read_text() for number in range(1, ROUNDS + 1))
         assert [entry.state for entry in client.rounds(journal.name)] == ["committed"] * ROUNDS
         assert client.run(journal.name).row.lives == 1
         assert client.verify_audit().holds
-    assert "Traceback" not in room.log.read_text()
+    assert "Traceback" not in centre.log.read_text()

@@ -7,9 +7,9 @@ import pytest
 
 from fl.journal.event_log import load_state
 from fl.secagg.storage import load_ledger
-from tests.e2e.test_control_room import until
+from tests.e2e.test_control_plane import until
 from tests.e2e.test_moved_home import output_of
-from tests.support.control_room import Room
+from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes, renew_certificates
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(1200)]
@@ -25,42 +25,42 @@ RUN = {
 
 
 def test_sites_reconnect_and_the_run_resumes_without_the_site_that_was_revoked_after_the_backup(tmp_path):
-    room, file = Room(tmp_path, sites=4), str(tmp_path / "centre.backup")
-    home = room.home
+    centre, file = RealCentre(tmp_path, sites=4), str(tmp_path / "centre.backup")
+    home = centre.home
 
     def ledger():
         return load_ledger(tmp_path / "site-1" / "secagg" / "ledger.json")
 
     def sites_seen_since(since_s):
-        with room.client() as client:
+        with centre.client() as client:
             return {site for site in SITES if (client.site(site).row.seen_s or 0) > since_s}
 
     try:
-        room.wait(lambda: online_nodes(home) == SITES, "the sites")
-        with room.client() as client:
+        centre.wait(lambda: online_nodes(home) == SITES, "the sites")
+        with centre.client() as client:
             name = client.start_run(config=RUN)
-        until(room, name, lambda run: run.rounds_done >= 1, timeout_s=600)
+        until(centre, name, lambda run: run.rounds_done >= 1, timeout_s=600)
         output_of("server", "backup", file, "--journals", "unfinished", home=home)
-        renew_certificates(room)
+        renew_certificates(centre)
         version = ledger().roster_version
         output_of("site", "revoke", "site-4", home=home)
-        room.wait(lambda: ledger().roster_version > version, "a round with the new roster")
-        room.crash()
+        centre.wait(lambda: ledger().roster_version > version, "a round with the new roster")
+        centre.crash()
         shutil.rmtree(home.path)
 
         restored_s = time.time()
         output_of("server", "restore", file, home=home)
         backed_up = load_state(home.runs / name).committed_rounds
         assert 1 <= backed_up < next(iter(ledger().runs.values())).round
-        room.start()
-        room.wait(lambda: sites_seen_since(restored_s) >= SITES - {"site-4"}, "the reconnection")
+        centre.start()
+        centre.wait(lambda: sites_seen_since(restored_s) >= SITES - {"site-4"}, "the reconnection")
         assert online_nodes(home) == set()
         assert load_state(home.runs / name).committed_rounds == backed_up
 
         output_of("server", "confirm", "--yes", "--revoke", "site-4", home=home)
-        until(room, name, lambda run: run.rounds_done >= backed_up + 3, timeout_s=600)
+        until(centre, name, lambda run: run.rounds_done >= backed_up + 3, timeout_s=600)
         assert set(load_state(home.runs / name).rounds[backed_up + 3].sum.survivors) == SITES - {"site-4"}
         assert online_nodes(home) == SITES - {"site-4"}
         output_of("audit", "verify", home=home)
     finally:
-        room.end()
+        centre.end()

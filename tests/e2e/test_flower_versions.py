@@ -10,7 +10,7 @@ from fl.journal.checkpoint import model_path
 from fl.runfile import RunConfig
 from simulations import simulate
 from tests.support import flower_versions
-from tests.support.control_room import Room
+from tests.support.real_centre import RealCentre
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(1000)]
 
@@ -40,17 +40,17 @@ def model_of(folder):
 
 @pytest.mark.parametrize("at", ["centre", "sites"])
 def test_a_run_across_two_versions_ends_with_the_model_of_its_simulation(tmp_path, other, at):
-    room = Room(tmp_path, pythons=(other, sys.executable) if at == "centre" else (sys.executable, other))
+    centre = RealCentre(tmp_path, pythons=(other, sys.executable) if at == "centre" else (sys.executable, other))
     try:
-        with room.client() as client:
+        with centre.client() as client:
             name = client.start_run(config=RUN)
             # On a busy machine, Flower's task tokens expire before the ServerApp starts, and it is then restarted.
-            room.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run", timeout_s=900)
+            centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run", timeout_s=900)
             assert client.run(name).row.state == "completed", client.run(name)
     finally:
-        room.end()
+        centre.end()
     (tmp_path / "data").mkdir()
     for site in ("site-1", "site-2"):
         (tmp_path / "data" / site).symlink_to(tmp_path / site / "data")
     simulate(RunConfig.from_dict(RUN), tmp_path / "simulated", sites=2, data=tmp_path / "data")
-    assert model_of(room.home.runs / name) == model_of(tmp_path / "simulated")
+    assert model_of(centre.home.runs / name) == model_of(tmp_path / "simulated")

@@ -13,8 +13,8 @@ import pytest
 
 from server.registry import join_tokens
 from server.registry.registrar import Registrar
-from tests.support.control_room import Room
 from tests.support.marked_records import MARKER, OWN_TASK
+from tests.support.real_centre import RealCentre
 from tests.support.up import fl
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
@@ -59,74 +59,74 @@ class Process:
         self.process.wait(60)
 
 
-class JsonRoom(Room):
+class JsonCentre(RealCentre):
     def start(self) -> None:
-        self.centre = Process(self.folder / "centre", "server", "up", "--home", self.home.path)
-        self.up, self.log = self.centre.process, self.centre.stdout
+        self.server = Process(self.folder / "centre", "server", "up", "--home", self.home.path)
+        self.up, self.log = self.server.process, self.server.stdout
         self.wait((self.home.path / "control.json").exists, "the control plane")
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory: pytest.TempPathFactory):
+def centre(tmp_path_factory: pytest.TempPathFactory):
     folder = tmp_path_factory.mktemp("logs")
-    room = JsonRoom(folder, sites=0)
+    centre = JsonCentre(folder, sites=0)
     home = folder / "lyon"
     try:
         (home / "data").mkdir(parents=True)
         (home / "data" / f"{MARKER}.csv").write_text(MARKER)
-        gateways = json.dumps(room.home.config().addresses)
+        gateways = json.dumps(centre.home.config().addresses)
         (home / "site.toml").write_text(
             f'id = "lyon"\ngateways = {gateways}\nthreads = 1\ndata_dir = "{home}/data"\nlongest_backoff_s = 2.0\n'
         )
-        with Registrar(room.home) as registrar:
+        with Registrar(centre.home) as registrar:
             (home / "token").touch(0o600)
             (home / "token").write_text(join_tokens.invite(registrar.enrolment, "lyon").encode())
-        room.site = Process(folder / "site", "site", "run", "--home", home, "--token", f"@{home}/token")
-        room.wait(lambda: room.site.events("are up"), "the site")
-        yield room
+        centre.site = Process(folder / "site", "site", "run", "--home", home, "--token", f"@{home}/token")
+        centre.wait(lambda: centre.site.events("are up"), "the site")
+        yield centre
     finally:
-        if hasattr(room, "site"):
-            room.site.stop()
-        room.end()
-    for process in (room.site, room.centre):
+        if hasattr(centre, "site"):
+            centre.site.stop()
+        centre.end()
+    for process in (centre.site, centre.server):
         assert process.events()
         assert process.stderr.read_text() == ""
         assert MARKER not in process.stdout.read_text()
 
 
-def test_a_failing_task_is_logged_redacted_with_its_run_round_and_site(room, tmp_path):
+def test_a_failing_task_is_logged_redacted_with_its_run_round_and_site(centre, tmp_path):
     (tmp_path / "own.py").write_text(OWN_TASK)
     (tmp_path / "run.toml").write_text('[task]\nname = "own:Own"\nhow = "public"' + RUN)
-    assert fl("run", "start", tmp_path / "run.toml", home=room.home.path).returncode == 1
-    failure = room.wait(lambda: room.site.events("task failed"), "the failure at the site")[0]
-    private_log = room.folder / "lyon" / "runner.log"
+    assert fl("run", "start", tmp_path / "run.toml", home=centre.home.path).returncode == 1
+    failure = centre.wait(lambda: centre.site.events("task failed"), "the failure at the site")[0]
+    private_log = centre.folder / "lyon" / "runner.log"
     assert failure["message"].endswith(f"a record fits nobody (details: {private_log})")
     assert (failure["log.level"], failure["fedfleet.site"]) == ("error", "lyon")
-    assert room.site.events("task started")[0]["fedfleet.run_id"] == failure["fedfleet.run_id"]
+    assert centre.site.events("task started")[0]["fedfleet.run_id"] == failure["fedfleet.run_id"]
     assert MARKER in private_log.read_text()
-    excluded = room.wait(lambda: room.centre.events("lyon excluded"), "the failure at the centre")[0]
+    excluded = centre.wait(lambda: centre.server.events("lyon excluded"), "the failure at the centre")[0]
     for field in ("fedfleet.run_id", "fedfleet.round", "fedfleet.site"):
         assert excluded[field] == failure[field]
-    ended = room.wait(lambda: room.centre.events("the ServerApp failed"), "the run's error")[0]
+    ended = centre.wait(lambda: centre.server.events("the ServerApp failed"), "the run's error")[0]
     assert ended["error.stack_trace"].startswith("Traceback")
-    assert ended["fedfleet.run"] == room.centre.events("was submitted")[0]["fedfleet.run"]
+    assert ended["fedfleet.run"] == centre.server.events("was submitted")[0]["fedfleet.run"]
 
 
-def test_what_a_flower_app_prints_logs_and_raises_stays_in_the_sites_file(room, tmp_path):
+def test_what_a_flower_app_prints_logs_and_raises_stays_in_the_sites_file(centre, tmp_path):
     app = shutil.copytree(MEAN_APP, tmp_path / "app")
     (app / "mean_app" / "client.py").write_text(PRINTS_AND_RAISES)
     server = app / "mean_app" / "server.py"
     server.write_text(server.read_text().replace("_nodes=2", "_nodes=1"))
-    fl("run", "start", "--app", app, home=room.home.path)
-    room.wait(lambda: room.site.events("ValueError: see the site's log"), "the failure at the site")
-    assert f"ERROR edge.runner: {MARKER}" in (room.folder / "lyon" / "runner.log").read_text()
-    assert MARKER not in room.site.stdout.read_text()
+    fl("run", "start", "--app", app, home=centre.home.path)
+    centre.wait(lambda: centre.site.events("ValueError: see the site's log"), "the failure at the site")
+    assert f"ERROR edge.runner: {MARKER}" in (centre.folder / "lyon" / "runner.log").read_text()
+    assert MARKER not in centre.site.stdout.read_text()
 
 
-def test_the_site_logs_a_lost_and_a_restored_connection(room):
-    before = len(room.site.events("connected to"))
+def test_the_site_logs_a_lost_and_a_restored_connection(centre):
+    before = len(centre.site.events("connected to"))
     assert before
-    assert room.kill_part("server\0gateway")
-    room.wait(lambda: len(room.site.events("connected to")) > before, "the new connection")
-    assert room.site.events("was lost")[0]["part"] == "link"
-    assert room.centre.events("gateway was killed by SIGKILL")[0]["log.level"] == "warning"
+    assert centre.kill_part("server\0gateway")
+    centre.wait(lambda: len(centre.site.events("connected to")) > before, "the new connection")
+    assert centre.site.events("was lost")[0]["part"] == "link"
+    assert centre.server.events("gateway was killed by SIGKILL")[0]["log.level"] == "warning"

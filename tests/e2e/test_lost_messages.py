@@ -11,9 +11,9 @@ import pytest
 
 from fl.journal import events
 from fl.journal.event_log import read
-from tests.e2e.test_control_room import model_of, undisturbed
+from tests.e2e.test_control_plane import model_of, undisturbed
 from tests.support import killed_superlink
-from tests.support.control_room import Room
+from tests.support.real_centre import RealCentre
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
 
@@ -42,28 +42,28 @@ def test_no_update_is_lost_when_superlink_is_killed_before_it_responds(tmp_path,
     wish = tmp_path / "wish"
     for name, value in killed_superlink.environment(wish).items():
         monkeypatch.setenv(name, value)
-    config, room = tomllib.loads(RUN_FILE), Room(tmp_path, route="superlink")
+    config, centre = tomllib.loads(RUN_FILE), RealCentre(tmp_path, route="superlink")
     try:
-        with room.client() as client:
-            journal = room.home.runs / client.start_run(config=config)
+        with centre.client() as client:
+            journal = centre.home.runs / client.start_run(config=config)
 
         def committed() -> int:
             return sum(isinstance(entry, events.RoundCommitted) for entry in happened(journal))
 
-        room.wait(committed, "the first round")
+        centre.wait(committed, "the first round")
         for step in DEATHS:
             before = committed()
             killed_superlink.die_after(wish, step)
-            room.wait(lambda: not wish.exists(), f"the crash after {step}", timeout_s=60)
-            room.wait(lambda: committed() > before, "the next round", timeout_s=80)  # noqa: B023, called at once
-        room.wait(lambda: committed() == ROUNDS, "the last round", timeout_s=120)
+            centre.wait(lambda: not wish.exists(), f"the crash after {step}", timeout_s=60)
+            centre.wait(lambda: committed() > before, "the next round", timeout_s=80)  # noqa: B023, called at once
+        centre.wait(lambda: committed() == ROUNDS, "the last round", timeout_s=120)
     finally:
-        room.end()
+        centre.end()
     failed = [entry for entry in happened(journal) if isinstance(entry, events.ReplyFailed)]
     assert failed == []
     assert sum(isinstance(entry, events.UpdateLanded) for entry in happened(journal)) == 2 * ROUNDS
-    assert room.log.read_text().count("superlink was killed by SIGKILL") == len(DEATHS)
-    assert model_of(journal, ROUNDS) == undisturbed(room, config, tmp_path)
+    assert centre.log.read_text().count("superlink was killed by SIGKILL") == len(DEATHS)
+    assert model_of(journal, ROUNDS) == undisturbed(centre, config, tmp_path)
 
 
 def happened(journal):

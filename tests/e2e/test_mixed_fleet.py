@@ -18,9 +18,9 @@ from fl.system import ports
 from fl.system.files import write_atomic
 from fl.system.processes import Group
 from server.local import shards
-from tests.e2e.test_control_room import model_of, undisturbed
+from tests.e2e.test_control_plane import model_of, undisturbed
 from tests.support import gates, old_release
-from tests.support.control_room import Room
+from tests.support.real_centre import RealCentre
 from tests.support.routes import SuperLinkMessages
 from tests.support.up import fl
 
@@ -41,32 +41,32 @@ def released(tmp_path_factory):
 
 
 def test_sites_of_both_routes_and_releases_share_rounds_and_a_revoked_site_drops_out(tmp_path, released):
-    room = Room(tmp_path, sites=0)
+    centre = RealCentre(tmp_path, sites=0)
 
     def run(config):
         folder = tmp_path / f"reference-{len(list(tmp_path.glob('reference-*')))}"
         folder.mkdir()
-        with room.client() as client:
+        with centre.client() as client:
             name = client.start_run(config=config)
-            room.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run")
-            assert client.run(name).row.state == "completed", load_state(room.home.runs / name).ended
-        return model_of(room.home.runs / name, 2), undisturbed(room, config, folder)
+            centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run")
+            assert client.run(name).row.state == "completed", load_state(centre.home.runs / name).ended
+        return model_of(centre.home.runs / name, 2), undisturbed(centre, config, folder)
 
     try:
-        counter = SuperLinkMessages(room.home)
-        room.start_sites({"site-1": {}, "site-2": {"route": "superlink"}, "site-3": {"python": released}})
+        counter = SuperLinkMessages(centre.home)
+        centre.start_sites({"site-1": {}, "site-2": {"route": "superlink"}, "site-3": {"python": released}})
         ours, theirs = run(RUN)
         assert ours == theirs
         ours, theirs = (np.frombuffer(model, np.float32) for model in run({**RUN, "secagg": {"weight_cap": 500}}))
         assert np.abs(ours - theirs).max() < 1e-6  # sites use stochastic rounding before masking
-        with room.home.connect() as control:
+        with centre.home.connect() as control:
             names = {node.node_id: node.name for node in control.nodes()}
         assert {names[node] for node in counter.take()} == {"site-2", "site-3"}
 
-        with room.client() as client:
+        with centre.client() as client:
             name = client.start_run(config={**RUN, "run": {"rounds": 2, "site_state": True}})
-            room.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run with site state")
-        refused = load_state(room.home.runs / name)
+            centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run with site state")
+        refused = load_state(centre.home.runs / name)
         assert "needs a newer release of fedfleet at site-3" in refused.ended.reason
         assert not refused.round(1).opened
 
@@ -76,7 +76,7 @@ def test_sites_of_both_routes_and_releases_share_rounds_and_a_revoked_site_drops
         source = Path(gates.__file__).with_name("unscaled_tasks.py").read_text()
         (code / "unscaled_tasks.py").write_text(source.replace("from fl import", "from fl.tasks.base import"))
         (code / "run.toml").write_text(tomli_w.dumps({**RUN, "task": {"name": "unscaled_tasks:Series"}, "secagg": {}}))
-        done = fl("run", "start", code / "run.toml", home=room.home.path)
+        done = fl("run", "start", code / "run.toml", home=centre.home.path)
         assert done.returncode == 0, done.stderr
         assert "site-3 must run fedfleet 0.3.0" in " ".join((done.stdout + done.stderr).split())
 
@@ -84,10 +84,10 @@ def test_sites_of_both_routes_and_releases_share_rounds_and_a_revoked_site_drops
         gate = gates.gates_of(tmp_path)["site-1"]
         gate.allow(0)
         config = {**RUN, "round": {"min_online": 2, "quorum": 2, "deadline_s": 3600.0, "rejoin_s": 0.0}}
-        journal = gates.start(room.home.path, tmp_path, config)
-        room.wait(lambda: gate.reach(journal, 2), "the second round")
-        assert fl("site", "revoke", "site-1", home=room.home.path).returncode == 0
-        room.wait(lambda: load_state(journal).ended, "the run")
+        journal = gates.start(centre.home.path, tmp_path, config)
+        centre.wait(lambda: gate.reach(journal, 2), "the second round")
+        assert fl("site", "revoke", "site-1", home=centre.home.path).returncode == 0
+        centre.wait(lambda: load_state(journal).ended, "the run")
         state = load_state(journal)
         assert state.status == "completed"
         assert [sorted(state.round(number).landed) for number in (1, 2)] == [
@@ -96,7 +96,7 @@ def test_sites_of_both_routes_and_releases_share_rounds_and_a_revoked_site_drops
         ]
         assert [line.event.site for line in read(journal) if isinstance(line.event, events.ReplyFailed)] == ["site-1"]
     finally:
-        room.end()
+        centre.end()
 
 
 def test_a_current_site_trains_for_a_centre_of_the_earlier_release(tmp_path, released):

@@ -18,9 +18,9 @@ from fl.system.files import write_atomic
 from server.client import Client
 from server.home import Home
 from server.store.backends import VARIABLE
-from tests.e2e.test_control_room import hold, model_of, start_held, undisturbed, until
-from tests.support.control_room import Room
+from tests.e2e.test_control_plane import hold, model_of, start_held, undisturbed, until
 from tests.support.portability import like_macos
+from tests.support.real_centre import RealCentre
 from tests.support.stored_paths import occurrences
 from tests.support.up import FL, fl
 
@@ -80,23 +80,23 @@ def test_a_centre_resumes_after_a_restore_and_after_a_move(tmp_path, monkeypatch
     databases = request.getfixturevalue("postgres") if store == "postgresql" else None
     if databases:
         monkeypatch.setenv(VARIABLE, databases.database())
-    room = Room(tmp_path, sites=3, control={"runs_at_once": 1})
-    first, restored, moved = room.home, Home(tmp_path / "restored"), Home(tmp_path / "moved")
+    centre = RealCentre(tmp_path, sites=3, control={"runs_at_once": 1})
+    first, restored, moved = centre.home, Home(tmp_path / "restored"), Home(tmp_path / "moved")
     try:
-        with room.client() as client:
+        with centre.client() as client:
             hidden = client.start_run(config=HIDDEN)
-        until(room, hidden, lambda run: run.state == "completed", timeout_s=600)
-        with room.client() as client:
-            (made,) = room.wait(client.models, "the model")
+        until(centre, hidden, lambda run: run.state == "completed", timeout_s=600)
+        with centre.client() as client:
+            (made,) = centre.wait(client.models, "the model")
             client.set_alias("production", made.number)
             client.add_user("ada", "viewer", ["*"])
-            trial, gate = start_held(room, TRIAL, tmp_path)
+            trial, gate = start_held(centre, TRIAL, tmp_path)
             later = {"name": "later", "rounds": 1, "initial_model": f"models/{made.number}.safetensors"}
             later = client.start_run(config={**TRIAL, "run": later}, priority=-1)
-        hold(room, trial, gate, 2)
-        until(room, trial, lambda run: run.rounds_done >= 1)
+        hold(centre, trial, gate, 2)
+        until(centre, trial, lambda run: run.rounds_done >= 1)
         output_of("server", "backup", str(tmp_path / "centre.backup"), home=first)
-        room.crash()
+        centre.crash()
         assert "interrupted" in output_of("run", "list", home=first)
         assert "ada" in output_of("user", "list", home=first)
         output_of("audit", "verify", home=first)
@@ -109,17 +109,17 @@ def test_a_centre_resumes_after_a_restore_and_after_a_move(tmp_path, monkeypatch
         assert output_of("run", "log", hidden, home=restored) == logged
         shutil.copytree(first.runs, restored.runs)
         shutil.move(first.path, tmp_path / "gone")
-        room.home = restored
-        room.start()
-        hold(room, trial, gate, 5)
-        room.crash()
+        centre.home = restored
+        centre.start()
+        hold(centre, trial, gate, 5)
+        centre.crash()
         gate.allow()
 
         shutil.move(restored.path, moved.path)
-        room.home = moved
-        room.start()
+        centre.home = moved
+        centre.start()
         for name in (trial, later):
-            until(room, name, lambda run: run.state == "completed", timeout_s=600)
+            until(centre, name, lambda run: run.state == "completed", timeout_s=600)
         output_of("model", "download", "production", str(tmp_path / "production"), home=moved)
         assert file_digest(tmp_path / "production") == made.digest
         assert load_state(moved.runs / later).initialised.digest == made.digest
@@ -132,65 +132,68 @@ def test_a_centre_resumes_after_a_restore_and_after_a_move(tmp_path, monkeypatch
         for receipt in receipts:
             argv = [FL, "secagg", "verify", receipt, "--roster", round_ / "roster.json"]
             subprocess.run([*argv, "--authority", moved.secagg / "authority.pub"], check=True)
-        assert model_of(moved.runs / trial, 8) == undisturbed(room, TRIAL, tmp_path)
+        assert model_of(moved.runs / trial, 8) == undisturbed(centre, TRIAL, tmp_path)
     finally:
-        room.end()
+        centre.end()
 
 
 def test_no_file_has_the_path_of_its_state_directory_so_a_centre_and_its_sites_can_be_moved(tmp_path, monkeypatch):
     monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
     (old := tmp_path / "old").mkdir()
-    room, sites = Room(old, sites=0), {f"site-{number}": {"data_dir": "$STATE_DIR/data"} for number in (1, 2, 3)}
+    centre, sites = (
+        RealCentre(old, sites=0),
+        {f"site-{number}": {"data_dir": "$STATE_DIR/data"} for number in (1, 2, 3)},
+    )
     try:
-        room.start_sites(sites)
-        trained, failed = run_everything(room, tmp_path)
-        room.log.rename(tmp_path / "up.log")  # the test's own copy of the centre's stderr
-        room.log = tmp_path / "up.log"
+        centre.start_sites(sites)
+        trained, failed = run_everything(centre, tmp_path)
+        centre.log.rename(tmp_path / "up.log")  # the test's own copy of the centre's stderr
+        centre.log = tmp_path / "up.log"
         assert occurrences(old, old, skip=TRANSIENT) == []
 
         # Sites are down, so that the evaluations start but get no reply.
         for site in sites:
-            room.sites.stop(site)
-        with room.client() as client:
+            centre.sites.stop(site)
+        with centre.client() as client:
             model = next(model for model in client.models() if model.run == trained)
             measure = {"question": "evaluation", "models": [model.path], "metrics": ["accuracy"]}
             evaluation = client.start_run(config={"task": TRIAL["task"], "measure": measure})
-            shutil.copy(room.home.path / model.path, lost := room.home.models / "lost.safetensors")
+            shutil.copy(centre.home.path / model.path, lost := centre.home.models / "lost.safetensors")
             orphan = client.start_run(config={"task": TRIAL["task"], "measure": {**measure, "models": [str(lost)]}})
         for name in (evaluation, orphan):
-            until(room, name, lambda run: load_state(room.home.runs / run.name).sessions)
-        room.crash()
+            until(centre, name, lambda run: load_state(centre.home.runs / run.name).sessions)
+        centre.crash()
         lost.unlink()
         assert occurrences(old, old, skip=(CONTROL,)) == []
 
-        room.folder = old.rename(tmp_path / "new")
-        room.home = Home(room.folder / "server")
-        assert "the app gave up in $STATE_DIR/runs/" in output_of("run", "log", failed, home=room.home)
-        room.start()
+        centre.folder = old.rename(tmp_path / "new")
+        centre.home = Home(centre.folder / "server")
+        assert "the app gave up in $STATE_DIR/runs/" in output_of("run", "log", failed, home=centre.home)
+        centre.start()
         for site in sites:
-            argv = [str(FL), "site", "run", "--home", str(room.folder / site)]
-            room.sites.start(site, argv, env=os.environ, log=room.folder / site / "site.log")
-        assert finished(room, evaluation).state == "completed"
-        ended = finished(room, orphan)
+            argv = [str(FL), "site", "run", "--home", str(centre.folder / site)]
+            centre.sites.start(site, argv, env=os.environ, log=centre.folder / site / "site.log")
+        assert finished(centre, evaluation).state == "completed"
+        ended = finished(centre, orphan)
         assert ended.state == "failed"
         assert "measure.models: no such file: $STATE_DIR/models/lost.safetensors" in ended.reason
-        lines = output_of("run", "log", orphan, "--timestamps", "--follow", home=room.home).splitlines()
+        lines = output_of("run", "log", orphan, "--timestamps", "--follow", home=centre.home).splitlines()
         assert all(re.match(r"\d{4}-\d\d-\d\dT[\d:.]+Z ", line) for line in lines)
         attempts = "\n".join(lines).split("was resumed ---")
         has_failed = ["no such file: $STATE_DIR/models/lost.safetensors" in attempt for attempt in attempts]
         assert has_failed == [False] * max(1, len(attempts) - 1) + [True]
-        assert occurrences(room.folder, tmp_path, skip=TRANSIENT) == []
+        assert occurrences(centre.folder, tmp_path, skip=TRANSIENT) == []
     finally:
-        room.end()
+        centre.end()
 
 
-def finished(room, name):
-    return until(room, name, lambda run: run.state in ("completed", "failed") and run, timeout_s=600)
+def finished(centre, name):
+    return until(centre, name, lambda run: run.state in ("completed", "failed") and run, timeout_s=600)
 
 
-def run_everything(room, folder):
+def run_everything(centre, folder):
     """Run every kind of run, and return the names of a training run and of a Flower app that failed."""
-    home, one_round = room.home, {**TRIAL, "run": {"name": "first", "rounds": 1}}
+    home, one_round = centre.home, {**TRIAL, "run": {"name": "first", "rounds": 1}}
     (held_out := home.path / "held-out" / "signs.txt").parent.mkdir()
     held_out.write_text("-1\n1\n")
     with home.config_file.open("a") as file:
@@ -206,15 +209,15 @@ def run_everything(room, folder):
     with (broken / "secagg_app" / "server.py").open("a") as file:
         file.write("\nimport os\nraise RuntimeError(f'the app gave up in {os.getcwd()}')\n")
 
-    with room.client() as client:
+    with centre.client() as client:
         client.add_user("bob", "operator", ["default"])
         client.set_permission("bob", "submit-code", is_granted=True)
         write_atomic(folder / "token", client.add_token("bob", "laptop", 1).secret, mode=0o600)
         control = json.loads((home.path / "control.json").read_text())
         ca = home.path / control["ca"]
         trained = client.start_run(config=one_round)
-        assert finished(room, trained).state == "completed"
-        (model,) = room.wait(client.models, "the model")
+        assert finished(centre, trained).state == "completed"
+        (model,) = centre.wait(client.models, "the model")
         client.set_alias("production", model.number)
         warm = {"name": "warm", "rounds": 1, "initial_model": f"models/{model.number}.safetensors"}
         names = [client.start_run(config={**HIDDEN, "run": warm})]
@@ -227,9 +230,9 @@ def run_everything(room, folder):
     for options in (["--home", home.path], ["--server", control["url"], "--token-file", folder / "token", "--ca", ca]):
         names.append(json.loads(subprocess.check_output([*start, *options], env=like_macos()))["run"])
     for name in names:
-        run = finished(room, name)
+        run = finished(centre, name)
         assert run.state == "completed", run.reason
-    assert finished(room, failed).state == "failed"
+    assert finished(centre, failed).state == "failed"
     output_of("model", "evaluate", "production", home=home)
     output_of("server", "backup", str(home.path / "centre.backup"), home=home)
     return trained, failed

@@ -12,7 +12,7 @@ import tomli_w
 
 from edge.policy import SAFE_POLICY
 from fl import Client, cli
-from tests.support.control_room import Room
+from tests.support.real_centre import RealCentre
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
 
@@ -44,27 +44,27 @@ def table(rows, seed):
 
 
 class Federation:
-    def __init__(self, room, capsys):
-        self.room, self._capsys = room, capsys
+    def __init__(self, centre, capsys):
+        self.centre, self._capsys = centre, capsys
 
     def fl(self, *arguments, site=None, fails=False):
         """Run a command at a site or at the centre, and return its output on one line."""
         self._capsys.readouterr()
-        status = cli.run([*map(str, arguments), "--home", str(self.home(site) if site else self.room.home.path)])
+        status = cli.run([*map(str, arguments), "--home", str(self.home(site) if site else self.centre.home.path)])
         output = self._capsys.readouterr()
         assert bool(status) == fails, output
         self.out = output.out
         return " ".join((output.out + output.err).split())
 
     def home(self, site):
-        return self.room.folder / site
+        return self.centre.folder / site
 
     def policy(self, text, sites=SITES):
         for site in sites:
             (self.home(site) / "policy.toml").write_text(text)
 
     def file(self, task=TASK, **tables):
-        path = self.room.folder / "run.toml"
+        path = self.centre.folder / "run.toml"
         path.write_text(tomli_w.dumps({"task": task, "run": {"rounds": 1}, "round": ROUND, **tables}))
         return path
 
@@ -74,18 +74,18 @@ class Federation:
 
     def declare(self, name, *options, sites=SITES, rows=400):
         for number, site in enumerate(sites):
-            folder = self.room.folder / "datasets" / site / name
+            folder = self.centre.folder / "datasets" / site / name
             folder.mkdir(parents=True, exist_ok=True)
             table(rows, number).to_csv(folder / "t.csv", index=False)
             self.fl("site", "dataset", "add", name, folder, *options, site=site)
-        with self.room.client() as client:
+        with self.centre.client() as client:
             offering = lambda: {offer.site for offer in client.datasets() if offer.dataset == name}  # noqa: E731
-            self.room.wait(lambda: offering() == set(sites), f"the offers of {name}")
+            self.centre.wait(lambda: offering() == set(sites), f"the offers of {name}")
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory):
-    running = Room(tmp_path_factory.mktemp("owners"), sites=len(SITES))
+def centre(tmp_path_factory):
+    running = RealCentre(tmp_path_factory.mktemp("owners"), sites=len(SITES))
     with running.client() as client:
         running.wait(lambda: client.fleet().levels.get("good", 0) == len(SITES), "the sites")
     yield running
@@ -93,9 +93,9 @@ def room(tmp_path_factory):
 
 
 @pytest.fixture
-def federation(room, capsys, monkeypatch):
+def federation(centre, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "400")
-    found = Federation(room, capsys)
+    found = Federation(centre, capsys)
     found.policy(SAFE_POLICY)
     return found
 
@@ -121,8 +121,8 @@ def test_a_run_trains_on_its_dataset_and_the_log_says_what_left(federation):
     assert not federation.log("site-3", "--project", "oncology")
 
     federation.fl("site", "log", "--verify", site="site-1")
-    federation.fl("site", "report", "--out", federation.room.folder / "report.html", site="site-1")
-    page = (federation.room.folder / "report.html").read_text()
+    federation.fl("site", "report", "--out", federation.centre.folder / "report.html", site="site-1")
+    page = (federation.centre.folder / "report.html").read_text()
     assert "&lt;b&gt;Risk" in page
     assert "<b>Risk" not in page
 
@@ -132,7 +132,7 @@ def test_a_site_refuses_other_columns_other_files_and_too_few_rows(federation):
     describe = ("data", "describe", "--dataset", "listed")
     assert "crp" in federation.fl(*describe, federation.file(), fails=True)
 
-    staff = federation.room.folder / "staff.csv"
+    staff = federation.centre.folder / "staff.csv"
     table(100, 9).to_csv(staff, index=False)
     task = {**TASK, "columns": ["age"], "scale": {"age": [65, 10]}}
     assert "rows 1,600" in federation.fl(*describe, federation.file({**task, "path": str(staff)}))
@@ -147,13 +147,13 @@ def test_a_data_check_cannot_locate_a_patient_and_the_log_has_its_text(federatio
     federation.declare("icu", "--columns", "age,crp,ill", "--id-column", "pid")
     rows = table(400, 0)
     rows.loc[140, ["age", "crp"]] = 117, 187.3
-    rows.to_csv(federation.room.folder / "datasets/site-1/icu/t.csv", index=False)
+    rows.to_csv(federation.centre.folder / "datasets/site-1/icu/t.csv", index=False)
     file = federation.file({**TASK, "missing_values": {"age": [117], "crp": [187.2, 187.3]}}, secagg={})
     output = federation.fl("data", "check", file, "--dataset", "icu", fails=True)
     (entry,) = [it for it in federation.log("site-1", "--dataset", "icu") if it["request"] == "data check"]
-    federation.fl("site", "report", "--out", federation.room.folder / "icu.html", site="site-1")
+    federation.fl("site", "report", "--out", federation.centre.folder / "icu.html", site="site-1")
     exported = federation.fl("site", "log", "--format", "csv", "--protection", "text", site="site-1")
-    for text in (output, str(entry["texts"]), exported, (federation.room.folder / "icu.html").read_text()):
+    for text in (output, str(entry["texts"]), exported, (federation.centre.folder / "icu.html").read_text()):
         assert "column age is empty in some row" in text
         assert "column crp is empty in some row" in text
         assert "row 141" not in text
@@ -163,36 +163,38 @@ def test_an_owners_reason_reaches_only_the_project_of_the_study(federation):
     federation.policy("version = 2\n[approvals]\nenabled = true\nevery_study = true\n", SITES[:1])
     federation.declare("ward")
     config = {"task": TASK, "run": {"rounds": 1, "dataset": "ward"}, "round": ROUND}
-    with federation.room.client() as client:
+    with federation.centre.client() as client:
         name = client.start_run(config=config, project="sepsis")
-        federation.room.wait(lambda: name in client.site("site-1").pending, "the study", timeout_s=120)
+        federation.centre.wait(lambda: name in client.site("site-1").pending, "the study", timeout_s=120)
         federation.fl("site", "study", "list", "--json", site="site-1")
         (study,) = [it for it in json.loads(federation.out) if it["state"] == "pending"]
         federation.fl("site", "study", "reject", study["id"], "--reason", "a complaint", site="site-1")
-        federation.room.wait(lambda: "a complaint" in str(client.site("site-1").refused), "the refusal", timeout_s=120)
-        home = federation.room.home.path
+        federation.centre.wait(
+            lambda: "a complaint" in str(client.site("site-1").refused), "the refusal", timeout_s=120
+        )
+        home = federation.centre.home.path
         ca = home / json.loads((home / "control.json").read_text())["ca"]
         for project in ("sepsis", "xray"):
             client.add_user(project, "viewer", [project])
             with Client(client.url, client.add_token(project, "test", 1).secret, ca=ca) as viewer:
                 for view in (viewer.site("site-1"), viewer.fleet(), viewer.status()):
                     assert ("a complaint" in str(view)) == (project == "sepsis"), view
-        federation.room.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run")
+        federation.centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run")
 
 
 def test_a_flower_app_cannot_bypass_required_protection(federation):
     federation.policy("version = 2\n[privacy]\nrequired = true\n[secagg]\nrequired = true\n")
     federation.declare("default")
-    with federation.room.client() as client:
+    with federation.centre.client() as client:
         name = client.start_run(
             app=str(EXAMPLES / "flower_app"), app_config={"rounds": 1, "fraction": 1.0}, project="bypass"
         )
-        federation.room.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the app")
+        federation.centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the app")
     entries = [entry for site in SITES for entry in federation.log(site, "--project", "bypass")]
     assert entries
     assert {entry["outcome"] for entry in entries} == {"refused"}
     assert all("custom code could bypass" in entry["refusal"] for entry in entries)
-    federation.room.wait(
+    federation.centre.wait(
         lambda: "could bypass" in federation.fl("site", "status", site="site-1"), "the status", timeout_s=30
     )
 
@@ -201,22 +203,22 @@ def test_a_secure_run_waits_for_the_owners_and_uses_what_they_approved(federatio
     federation.policy(SAFE_POLICY.replace("enabled = false", "enabled = true"), SITES[:2])
     federation.declare("guarded", "--columns", "age,ill", sites=SITES[:2])
     for site in SITES[2:]:
-        folder = federation.room.folder / "datasets" / site / "guarded"
-        shutil.copytree(federation.room.folder / "datasets" / "site-1" / "guarded", folder)
+        folder = federation.centre.folder / "datasets" / site / "guarded"
+        shutil.copytree(federation.centre.folder / "datasets" / "site-1" / "guarded", folder)
         federation.fl("site", "dataset", "add", "guarded", folder, site=site)
-    with federation.room.client() as client:
-        federation.room.wait(lambda: sum(it.dataset == "guarded" for it in client.datasets()) == 4, "the offers")
+    with federation.centre.client() as client:
+        federation.centre.wait(lambda: sum(it.dataset == "guarded" for it in client.datasets()) == 4, "the offers")
         config = {"task": TASK, "run": {"rounds": 1, "dataset": "guarded"}, "round": ROUND, "secagg": {}}
         name = client.start_run(config=config, project="asks")
         waiting = "approval by site-1, site-2"
-        federation.room.wait(lambda: waiting in federation.fl("run", "show", name), "the wait", timeout_s=120)
+        federation.centre.wait(lambda: waiting in federation.fl("run", "show", name), "the wait", timeout_s=120)
         for site in SITES[:2]:
             federation.fl("site", "study", "list", "--json", site=site)
             (study,) = [it for it in json.loads(federation.out) if it["state"] == "pending"]
             assert "crp" in federation.fl("site", "study", "show", study["id"], site=site)
             tomorrow = time.strftime("%Y-%m-%d", time.localtime(time.time() + 86400))
             federation.fl("site", "study", "approve", study["id"], "--until", tomorrow, site=site)
-        federation.room.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run")
+        federation.centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run")
         assert client.run(name).row.state == "completed"
     protections = {entry.get("protection") for entry in federation.log("site-1", "--project", "asks")}
     assert "masked" in protections
@@ -227,7 +229,7 @@ def test_a_restored_copy_of_the_ledger_stops_the_site_until_its_owner_decides(fe
     federation.policy("version = 2\n[privacy]\nrequired = true\nepsilon = 5.0\n")
     federation.declare("cohort", "--population", "cohort")
     run = ("run", "start", federation.file(privacy={"epsilon": 4.0, "mode": "local", "spare_rounds": 0}))
-    secagg, copy = federation.home("site-1") / "secagg", federation.room.folder / "copy"
+    secagg, copy = federation.home("site-1") / "secagg", federation.centre.folder / "copy"
     shutil.copytree(secagg, copy, symlinks=True)
     federation.fl(*run, "--dataset", "cohort")
     assert sum(entry.get("epsilon", 0) for entry in federation.log("site-1", "--dataset", "cohort")) > 3

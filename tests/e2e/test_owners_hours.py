@@ -18,10 +18,10 @@ from fl.journal import events
 from fl.journal.event_log import load_state, read
 from fl.system.files import write_atomic
 from server.views.condition import clock
-from tests.e2e.test_control_room import model_of, undisturbed
+from tests.e2e.test_control_plane import model_of, undisturbed
 from tests.e2e.test_private_run import get
-from tests.support.control_room import Room
 from tests.support.post import SECRET, Webhook, secret_file
+from tests.support.real_centre import RealCentre
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(1200)]
 
@@ -38,69 +38,69 @@ def webhook():
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory, webhook):
+def centre(tmp_path_factory, webhook):
     """A centre with one slot, whose Flower apps cannot be resumed, and which reports a wait after a minute."""
-    room = Room(tmp_path_factory.mktemp("federation"), sites=0, control={"runs_at_once": 1})
+    centre = RealCentre(tmp_path_factory.mktemp("federation"), sites=0, control={"runs_at_once": 1})
     try:
-        room.kill()
-        receiver = {"url": webhook.url, "secret_file": str(secret_file(room.folder, SECRET))}
-        settings = tomllib.loads(room.home.config_file.read_text())
+        centre.kill()
+        receiver = {"url": webhook.url, "secret_file": str(secret_file(centre.folder, SECRET))}
+        settings = tomllib.loads(centre.home.config_file.read_text())
         settings["notify"] = [{"about": ["run.waits", "run.ended"], "run_waits_minutes": 1, "webhook": receiver}]
-        room.home.config_file.write_text(tomli_w.dumps(settings | {"apps": {"replay_limit_gib": 0.0}}))
-        room.start()
-        room.start_sites({site: {} for site in SITES})
-        with room.client() as client:
-            room.wait(lambda: client.fleet().levels.get("good", 0) == 3, "the sites")
-        yield room
+        centre.home.config_file.write_text(tomli_w.dumps(settings | {"apps": {"replay_limit_gib": 0.0}}))
+        centre.start()
+        centre.start_sites({site: {} for site in SITES})
+        with centre.client() as client:
+            centre.wait(lambda: client.fleet().levels.get("good", 0) == 3, "the sites")
+        yield centre
     finally:
-        room.end()
+        centre.end()
 
 
 def in_minutes(minutes: float) -> datetime.datetime:
     return (datetime.datetime.now(datetime.UTC) + datetime.timedelta(minutes=minutes)).replace(second=0, microsecond=0)
 
 
-def set_windows(room: Room, opens: dict[str, datetime.datetime]) -> None:
+def set_windows(centre: RealCentre, opens: dict[str, datetime.datetime]) -> None:
     """Let these sites work for six hours from the given times, and the others always."""
     for site in SITES:
         start = opens.get(site)
         window = start and f'"daily {start:%H:%M}-{start + datetime.timedelta(hours=6):%H:%M} UTC"'
-        write_atomic(room.folder / site / "policy.toml", f"[hours]\nwork = [{window}]\n" if window else "version = 1")
-    gateway = GatewayClient(room.home.socket, 0)
-    room.wait(lambda: gateway.hours().keys() == opens.keys(), "the sites' reports")
+        write_atomic(centre.folder / site / "policy.toml", f"[hours]\nwork = [{window}]\n" if window else "version = 1")
+    gateway = GatewayClient(centre.home.socket, 0)
+    centre.wait(lambda: gateway.hours().keys() == opens.keys(), "the sites' reports")
 
 
-def await_queue(room: Room, expected: dict[str, str]) -> None:
+def await_queue(centre: RealCentre, expected: dict[str, str]) -> None:
     def is_shown() -> bool:
-        with room.client() as client:
+        with centre.client() as client:
             assert not [row.words for row in client.runs() if row.state == "failed"]
             return {entry.row.name: entry.reason for entry in client.status().queue} == expected
 
-    room.wait(is_shown, f"the queue {expected}")
+    centre.wait(is_shown, f"the queue {expected}")
 
 
-def await_completed(room: Room, *names: str) -> None:
-    with room.client() as client:
+def await_completed(centre: RealCentre, *names: str) -> None:
+    with centre.client() as client:
         for name in names:
-            room.wait(lambda name=name: client.run_state(name).state in ("completed", "failed"), name)
+            centre.wait(lambda name=name: client.run_state(name).state in ("completed", "failed"), name)
             row = client.run(name).row
             assert (row.state, row.lives) == ("completed", 1), row.words
 
 
-def test_waiting_runs_of_every_kind_say_so_and_leave_the_slot_to_others(room, webhook, capsys, tmp_path):
+def test_waiting_runs_of_every_kind_say_so_and_leave_the_slot_to_others(centre, webhook, capsys, tmp_path):
     def fl(*arguments: str) -> str:
-        assert cli.run([*arguments, "--home", str(room.home.path)]) == 0, capsys.readouterr()
+        assert cli.run([*arguments, "--home", str(centre.home.path)]) == 0, capsys.readouterr()
         return " ".join(capsys.readouterr().out.split())
 
     def await_waits(opens: datetime.datetime) -> str:
         words = f"waits for the training window of site-1 and site-2 until {clock(opens.timestamp(), time.time())}"
-        await_queue(room, dict.fromkeys(names, words))
+        await_queue(centre, dict.fromkeys(names, words))
         return words
 
-    set_windows(room, dict.fromkeys(SITES[:2], opens := in_minutes(180)))
+    set_windows(centre, dict.fromkeys(SITES[:2], opens := in_minutes(180)))
     for site in SITES[:2]:
         fl("site", "label", site, "hours=night")
-    with room.client() as client:
+    with centre.client() as client:
         names = [
             client.start_run(config={**RUN, "round": {"min_online": 3}}),
             client.start_run(config={**RUN, "round": {"deadline_s": 600.0}, "secagg": {}}),
@@ -108,48 +108,48 @@ def test_waiting_runs_of_every_kind_say_so_and_leave_the_slot_to_others(room, we
             client.start_run(app=str(APP), sites={"hours": "night"}),
         ]
         words = await_waits(opens)
-        room.wait(lambda: not room.pids("flwr-serverapp"), "the exit of the ServerApps")
+        centre.wait(lambda: not centre.pids("flwr-serverapp"), "the exit of the ServerApps")
         assert fl("status").count(words) >= len(names)
         assert not [problem for problem in client.status().troubles if problem.level != "idle"]
-        metrics = get(room, "/metrics")
+        metrics = get(centre, "/metrics")
         assert 'fedfleet_queued_runs{cause="training_window"} 4.0' in metrics
         for name in names:
             assert words in fl("run", "show", name)
             (line,) = (line for line in metrics.splitlines() if "waits_until_seconds{" in line and f'"{name}"' in line)
             assert float(line.split()[-1]) == pytest.approx(opens.timestamp(), abs=2)
-        await_completed(room, client.start_run(config={**RUN, "round": {"sites": ["site-3"], "min_online": 1}}))
+        await_completed(centre, client.start_run(config={**RUN, "round": {"sites": ["site-3"], "min_online": 1}}))
 
-    room.crash()
-    (room.home.path / "control.json").unlink(missing_ok=True)
-    room.start()
-    set_windows(room, dict.fromkeys(SITES[:2], opens := in_minutes(2.5)))
+    centre.crash()
+    (centre.home.path / "control.json").unlink(missing_ok=True)
+    centre.start()
+    set_windows(centre, dict.fromkeys(SITES[:2], opens := in_minutes(2.5)))
     await_waits(opens)
-    await_completed(room, *names)
+    await_completed(centre, *names)
     periods = []
     for name in names:
-        happened = read(room.home.runs / name)
+        happened = read(centre.home.runs / name)
         assert not [it for it in happened if isinstance(it.event, events.ReplyFailed)]
         assert sum(isinstance(it.event, events.RunSuspended) for it in happened) == 1
         resumed = [it.time for it in happened if isinstance(it.event, events.RunStarted)][-1]
         periods.append((resumed, happened[-1].time))
     times = [opens, *(moment for period in sorted(periods) for moment in period)]
     assert times == sorted(times), "one run at a time"
-    assert model_of(room.home.runs / names[0], 2) == undisturbed(room, RUN, tmp_path)
-    assert load_state(room.home.runs / names[3]).resume_disabled
-    room.wait(lambda: len(webhook.heard) >= 5, "the notifications")
+    assert model_of(centre.home.runs / names[0], 2) == undisturbed(centre, RUN, tmp_path)
+    assert load_state(centre.home.runs / names[3]).resume_disabled
+    centre.wait(lambda: len(webhook.heard) >= 5, "the notifications")
     assert not [body for _, body in webhook.heard if b"run.waits" in body]
 
 
-def test_fl_run_start_shows_the_wait_and_completes_when_the_owner_opens_the_window(room, tmp_path):
-    set_windows(room, dict.fromkeys(SITES, in_minutes(180)))
+def test_fl_run_start_shows_the_wait_and_completes_when_the_owner_opens_the_window(centre, tmp_path):
+    set_windows(centre, dict.fromkeys(SITES, in_minutes(180)))
     (tmp_path / "run.toml").write_text(tomli_w.dumps(RUN))
-    argv = [sys.executable, "-m", "fl.cli", "run", "start", str(tmp_path / "run.toml"), "--home", str(room.home.path)]
+    argv = [sys.executable, "-m", "fl.cli", "run", "start", str(tmp_path / "run.toml"), "--home", str(centre.home.path)]
     with (log := tmp_path / "start.log").open("w") as out, subprocess.Popen(argv, stdout=out, stderr=out) as process:
         try:
-            room.wait(lambda: "waits for the training window of" in log.read_text(), "the progress line")
-            room.wait(lambda: not room.pids("flwr-serverapp"), "the exit of the ServerApp")
-            set_windows(room, {})
-            room.wait(lambda: process.poll() is not None, "the run")
+            centre.wait(lambda: "waits for the training window of" in log.read_text(), "the progress line")
+            centre.wait(lambda: not centre.pids("flwr-serverapp"), "the exit of the ServerApp")
+            set_windows(centre, {})
+            centre.wait(lambda: process.poll() is not None, "the run")
         finally:
             process.kill()
     assert (process.returncode, "run completed" in log.read_text()) == (0, True), log.read_text()

@@ -3,7 +3,7 @@
 import pytest
 
 from server.store.tables import Pipeline
-from tests.support.control_room import Room
+from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
@@ -25,42 +25,42 @@ DEFINITION = {
 
 
 @pytest.fixture
-def room(tmp_path):
-    made = Room(tmp_path, sites=3)
+def centre(tmp_path):
+    made = RealCentre(tmp_path, sites=3)
     yield made
     made.end()
 
 
-def test_a_secure_pipeline_catches_up_once_and_promotes_despite_crashes(room):
+def test_a_secure_pipeline_catches_up_once_and_promotes_despite_crashes(centre):
     def history():
-        with room.client() as client:
+        with centre.client() as client:
             return client.executions("digits")
 
     def crash():
-        room.crash()
-        (room.home.path / "control.json").unlink(missing_ok=True)
+        centre.crash()
+        (centre.home.path / "control.json").unlink(missing_ok=True)
 
-    room.wait(lambda: len(online_nodes(room.home)) == 3, "the sites")
-    with room.client() as client:
+    centre.wait(lambda: len(online_nodes(centre.home)) == 3, "the sites")
+    with centre.client() as client:
         client.apply_pipelines({"digits": DEFINITION})
     crash()
-    store = room.home.open_store()
+    store = centre.home.open_store()
     with store.write() as session:  # as if the centre had been down since 2020
         session.get_one(Pipeline, 1).next_s = 1_577_836_800.0
     store.close()
-    room.start()
-    room.wait(lambda: any(len(one.runs) > 1 or one.finished_s for one in history()), "the training")
+    centre.start()
+    centre.wait(lambda: any(len(one.runs) > 1 or one.finished_s for one in history()), "the training")
     crash()
-    room.start()
-    room.wait(lambda: history()[0].finished_s, "the execution")
+    centre.start()
+    centre.wait(lambda: history()[0].finished_s, "the execution")
 
     (execution,) = history()
     assert (execution.state, execution.reason) == ("succeeded", "model 1 was promoted to production")
     assert [run.stage for run in execution.runs] == ["data_check", "train", "gate"]
-    with room.client() as client:
-        assert len(list(room.home.runs.iterdir())) == 3
+    with centre.client() as client:
+        assert len(list(centre.home.runs.iterdir())) == 3
         assert all(client.run(run.run).config["secagg"] for run in execution.runs)
         assert client.model("production").number == 1
         client.trigger_pipeline("digits")
-    room.wait(lambda: history()[0].finished_s, "the second execution")
+    centre.wait(lambda: history()[0].finished_s, "the second execution")
     assert history()[0].state == "skipped", history()[0].reason

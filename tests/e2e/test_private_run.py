@@ -19,28 +19,28 @@ from server.commands import data_client, model_client, run_client
 from server.store import Store
 from server.store.tables import Metric
 from tests.support import gates
-from tests.support.control_room import Room
+from tests.support.real_centre import RealCentre
 from tests.support.up import fl
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory):
-    running = Room(tmp_path_factory.mktemp("private"), sites=4)
+def centre(tmp_path_factory):
+    running = RealCentre(tmp_path_factory.mktemp("private"), sites=4)
     yield running
     running.end()
 
 
-def get(room, path):
-    facts = json.loads((room.home.path / "control.json").read_text())
+def get(centre, path):
+    facts = json.loads((centre.home.path / "control.json").read_text())
     headers = {"Authorization": f"Bearer {facts['token']}"}
-    verify = ssl.create_default_context(cafile=room.home.path / facts["ca"])
+    verify = ssl.create_default_context(cafile=centre.home.path / facts["ca"])
     response = httpx.get(facts["url"] + path, headers=headers, verify=verify, trust_env=False, timeout=60)
     return response.raise_for_status().text
 
 
-def test_training_and_queries_spend_privacy_budget_at_real_sites(room, tmp_path, capsys):
+def test_training_and_queries_spend_privacy_budget_at_real_sites(centre, tmp_path, capsys):
     for mode in ("distributed", "local"):
         config = {
             "run": {"name": mode, "rounds": 2},
@@ -50,22 +50,24 @@ def test_training_and_queries_spend_privacy_budget_at_real_sites(room, tmp_path,
             "privacy": {"epsilon": 4.0, "mode": mode},
             **({"secagg": {}} if mode == "distributed" else {}),
         }
-        gate = gates.gates_of(room.folder)["site-1"]
+        gate = gates.gates_of(centre.folder)["site-1"]
         gate.allow(0)  # /metrics has ε only while the run is active
-        journal = gates.start(room.home.path, tmp_path, config)
+        journal = gates.start(centre.home.path, tmp_path, config)
         name = journal.name
-        room.wait(lambda gate=gate, journal=journal: gate.reach(journal, 2), "the second round")
-        with room.client() as client:
-            room.wait(lambda name=name: re.search(f'metric="epsilon".*{name}', get(room, "/metrics")), "ε in /metrics")
+        centre.wait(lambda gate=gate, journal=journal: gate.reach(journal, 2), "the second round")
+        with centre.client() as client:
+            centre.wait(
+                lambda name=name: re.search(f'metric="epsilon".*{name}', get(centre, "/metrics")), "ε in /metrics"
+            )
             gate.allow()
-            room.wait(lambda name=name, client=client: client.run(name).row.state == "completed", mode)
-        epsilon = load_state(room.home.runs / name).rounds[2].committed.metrics["epsilon"]
+            centre.wait(lambda name=name, client=client: client.run(name).row.state == "completed", mode)
+        epsilon = load_state(centre.home.runs / name).rounds[2].committed.metrics["epsilon"]
         assert 0 < epsilon < 4
-        with Store(room.home.store).read() as session:
+        with Store(centre.home.store).read() as session:
             shown = session.scalars(select(Metric.value).where(Metric.name == "epsilon")).all()
         assert epsilon in shown
-        assert "ε" in get(room, f"/runs/{name}")
-        with room.client() as client:
+        assert "ε" in get(centre, f"/runs/{name}")
+        with centre.client() as client:
             run_client.show(client, name, as_json=False)
             _, found = model_client.evaluate(client, [f"{name}@2"])
             assert found["models"][0]["margins"]["loss"] > 0
@@ -74,13 +76,13 @@ def test_training_and_queries_spend_privacy_budget_at_real_sites(room, tmp_path,
         captured = capsys.readouterr()
         assert "ε ≤ 4 at δ = 1e-5 for each record" in captured.out
         assert "the sites have spent ε ≤ 1 " in captured.err
-    for path in room.folder.glob("site-*/**/" + FILE):
+    for path in centre.folder.glob("site-*/**/" + FILE):
         assert [run.answers for run in Ledger(path).read().runs.values()][-6:] == [2, 1, 1] * 2
-    assert len(list(room.folder.glob("site-*/**/" + FILE))) == 4
+    assert len(list(centre.folder.glob("site-*/**/" + FILE))) == 4
 
 
-def test_real_sites_apply_class_weights_and_report_a_noised_auroc(room):
-    for place, data in enumerate(sorted(room.folder.glob("site-*/data"))):
+def test_real_sites_apply_class_weights_and_report_a_noised_auroc(centre):
+    for place, data in enumerate(sorted(centre.folder.glob("site-*/data"))):
         rows = "".join(f"{row},{int(row >= 3000)}\n" for row in range(place, 4000, 4))
         (data / "t.csv").write_text(f"x,y\n{rows}")
     task = {"name": "tabular", "target": "y", "classes": [0, 1], "columns": ["x"], "scale": {"x": [2000, 1000]}}
@@ -93,17 +95,17 @@ def test_real_sites_apply_class_weights_and_report_a_noised_auroc(room):
         "privacy": {"epsilon": 8.0, "query_epsilon": 8.0},
         "secagg": {},
     }
-    with room.client() as client:
+    with centre.client() as client:
         name = client.start_run(config=config)
-        room.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the weighted run")
+        centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the weighted run")
         assert client.run(name).row.state == "completed"
         _, found = model_client.evaluate(client, [f"{name}@4"])
-    assert load_state(room.home.runs / name).rounds[3].evaluated["sites"].metrics["auroc"] > 0.7
+    assert load_state(centre.home.runs / name).rounds[3].evaluated["sites"].metrics["auroc"] > 0.7
     assert found["models"][0]["metrics"]["auroc"] > 0.8
-    assert "auroc" in get(room, f"/runs/{name}").lower()
+    assert "auroc" in get(centre, f"/runs/{name}").lower()
 
 
-def test_a_flower_app_with_the_privacy_mod_spends_budget_at_real_sites(room, tmp_path):
+def test_a_flower_app_with_the_privacy_mod_spends_budget_at_real_sites(centre, tmp_path):
     app = shutil.copytree(Path(__file__).parents[2] / "examples" / "secagg_app", tmp_path / "app")
     client, server = app / "secagg_app" / "client.py", app / "secagg_app" / "server.py"
     client.write_text(
@@ -113,8 +115,8 @@ def test_a_flower_app_with_the_privacy_mod_spends_budget_at_real_sites(room, tmp
     text = server.read_text().replace('SecAggSection(clip=5.0, metrics=("loss",))', terms)
     text = text.replace("FedAvg(", "FedAvg(min_train_nodes=4, min_available_nodes=4, ")
     server.write_text(f"from fl.flower.privacy import PrivacySection\n{text}")
-    done = fl("run", "start", str(app), "-c", "rounds=2", home=room.home.path)
+    done = fl("run", "start", str(app), "-c", "rounds=2", home=centre.home.path)
     assert "the line has slope" in done.stdout, done.stderr
     assert "'epsilon'" in done.stdout
-    ledgers = [Ledger(path).read() for path in room.folder.glob("site-*/**/" + FILE)]
+    ledgers = [Ledger(path).read() for path in centre.folder.glob("site-*/**/" + FILE)]
     assert [list(ledger.runs.values())[-1].answers for ledger in ledgers] == [2] * 4

@@ -9,7 +9,7 @@ import pytest
 
 from fl import cli
 from fl.flower.wire.leftovers import stored_runs
-from tests.support.control_room import Room
+from tests.support.real_centre import RealCentre
 from tests.support.retention import row_counts
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(1500)]
@@ -35,14 +35,14 @@ MIN_ONLINE = "round = { min_online = 3 }\n"
 
 
 @pytest.fixture
-def room(tmp_path):
-    room = Room(tmp_path, sites=3)
-    yield room
-    room.end()
+def centre(tmp_path):
+    centre = RealCentre(tmp_path, sites=3)
+    yield centre
+    centre.end()
 
 
-def test_deleted_runs_leave_nothing_but_models_that_still_work(room, tmp_path, monkeypatch, capsys):
-    home = room.home
+def test_deleted_runs_leave_nothing_but_models_that_still_work(centre, tmp_path, monkeypatch, capsys):
+    home = centre.home
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FEDFLEET_SERVER_HOME", str(home.path))
 
@@ -65,13 +65,13 @@ def test_deleted_runs_leave_nothing_but_models_that_still_work(room, tmp_path, m
     Path("signs.py").unlink()
     fl(f"run start --app {EXAMPLES / 'flower_app'} --run-config rounds=1")
     fl("model vote 2")
-    with room.client() as client:
+    with centre.client() as client:
         names, cards = [run.name for run in client.runs()], [client.model_card(str(number)) for number in (1, 2, 3)]
         files = [b"".join(client.download(str(number))) for number in (1, 2, 3)]
         checkpoint, before = client.model("1").path, ledgers()
 
         fl(f"run delete {' '.join(names)} --yes")
-        room.wait(
+        centre.wait(
             lambda: not stored_runs(home.superlink_database) and not any(home.run_folders.glob("[0-9]*")), "the purge"
         )
         assert (client.runs(), os.listdir(home.runs), os.listdir(home.superlink / "flower/apps")) == ([], [], [])

@@ -14,7 +14,7 @@ from flwr.common.constant import SUPERLINK_NODE_ID, ErrorCode
 from flwr.server.superlink.linkstate.utils import MESSAGE_UNAVAILABLE_ERROR_REASON
 
 from server.flower import fab
-from tests.support.control_room import Room
+from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.routes import ROUTES, SuperLinkMessages
 
@@ -29,8 +29,8 @@ UNAVAILABLE = {"code": ErrorCode.MESSAGE_UNAVAILABLE, "reason": MESSAGE_UNAVAILA
 @pytest.fixture(scope="module", params=ROUTES)
 def runs(request, tmp_path_factory):
     """The observations of the three runs on one route."""
-    room, folder = (
-        Room(tmp_path_factory.mktemp("contract"), sites=0, route=request.param),
+    centre, folder = (
+        RealCentre(tmp_path_factory.mktemp("contract"), sites=0, route=request.param),
         tmp_path_factory.mktemp("out"),
     )
 
@@ -39,18 +39,18 @@ def runs(request, tmp_path_factory):
 
     try:
         for site in SITES:
-            room.start_site(site, node_config={"ward": f"ward of {site}"}, preload_at="first-task")
-        room.wait(lambda: online_nodes(room.home) == set(SITES), "the sites")
-        counter = SuperLinkMessages(room.home)
-        with room.client() as client, room.home.connect() as control:
+            centre.start_site(site, node_config={"ward": f"ward of {site}"}, preload_at="first-task")
+        centre.wait(lambda: online_nodes(centre.home) == set(SITES), "the sites")
+        counter = SuperLinkMessages(centre.home)
+        with centre.client() as client, centre.home.connect() as control:
             name = client.start_app(APP, config("queued"))
             ids = [control.start_run(fab.from_directory(APP), config(label)) for label in ("bare", "bystander")]
-            room.wait(lambda: all(control.run(run_id).is_finished for run_id in ids), "the runs", timeout_s=800)
-            room.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the queued run")
+            centre.wait(lambda: all(control.run(run_id).is_finished for run_id in ids), "the runs", timeout_s=800)
+            centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the queued run")
             assert client.run(name).row.state == "completed", client.log(name).text
         through_superlink = counter.take()
     finally:
-        room.end()
+        centre.end()
     observed = {label: json.loads((folder / f"{label}.json").read_text()) for label in SITE_OF}
     return types.SimpleNamespace(
         route=request.param, folder=folder, observed=observed, config=config, through_superlink=through_superlink

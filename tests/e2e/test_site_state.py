@@ -16,8 +16,8 @@ from fl.journal.event_log import load_state
 from fl.privacy.ledger import Ledger, ledger_path
 from fl.worker.state_store import ANSWER, run_key
 from tests.support import stateful_task
-from tests.support.control_room import Room
 from tests.support.local_pods import LocalPods
+from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.stateful_task import aggregated_rounds, history_in
 from tests.support.up import FL, fl, processes_of
@@ -37,20 +37,20 @@ def pods(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory, pods):
-    room = Room(tmp_path_factory.mktemp("site-state"), sites=0)
+def centre(tmp_path_factory, pods):
+    centre = RealCentre(tmp_path_factory.mktemp("site-state"), sites=0)
     try:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("KUBECONFIG", str(pods.kubeconfig))
-            settings = {site: {"pods": pods.config_for(room.folder / site)} for site in IN_PODS}
-            room.start_sites({LOCAL: {}, **settings, "site-3": settings["site-3"] | {"route": "superlink"}})
-            room.wait(lambda: online_nodes(room.home) == set(SITES), "the sites")
-            yield room
+            settings = {site: {"pods": pods.config_for(centre.folder / site)} for site in IN_PODS}
+            centre.start_sites({LOCAL: {}, **settings, "site-3": settings["site-3"] | {"route": "superlink"}})
+            centre.wait(lambda: online_nodes(centre.home) == set(SITES), "the sites")
+            yield centre
     finally:
-        room.end()
+        centre.end()
 
 
-def start(room, folder, rounds, spoiled="", **tables):
+def start(centre, folder, rounds, spoiled="", **tables):
     config = {
         "run": {"rounds": rounds, "site_state": True},
         "task": {"name": "stateful_task:History", "network": "linear", "spoiled": spoiled},
@@ -59,25 +59,25 @@ def start(room, folder, rounds, spoiled="", **tables):
     }
     shutil.copy(stateful_task.__file__, folder)
     (folder / "run.toml").write_text(tomli_w.dumps(config))
-    done = fl("run", "start", folder / "run.toml", "--detach", "--json", home=room.home.path)
+    done = fl("run", "start", folder / "run.toml", "--detach", "--json", home=centre.home.path)
     assert done.returncode == 0, done.stderr
     return Path(json.loads(done.stdout)["journal"])
 
 
-def finish(room, journal):
-    room.wait(lambda: load_state(journal).ended, "the run", timeout_s=800)
+def finish(centre, journal):
+    centre.wait(lambda: load_state(journal).ended, "the run", timeout_s=800)
     state = load_state(journal)
     assert state.status == "completed", state.ended
     return state
 
 
-def stored_history(room, site, state):
-    (stored,) = (stored for stored in stored_runs(room.folder / site) if stored.run == state.run_id)
-    assert (room.home.runs / stored.name).is_dir()
+def stored_history(centre, site, state):
+    (stored,) = (stored for stored in stored_runs(centre.folder / site) if stored.run == state.run_id)
+    assert (centre.home.runs / stored.name).is_dir()
     return history_in(stored.versions)
 
 
-def kill(room, home, words=""):
+def kill(centre, home, words=""):
     def pids():
         return {pid for pid, argv in processes_of(home).items() if words in argv}
 
@@ -87,29 +87,29 @@ def kill(room, home, words=""):
         for pid in killed:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
-    room.wait(lambda: (now := pids()) and not now & killed, "the restart")
+    centre.wait(lambda: (now := pids()) and not now & killed, "the restart")
 
 
-def test_restarts_lost_pods_and_a_rejected_update_give_the_model_of_the_simulation(room, pods, tmp_path):
-    site_home, holds = room.folder / LOCAL, (3, 4)
+def test_restarts_lost_pods_and_a_rejected_update_give_the_model_of_the_simulation(centre, pods, tmp_path):
+    site_home, holds = centre.folder / LOCAL, (3, 4)
     for number in holds:
         (site_home / f"hold-{number}").touch()
-    journal = start(room, tmp_path, 5, spoiled="site-2 2", round={"encoding": "bfloat16"})
+    journal = start(centre, tmp_path, 5, spoiled="site-2 2", round={"encoding": "bfloat16"})
     for number in holds:
-        room.wait((site_home / f"reached-{number}").exists, f"round {number}")
-        room.wait(lambda: len(load_state(journal).round(number).landed) == 2, "the other sites")  # noqa: B023
+        centre.wait((site_home / f"reached-{number}").exists, f"round {number}")
+        centre.wait(lambda: len(load_state(journal).round(number).landed) == 2, "the other sites")  # noqa: B023
         if number == 3:
             for name in [name for site in IN_PODS for name in pods.names(site)]:
                 pods.delete(name)
-            kill(room, site_home)
+            kill(centre, site_home)
         else:
-            kill(room, room.home.path, "flwr-serverapp")
+            kill(centre, centre.home.path, "flwr-serverapp")
         (site_home / f"hold-{number}").unlink()
-    state = finish(room, journal)
+    state = finish(centre, journal)
 
     assert state.sessions == 2
     assert [aggregated_rounds(state, site) for site in IN_PODS] == [[1, 3, 4, 5], [1, 2, 3, 4, 5]]
-    assert {site: stored_history(room, site, state) for site in SITES} == {
+    assert {site: stored_history(centre, site, state) for site in SITES} == {
         site: aggregated_rounds(state, site) for site in SITES
     }
     assert not [warning for found in state.data_warnings.values() for warning in found if "missing" in warning]
@@ -118,18 +118,18 @@ def test_restarts_lost_pods_and_a_rejected_update_give_the_model_of_the_simulati
     assert json.loads(proved.stdout)["is_same"]
 
 
-def test_state_and_error_feedback_work_with_secure_aggregation(room, tmp_path):
+def test_state_and_error_feedback_work_with_secure_aggregation(centre, tmp_path):
     secagg = {"profile": "packed16", "clip": 1.0, "weight_cap": 600, "stage_deadline_s": 300.0}
-    state = finish(room, start(room, tmp_path, 3, secagg=secagg, round={"quorum": 3}))
-    assert [stored_history(room, site, state) for site in SITES] == [[1, 2, 3]] * 3
+    state = finish(centre, start(centre, tmp_path, 3, secagg=secagg, round={"quorum": 3}))
+    assert [stored_history(centre, site, state) for site in SITES] == [[1, 2, 3]] * 3
     assert not [warning for found in state.data_warnings.values() for warning in found if "missing" in warning]
 
 
-def test_a_private_answer_is_stored_at_the_site_wherever_its_task_ran(room, tmp_path):
+def test_a_private_answer_is_stored_at_the_site_wherever_its_task_ran(centre, tmp_path):
     tables = {"run": {"rounds": 2}, "task": {"name": "digits", "network": "linear"}, "round": {"quorum": 3}}
-    state = finish(room, start(room, tmp_path, 2, privacy={"epsilon": 8.0, "mode": "local"}, **tables))
+    state = finish(centre, start(centre, tmp_path, 2, privacy={"epsilon": 8.0, "mode": "local"}, **tables))
     for site in SITES:
-        (run,) = Ledger(ledger_path(room.folder / site / "secagg")).read().runs.values()
+        (run,) = Ledger(ledger_path(centre.folder / site / "secagg")).read().runs.values()
         assert run.answers == state.committed_rounds == 2
-        assert (room.folder / site / "site-state" / "_default" / run_key(run.run) / ANSWER).stat().st_size > 4 * 650
-        assert not (room.folder / site / "secagg" / "privacy-answers").exists()
+        assert (centre.folder / site / "site-state" / "_default" / run_key(run.run) / ANSWER).stat().st_size > 4 * 650
+        assert not (centre.folder / site / "secagg" / "privacy-answers").exists()

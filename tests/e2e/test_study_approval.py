@@ -16,7 +16,7 @@ from fl.flower.gateway_client import GatewayClient
 from fl.journal import events
 from fl.journal.event_log import load_state, read
 from fl.system.files import write_atomic
-from tests.support.control_room import Room
+from tests.support.real_centre import RealCentre
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
 
@@ -38,10 +38,10 @@ attempts = 1
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory):
-    room = Room(tmp_path_factory.mktemp("federation"), sites=3)
-    yield room
-    room.end()
+def centre(tmp_path_factory):
+    centre = RealCentre(tmp_path_factory.mktemp("federation"), sites=3)
+    yield centre
+    centre.end()
 
 
 @pytest.fixture
@@ -54,22 +54,22 @@ def fl(capsys):
     return run
 
 
-def set_policies(room, *, every="false", apps=""):
+def set_policies(centre, *, every="false", apps=""):
     for site in SITES:
-        write_atomic(room.folder / site / "policy.toml", POLICY.format(every=every, apps=apps))
-    gateway = GatewayClient(room.home.socket, 0)
-    room.wait(lambda: gateway.with_approvals() == list(SITES), "the sites' reports")
+        write_atomic(centre.folder / site / "policy.toml", POLICY.format(every=every, apps=apps))
+    gateway = GatewayClient(centre.home.socket, 0)
+    centre.wait(lambda: gateway.with_approvals() == list(SITES), "the sites' reports")
 
 
 @pytest.fixture
-def start(room, tmp_path):
+def start(centre, tmp_path):
     """Start ``fl run start`` in the background, and return the process and a function that reads its output."""
     started = []
 
     def run(path):
         log = tmp_path / f"start-{len(started)}.log"
         with log.open("w") as out:
-            argv = [sys.executable, "-m", "fl.cli", "run", "start", str(path), "--home", str(room.home.path)]
+            argv = [sys.executable, "-m", "fl.cli", "run", "start", str(path), "--home", str(centre.home.path)]
             started.append(subprocess.Popen(argv, stdout=out, stderr=out))
         return started[-1], log.read_text
 
@@ -79,76 +79,76 @@ def start(room, tmp_path):
         process.wait()
 
 
-def newest(room):
-    with room.client() as client:
+def newest(centre):
+    with centre.client() as client:
         return next(iter(client.runs()), None)
 
 
-def await_pending(room, names):
+def await_pending(centre, names):
     """Wait until the newest run waits for exactly these sites, and return its name."""
-    room.wait(lambda: (run := newest(room)) and run.words.endswith(f"waiting for approval by {names}"), "the wait")
-    return newest(room).name
+    centre.wait(lambda: (run := newest(centre)) and run.words.endswith(f"waiting for approval by {names}"), "the wait")
+    return newest(centre).name
 
 
-def decide(room, fl, site, *decision):
-    (entry,) = pending(Home(room.folder / site))
-    fl("site", "study", decision[0], entry.id, *decision[1:], "--home", room.folder / site)
+def decide(centre, fl, site, *decision):
+    (entry,) = pending(Home(centre.folder / site))
+    fl("site", "study", decision[0], entry.id, *decision[1:], "--home", centre.folder / site)
 
 
-def test_a_secure_run_waits_for_every_owner_and_starts_after_the_last_approval(room, fl, start, tmp_path):
-    set_policies(room, every="true")
+def test_a_secure_run_waits_for_every_owner_and_starts_after_the_last_approval(centre, fl, start, tmp_path):
+    set_policies(centre, every="true")
     (tmp_path / "run.toml").write_text(RUN)
     process, output = start(tmp_path / "run.toml")
-    name = await_pending(room, "site-1, site-2, site-3")
-    (study,) = json.loads(fl("site", "study", "list", "--json", "--home", room.folder / "site-1"))
+    name = await_pending(centre, "site-1, site-2, site-3")
+    (study,) = json.loads(fl("site", "study", "list", "--json", "--home", centre.folder / "site-1"))
     assert (study["run"], study["purpose"], study["protection"]) == (
         name,
         "Read [bold]digits[/bold]",
         "secure aggregation",
     )
-    decide(room, fl, "site-2", "approve", "--until", "2999-01-01")
-    await_pending(room, "site-1, site-3")
-    for shown in (fl("status", "--home", room.home.path), fl("run", "show", name, "--home", room.home.path)):
+    decide(centre, fl, "site-2", "approve", "--until", "2999-01-01")
+    await_pending(centre, "site-1, site-3")
+    for shown in (fl("status", "--home", centre.home.path), fl("run", "show", name, "--home", centre.home.path)):
         assert "waiting for approval by site-1, site-3" in " ".join(shown.split())
-    room.wait(lambda: "waiting for approval by site-1, site-3" in output(), "the progress line", timeout_s=60.0)
+    centre.wait(lambda: "waiting for approval by site-1, site-3" in output(), "the progress line", timeout_s=60.0)
     for site in ("site-1", "site-3"):
-        decide(room, fl, site, "approve", "--until", "2999-01-01")
-    room.wait(lambda: process.poll() is not None, "the run")
+        decide(centre, fl, site, "approve", "--until", "2999-01-01")
+    centre.wait(lambda: process.poll() is not None, "the run")
     assert process.returncode == 0, output()
-    journal = room.home.runs / name
+    journal = centre.home.runs / name
     assert {(len(it.opened), it.closed.survivors) for it in load_state(journal).rounds.values()} == {(1, SITES)}
     assert not [it for it in read(journal) if isinstance(it.event, events.ReplyFailed)]
 
 
-def test_rejected_code_runs_after_a_trusted_publisher_signs_it(room, fl, start, tmp_path):
+def test_rejected_code_runs_after_a_trusted_publisher_signs_it(centre, fl, start, tmp_path):
     key = json.loads(fl("secagg", "key", tmp_path / "publisher.key", "--json"))["key"]
-    set_policies(room, apps=f'trusted_keys = ["{key}"]')
+    set_policies(centre, apps=f'trusted_keys = ["{key}"]')
     (tmp_path / "mine.py").write_text("from fl.tasks.builtin.digits import Digits\n\nclass Mine(Digits): ...\n")
     (tmp_path / "run.toml").write_text('[run]\nrounds = 1\n[task]\nname = "mine:Mine"\nnetwork = "mlp"\n')
     process, output = start(tmp_path / "run.toml")
-    await_pending(room, "site-1, site-2, site-3")
-    (entry,) = pending(Home(room.folder / "site-1"))
-    assert "class Mine" in fl("site", "study", "show", entry.id, "--home", room.folder / "site-1")
+    await_pending(centre, "site-1, site-2, site-3")
+    (entry,) = pending(Home(centre.folder / "site-1"))
+    assert "class Mine" in fl("site", "study", "show", entry.id, "--home", centre.folder / "site-1")
     for site in SITES:
-        decide(room, fl, site, "reject", "--reason", "have it signed")
-    room.wait(lambda: process.poll() is not None, "the run")
+        decide(centre, fl, site, "reject", "--reason", "have it signed")
+    centre.wait(lambda: process.poll() is not None, "the run")
     assert process.returncode != 0
     assert f"the owner rejected study {entry.id}: have it signed" in output()
 
     fl("task", "sign", tmp_path / "run.toml", "--key", tmp_path / "publisher.key")
     process, output = start(tmp_path / "run.toml")
-    room.wait(lambda: process.poll() is not None, "the signed run")
+    centre.wait(lambda: process.poll() is not None, "the signed run")
     assert process.returncode == 0, output()
     assert "waiting for approval" not in output()
 
 
-def test_a_flower_app_starts_after_the_last_approval(room, fl, start):
-    set_policies(room)
+def test_a_flower_app_starts_after_the_last_approval(centre, fl, start):
+    set_policies(centre)
     process, output = start(ROOT / "tests/e2e/apps/mean")
-    await_pending(room, "site-1, site-2, site-3")
+    await_pending(centre, "site-1, site-2, site-3")
     for site in SITES:
-        decide(room, fl, site, "approve", "--until", "2999-01-01")
-    room.wait(lambda: process.poll() is not None, "the app")
+        decide(centre, fl, site, "approve", "--until", "2999-01-01")
+    centre.wait(lambda: process.poll() is not None, "the app")
     assert process.returncode == 0, output()
     assert "waiting for approval by site-1, site-2, site-3" in output()
     assert "Received 3 results and 0 failures" in output()

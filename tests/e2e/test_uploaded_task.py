@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from fl.journal.event_log import load_state
-from tests.support.control_room import Room
+from tests.support.real_centre import RealCentre
 from tests.support.uploads import needs_confinement
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(900), needs_confinement]
@@ -74,15 +74,15 @@ def test_an_uploaded_task_trains_at_the_sites_and_runs_only_confined_at_the_cent
     (library := tmp_path / "library").mkdir()
     (library / "installed.py").write_text(STRATEGY)
     monkeypatch.setenv("PYTHONPATH", str(library), prepend=os.pathsep)
-    room = Room(tmp_path, sites=3)
+    centre = RealCentre(tmp_path, sites=3)
     try:
-        check(room, tmp_path)
+        check(centre, tmp_path)
     finally:
-        room.end()
+        centre.end()
 
 
-def check(room, folder):
-    home, laptop, imports = room.home, folder / "laptop", folder / "imports.log"
+def check(centre, folder):
+    home, laptop, imports = centre.home, folder / "laptop", folder / "imports.log"
     held_out, foreign = folder / "xray" / "held-out.txt", folder / "sepsis" / "held-out.txt"
     for file in (held_out, foreign):
         file.parent.mkdir()
@@ -116,7 +116,7 @@ def check(room, folder):
 
     result = json.loads(fl("model", "evaluate", "1", "--json"))  # by the local operator
     assert (result["rows"], result["models"][0]["metrics"]["accuracy"]) == (120, 1.0)
-    with room.client() as client:
+    with centre.client() as client:
         assert {run.project for run in client.runs()} == {"xray"}
 
     (laptop / "private.toml").write_text(f'{PRIVATE_RUN}task = {{ name = "{MODULE}:Signs" }}')

@@ -13,23 +13,25 @@ import pandas as pd
 import pytest
 
 from fl.errors import ConfigError
-from tests.support import interfaces, rooms
+from tests.support import control_planes, interfaces
 from tests.support.workbooks import write_workbook
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated since fedfleet:DeprecationWarning")
 
 
 @pytest.fixture
-def room(tmp_path):
-    room = rooms.open_room(tmp_path)
-    yield room
-    room.store.close()
+def control_plane(tmp_path):
+    control_plane = control_planes.create(tmp_path)
+    yield control_plane
+    control_plane.store.close()
 
 
-def test_every_released_member_and_signature_is_supported(room):
+def test_every_released_member_and_signature_is_supported(control_plane):
     """If this fails, add a line to fl/deprecated.txt."""
     record = interfaces.read(interfaces.RECORD.read_text())
-    broken = [line for head, entries in record.items() for line in interfaces.broken(head, entries, [room.actions])]
+    broken = [
+        line for head, entries in record.items() for line in interfaces.broken(head, entries, [control_plane.actions])
+    ]
     assert not broken, "\n".join(broken)
 
 
@@ -200,11 +202,11 @@ def test_a_runner_config_gives_a_command_unless_its_policy_would_be_ignored(tmp_
         old.command(old.RunnerConfig(**usual, policy=tmp_path / "other.toml"))
 
 
-def test_the_model_views_find_the_state_directory(room):
+def test_the_model_views_find_the_state_directory(control_plane):
     views = resolve_name("server.views.models:")
-    rooms.fill(room.store, room.folder)
-    with room.store.read() as session:
-        expected = views.models(session, room.actions.home).items
+    control_planes.fill(control_plane.store, control_plane.folder)
+    with control_plane.store.read() as session:
+        expected = views.models(session, control_plane.actions.home).items
         assert views.models(session, limit=50).items == expected
         assert views.model(session, str(expected[0].number)) == expected[0]
 

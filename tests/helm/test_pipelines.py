@@ -13,8 +13,8 @@ import yaml
 
 from tests.support import charts
 from tests.support.charts import NEWEST, ROOT, manifests, of_kind, only, refusal
-from tests.support.control_room import Room
 from tests.support.post import Certificate
+from tests.support.real_centre import RealCentre
 
 EXAMPLE = ROOT / "examples" / "gitops"
 WEEKLY = 'schedule = "0 20 * * FRI"\n[run]\nrun = { rounds = 2 }\ntask = { name = "digits" }\n'
@@ -97,9 +97,9 @@ def test_the_argo_cd_and_flux_examples_use_the_same_chart_and_values():
 class Hook:
     """The hook's container as a local process, with its volumes as directories."""
 
-    def __init__(self, directory, room):
-        self.directory, self.room = directory, room
-        self.port = json.loads((room.home.path / "control.json").read_text())["port"]
+    def __init__(self, directory, centre):
+        self.directory, self.centre = directory, centre
+        self.port = json.loads((centre.home.path / "control.json").read_text())["port"]
         self.secret = directory / "etc" / "access"
         for path in (self.secret, directory / "run"):
             path.mkdir(parents=True)
@@ -132,12 +132,12 @@ class Hook:
         return process.returncode, log
 
     def create_secret(self, commands):
-        script = KUBECTL + commands.replace("/var/lib/fedfleet/server", str(self.room.home.path))
-        env = {**self.env, "SECRET": str(self.secret), "FEDFLEET_SERVER_HOME": str(self.room.home.path)}
+        script = KUBECTL + commands.replace("/var/lib/fedfleet/server", str(self.centre.home.path))
+        env = {**self.env, "SECRET": str(self.secret), "FEDFLEET_SERVER_HOME": str(self.centre.home.path)}
         subprocess.run(["bash", "-euc", script], env=env, check=True, timeout=120)
 
     def applied(self):
-        with self.room.client() as client:
+        with self.centre.client() as client:
             return {row.name: (row.generation, row.author, row.source) for row in client.pipelines()}
 
     def _mount(self, files):
@@ -154,9 +154,9 @@ class Hook:
 @pytest.mark.federation
 @pytest.mark.timeout(600)
 def test_the_hook_waits_for_its_secret_then_applies_refuses_and_prunes_pipelines(tmp_path):
-    room = Room(tmp_path, sites=0)
+    centre = RealCentre(tmp_path, sites=0)
     try:
-        hook, example = Hook(tmp_path / "pod", room), ("--values", str(EXAMPLE / "values.yaml"))
+        hook, example = Hook(tmp_path / "pod", centre), ("--values", str(EXAMPLE / "values.yaml"))
         status, log = hook.run(timeoutS=1)
         assert (status, log.splitlines()[-1]) == (1, "fl: error: timed out after 1 s waiting for the Secret gitops")
 
@@ -185,4 +185,4 @@ def test_the_hook_waits_for_its_secret_then_applies_refuses_and_prunes_pipelines
         status, log = hook.run()
         assert (status, hook.applied()) == (0, {}), log
     finally:
-        room.end()
+        centre.end()

@@ -6,7 +6,7 @@ from sqlalchemy import select
 
 from server.store import pipelines
 from server.store.tables import Run, StageRun
-from tests.support import rooms
+from tests.support import control_planes
 
 TRAINING = {
     "run": {"task": {"name": "digits"}},
@@ -18,15 +18,15 @@ TRAINING = {
 }
 
 
-def apply(room, name="sepsis", project="default", **changes):
+def apply(control_plane, name="sepsis", project="default", **changes):
     definition = {key: value for key, value in (TRAINING | changes).items() if value is not None}
-    room.actions.pipelines.apply(rooms.OPERATOR, project, {name: definition})
+    control_plane.actions.pipelines.apply(control_planes.OPERATOR, project, {name: definition})
 
 
-def execute(room, state, name="sepsis", project="default", *, reason="", accuracy=None, run=None, **columns):
+def execute(control_plane, state, name="sepsis", project="default", *, reason="", accuracy=None, run=None, **columns):
     """Trigger a pipeline, and move its execution to a state without running it. ``run`` is its training run."""
-    row, _ = room.actions.pipelines.trigger(rooms.OPERATOR, name, project=project)
-    with room.store.write() as session:
+    row, _ = control_plane.actions.pipelines.trigger(control_planes.OPERATOR, name, project=project)
+    with control_plane.store.write() as session:
         execution = pipelines.execution_in_state(session, pipelines.find(session, project, name), "running")
         if accuracy is not None:
             verdict = {"where": "sites", "metric": "accuracy", "wanted": "at least 0.9", "words": f"{accuracy:.4f}"}

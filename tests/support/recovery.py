@@ -19,13 +19,13 @@ with Home(pathlib.Path(sys.argv[1])).open_store().write() as session:
 """Backdates the recorded certificates, so that the gateway asks each site to renew when it next connects or reports."""
 
 
-def renew_certificates(room):
-    """Make all sites of a ``Room`` renew their certificates, and wait until they have."""
-    before = {path: path.read_bytes() for path in room.folder.glob("site-*/certificates/chain.pem")}
+def renew_certificates(centre):
+    """Make all sites of a ``RealCentre`` renew their certificates, and wait until they have."""
+    before = {path: path.read_bytes() for path in centre.folder.glob("site-*/certificates/chain.pem")}
     assert before
-    subprocess.run([sys.executable, "-c", MAKE_RENEWALS_DUE, room.home.path], check=True)
-    assert room.kill_part("server\0gateway\0")  # sites reconnect in seconds, but report only once a minute
-    room.wait(lambda: all(path.read_bytes() != chain for path, chain in before.items()), "the renewals")
+    subprocess.run([sys.executable, "-c", MAKE_RENEWALS_DUE, centre.home.path], check=True)
+    assert centre.kill_part("server\0gateway\0")  # sites reconnect in seconds, but report only once a minute
+    centre.wait(lambda: all(path.read_bytes() != chain for path, chain in before.items()), "the renewals")
 
 
 def online_nodes(home):

@@ -17,7 +17,7 @@ from server.actions import Actions
 from server.registry import releases as registry
 from server.scheduler.rollouts import Rollouts
 from server.store.tables import Alias, Audit, Model, Site
-from tests.support import rooms
+from tests.support import control_planes
 
 KEY = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
 LABELS = {"berlin": {"region": "north"}, "oslo": {"region": "north"}, "lyon": {"region": "south"}}
@@ -28,13 +28,13 @@ class Fleet:
     """Three sites that allow ``production``, which is model 1 of three. Berlin and Oslo are in the north."""
 
     def __init__(self, folder):
-        self.room = rooms.open_room(folder, access={"writes_per_minute": 1e6})
-        self.store, self.home, self.now_s = self.room.store, self.room.actions.home, time.time()
-        self.registry = self.room.actions.registrar.registry
+        self.control_plane = control_planes.create(folder, access={"writes_per_minute": 1e6})
+        self.store, self.home, self.now_s = self.control_plane.store, self.control_plane.actions.home, time.time()
+        self.registry = self.control_plane.actions.registrar.registry
         self.registry.now = self.now
-        self.actions = Actions(self.room.actions.registrar, self.room.live, now=self.now)
+        self.actions = Actions(self.control_plane.actions.registrar, self.control_plane.live, now=self.now)
         with self.store.write() as session:
-            session.add(rooms.a_run(state="completed"))
+            session.add(control_planes.a_run(state="completed"))
             session.flush()
             facts = {"run": 1, "size_bytes": 1, "parameters": 1, "schema_digest": "", "created_s": 1}
             session.add_all(Model(round=number, digest=f"model-{number}", **facts) for number in (1, 2, 3))
@@ -51,7 +51,7 @@ class Fleet:
 
     def enrol(self, site, labels=None, *, serving=True):
         with self.store.write() as session:
-            session.add(rooms.a_site(site, labels=json.dumps(labels or {})))
+            session.add(control_planes.a_site(site, labels=json.dumps(labels or {})))
         if serving:
             self.report(site)
 
@@ -73,14 +73,14 @@ class Fleet:
     def signed(self, content, **fields):
         """Upload an artifact, and sign it as the next release."""
         digest = hashlib.sha256(content).hexdigest()
-        self.actions.releases.upload(rooms.OPERATOR, "production", "default", digest, [content])
+        self.actions.releases.upload(control_planes.OPERATOR, "production", "default", digest, [content])
         release = Release(alias="production", number=self.serving().next_number, digest=digest, size_bytes=len(content))
         return signing.sign(dataclasses.replace(release, **fields), KEY)
 
     def release(self, model=1, **plan):
         self.promote(model)
         signed = self.signed(f"artifact {self.serving().next_number}".encode())
-        return self.actions.releases.create(rooms.OPERATOR, signed, model, **plan)
+        return self.actions.releases.create(control_planes.OPERATOR, signed, model, **plan)
 
     def roll_out(self, model=1):
         """Release a model, and complete its rollout."""

@@ -22,7 +22,7 @@ from server.scheduler import recover
 from server.settings.retention import RetentionConfig
 from server.store import audit
 from server.store.tables import Counter, Model, Run, Site, Use
-from tests.support import journals, rooms
+from tests.support import control_planes, journals
 from tests.support.superlink_state import state_in
 
 DAY_S = 86_400.0
@@ -70,12 +70,12 @@ class Centre:
     """An in-process control plane with one site and the retention worker."""
 
     def __init__(self, folder, template):
-        self.room = rooms.open_room(folder, access={"writes_per_minute": 1e6})
-        web.install(self.room.app)
-        self.store, self.home, self.template = self.room.store, self.room.actions.home, template
+        self.control_plane = control_planes.create(folder, access={"writes_per_minute": 1e6})
+        web.install(self.control_plane.app)
+        self.store, self.home, self.template = self.control_plane.store, self.control_plane.actions.home, template
         self.now_s, self._random = time.time(), random.Random(1)
-        self.actions = Actions(self.room.actions.registrar, self.room.live, now=lambda: self.now_s)
-        self.worker = RetentionWorker(self.store, self.home, self.room.live, now=lambda: self.now_s)
+        self.actions = Actions(self.control_plane.actions.registrar, self.control_plane.live, now=lambda: self.now_s)
+        self.worker = RetentionWorker(self.store, self.home, self.control_plane.live, now=lambda: self.now_s)
         self.home.superlink.mkdir(exist_ok=True)
         with contextlib.closing(sqlite3.connect(template.database)) as source, self._superlink() as db:
             source.backup(db)
@@ -87,7 +87,7 @@ class Centre:
                     self._rows[table] = rows
                     db.execute(f'DELETE FROM "{table}"')
         with self.store.write() as session:
-            session.add(rooms.a_site("north"))
+            session.add(control_planes.a_site("north"))
 
     def set_policy(self, **keys):
         self.home.write_config(dataclasses.replace(self.home.config(), retention=RetentionConfig(**keys)))
@@ -105,7 +105,9 @@ class Centre:
             for key, value in {"config": json.dumps(config), "flower_run": str(flower_run), **times, **columns}.items():
                 setattr(run, key, value)
             for action in ("run.start", "run.complete"):
-                audit.append(session, rooms.OPERATOR, action, name, before={"state": "a"}, after={"state": "b"})
+                audit.append(
+                    session, control_planes.OPERATOR, action, name, before={"state": "a"}, after={"state": "b"}
+                )
             session.add(Use(run=run.number, from_s=self.now_s - 60, to_s=self.now_s, sites=3))
             session.execute(update(Model).where(Model.run == run.number).values(created_s=self.now_s))
             return session.scalar(select(Model.number).where(Model.run == run.number))
@@ -134,7 +136,7 @@ class Centre:
         self.now_s += DAY_S
         model = self.add_run(f"{time.strftime('%Y%m%d-000000', time.gmtime(self.now_s))}-daily")
         if day % 30 == 0:
-            self.actions.models.set_alias(rooms.OPERATOR, "production", model)
+            self.actions.models.set_alias(control_planes.OPERATOR, "production", model)
         for task in (self.worker.find_copies, self.worker.apply_policy, self.worker.expire_uses):
             task()
         self.worker.complete_deletions()

@@ -12,7 +12,7 @@ from fl.report.breakdown import MAX_SITES, Breakdown, SiteRow
 from fl.workflows.analytics import RESULT
 from server.scheduler import model_cards
 from server.store.tables import Metric, Model, RoundReply, Run, Site
-from tests.support import rooms
+from tests.support import control_planes
 
 EVALUATION, VOTE = "20261126-evaluate-2", "20261126-vote-2"
 LETTERS = {"landed": "a", "failed": "f", "late": "l", "missing": "s", "asked": "w"}
@@ -69,7 +69,7 @@ def _add_query(session, home, name, result, now_s):
         facts = {"question": result["question"], "survivors": tuple(result["sites"]), "num_examples": 0, "agreed": {}}
         journal.append(events.Measured(digest=hashlib.sha256(data).hexdigest(), **facts))
     facts = {"state": "completed", "rounds_wanted": 0, "rounds_done": 0, "finished_s": now_s - 90}
-    run = rooms.a_run(name, now_s=now_s, title=name[9:], config=json.dumps(config), **facts)
+    run = control_planes.a_run(name, now_s=now_s, title=name[9:], config=json.dumps(config), **facts)
     session.add(run)
     session.flush()
     model_cards.record(session, run, home.runs / name)

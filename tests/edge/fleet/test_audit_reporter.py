@@ -18,7 +18,7 @@ from server.client import Client
 from server.commands import run_client, run_list
 from server.store import audit
 from server.store.tables import Round, Run
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.fleet import made
 from tests.support.fleet.fake_centre import FakeCentre
 
@@ -27,7 +27,7 @@ class Transport(httpx.BaseTransport):
     """Hands requests to an app in this process."""
 
     def __init__(self, app):
-        self._client = rooms.TestClient(app, base_url="https://fl.example.org")
+        self._client = control_planes.TestClient(app, base_url="https://fl.example.org")
 
     def handle_request(self, request):
         answer = self._client.request(request.method, str(request.url), headers=request.headers, content=request.read())
@@ -35,28 +35,28 @@ class Transport(httpx.BaseTransport):
 
 
 @pytest.fixture
-def room(tmp_path):
-    made_room = rooms.open_room(tmp_path / "centre")
-    yield made_room
-    made_room.store.close()
+def control_plane(tmp_path):
+    made = control_planes.create(tmp_path / "centre")
+    yield made
+    made.store.close()
 
 
 @pytest.fixture
-def section(room, tmp_path):
+def section(control_plane, tmp_path):
     """``centre`` of a fleet file, for a user with a role."""
 
     def section(role="operator", projects=("*",)):
-        room.users.add_user(rooms.OPERATOR, "ada", role, projects)
+        control_plane.users.add_user(control_planes.OPERATOR, "ada", role, projects)
         file = tmp_path / "token"
         file.touch(mode=0o600)
-        file.write_text(room.users.add_token(rooms.OPERATOR, "ada").secret)
+        file.write_text(control_plane.users.add_token(control_planes.OPERATOR, "ada").secret)
         return CentreSection(room="https://fl.example.org", token_file=file)
 
     return section
 
 
-def rows(room):
-    with room.store.read() as session:
+def rows(control_plane):
+    with control_plane.store.read() as session:
         audit.verify(audit.rows(session))
         found = [row for row in audit.rows(session) if row.action.startswith("fleet.")]
         return [(row.action, row.subject, row.who, row.via, json.loads(row.after)) for row in found]
@@ -69,10 +69,10 @@ def session(tmp_path):
 
 
 def test_a_rollout_and_its_rollback_are_audited_with_the_user_and_each_wave(
-    room, section, session, tmp_path, monkeypatch
+    control_plane, section, session, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(machine, "POLL_S", 0.01)
-    config, transport = section(), Transport(room.app)
+    config, transport = section(), Transport(control_plane.app)
     monkeypatch.setattr(
         "edge.fleet.audit_reporter.AuditReporter", lambda _, say: AuditReporter(config, say, transport=transport)
     )
@@ -80,7 +80,7 @@ def test_a_rollout_and_its_rollback_are_audited_with_the_user_and_each_wave(
     monkeypatch.setattr(commands, "open_session", lambda *_: session)
     commands.apply(tmp_path / "fleet.yaml", as_json=True)
     commands.rollback(tmp_path / "fleet.yaml", as_json=True)
-    told = rows(room)
+    told = rows(control_plane)
     assert {entry[1:4] for entry in told} == {(f"test/{session.store.load().id}", "ada", "api")}
     assert [(action, after.get("wave"), after["status"], after["sites"]) for action, _, _, _, after in told] == [
         ("fleet.begin", None, "running", {"waiting": 3}),
@@ -92,9 +92,9 @@ def test_a_rollout_and_its_rollback_are_audited_with_the_user_and_each_wave(
     assert {after["version"] for *_, after in told} == {"0.3.1"}
 
 
-def test_a_rollout_finds_the_open_rounds_of_a_control_plane(room, capsys, tmp_path, monkeypatch):
-    rooms.fill(room.store, tmp_path)
-    client = Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=Transport(room.app))
+def test_a_rollout_finds_the_open_rounds_of_a_control_plane(control_plane, capsys, tmp_path, monkeypatch):
+    control_planes.fill(control_plane.store, tmp_path)
+    client = Client("https://fl.example.org", control_planes.LOCAL_TOKEN, transport=Transport(control_plane.app))
 
     def ask(_, words, **options):
         capsys.readouterr()
@@ -105,7 +105,7 @@ def test_a_rollout_finds_the_open_rounds_of_a_control_plane(room, capsys, tmp_pa
         return json.loads(capsys.readouterr().out)
 
     monkeypatch.setattr(CentreCommand, "_run", ask)
-    with room.store.read() as session:
+    with control_plane.store.read() as session:
         open_rounds = session.execute(
             select(Run.name, Round.number)
             .join(Round, Round.run == Run.number)
@@ -116,16 +116,18 @@ def test_a_rollout_finds_the_open_rounds_of_a_control_plane(room, capsys, tmp_pa
 
 
 @pytest.mark.parametrize(("role", "projects"), [("viewer", ("*",)), ("operator", ("radiology",))])
-def test_a_user_without_permission_records_nothing_and_gets_one_warning(room, section, session, role, projects):
+def test_a_user_without_permission_records_nothing_and_gets_one_warning(
+    control_plane, section, session, role, projects
+):
     said = []
-    teller = AuditReporter(section(role, projects), said.append, transport=Transport(room.app))
+    teller = AuditReporter(section(role, projects), said.append, transport=Transport(control_plane.app))
     state = begin(session.fleet, session.wanted, force=True)
     teller.report(state, "begin")
     teller.report(state, "end")
     teller.close()
     assert len(said) == 1
     assert said[0].startswith("could not record this rollout in the control plane's audit log: ")
-    assert rows(room) == []
+    assert rows(control_plane) == []
 
 
 def test_an_offline_control_plane_blocks_no_rollout_and_the_token_is_not_printed(section, session):
@@ -141,7 +143,7 @@ def test_an_offline_control_plane_blocks_no_rollout_and_the_token_is_not_printed
     assert said == ["could not record this rollout in the control plane's audit log: connection refused"]
 
 
-def test_nothing_is_reported_without_room_and_a_token_readable_by_others_is_refused(section, session):
+def test_nothing_is_reported_without_a_control_plane_and_a_token_readable_by_others_is_refused(section, session):
     AuditReporter(CentreSection(), console.say).report(begin(session.fleet, session.wanted, force=True), "begin")
     config = section()
     config.token_file.chmod(0o644)

@@ -23,7 +23,7 @@ from fl.serving.release import Assignment
 from fl.system import ports
 from server.gateway import releases as gateway_releases
 from server.registry import releases as registry
-from tests.support import releases, rooms
+from tests.support import control_planes, releases
 from tests.support.centre import channel
 from tests.support.link.fleet_centre import FleetCentre
 from tests.support.link.killed_link import KILL_POINTS
@@ -89,7 +89,7 @@ def test_a_release_is_served_and_a_withdrawal_restores_the_previous_one(it):
         assert (it.answering(), served.previous, served.requests) == (2, 1, None)
         assert (it.models / "production/2/model.onnx").read_bytes() == file.read_bytes()
         assert it.status.centre.limits.usage.today().down_bytes >= file.stat().st_size
-        it.fleet.actions.releases.withdraw(rooms.OPERATOR, "production", "default", 2)
+        it.fleet.actions.releases.withdraw(control_planes.OPERATOR, "production", "default", 2)
         assert (await it.reaches(2, "withdrawn")).active == 1
         await until(lambda: it.answering() == 1)
         assert it.requests == [0]
@@ -102,7 +102,7 @@ def test_a_withdrawal_applies_while_the_policy_is_invalid_but_a_release_waits(it
         it.release()
         await it.reaches(2, "active")
         it.allow("typo = 1")
-        it.fleet.actions.releases.withdraw(rooms.OPERATOR, "production", "default", 2)
+        it.fleet.actions.releases.withdraw(control_planes.OPERATOR, "production", "default", 2)
         await until(lambda: it.answering() == 1)
         it.release()
         await settle(it)

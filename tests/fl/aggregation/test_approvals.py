@@ -12,7 +12,7 @@ from fl.journal.event_log import Journal, read
 from fl.protocol.port import Failure, Reply
 from fl.workflows.training import Engine
 from server.views.health import status
-from tests.support import members, rooms
+from tests.support import control_planes, members
 from tests.support.approvals import a_home, a_request, ask
 from tests.support.ingest import take_all
 from tests.support.rounds.hospitals import TASK, answer, write_tables
@@ -258,8 +258,8 @@ def test_a_revocation_during_a_run_fails_it_with_the_reason(tmp_path):
 def test_the_status_names_the_owners_that_a_run_waits_for(tmp_path):
     sites, centre, shown = Federation(tmp_path, TRAINING), members.make_store(tmp_path / "store.db"), []
     with centre.write() as session:
-        session.add(rooms.a_run("run", rounds_done=0, changed_s=sites.now_s))
-        session.add_all(rooms.a_site(site, seen_s=sites.now_s + HOUR_S) for site in SITES)
+        session.add(control_planes.a_run("run", rounds_done=0, changed_s=sites.now_s))
+        session.add_all(control_planes.a_site(site, seen_s=sites.now_s + HOUR_S) for site in SITES)
     for number, site in enumerate(SITES):
         sites.decide(site, after_s=40.0 * number)
 

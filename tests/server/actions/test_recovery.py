@@ -25,7 +25,7 @@ from server.store import audit
 from server.store.backends import VARIABLE
 from server.store.tables import Run
 from tests.support import members
-from tests.support.rooms import OPERATOR, a_run
+from tests.support.control_planes import OPERATOR, a_run
 
 RUN = "20261126-digits"
 CONFIG = RunConfig.from_dict({"task": {"name": "digits"}, "run": {"rounds": 3}}).to_dict()

@@ -1,22 +1,22 @@
 import pytest
 
-from tests.support import rooms
+from tests.support import control_planes
 
 
 @pytest.fixture
-def room(tmp_path):
+def control_plane(tmp_path):
     """A control plane with two sites, two runs and a model."""
-    made = rooms.open_room(tmp_path)
-    rooms.fill(made.store, tmp_path)
+    made = control_planes.create(tmp_path)
+    control_planes.fill(made.store, tmp_path)
     yield made
     made.store.close()
 
 
 @pytest.fixture(scope="module")
-def same_room(tmp_path_factory):
-    """A module-scoped ``room``, for tests that do not change it."""
-    folder = tmp_path_factory.mktemp("room")
-    made = rooms.open_room(folder)
-    rooms.fill(made.store, folder)
+def shared_control_plane(tmp_path_factory):
+    """A module-scoped ``control_plane``, for tests that do not change it."""
+    folder = tmp_path_factory.mktemp("centre")
+    made = control_planes.create(folder)
+    control_planes.fill(made.store, folder)
     yield made
     made.store.close()

@@ -9,7 +9,7 @@ from server.api.errors import RateLimitError
 from server.api.limits import Limit
 from server.store import audit
 from server.store.tables import AccessToken, WebSession
-from tests.support import rooms
+from tests.support import control_planes
 
 
 def status(answer, code):
@@ -17,11 +17,11 @@ def status(answer, code):
     return answer
 
 
-def sign_in(room, user, role="viewer", projects=("*",)):
+def sign_in(control_plane, user, role="viewer", projects=("*",)):
     """A browser of a user, and its CSRF token."""
-    room.users.add_user(rooms.OPERATOR, user, role, projects)
-    browser = room.client(token=None)
-    token = room.users.add_token(rooms.OPERATOR, user)
+    control_plane.users.add_user(control_planes.OPERATOR, user, role, projects)
+    browser = control_plane.client(token=None)
+    token = control_plane.users.add_token(control_planes.OPERATOR, user)
     response = status(browser.post("/api/v1/session", json={"token": token.secret}), 200)
     return browser, response
 
@@ -29,41 +29,43 @@ def sign_in(room, user, role="viewer", projects=("*",)):
 # ---- tokens ----
 
 
-def test_nobody_sees_anything_without_signing_in(room):
-    answer = status(room.client(token=None).get("/api/v1/runs"), 401)
+def test_nobody_sees_anything_without_signing_in(control_plane):
+    answer = status(control_plane.client(token=None).get("/api/v1/runs"), 401)
     assert answer.headers["www-authenticate"].startswith("Bearer")
     assert "fl user token" in answer.json()["hint"]
 
 
 @pytest.mark.parametrize("token", ["", "x", "fl_" + "A" * 43])
-def test_a_wrong_token_is_refused(same_room, token):
-    answer = same_room.client(token=None).get("/api/v1/runs", headers={"Authorization": f"Bearer {token}"})
+def test_a_wrong_token_is_refused(shared_control_plane, token):
+    answer = shared_control_plane.client(token=None).get("/api/v1/runs", headers={"Authorization": f"Bearer {token}"})
     assert status(answer, 401).json()["title"] == "SignInError"
 
 
-def test_a_token_is_invalid_after_expiry_revocation_or_disabling_its_user(room):
-    room.users.add_user(rooms.OPERATOR, "ada", "viewer")
-    made = room.users.add_token(rooms.OPERATOR, "ada", days=1)
-    client = room.client(made.secret)
+def test_a_token_is_invalid_after_expiry_revocation_or_disabling_its_user(control_plane):
+    control_plane.users.add_user(control_planes.OPERATOR, "ada", "viewer")
+    made = control_plane.users.add_token(control_planes.OPERATOR, "ada", days=1)
+    client = control_plane.client(made.secret)
     status(client.get("/api/v1/me"), 200)
-    now = room.users.now
-    room.users.now = lambda: now() + 2 * 86400
+    now = control_plane.users.now
+    control_plane.users.now = lambda: now() + 2 * 86400
     status(client.get("/api/v1/me"), 401)
-    room.users.now = now
-    second = room.users.add_token(rooms.OPERATOR, "ada")
-    room.users.revoke_token(rooms.OPERATOR, "ada", hashlib.sha256(made.secret.encode()).hexdigest()[:12])
+    control_plane.users.now = now
+    second = control_plane.users.add_token(control_planes.OPERATOR, "ada")
+    control_plane.users.revoke_token(
+        control_planes.OPERATOR, "ada", hashlib.sha256(made.secret.encode()).hexdigest()[:12]
+    )
     status(client.get("/api/v1/me"), 401)
-    status(room.client(second.secret).get("/api/v1/me"), 200)
-    room.users.disable_user(rooms.OPERATOR, "ada")
-    status(room.client(second.secret).get("/api/v1/me"), 401)
+    status(control_plane.client(second.secret).get("/api/v1/me"), 200)
+    control_plane.users.disable_user(control_planes.OPERATOR, "ada")
+    status(control_plane.client(second.secret).get("/api/v1/me"), 401)
 
 
-def test_secrets_are_neither_in_the_store_nor_in_the_audit(room):
-    browser, _said = sign_in(room, "ada")
-    secret = room.users.add_token(rooms.OPERATOR, "ada").secret
+def test_secrets_are_neither_in_the_store_nor_in_the_audit(control_plane):
+    browser, _said = sign_in(control_plane, "ada")
+    secret = control_plane.users.add_token(control_planes.OPERATOR, "ada").secret
     cookie = browser.cookies["__Host-fedfleet"]
-    room.store.close()
-    kept = b"".join(path.read_bytes() for path in room.folder.glob("home/store.db*"))
+    control_plane.store.close()
+    kept = b"".join(path.read_bytes() for path in control_plane.folder.glob("home/store.db*"))
     assert hashlib.sha256(secret.encode()).hexdigest().encode() in kept
     assert secret.encode() not in kept
     assert cookie.encode() not in kept
@@ -89,23 +91,26 @@ CHANGES = [
 
 
 @pytest.fixture(scope="module")
-def lower(same_room):
+def lower(shared_control_plane):
     """For each role, a client with the next lower role."""
-    return {"operator": same_room.user("ada", "viewer"), "admin": same_room.user("bob", "operator")}
+    return {
+        "operator": shared_control_plane.user("ada", "viewer"),
+        "admin": shared_control_plane.user("bob", "operator"),
+    }
 
 
 @pytest.mark.parametrize(("method", "path", "body", "role"), CHANGES)
-def test_a_lower_role_is_refused_and_nothing_changes(same_room, lower, method, path, body, role):
-    with same_room.store.read() as session:
+def test_a_lower_role_is_refused_and_nothing_changes(shared_control_plane, lower, method, path, body, role):
+    with shared_control_plane.store.read() as session:
         before = len(list(audit.rows(session)))
     answer = status(lower[role].request(method, path, json=body), 403)
     assert f"this requires {role}" in answer.json()["detail"]
-    with same_room.store.read() as session:
+    with shared_control_plane.store.read() as session:
         assert len(list(audit.rows(session))) == before
 
 
-def test_a_run_of_another_project_is_indistinguishable_from_a_missing_one(room):
-    client = room.user("ada", "operator", ["default"])
+def test_a_run_of_another_project_is_indistinguishable_from_a_missing_one(control_plane):
+    client = control_plane.user("ada", "operator", ["default"])
     for method, path in (
         ("GET", "runs/20261126-secret"),
         ("GET", "runs/2"),
@@ -132,34 +137,34 @@ def test_a_run_of_another_project_is_indistinguishable_from_a_missing_one(room):
     status(client.get("/metrics"), 403)
 
 
-def test_a_site_does_not_name_the_run_of_a_project_that_is_hidden(room):
-    client = room.user("ada", "viewer", ["radiology"])
+def test_a_site_does_not_name_the_run_of_a_project_that_is_hidden(control_plane):
+    client = control_plane.user("ada", "viewer", ["radiology"])
     assert "digits" not in client.get("/api/v1/sites").text
     assert client.get("/api/v1/sites/north").json()["replies"] == []
 
 
-def test_a_user_creates_tokens_only_for_themselves(room):
-    client = room.user("ada")
+def test_a_user_creates_tokens_only_for_themselves(control_plane):
+    client = control_plane.user("ada")
     made = status(client.post("/api/v1/users/ada/tokens", json={"name": "laptop", "days": 7}), 201).json()
-    status(room.client(made["token"]).get("/api/v1/me"), 200)
-    room.users.add_user(rooms.OPERATOR, "bob")
+    status(control_plane.client(made["token"]).get("/api/v1/me"), 200)
+    control_plane.users.add_user(control_planes.OPERATOR, "bob")
     status(client.post("/api/v1/users/bob/tokens", json={}), 403)
-    (me,) = [user for user in room.client().get("/api/v1/users").json() if user["name"] == "ada"]
+    (me,) = [user for user in control_plane.client().get("/api/v1/users").json() if user["name"] == "ada"]
     token = next(token for token in me["tokens"] if token["name"] == "laptop")
     status(client.delete(f"/api/v1/users/ada/tokens/{token['id']}"), 204)
-    status(room.client(made["token"]).get("/api/v1/me"), 401)
+    status(control_plane.client(made["token"]).get("/api/v1/me"), 401)
 
 
-def test_the_last_admin_can_neither_be_disabled_nor_demoted(room):
-    admin = room.user("ada", "admin")
+def test_the_last_admin_can_neither_be_disabled_nor_demoted(control_plane):
+    admin = control_plane.user("ada", "admin")
     assert "last admin" in status(admin.post("/api/v1/users/ada/disable"), 422).json()["detail"]
     status(admin.put("/api/v1/users/ada/role", json={"role": "viewer"}), 422)
-    room.users.add_user(rooms.OPERATOR, "bob", "admin")
+    control_plane.users.add_user(control_planes.OPERATOR, "bob", "admin")
     status(admin.put("/api/v1/users/ada/role", json={"role": "viewer"}), 204)
 
 
-def test_user_changes_are_audited_with_actor_and_address(room):
-    admin = room.user("ada", "admin")
+def test_user_changes_are_audited_with_actor_and_address(control_plane):
+    admin = control_plane.user("ada", "admin")
     status(admin.post("/api/v1/users", json={"name": "bob", "projects": ["xray"]}), 201)
     status(admin.put("/api/v1/users/bob/role", json={"role": "operator"}), 204)
     rows = admin.get("/api/v1/audit", params={"who": "ada"}).json()["items"]
@@ -174,14 +179,14 @@ def test_user_changes_are_audited_with_actor_and_address(room):
     assert lines[-1]["chain"] == admin.get("/api/v1/audit/verify").json()["chain"]
 
 
-def test_an_altered_audit_row_is_named(room):
-    room.users.add_user(rooms.OPERATOR, "ada", "admin")
-    room.users.add_user(rooms.OPERATOR, "bob", "admin")
-    with room.store.write() as session:
+def test_an_altered_audit_row_is_named(control_plane):
+    control_plane.users.add_user(control_planes.OPERATOR, "ada", "admin")
+    control_plane.users.add_user(control_planes.OPERATOR, "bob", "admin")
+    with control_plane.store.write() as session:
         from server.store.tables import Audit
 
         session.get_one(Audit, 1).subject = "eve"
-    result = room.client().get("/api/v1/audit/verify").json()
+    result = control_plane.client().get("/api/v1/audit/verify").json()
     assert not result["holds"]
     assert "audit row 1" in result["problem"]
 
@@ -189,8 +194,8 @@ def test_an_altered_audit_row_is_named(room):
 # ---- browsers ----
 
 
-def test_a_session_is_a_cookie_that_scripts_cannot_read(room):
-    browser, response = sign_in(room, "ada")
+def test_a_session_is_a_cookie_that_scripts_cannot_read(control_plane):
+    browser, response = sign_in(control_plane, "ada")
     cookie = response.headers["set-cookie"].lower()
     assert cookie.startswith("__host-fedfleet=")
     for part in ("httponly", "secure", "samesite=lax", "path=/"):
@@ -199,72 +204,74 @@ def test_a_session_is_a_cookie_that_scripts_cannot_read(room):
 
 
 def test_a_session_over_plain_http_has_a_cookie_that_plain_http_can_send(tmp_path):
-    room = rooms.open_room(tmp_path, is_secure=False)
-    _browser, response = sign_in(room, "ada")
+    control_plane = control_planes.create(tmp_path, is_secure=False)
+    _browser, response = sign_in(control_plane, "ada")
     assert response.headers["set-cookie"].startswith("fedfleet=")
     assert "secure" not in response.headers["set-cookie"].lower()
     assert "strict-transport-security" not in response.headers
 
 
 @pytest.mark.parametrize("headers", [{}, {"X-CSRF-Token": ""}, {"X-CSRF-Token": "guess"}])
-def test_a_browsers_change_without_its_csrf_token_is_refused(room, headers):
-    browser, response = sign_in(room, "ada", "admin")
+def test_a_browsers_change_without_its_csrf_token_is_refused(control_plane, headers):
+    browser, response = sign_in(control_plane, "ada", "admin")
     answer = status(browser.post("/api/v1/users", json={"name": "eve"}, headers=headers), 403)
     assert "CSRF token" in answer.json()["detail"]
     good = {"X-CSRF-Token": response.json()["csrf"]}
     status(browser.post("/api/v1/users", json={"name": "eve"}, headers=good), 201)
 
 
-def test_a_cross_origin_change_is_refused_even_with_the_csrf_token(room):
-    browser, response = sign_in(room, "ada", "admin")
+def test_a_cross_origin_change_is_refused_even_with_the_csrf_token(control_plane):
+    browser, response = sign_in(control_plane, "ada", "admin")
     headers = {"X-CSRF-Token": response.json()["csrf"], "Origin": "https://evil.example"}
     status(browser.post("/api/v1/users", json={"name": "eve"}, headers=headers), 403)
     headers["Origin"] = "https://fl.example.org"
     status(browser.post("/api/v1/users", json={"name": "eve"}, headers=headers), 201)
 
 
-def test_a_cross_origin_sign_in_is_refused(room):
-    token = room.users
-    token.add_user(rooms.OPERATOR, "ada")
-    secret = token.add_token(rooms.OPERATOR, "ada").secret
+def test_a_cross_origin_sign_in_is_refused(control_plane):
+    token = control_plane.users
+    token.add_user(control_planes.OPERATOR, "ada")
+    secret = token.add_token(control_planes.OPERATOR, "ada").secret
     status(
-        room.client(None).post("/api/v1/session", json={"token": secret}, headers={"Origin": "https://evil.example"}),
+        control_plane.client(None).post(
+            "/api/v1/session", json={"token": secret}, headers={"Origin": "https://evil.example"}
+        ),
         403,
     )
 
 
-def test_a_session_ends_on_expiry_and_on_sign_out(room):
-    browser, response = sign_in(room, "ada")
-    now = room.users.now
-    room.users.now = lambda: now() + 13 * 3600
+def test_a_session_ends_on_expiry_and_on_sign_out(control_plane):
+    browser, response = sign_in(control_plane, "ada")
+    now = control_plane.users.now
+    control_plane.users.now = lambda: now() + 13 * 3600
     assert status(browser.get("/api/v1/me"), 401).json()["detail"] == "the session has expired"
-    room.users.now = now
+    control_plane.users.now = now
     stolen = browser.cookies["__Host-fedfleet"]
     status(browser.delete("/api/v1/session", headers={"X-CSRF-Token": response.json()["csrf"]}), 204)
-    with room.store.read() as session:
+    with control_plane.store.read() as session:
         assert session.query(WebSession).count() == 0
-    again = room.client(None)
+    again = control_plane.client(None)
     again.cookies.set("__Host-fedfleet", stolen, domain="fl.example.org")
     status(again.get("/api/v1/me"), 401)
 
 
-def test_the_local_operators_token_opens_no_session(room):
-    status(room.client(None).post("/api/v1/session", json={"token": rooms.LOCAL_TOKEN}), 401)
+def test_the_local_operators_token_opens_no_session(control_plane):
+    status(control_plane.client(None).post("/api/v1/session", json={"token": control_planes.LOCAL_TOKEN}), 401)
 
 
 def test_anonymous_view_allows_reads_but_no_changes(tmp_path):
-    room = rooms.open_room(tmp_path, access={"anonymous_view": True})
-    rooms.fill(room.store, tmp_path)
-    nobody = room.client(None)
+    control_plane = control_planes.create(tmp_path, access={"anonymous_view": True})
+    control_planes.fill(control_plane.store, tmp_path)
+    nobody = control_plane.client(None)
     assert len(status(nobody.get("/api/v1/runs"), 200).json()["items"]) == 2
     status(nobody.post("/api/v1/runs/1/stop"), 401)
     status(nobody.get("/api/v1/audit"), 401)
     status(nobody.post("/api/v1/users/anonymous/tokens", json={}), 401)
 
 
-def test_every_response_has_security_headers(room):
+def test_every_response_has_security_headers(control_plane):
     for path in ("/api/v1/runs", "/api/v1/nothing", "/metrics"):
-        headers = room.client().get(path).headers
+        headers = control_plane.client().get(path).headers
         policy = headers["content-security-policy"]
         assert "default-src 'none'" in policy
         assert "unsafe" not in policy
@@ -276,8 +283,8 @@ def test_every_response_has_security_headers(room):
 # ---- rate limits ----
 
 
-def test_invalid_tokens_are_rate_limited(room):
-    client = room.client(None)
+def test_invalid_tokens_are_rate_limited(control_plane):
+    client = control_plane.client(None)
     for _ in range(10):
         status(client.get("/api/v1/me", headers={"Authorization": "Bearer fl_guess"}), 401)
     answer = status(client.get("/api/v1/me", headers={"Authorization": "Bearer fl_guess"}), 429)
@@ -286,8 +293,8 @@ def test_invalid_tokens_are_rate_limited(room):
 
 
 def test_changes_are_rate_limited_and_reads_are_not(tmp_path):
-    room = rooms.open_room(tmp_path, access={"writes_per_minute": 3})
-    client = room.user("ada")
+    control_plane = control_planes.create(tmp_path, access={"writes_per_minute": 3})
+    client = control_plane.user("ada")
     for _ in range(3):
         status(client.post("/api/v1/users/ada/tokens", json={}), 201)
     status(client.post("/api/v1/users/ada/tokens", json={}), 429)
@@ -313,27 +320,31 @@ def test_a_rate_limit_refills_and_evicts_the_least_recently_used_bucket():
 
 
 @pytest.mark.parametrize("body", [b"x" * (2 * 1024 * 1024 + 1), [b"x" * 1024 * 1024] * 3])
-def test_a_request_that_is_too_long_is_refused_unread(room, body):
-    answer = room.client().post("/api/v1/runs", content=iter(body) if isinstance(body, list) else body)
+def test_a_request_that_is_too_long_is_refused_unread(control_plane, body):
+    answer = control_plane.client().post("/api/v1/runs", content=iter(body) if isinstance(body, list) else body)
     assert status(answer, 413).json()["detail"] == "the request is longer than 2 MiB"
 
 
-def test_a_provider_user_cannot_take_over_an_existing_name(room):
-    room.users.add_user(rooms.OPERATOR, "ada", "admin")
-    found = room.users.sign_in_from_provider(rooms.OPERATOR, "https://idp 1", "ada", "viewer", ["*"])
+def test_a_provider_user_cannot_take_over_an_existing_name(control_plane):
+    control_plane.users.add_user(control_planes.OPERATOR, "ada", "admin")
+    found = control_plane.users.sign_in_from_provider(control_planes.OPERATOR, "https://idp 1", "ada", "viewer", ["*"])
     assert (found.name, found.role) == ("ada-2", "viewer")
-    again = room.users.sign_in_from_provider(rooms.OPERATOR, "https://idp 1", "ada", "operator", ["*"])
+    again = control_plane.users.sign_in_from_provider(
+        control_planes.OPERATOR, "https://idp 1", "ada", "operator", ["*"]
+    )
     assert (again.name, again.role) == ("ada-2", "operator")
-    local = room.users.sign_in_from_provider(rooms.OPERATOR, "https://idp 2", "local", "viewer", ["*"])
+    local = control_plane.users.sign_in_from_provider(
+        control_planes.OPERATOR, "https://idp 2", "local", "viewer", ["*"]
+    )
     assert local.name != "local"
 
 
-def test_a_tokens_last_use_is_recorded_once_a_minute(room):
-    client = room.user("ada")
+def test_a_tokens_last_use_is_recorded_once_a_minute(control_plane):
+    client = control_plane.user("ada")
     client.get("/api/v1/me")
-    with room.store.read() as session:
+    with control_plane.store.read() as session:
         used_s = session.query(AccessToken).one().used_s
     assert used_s is not None
     client.get("/api/v1/me")
-    with room.store.read() as session:
+    with control_plane.store.read() as session:
         assert session.query(AccessToken).one().used_s == used_s

@@ -11,23 +11,23 @@ from server.store import audit
 APP = Path(__file__).parents[2] / "e2e" / "apps" / "mean"
 
 
-def last(room):
-    with room.store.read() as session:
+def last(control_plane):
+    with control_plane.store.read() as session:
         *_, row = audit.rows(session)
         return row.action, row.subject, row.who, json.loads(row.after)
 
 
-def test_the_local_operator_can_submit_a_flower_app(room):
+def test_the_local_operator_can_submit_a_flower_app(control_plane):
     wanted = {"app": str(APP), "app_config": {"rounds": 2}, "project": "xray", "priority": 3}
-    answer = room.client().post("/api/v1/runs", json=wanted)
+    answer = control_plane.client().post("/api/v1/runs", json=wanted)
     assert answer.status_code == 201, answer.text
-    row = room.client().get(f"/api/v1/runs/{answer.json()['name']}").json()["row"]
+    row = control_plane.client().get(f"/api/v1/runs/{answer.json()['name']}").json()["row"]
     assert (row["state"], row["project"], row["priority"], row["can"]) == ("queued", "xray", 3, ["pause", "stop"])
-    assert last(room)[0] == "run.start"
+    assert last(control_plane)[0] == "run.start"
 
 
-def test_a_remote_user_cannot_run_a_directory_of_the_centre(same_room):
-    answer = same_room.user("ada", "admin").post("/api/v1/runs", json={"app": str(APP)})
+def test_a_remote_user_cannot_run_a_directory_of_the_centre(shared_control_plane):
+    answer = shared_control_plane.user("ada", "admin").post("/api/v1/runs", json={"app": str(APP)})
     assert answer.status_code == 403
     assert "only the local operator can name a directory" in answer.json()["detail"]
 
@@ -42,32 +42,32 @@ def test_a_remote_user_cannot_run_a_directory_of_the_centre(same_room):
         ({"app": "/nowhere"}, "no such directory"),
     ],
 )
-def test_an_app_that_cannot_be_run_is_refused(same_room, wanted, complaint):
-    answer = same_room.client().post("/api/v1/runs", json=wanted)
+def test_an_app_that_cannot_be_run_is_refused(shared_control_plane, wanted, complaint):
+    answer = shared_control_plane.client().post("/api/v1/runs", json=wanted)
     assert answer.status_code == 422, answer.text
     assert complaint in answer.json()["detail"]
 
 
-def test_a_site_is_labelled_renamed_and_invited_again_and_each_is_in_the_audit(room):
-    client = room.user("ada", "operator")
+def test_a_site_is_labelled_renamed_and_invited_again_and_each_is_in_the_audit(control_plane):
+    client = control_plane.user("ada", "operator")
     assert client.patch("/api/v1/sites/north/labels", json={"labels": {"region": "n", "gpu": "l4"}}).status_code == 204
     assert client.patch("/api/v1/sites/north/labels", json={"labels": {"gpu": None}}).status_code == 204
-    assert last(room) == ("site.label", "north", "ada", {"labels": {"region": "n"}})
+    assert last(control_plane) == ("site.label", "north", "ada", {"labels": {"region": "n"}})
     renamed = client.post("/api/v1/sites/north/rename", json={"id": "far-north"}).json()
     assert decode(renamed["token"]).site == "far-north"
-    assert last(room)[:3] == ("site.rename", "north", "ada")
+    assert last(control_plane)[:3] == ("site.rename", "north", "ada")
     again = client.post("/api/v1/sites/far-north/rejoin", json={"hours": 1}).json()
     assert decode(again["token"]).new_keys
-    action, subject, _, after = last(room)
+    action, subject, _, after = last(control_plane)
     assert (action, subject, set(after)) == ("site.rejoin", "far-north", {"expires_s", "new_keys"})
     assert client.post("/api/v1/sites/far-north/rename", json={"id": "south"}).status_code == 422
     assert client.get("/api/v1/sites/north").status_code == 404
 
 
-def test_only_site_operators_can_record_a_rollout(room):
+def test_only_site_operators_can_record_a_rollout(control_plane):
     note = {"rollout": "20261126-1", "what": "begin", "version": "0.3.1", "status": "running", "sites": {"waiting": 3}}
-    assert room.user("eve", "viewer").post("/api/v1/fleets/test/rollouts", json=note).status_code == 403
-    assert room.user("ada", "operator").post("/api/v1/fleets/test/rollouts", json=note).status_code == 204
+    assert control_plane.user("eve", "viewer").post("/api/v1/fleets/test/rollouts", json=note).status_code == 403
+    assert control_plane.user("ada", "operator").post("/api/v1/fleets/test/rollouts", json=note).status_code == 204
     recorded = {"version": "0.3.1", "status": "running", "sites": {"waiting": 3}}
-    assert last(room) == ("fleet.begin", "test/20261126-1", "ada", recorded)
-    assert room.client().post("/api/v1/fleets/test/rollouts", json={**note, "what": "odd"}).status_code == 422
+    assert last(control_plane) == ("fleet.begin", "test/20261126-1", "ada", recorded)
+    assert control_plane.client().post("/api/v1/fleets/test/rollouts", json={**note, "what": "odd"}).status_code == 422

@@ -7,19 +7,19 @@ import pytest
 from fl.errors import RefusedError, UnreachableError
 from server.client import Client
 from tests.server.api.test_events import served
-from tests.support import rooms
+from tests.support import control_planes
 
 
-def test_a_local_client_finds_the_new_token_and_port(room, tmp_path):
+def test_a_local_client_finds_the_new_token_and_port(control_plane, tmp_path):
     def announce(url, token):
         (tmp_path / "control.json").write_text(json.dumps({"url": url, "token": token}))
 
-    with served(room.app) as url:
+    with served(control_plane.app) as url:
         announce(url, "from before the restart")
         client = Client.of_home(tmp_path)
         with pytest.raises(RefusedError):
             client.me()
-        announce(url, rooms.LOCAL_TOKEN)
+        announce(url, control_planes.LOCAL_TOKEN)
         with pytest.raises(UnreachableError, match="was restarted"):
             client.me()
         assert client.me().name == "local"
@@ -27,8 +27,8 @@ def test_a_local_client_finds_the_new_token_and_port(room, tmp_path):
     with client:
         events = client.events()
         assert next(events).topic == "away"
-        with served(room.app) as url:
-            announce(url, rooms.LOCAL_TOKEN)
+        with served(control_plane.app) as url:
+            announce(url, control_planes.LOCAL_TOKEN)
             assert next(events).topic != "away"
             events.close()
             assert client.url == url

@@ -12,7 +12,7 @@ import uvicorn
 from fl.errors import ConfigError, RefusedError, UnreachableError
 from server.client import Client
 from server.events.hub import EventHub, as_event
-from tests.support import rooms
+from tests.support import control_planes
 
 
 @contextlib.contextmanager
@@ -33,10 +33,10 @@ def served(app):
 
 
 @pytest.fixture
-def running(room):
+def running(control_plane):
     """A running control plane and its URL."""
-    with served(room.app) as url:
-        yield room, url
+    with served(control_plane.app) as url:
+        yield control_plane, url
 
 
 def subscribe(client, number, **wanted):
@@ -58,10 +58,10 @@ def subscribe(client, number, **wanted):
 
 
 def test_a_change_reaches_a_watcher(running):
-    room, url = running
-    found, thread = subscribe(Client(url, rooms.LOCAL_TOKEN), 2)
-    room.live.publish("round", "20261126-digits", project="default", round=2, state="committed")
-    room.live.publish("site", "north")
+    control_plane, url = running
+    found, thread = subscribe(Client(url, control_planes.LOCAL_TOKEN), 2)
+    control_plane.live.publish("round", "20261126-digits", project="default", round=2, state="committed")
+    control_plane.live.publish("site", "north")
     thread.join(5)
     alive, first, second = found
     assert alive.topic == "alive"
@@ -70,31 +70,31 @@ def test_a_change_reaches_a_watcher(running):
 
 
 def test_a_subscriber_of_one_run_receives_no_other_events(running):
-    room, url = running
-    found, thread = subscribe(Client(url, rooms.LOCAL_TOKEN), 1, run="20261126-digits")
-    room.live.publish("run", "20261126-secret", project="radiology")
-    room.live.publish("site", "north")
-    room.live.publish("run", "20261126-digits", project="default")
+    control_plane, url = running
+    found, thread = subscribe(Client(url, control_planes.LOCAL_TOKEN), 1, run="20261126-digits")
+    control_plane.live.publish("run", "20261126-secret", project="radiology")
+    control_plane.live.publish("site", "north")
+    control_plane.live.publish("run", "20261126-digits", project="default")
     thread.join(5)
     assert [event.facts["name"] for event in found if event.topic != "alive"] == ["20261126-digits"]
 
 
 def test_events_of_other_projects_and_of_the_audit_log_are_hidden(running):
-    room, url = running
-    room.users.add_user(rooms.OPERATOR, "ada", "viewer", ["default"])
-    found, thread = subscribe(Client(url, room.users.add_token(rooms.OPERATOR, "ada").secret), 1)
+    control_plane, url = running
+    control_plane.users.add_user(control_planes.OPERATOR, "ada", "viewer", ["default"])
+    found, thread = subscribe(Client(url, control_plane.users.add_token(control_planes.OPERATOR, "ada").secret), 1)
     for topic in ("run", "round", "reply", "metric", "model"):
-        room.live.publish(topic, "20261126-secret", project="radiology")
-    room.live.publish("audit", "1")
-    room.live.publish("user", "bob")
-    room.live.publish("run", "20261126-digits", project="default")
+        control_plane.live.publish(topic, "20261126-secret", project="radiology")
+    control_plane.live.publish("audit", "1")
+    control_plane.live.publish("user", "bob")
+    control_plane.live.publish("run", "20261126-digits", project="default")
     thread.join(5)
     assert [event.facts["name"] for event in found if event.topic != "alive"] == ["20261126-digits"]
 
 
 def raw(url, **headers):
     """The first event of a connection."""
-    headers["Authorization"] = f"Bearer {rooms.LOCAL_TOKEN}"
+    headers["Authorization"] = f"Bearer {control_planes.LOCAL_TOKEN}"
     with httpx.stream("GET", f"{url}/api/v1/events", headers=headers, timeout=5) as answer:
         assert answer.headers["content-type"].startswith("text/event-stream")
         text = ""
@@ -106,12 +106,14 @@ def raw(url, **headers):
 
 
 def test_a_reconnecting_subscriber_receives_missed_events(running):
-    room, url = running
+    control_plane, url = running
     first = raw(url).splitlines()[0].removeprefix("id: ")
     for number in range(3):
-        room.live.publish("site", f"s{number}")
+        control_plane.live.publish("site", f"s{number}")
     with httpx.stream(
-        "GET", f"{url}/api/v1/events", headers={"Authorization": f"Bearer {rooms.LOCAL_TOKEN}", "Last-Event-ID": first}
+        "GET",
+        f"{url}/api/v1/events",
+        headers={"Authorization": f"Bearer {control_planes.LOCAL_TOKEN}", "Last-Event-ID": first},
     ) as answer:
         text = ""
         for piece in answer.iter_text():
@@ -180,29 +182,29 @@ def test_nothing_is_lost_between_many_threads_that_publish_and_many_that_watch()
     assert live.watching == 0
 
 
-def test_the_client_reports_a_lost_connection(room):
-    with served(room.app) as url:
-        events = Client(url, rooms.LOCAL_TOKEN).events()
+def test_the_client_reports_a_lost_connection(control_plane):
+    with served(control_plane.app) as url:
+        events = Client(url, control_planes.LOCAL_TOKEN).events()
         assert next(events).topic == "alive"
     assert next(events).topic == "away"
     events.close()
 
 
 def test_the_number_of_event_streams_is_limited(tmp_path):
-    room = rooms.open_room(tmp_path, access={"viewers": 1})
-    with served(room.app) as url:
-        client = Client(url, rooms.LOCAL_TOKEN)
+    control_plane = control_planes.create(tmp_path, access={"viewers": 1})
+    with served(control_plane.app) as url:
+        client = Client(url, control_planes.LOCAL_TOKEN)
         found, thread = subscribe(client, 1)
         with pytest.raises(RefusedError, match="1 live views are open"):
-            next(Client(url, rooms.LOCAL_TOKEN).events())
-        room.live.publish("site", "x")
+            next(Client(url, control_planes.LOCAL_TOKEN).events())
+        control_plane.live.publish("site", "x")
         thread.join(5)
         assert len(found) == 2
 
 
 def test_the_client_returns_the_servers_data_and_errors(running):
-    _room, url = running
-    client = Client(url, rooms.LOCAL_TOKEN)
+    _control_plane, url = running
+    client = Client(url, control_planes.LOCAL_TOKEN)
     assert client.me().name == "local"
     assert [run.name for run in client.runs()] == ["20261126-secret", "20261126-digits"]
     assert client.run("1").row.words == "round 2 of 3, 0 of 2 sites answered, waits for north"

@@ -20,7 +20,7 @@ from server.scheduler.states import TRANSITIONS
 from server.store import audit
 from server.store.tables import Run
 from server.store.tables.device_logins import DeviceLogin
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.flwr_cli import APP_FILES, approve
 from tests.support.uploads import needs_confinement
 
@@ -33,14 +33,14 @@ def centre(tmp_path, request, monkeypatch):
     def read_log(name, flower_run, after=0.0):
         return (reads.pop(0)() or "" if reads else ""), after + 1, False
 
-    room = rooms.open_room(tmp_path, log=read_log, access=getattr(request, "param", {}))
-    rooms.fill(room.store, tmp_path)
-    web.install(room.app)
-    rooms.share_routes(room.app)
-    room.reads = reads
+    control_plane = control_planes.create(tmp_path, log=read_log, access=getattr(request, "param", {}))
+    control_planes.fill(control_plane.store, tmp_path)
+    web.install(control_plane.app)
+    control_planes.share_routes(control_plane.app)
+    control_plane.reads = reads
     monkeypatch.setattr(flower_control_log, "POLL_EVERY_S", 0)
-    yield room
-    room.store.close()
+    yield control_plane
+    control_plane.store.close()
 
 
 def call(client, name, message=None):
@@ -48,9 +48,9 @@ def call(client, name, message=None):
 
 
 def browser_of(centre, name, role="operator", projects=("default",)):
-    centre.users.add_user(rooms.OPERATOR, name, role, projects)
+    centre.users.add_user(control_planes.OPERATOR, name, role, projects)
     browser = centre.client(None)
-    browser.post("/api/v1/session", json={"token": centre.users.add_token(rooms.OPERATOR, name).secret})
+    browser.post("/api/v1/session", json={"token": centre.users.add_token(control_planes.OPERATOR, name).secret})
     return browser
 
 
@@ -91,7 +91,7 @@ def submission(config=None, **fields):
 
 def submitter(centre, projects=("default",)):
     client = centre.user("ada", "operator", projects)
-    centre.users.set_permission(rooms.OPERATOR, "ada", "submit-code", is_granted=True)
+    centre.users.set_permission(control_planes.OPERATOR, "ada", "submit-code", is_granted=True)
     return client
 
 
@@ -139,8 +139,8 @@ def test_a_login_is_approved_through_another_api_replica(centre):
     actions = Actions(centre.actions.registrar)
     app = create_app(home=actions.home, store=centre.store, actions=actions, live=centre.live)
     web.install(app)
-    rooms.share_routes(app)
-    replica = rooms.Room(centre.store, actions, centre.live, app, centre.folder)
+    control_planes.share_routes(app)
+    replica = control_planes.ControlPlane(centre.store, actions, centre.live, app, centre.folder)
     assert set(listed(replica.client(token_of(centre, browser_of(replica, "ada"))))) == {1}
 
 
@@ -202,7 +202,7 @@ def test_a_token_follows_its_users_role_and_ends_on_revocation_or_expiry(centre)
     assert listed(first)
     assert form["token"] not in browser.post("/flwr/revoke", data=form).text
     assert call(first, "list-runs").status_code == 401
-    centre.users.set_role(rooms.OPERATOR, "ada", "viewer", ["radiology"])
+    centre.users.set_role(control_planes.OPERATOR, "ada", "viewer", ["radiology"])
     assert set(listed(second)) == {2}
     assert call(second, "stop-run", pb.StopRunRequest(run_id=2)).status_code == 403
     advance(centre, device_logins.TOKEN_DAYS * 86400 + 1)
@@ -212,7 +212,7 @@ def test_a_token_follows_its_users_role_and_ends_on_revocation_or_expiry(centre)
 def test_a_user_who_is_disabled_after_approving_gets_no_token(centre):
     login = start_login(centre)
     approve(browser_of(centre, "ada"), login.verification_uri_complete)
-    centre.users.disable_user(rooms.OPERATOR, "ada")
+    centre.users.disable_user(control_planes.OPERATOR, "ada")
     assert "ada is disabled" in poll(centre, login).json()["detail"]
 
 
@@ -340,7 +340,10 @@ def test_a_log_stream_outlasts_a_restart_of_superlink_and_has_no_control_charact
 
 def test_a_log_stream_ends_when_its_user_loses_the_project(centre):
     client = centre.user("ada", "viewer", ["default"])
-    centre.reads += [lambda: centre.users.set_role(rooms.OPERATOR, "ada", "viewer", ["xray"]), lambda: "secret\n"]
+    centre.reads += [
+        lambda: centre.users.set_role(control_planes.OPERATOR, "ada", "viewer", ["xray"]),
+        lambda: "secret\n",
+    ]
     assert log_of(client, 1) == ["fedfleet: run 1 is running\n", "fedfleet: the log stream ended: no run 1\n"]
 
 

@@ -15,7 +15,7 @@ from server import web
 from server.store import audit
 from server.store.tables import Run
 from tests.support import browser as chromium
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.flwr_cli import Flwr
 from tests.support.uploads import needs_confinement
 
@@ -31,33 +31,33 @@ def centre(tmp_path_factory):
         new = lines[int(after) :]
         return "".join(new), after + len(new), False
 
-    room = rooms.open_room(folder, log=read_log, access={"sign_ins_per_minute": 1000})
-    rooms.fill(room.store, folder)
-    web.install(room.app)
+    control_plane = control_planes.create(folder, log=read_log, access={"sign_ins_per_minute": 1000})
+    control_planes.fill(control_plane.store, folder)
+    web.install(control_plane.app)
     tls = folder / "tls"
-    room.actions.registrar.ca.refresh_gateway(tls, ["127.0.0.1"], days=1)
+    control_plane.actions.registrar.ca.refresh_gateway(tls, ["127.0.0.1"], days=1)
     files = {"ssl_certfile": tls / "server.crt", "ssl_keyfile": tls / "server.key"}
     options = {"log_config": None, "ws": "none", "timeout_graceful_shutdown": 1}
-    server = uvicorn.Server(uvicorn.Config(room.app, host="127.0.0.1", port=0, **options, **files))
+    server = uvicorn.Server(uvicorn.Config(control_plane.app, host="127.0.0.1", port=0, **options, **files))
     thread = threading.Thread(target=server.run, daemon=True)
     thread.start()
     while not server.started:
         assert thread.is_alive()
         time.sleep(0.01)
-    room.address = f"127.0.0.1:{server.servers[0].sockets[0].getsockname()[1]}"
-    room.ca, room.lines = tls / "authorities.pem", lines
-    yield room
+    control_plane.address = f"127.0.0.1:{server.servers[0].sockets[0].getsockname()[1]}"
+    control_plane.ca, control_plane.lines = tls / "authorities.pem", lines
+    yield control_plane
     server.should_exit = True
     thread.join(10)
-    room.store.close()
+    control_plane.store.close()
 
 
 def log_in(centre, name, decision="approve"):
     """Create an operator of the project ``default``, and return their computer and the output of ``flwr login``."""
-    centre.users.add_user(rooms.OPERATOR, name, "operator", ["default"])
+    centre.users.add_user(control_planes.OPERATOR, name, "operator", ["default"])
     flwr = Flwr(centre.folder / name, centre.address, centre.ca)
     with httpx.Client(verify=ssl.create_default_context(cafile=centre.ca), trust_env=False) as browser:
-        token = centre.users.add_token(rooms.OPERATOR, name).secret
+        token = centre.users.add_token(control_planes.OPERATOR, name).secret
         browser.post(f"https://{centre.address}/sign-in", data={"token": token})
         return flwr, flwr.login(browser, decision)
 
@@ -66,7 +66,7 @@ def log_in(centre, name, decision="approve"):
 def flwr(centre):
     flwr, output = log_in(centre, "ada")
     assert "Login successful" in output
-    centre.users.set_permission(rooms.OPERATOR, "ada", "submit-code", is_granted=True)
+    centre.users.set_permission(control_planes.OPERATOR, "ada", "submit-code", is_granted=True)
     return flwr
 
 
@@ -145,14 +145,14 @@ def test_after_a_denied_login_the_command_asks_for_a_login(centre):
 @pytest.mark.browser
 @pytest.mark.skipif(not chromium.CHROMIUM, reason=chromium.MISSING)
 def test_a_user_signs_in_approves_and_revokes_a_login_in_a_browser(centre):
-    centre.users.add_user(rooms.OPERATOR, "eve", "operator", ["default"])
+    centre.users.add_user(control_planes.OPERATOR, "eve", "operator", ["default"])
     flwr = Flwr(centre.folder / "eve", centre.address, centre.ca)
     with chromium.launched() as browser, flwr.start("login") as process:
         try:
             url = next(line.strip() for line in process.stdout if line.startswith("https://"))
             page = browser.new_context(ignore_https_errors=True, viewport={"width": 390, "height": 800}).new_page()
             page.goto(url)
-            page.get_by_label("Access token").fill(centre.users.add_token(rooms.OPERATOR, "eve").secret)
+            page.get_by_label("Access token").fill(centre.users.add_token(control_planes.OPERATOR, "eve").secret)
             page.get_by_role("button", name="Sign in").click()
             page.get_by_text(url.rpartition("=")[2]).wait_for()
             assert chromium.serious(page) == []

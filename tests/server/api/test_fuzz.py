@@ -6,7 +6,7 @@ Schemathesis takes two seconds to import, so the tests import it themselves and 
 import pytest
 from hypothesis import HealthCheck, Phase, given, settings, strategies
 
-from tests.support import rooms
+from tests.support import control_planes
 
 CASES = 25
 """Requests per operation and mode."""
@@ -30,18 +30,18 @@ KNOWN = {
 }
 """Path parameters of existing resources, by collection."""
 
-SIGNED_IN = {"Authorization": f"Bearer {rooms.LOCAL_TOKEN}"}
+SIGNED_IN = {"Authorization": f"Bearer {control_planes.LOCAL_TOKEN}"}
 
 
 @pytest.fixture(scope="module")
 def operations(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("room")
-    room = rooms.open_room(folder, access={"writes_per_minute": 1e9, "sign_ins_per_minute": 1e9})
-    rooms.fill(room.store, folder)
-    room.users.add_user(rooms.OPERATOR, "ada")
+    folder = tmp_path_factory.mktemp("centre")
+    control_plane = control_planes.create(folder, access={"writes_per_minute": 1e9, "sign_ins_per_minute": 1e9})
+    control_planes.fill(control_plane.store, folder)
+    control_plane.users.add_user(control_planes.OPERATOR, "ada")
     import schemathesis
 
-    schema = schemathesis.openapi.from_asgi("/api/v1/openapi.json", room.app, headers=SIGNED_IN)
+    schema = schemathesis.openapi.from_asgi("/api/v1/openapi.json", control_plane.app, headers=SIGNED_IN)
     found = [result.ok() for result in schema.get_all_operations()]
     return [operation for operation in found if operation.path != ENDLESS]
 

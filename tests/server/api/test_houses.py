@@ -4,29 +4,29 @@ import httpx
 import pytest
 
 from server.settings.access import OidcConfig
+from tests.support import control_planes
 from tests.support import identity_provider as idp
-from tests.support import rooms
 
 BACK = "https://fl.example.org/api/v1/oidc/callback"
 
 pytestmark = pytest.mark.skipif(bool(idp.missing()), reason=idp.missing())
 
 
-def sign_in(folder, issuer, room=None, **options):
+def sign_in(folder, issuer, control_plane=None, **options):
     """Follow a sign-in's redirects, and return the control plane, the browser and the final response."""
-    if room is None:
+    if control_plane is None:
         folder.joinpath("secret").write_text(idp.SECRET)
         folder.joinpath("secret").chmod(0o600)
         config = OidcConfig(issuer=issuer, client_id=idp.CLIENT, secret_file=folder / "secret", **options)
-        room = rooms.open_room(folder, oidc_config=config, public_url="https://fl.example.org")
-    browser = room.client(None)
+        control_plane = control_planes.create(folder, oidc_config=config, public_url="https://fl.example.org")
+    browser = control_plane.client(None)
     answer = browser.get("/api/v1/oidc/start", params={"to": "/runs"}, follow_redirects=False)
     with httpx.Client(timeout=10) as outside:
         while answer.status_code in (302, 303) and answer.headers["location"] != "/runs":
             to = answer.headers["location"]
             at_house = to.startswith(issuer) or (to.startswith("/") and str(answer.url).startswith(issuer))
             answer = outside.get(httpx.URL(issuer).join(to)) if at_house else browser.get(to, follow_redirects=False)
-    return room, browser, answer
+    return control_plane, browser, answer
 
 
 @pytest.mark.parametrize(
@@ -70,10 +70,10 @@ def test_an_unreachable_provider_is_reported_with_a_workaround(tmp_path):
 def test_keys_that_rotate_are_fetched(tmp_path, monkeypatch):
     monkeypatch.setattr("server.api.oidc.MIN_KEY_REFRESH_S", 0.0)
     with idp.serving("dex", BACK) as issuer:
-        room, _, answer = sign_in(tmp_path, issuer, roles={"fl-admins": "admin"})
+        control_plane, _, answer = sign_in(tmp_path, issuer, roles={"fl-admins": "admin"})
         assert answer.headers.get("location") == "/runs", answer.text
     port = int(issuer.rpartition(":")[2])
     with idp.serving("dex", BACK, port=port):
-        _, browser, answer = sign_in(tmp_path, issuer, room)
+        _, browser, answer = sign_in(tmp_path, issuer, control_plane)
     assert answer.headers.get("location") == "/runs", answer.text
     assert browser.get("/api/v1/me").json()["role"] == "admin"

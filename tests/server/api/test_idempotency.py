@@ -23,19 +23,19 @@ def post(client, key, body=REQUESTS["run file"], route="runs"):
     return client.post(f"/api/v1/{route}", json=body, headers={} if key is None else {"Idempotency-Key": key})
 
 
-def submitted(room):
+def submitted(control_plane):
     """Return the names of the runs in the store, in the audit log, and on disk."""
-    with room.store.read() as session:
+    with control_plane.store.read() as session:
         rows = set(session.scalars(select(Run.name).where(Run.state == "queued")))
         audited = {row.subject for row in audit.rows(session) if row.action == "run.start"}
-    return rows, audited, {path.name for path in room.app.state.context.home.runs.glob("*")}
+    return rows, audited, {path.name for path in control_plane.app.state.context.home.runs.glob("*")}
 
 
-def test_a_repeated_request_returns_the_same_run_and_another_request_is_refused(same_room):
-    client = same_room.client()
+def test_a_repeated_request_returns_the_same_run_and_another_request_is_refused(shared_control_plane):
+    client = shared_control_plane.client()
     first = post(client, "repeated")
     assert (first.status_code, first.headers.get("Idempotent-Replayed")) == (201, None)
-    before = submitted(same_room)
+    before = submitted(shared_control_plane)
     reordered = {"priority": 0, "config": dict(reversed(CONFIG.items()))}
     in_body = {"config": CONFIG, "idempotency_key": "repeated"}
     for again in (post(client, "repeated", reordered), post(client, '"repeated"'), post(client, None, in_body)):
@@ -44,22 +44,22 @@ def test_a_repeated_request_returns_the_same_run_and_another_request_is_refused(
         other = post(client, "repeated", {"config": CONFIG, **change})
         assert other.status_code == 422
         assert f"belongs to run {first.json()['name']}, whose request was different" in other.json()["detail"]
-    assert submitted(same_room) == before
+    assert submitted(shared_control_plane) == before
 
 
-def test_a_key_belongs_to_its_user(same_room):
-    ada, bob = same_room.user("ada", "operator"), same_room.user("bob", "operator")
+def test_a_key_belongs_to_its_user(shared_control_plane):
+    ada, bob = shared_control_plane.user("ada", "operator"), shared_control_plane.user("bob", "operator")
     names = [post(client, "shared").json()["name"] for client in (ada, bob, ada, bob)]
     assert names[0] == names[2] != names[1] == names[3]
 
 
-def test_a_refused_request_does_not_use_its_key(same_room):
-    assert post(same_room.client(), "refused", {"file": "not TOML"}).status_code == 422
-    assert post(same_room.client(), "refused").status_code == 201
+def test_a_refused_request_does_not_use_its_key(shared_control_plane):
+    assert post(shared_control_plane.client(), "refused", {"file": "not TOML"}).status_code == 422
+    assert post(shared_control_plane.client(), "refused").status_code == 201
 
 
-def test_a_repetition_succeeds_although_a_new_request_would_be_refused(same_room):
-    client, body = same_room.client(), {"config": CONFIG, "sites": {"wing": "east"}}
+def test_a_repetition_succeeds_although_a_new_request_would_be_refused(shared_control_plane):
+    client, body = shared_control_plane.client(), {"config": CONFIG, "sites": {"wing": "east"}}
     client.patch("/api/v1/sites/north/labels", json={"labels": {"wing": "east"}})
     first = post(client, "relabelled", body)
     client.patch("/api/v1/sites/north/labels", json={"labels": {"wing": None}})
@@ -77,14 +77,14 @@ def test_a_repetition_succeeds_although_a_new_request_would_be_refused(same_room
     ],
     ids=["empty", "long", "newline", "two keys"],
 )
-def test_an_invalid_key_is_refused(same_room, header, field, complaint):
-    answer = post(same_room.client(), header, {"config": CONFIG, "idempotency_key": field})
+def test_an_invalid_key_is_refused(shared_control_plane, header, field, complaint):
+    answer = post(shared_control_plane.client(), header, {"config": CONFIG, "idempotency_key": field})
     assert answer.status_code == 422
     assert complaint in answer.json()["detail"]
 
 
 @pytest.mark.parametrize("kind", REQUESTS)
-def test_concurrent_requests_with_one_key_submit_one_run(same_room, monkeypatch, kind):
+def test_concurrent_requests_with_one_key_submit_one_run(shared_control_plane, monkeypatch, kind):
     count, enqueue = 4, RunActions._enqueue
     barrier = threading.Barrier(count, timeout=60)
 
@@ -93,16 +93,18 @@ def test_concurrent_requests_with_one_key_submit_one_run(same_room, monkeypatch,
         enqueue(*arguments)
 
     monkeypatch.setattr(RunActions, "_enqueue", enqueue_together)
-    before, key = submitted(same_room), kind.replace(" ", "-")
+    before, key = submitted(shared_control_plane), kind.replace(" ", "-")
     with ThreadPoolExecutor(count) as pool:
-        answers = list(pool.map(lambda _: post(same_room.client(), key, REQUESTS[kind]), range(count)))
+        answers = list(pool.map(lambda _: post(shared_control_plane.client(), key, REQUESTS[kind]), range(count)))
     (name,) = {answer.json()["name"] for answer in answers}
     assert sum("Idempotent-Replayed" in answer.headers for answer in answers) == count - 1
-    assert [after - earlier for after, earlier in zip(submitted(same_room), before, strict=True)] == [{name}] * 3
+    assert [after - earlier for after, earlier in zip(submitted(shared_control_plane), before, strict=True)] == [
+        {name}
+    ] * 3
 
 
-def test_an_app_that_is_bundled_and_uploaded_again_is_the_same_run(same_room, monkeypatch):
+def test_an_app_that_is_bundled_and_uploaded_again_is_the_same_run(shared_control_plane, monkeypatch):
     monkeypatch.setattr(uploaded_tasks, "check_confinement", lambda home, kind: None)  # depends on the kernel
     bodies = [{"bundle": base64.b64encode(fab.from_directory(APP)).decode()} for _ in range(2)]
-    first, again = (post(same_room.client(), "uploaded", body, "apps") for body in bodies)
+    first, again = (post(shared_control_plane.client(), "uploaded", body, "apps") for body in bodies)
     assert (first.status_code, again.json()) == (201, first.json())

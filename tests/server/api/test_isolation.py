@@ -32,7 +32,7 @@ from server.actions.users import find_user, person
 from server.settings.access import OidcConfig
 from server.store import metric_summaries
 from server.store.tables import Audit, Failure, Metric, Model, Run
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.releases import KEY
 
 USERS = {
@@ -53,42 +53,49 @@ FOREIGN = {"project": "xray", "run": "20260101-xray", "model": "2", "alias": "xr
 ABSENT = {"project": "none", "run": "20260101-none", "model": "987", "alias": "none-best"}
 
 
-def fill(room, names):
+def fill(control_plane, names):
     """A project with a run, its journal, a released model, granted data, live events and a failing site."""
-    home, project, name = room.actions.home, names["project"], names["run"]
+    home, project, name = control_plane.actions.home, names["project"], names["run"]
     config = {"run": {"name": project}, "task": {"name": "digits"}}
     with Journal.create(home.runs / name, RunConfig.from_dict(config).to_dict()) as journal:
         journal.append(events.RunStarted(pid=1, host="h"))
         (journal.round_directory(1) / "model.safetensors").write_bytes(project.encode())
-    with room.store.write() as session:
-        site, run = rooms.a_site(f"site{names['model']}"), rooms.a_run(name, project=project, title=project)
+    with control_plane.store.write() as session:
+        site, run = (
+            control_planes.a_site(f"site{names['model']}"),
+            control_planes.a_run(name, project=project, title=project),
+        )
         run.config, run.reason = json.dumps(config), f"{project} reason"
         run.tags, run.note = json.dumps([project]), f"{project} note"
-        session.add_all([site, run, rooms.a_run(f"{name}-queued", project=project, title=project, state="queued")])
-        session.add(rooms.a_run(f"{name}-failed", project=project, title=project, state="failed", reason=project))
+        session.add_all(
+            [site, run, control_planes.a_run(f"{name}-queued", project=project, title=project, state="queued")]
+        )
+        session.add(
+            control_planes.a_run(f"{name}-failed", project=project, title=project, state="failed", reason=project)
+        )
         session.flush()
-        session.add(rooms.a_round(run.number, 1))
+        session.add(control_planes.a_round(run.number, 1))
         session.add(Metric(run=run.number, place="sites", name=f"{project}_loss", round=1, value=0.5))
         metric_summaries.rebuild(session, run.number)
         session.add(
             Model(run=run.number, round=1, digest="d", size_bytes=1, parameters=1, schema_digest="s", created_s=1)
         )
-        session.add(rooms.a_reply(run.number, 1, "site1"))
-        session.add(rooms.a_reply(run.number, 2, "site1", outcome="asked"))
-        session.add(rooms.a_reply(run.number, 1, "site2", outcome="failed", reason=f"no column {project}"))
+        session.add(control_planes.a_reply(run.number, 1, "site1"))
+        session.add(control_planes.a_reply(run.number, 2, "site1", outcome="asked"))
+        session.add(control_planes.a_reply(run.number, 1, "site2", outcome="failed", reason=f"no column {project}"))
         if names is FOREIGN:
             failure = {"count": 2, "since_s": 1.0, "code": "task", "reason": "no column xray", "round": 1}
             session.add(Failure(site="site2", phase="train", run=run.number, **failure))
-    room.actions.models.set_alias(rooms.OPERATOR, names["alias"], int(names["model"]))
-    room.actions.releases.upload(rooms.OPERATOR, names["alias"], project, DIGEST, [b"onnx"])
+    control_plane.actions.models.set_alias(control_planes.OPERATOR, names["alias"], int(names["model"]))
+    control_plane.actions.releases.upload(control_planes.OPERATOR, names["alias"], project, DIGEST, [b"onnx"])
     release = Release(project=project, alias=names["alias"], number=1, digest=DIGEST, size_bytes=4)
-    room.actions.releases.create(rooms.OPERATOR, signing.sign(release, KEY), int(names["model"]))
+    control_plane.actions.releases.create(control_planes.OPERATOR, signing.sign(release, KEY), int(names["model"]))
     pipeline = {"run": config, "description": f"{project} description"}
-    room.actions.pipelines.apply(rooms.OPERATOR, project, {names["alias"]: pipeline})
-    room.actions.pipelines.trigger(rooms.OPERATOR, names["alias"])
+    control_plane.actions.pipelines.apply(control_planes.OPERATOR, project, {names["alias"]: pipeline})
+    control_plane.actions.pipelines.trigger(control_planes.OPERATOR, names["alias"])
     for topic in ("run", "round", "reply", "metric", "model", "release"):
-        room.live.publish(topic, name, project=project)
-    data = room.folder / "data" / project
+        control_plane.live.publish(topic, name, project=project)
+    data = control_plane.folder / "data" / project
     data.mkdir(parents=True)
     (data / "held_out.csv").write_text("x,y\n1,a\n")
     with home.config_file.open("a") as file:
@@ -97,14 +104,14 @@ def fill(room, names):
 
 @pytest.fixture(scope="module")
 def centre(tmp_path_factory):
-    room = rooms.open_room(
+    control_plane = control_planes.create(
         tmp_path_factory.mktemp("isolation"),
         access={"writes_per_minute": 1e6, "sign_ins_per_minute": 1e6},
         oidc_config=OidcConfig(issuer="https://127.0.0.1", client_id="unused"),
         log=lambda name, flower_run, after=0.0: (f"log of {name}", 0.0, True),
     )
-    web.install(room.app)
-    start, watch = room.live.now, room.live.watch
+    web.install(control_plane.app)
+    start, watch = control_plane.live.now, control_plane.live.watch
 
     async def replay(wants, since):
         """The events so far; the test client cannot read an endless stream."""
@@ -113,14 +120,14 @@ def centre(tmp_path_factory):
         yield await anext(batches)
         await batches.aclose()
 
-    room.live.watch = replay
-    fill(room, OWN)
-    fill(room, FOREIGN)
-    room.users.add_user(rooms.OPERATOR, "other")
-    room.clients = {name: room.user(name, *USERS[name], follow_redirects=False) for name in USERS}
-    room.clients["nobody"] = room.client(None, follow_redirects=False)
-    yield room
-    room.store.close()
+    control_plane.live.watch = replay
+    fill(control_plane, OWN)
+    fill(control_plane, FOREIGN)
+    control_plane.users.add_user(control_planes.OPERATOR, "other")
+    control_plane.clients = {name: control_plane.user(name, *USERS[name], follow_redirects=False) for name in USERS}
+    control_plane.clients["nobody"] = control_plane.client(None, follow_redirects=False)
+    yield control_plane
+    control_plane.store.close()
 
 
 def send(centre, user, method, url, body=None):
@@ -131,7 +138,7 @@ def send(centre, user, method, url, body=None):
     if user != "nobody":
         with centre.store.read() as session:
             who = person(find_user(session, user))
-        opened = centre.users.open_session(rooms.OPERATOR, who, hours=1)
+        opened = centre.users.open_session(control_planes.OPERATOR, who, hours=1)
         browser.cookies.set("__Host-fedfleet", opened.secret, domain="fl.example.org")
         form["csrf"] = opened.csrf
     return browser.post(url, data=form)
@@ -374,7 +381,7 @@ def test_a_route_needs_its_role_and_hides_foreign_projects(centre, route):
         own, foreign, absent = (request_of(route, rule, names) for names in (OWN, FOREIGN, ABSENT))
         for user in LEVELS:
             for names in (OWN, FOREIGN) if route == f"DELETE {API}/pipelines/{{name}}" else ():
-                centre.actions.pipelines.apply(rooms.OPERATOR, names["project"], {names["run"]: PIPELINE})
+                centre.actions.pipelines.apply(control_planes.OPERATOR, names["project"], {names["run"]: PIPELINE})
             before = changes(centre)
             if LEVELS.index(user) < LEVELS.index(rule.least):
                 for request in [own, foreign] if own != foreign else [own]:
@@ -405,7 +412,7 @@ def test_only_the_local_operator_names_a_directory_of_code(centre, user, field):
 
 def test_an_alias_cannot_be_taken_from_or_rolled_back_to_a_foreign_model(centre):
     for model in (2, 1):
-        centre.actions.models.set_alias(rooms.OPERATOR, "shared", model)
+        centre.actions.models.set_alias(control_planes.OPERATOR, "shared", model)
     listed = send(centre, "operator", "GET", f"{API}/aliases").json()
     assert [alias["before"] for alias in listed if alias["name"] == "shared"] == [None]
     assert send(centre, "operator", "POST", f"{API}/aliases/shared/rollback").status_code == 422
@@ -422,7 +429,7 @@ def test_an_event_stream_ends_when_its_user_loses_a_project(centre, monkeypatch)
     assert "xray" in client.get(f"{API}/events").text
 
     def after_the_change(wants, since):
-        centre.users.set_role(rooms.OPERATOR, "leaving", "viewer", ["sepsis"])
+        centre.users.set_role(control_planes.OPERATOR, "leaving", "viewer", ["sepsis"])
         return replay(wants, since)
 
     monkeypatch.setattr(centre.live, "watch", after_the_change)

@@ -13,15 +13,15 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from server.store.tables import Site
-from tests.support import rooms
+from tests.support import control_planes
 
 FILES = Path(str(resources.files("server.monitoring")))
 WORDS = re.compile(r"\b(fedfleet_\w+)\b")
 
 
-def scrape(room, **options):
+def scrape(control_plane, **options):
     """Samples by name and labels."""
-    text = room.client().get("/metrics", **options).text
+    text = control_plane.client().get("/metrics", **options).text
     return {
         (sample.name, *sorted(sample.labels.items())): sample.value
         for family in text_string_to_metric_families(text)
@@ -29,8 +29,8 @@ def scrape(room, **options):
     }
 
 
-def test_metrics_match_the_store(room):
-    found = scrape(room)
+def test_metrics_match_the_store(control_plane):
+    found = scrape(control_plane)
     assert found["fedfleet_sites", ("condition", "training")] == 1
     assert found["fedfleet_sites", ("condition", "away")] == 1
     assert found["fedfleet_site_problem", ("condition", "away"), ("site", "south")] == 1
@@ -49,41 +49,41 @@ def test_metrics_match_the_store(room):
     assert found["fedfleet_run_metric", ("metric", "accuracy"), ("place", "sites"), *of_run] == 0.75
 
 
-def test_the_wait_for_an_offline_site_is_exported(room):
+def test_the_wait_for_an_offline_site_is_exported(control_plane):
     series = ("fedfleet_run_waits_seconds", ("project", "default"), ("run", "20261126-digits"))
-    assert scrape(room)[series] == 0
-    with room.store.write() as session:
+    assert scrape(control_plane)[series] == 0
+    with control_plane.store.write() as session:
         session.get_one(Site, 1).seen_s = time.time() - 600
-    assert scrape(room)[series] == pytest.approx(60, abs=30)  # since the round was opened
+    assert scrape(control_plane)[series] == pytest.approx(60, abs=30)  # since the round was opened
 
 
-def test_counters_grow_with_the_rounds_and_count_none_twice(room):
+def test_counters_grow_with_the_rounds_and_count_none_twice(control_plane):
     from server.store.tables import Run
 
-    assert scrape(room)["fedfleet_rounds_total",] == 1
-    with room.store.write() as session:
+    assert scrape(control_plane)["fedfleet_rounds_total",] == 1
+    with control_plane.store.write() as session:
         for number in (3, 4):
-            session.add(rooms.a_round(1, number))
-            session.add(rooms.a_reply(1, number, "north", outcome="failed", code="nan"))
+            session.add(control_planes.a_round(1, number))
+            session.add(control_planes.a_reply(1, number, "north", outcome="failed", code="nan"))
         session.get_one(Run, 1).rounds_done = 4
     for _ in range(2):
-        found = scrape(room)
+        found = scrape(control_plane)
         assert found["fedfleet_rounds_total",] == 3
         assert found["fedfleet_reply_errors_total", ("code", "nan")] == 2
-    with room.store.write() as session:
+    with control_plane.store.write() as session:
         session.get_one(Run, 1).state = "completed"
-        session.add(rooms.a_reply(1, 4, "south", outcome="late"))
+        session.add(control_planes.a_reply(1, 4, "south", outcome="late"))
     for _ in range(2):
-        found = scrape(room)
+        found = scrape(control_plane)
         assert found["fedfleet_rounds_total",] == 3
         assert found["fedfleet_replies_total", ("outcome", "late"), ("phase", "train")] == 1
 
 
-def test_a_thousand_sites_have_no_more_series_than_a_few(room):
-    few = len(scrape(room))
-    with room.store.write() as session:
-        session.add_all([rooms.a_site(f"site-{number}", seen_s=0.0) for number in range(1000)])
-    found = scrape(room)
+def test_a_thousand_sites_have_no_more_series_than_a_few(control_plane):
+    few = len(scrape(control_plane))
+    with control_plane.store.write() as session:
+        session.add_all([control_planes.a_site(f"site-{number}", seen_s=0.0) for number in range(1000)])
+    found = scrape(control_plane)
     assert found["fedfleet_sites", ("condition", "away")] == 1001
     assert len(found) < few + 50
 
@@ -91,12 +91,12 @@ def test_a_thousand_sites_have_no_more_series_than_a_few(room):
 def test_metrics_are_for_users_of_all_projects_and_for_their_own_token(tmp_path):
     tmp_path.joinpath("scrape").write_text("scraper\n")
     tmp_path.joinpath("scrape").chmod(0o600)
-    room = rooms.open_room(tmp_path, access={"metrics_token_file": tmp_path / "scrape"})
-    assert room.client(None).get("/metrics").status_code == 401
-    assert room.client("scraper").get("/metrics").status_code == 200
-    assert room.client("scraper").get("/api/v1/runs").status_code == 401
-    assert room.user("ada").get("/metrics").status_code == 200
-    assert room.user("bob", projects=["x"]).get("/metrics").status_code == 403
+    control_plane = control_planes.create(tmp_path, access={"metrics_token_file": tmp_path / "scrape"})
+    assert control_plane.client(None).get("/metrics").status_code == 401
+    assert control_plane.client("scraper").get("/metrics").status_code == 200
+    assert control_plane.client("scraper").get("/api/v1/runs").status_code == 401
+    assert control_plane.user("ada").get("/metrics").status_code == 200
+    assert control_plane.user("bob", projects=["x"]).get("/metrics").status_code == 403
 
 
 @pytest.mark.parametrize(
@@ -104,16 +104,18 @@ def test_metrics_are_for_users_of_all_projects_and_for_their_own_token(tmp_path)
     [("anonymous", "203.0.113.9", 200), ("loopback", "127.0.0.1", 200), ("loopback", "203.0.113.9", 401)],
 )
 def test_metrics_can_be_opened_to_this_machine_or_to_everybody(tmp_path, who, address, status):
-    room = rooms.open_room(tmp_path, access={"metrics": who})
-    assert room.client(None, client=(address, 50000)).get("/metrics").status_code == status
+    control_plane = control_planes.create(tmp_path, access={"metrics": who})
+    assert control_plane.client(None, client=(address, 50000)).get("/metrics").status_code == status
 
 
-def names(room):
+def names(control_plane):
     """Every name of a sample that can be scraped."""
-    found = {name for name, *_ in scrape(room)}
-    found |= set(re.findall(r"# TYPE (\w+) gauge", room.client().get("/metrics").text))  # without a release, no samples
-    with room.store.write() as session:
-        session.add(rooms.a_reply(1, 1, "north", outcome="failed", code="nan"))
+    found = {name for name, *_ in scrape(control_plane)}
+    found |= set(
+        re.findall(r"# TYPE (\w+) gauge", control_plane.client().get("/metrics").text)
+    )  # without a release, no samples
+    with control_plane.store.write() as session:
+        session.add(control_planes.a_reply(1, 1, "north", outcome="failed", code="nan"))
     assert found
     return found | {"fedfleet_reply_errors_total", "fedfleet_centre_certificate_left_seconds"}
 
@@ -125,8 +127,8 @@ def expressions():
     return [*alerts, *((panel["title"], target["expr"]) for panel in panels for target in panel["targets"])]
 
 
-def test_alerts_and_dashboard_use_only_existing_metrics(room):
-    known = names(room)
+def test_alerts_and_dashboard_use_only_existing_metrics(control_plane):
+    known = names(control_plane)
     assert len(expressions()) > 30
     for what, expression in expressions():
         unknown = set(WORDS.findall(expression.replace('job="fedfleet"', ""))) - known
@@ -151,8 +153,8 @@ def promtool(*arguments, **options):
     return ran.stdout + ran.stderr
 
 
-def test_promtool_finds_nothing_wrong_with_metrics_rules_and_dashboard(room, tmp_path):
-    assert promtool("check", "metrics", input=room.client().get("/metrics").text) == ""
+def test_promtool_finds_nothing_wrong_with_metrics_rules_and_dashboard(control_plane, tmp_path):
+    assert promtool("check", "metrics", input=control_plane.client().get("/metrics").text) == ""
     assert "30 rules found" in promtool("check", "rules", str(FILES / "alerts.yaml"))
     assert "SUCCESS" in promtool("test", "rules", str(FILES / "alerts_test.yaml"))
     ready = {"$__rate_interval": "5m", "$project": ".*", "$run": ".*"}

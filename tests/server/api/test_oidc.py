@@ -12,7 +12,7 @@ from server.api.oidc import local_path, role_of
 from server.events.hub import EventHub
 from server.home import Home
 from server.settings.access import OidcConfig
-from tests.support import provider, rooms
+from tests.support import control_planes, provider
 
 START = "/api/v1/oidc/start"
 ROLES = {"fl-operators": "operator", "fl-admins": "admin", "fl-viewers": "viewer"}
@@ -24,18 +24,18 @@ def idp():
         yield running
 
 
-def a_room(folder, idp, **changes):
+def a_control_plane(folder, idp, **changes):
     folder.joinpath("secret").write_text(provider.SECRET)
     folder.joinpath("secret").chmod(0o600)
     settings = {"issuer": idp.issuer, "client_id": provider.CLIENT, "secret_file": folder / "secret", "roles": ROLES}
-    return rooms.open_room(
+    return control_planes.create(
         folder, oidc_config=OidcConfig(**{**settings, **changes}), public_url="https://fl.example.org/"
     )
 
 
 @pytest.fixture
-def room(tmp_path, idp):
-    return a_room(tmp_path, idp)
+def control_plane(tmp_path, idp):
+    return a_control_plane(tmp_path, idp)
 
 
 def come_back(idp, browser, to="/runs"):
@@ -47,55 +47,55 @@ def come_back(idp, browser, to="/runs"):
     return idp.authorise(dict(urllib.parse.parse_qsl(target.query)))
 
 
-def sign_in(room, idp, **options):
-    browser = room.client(None)
+def sign_in(control_plane, idp, **options):
+    browser = control_plane.client(None)
     return browser, browser.get(come_back(idp, browser, **options), follow_redirects=False)
 
 
-def test_a_user_signs_in_with_the_role_of_their_groups(room, idp):
-    browser, answer = sign_in(room, idp)
+def test_a_user_signs_in_with_the_role_of_their_groups(control_plane, idp):
+    browser, answer = sign_in(control_plane, idp)
     assert (answer.status_code, answer.headers["location"]) == (303, "/runs")
     me = browser.get("/api/v1/me").json()
     assert (me["name"], me["role"], me["projects"]) == ("ada", "operator", ["*"])
     assert me["csrf"]
-    row = room.client().get("/api/v1/users").json()[0]
+    row = control_plane.client().get("/api/v1/users").json()[0]
     assert row["has_provider"]
 
 
-def test_changed_groups_apply_at_the_next_sign_in_and_are_audited(room, idp):
-    sign_in(room, idp)
+def test_changed_groups_apply_at_the_next_sign_in_and_are_audited(control_plane, idp):
+    sign_in(control_plane, idp)
     idp.claims["groups"] = ["fl-viewers"]
-    browser, _ = sign_in(room, idp)
+    browser, _ = sign_in(control_plane, idp)
     assert browser.get("/api/v1/me").json()["role"] == "viewer"
-    actions = [row["action"] for row in room.client().get("/api/v1/audit").json()["items"]]
+    actions = [row["action"] for row in control_plane.client().get("/api/v1/audit").json()["items"]]
     assert actions[:2] == ["session.open", "user.role"]
 
 
 def test_projects_come_from_groups(tmp_path, idp):
-    room = a_room(tmp_path, idp, projects={"fl-operators": ["xray"], "others": ["mri"]})
-    browser, _ = sign_in(room, idp)
+    control_plane = a_control_plane(tmp_path, idp, projects={"fl-operators": ["xray"], "others": ["mri"]})
+    browser, _ = sign_in(control_plane, idp)
     assert browser.get("/api/v1/me").json()["projects"] == ["xray"]
 
 
-def test_groups_are_taken_from_userinfo_where_the_token_has_none_unless_it_is_somebody_elses(room, idp):
+def test_groups_are_taken_from_userinfo_where_the_token_has_none_unless_it_is_somebody_elses(control_plane, idp):
     del idp.claims["groups"]
     idp.userinfo = {"sub": "u-1", "groups": ["fl-admins"]}
-    browser, _ = sign_in(room, idp)
+    browser, _ = sign_in(control_plane, idp)
     assert browser.get("/api/v1/me").json()["role"] == "admin"
     idp.userinfo = {"sub": "u-2", "groups": ["fl-admins"]}
-    _, answer = sign_in(room, idp)
+    _, answer = sign_in(control_plane, idp)
     assert answer.status_code == 401
     assert "has no role here; groups: none" in answer.json()["detail"]
 
 
-def test_rotated_keys_are_fetched_with_a_minimum_interval(room, idp, monkeypatch):
-    sign_in(room, idp)
+def test_rotated_keys_are_fetched_with_a_minimum_interval(control_plane, idp, monkeypatch):
+    sign_in(control_plane, idp)
     idp.rotate()
     monkeypatch.setattr(oidc, "MIN_KEY_REFRESH_S", 60.0)
-    _, answer = sign_in(room, idp)
+    _, answer = sign_in(control_plane, idp)
     assert answer.status_code == 401
     monkeypatch.setattr(oidc, "MIN_KEY_REFRESH_S", 0.0)
-    _, answer = sign_in(room, idp)
+    _, answer = sign_in(control_plane, idp)
     assert answer.status_code == 303, answer.text
 
 
@@ -112,48 +112,48 @@ def test_rotated_keys_are_fetched_with_a_minimum_interval(room, idp, monkeypatch
         {"sub": None},
     ],
 )
-def test_a_token_that_is_not_for_this_very_sign_in_is_refused(room, idp, lie):
+def test_a_token_that_is_not_for_this_very_sign_in_is_refused(control_plane, idp, lie):
     idp.lies = lie
-    browser, answer = sign_in(room, idp)
+    browser, answer = sign_in(control_plane, idp)
     assert answer.status_code == 401, answer.text
     assert "identity provider's token" in answer.json()["detail"]
     assert browser.get("/api/v1/me").status_code == 401
 
 
-def test_a_token_signed_with_the_public_key_as_a_secret_is_refused(room, idp):
+def test_a_token_signed_with_the_public_key_as_a_secret_is_refused(control_plane, idp):
     idp.forge_with_public_key()
-    _, answer = sign_in(room, idp)
+    _, answer = sign_in(control_plane, idp)
     assert answer.status_code == 401
 
 
-def test_unsupported_keys_are_skipped(room, idp):
+def test_unsupported_keys_are_skipped(control_plane, idp):
     telematics = {"kty": "EC", "crv": "BP-256", "x": "AA", "y": "AA", "kid": "idp"}
     idp.more_keys = [
         {**telematics, "crv": "brainpoolP256r1"},
         telematics,
         {"kty": "AKP", "alg": "ML-DSA-44", "pub": "AA"},
     ]
-    _, answer = sign_in(room, idp)
+    _, answer = sign_in(control_plane, idp)
     assert answer.status_code == 303, answer.text
 
 
-def test_a_groups_overage_is_reported(room, idp):
+def test_a_groups_overage_is_reported(control_plane, idp):
     del idp.claims["groups"]
     idp.claims["_claim_names"] = {"groups": "src1"}
-    _, answer = sign_in(room, idp)
+    _, answer = sign_in(control_plane, idp)
     assert "groups: none: too many for the token" in answer.json()["detail"]
 
 
-def test_a_token_signed_by_somebody_else_is_refused(room, idp):
+def test_a_token_signed_by_somebody_else_is_refused(control_plane, idp):
     from joserfc.jwk import RSAKey
 
     idp.signs_with = RSAKey.generate_key(2048, {"kid": "first"})
-    _, answer = sign_in(room, idp)
+    _, answer = sign_in(control_plane, idp)
     assert answer.status_code == 401
 
 
-def test_a_code_that_another_browser_was_given_is_refused(room, idp):
-    victim, thief = room.client(None), room.client(None)
+def test_a_code_that_another_browser_was_given_is_refused(control_plane, idp):
+    victim, thief = control_plane.client(None), control_plane.client(None)
     link = come_back(idp, thief)
     answer = victim.get(link, follow_redirects=False)
     assert (answer.status_code, answer.json()["detail"]) == (
@@ -162,13 +162,19 @@ def test_a_code_that_another_browser_was_given_is_refused(room, idp):
     )
 
 
-def test_a_sign_in_started_at_one_replica_completes_at_another(room, idp, tmp_path):
-    browser = room.client(None)
+def test_a_sign_in_started_at_one_replica_completes_at_another(control_plane, idp, tmp_path):
+    browser = control_plane.client(None)
     link = come_back(idp, browser)
     secret = OidcConfig(issuer=idp.issuer, client_id=provider.CLIENT, secret_file=tmp_path / "secret", roles=ROLES)
-    other = create_app(home=Home(tmp_path / "home"), store=room.store, actions=room.actions, live=EventHub(),
-                       oidc_config=secret, public_url="https://fl.example.org/")  # fmt: skip
-    there = dataclasses.replace(room, app=other).client(None)
+    other = create_app(
+        home=Home(tmp_path / "home"),
+        store=control_plane.store,
+        actions=control_plane.actions,
+        live=EventHub(),
+        oidc_config=secret,
+        public_url="https://fl.example.org/",
+    )
+    there = dataclasses.replace(control_plane, app=other).client(None)
     there.cookies.update(browser.cookies)
     assert there.get(link, follow_redirects=False).status_code == 303
     assert there.get("/api/v1/me").json()["name"] == "ada"
@@ -179,8 +185,8 @@ def test_a_sign_in_started_at_one_replica_completes_at_another(room, idp, tmp_pa
 
 
 @pytest.mark.parametrize("change", [{"state": "x"}, {"verifier": "x" * 43}, {"nonce": "x"}, {"until_s": 1.0}, None])
-def test_a_tampered_cookie_fails_the_sign_in(room, idp, change):
-    browser = room.client(None)
+def test_a_tampered_cookie_fails_the_sign_in(control_plane, idp, change):
+    browser = control_plane.client(None)
     link = come_back(idp, browser)
     name = "__Host-fedfleet-oidc"
     begun = oidc.Pending.of(browser.cookies[name])
@@ -189,11 +195,11 @@ def test_a_tampered_cookie_fails_the_sign_in(room, idp, change):
     )
     answer = browser.get(link, follow_redirects=False)
     assert answer.status_code == 401, answer.text
-    assert room.client().get("/api/v1/users").json() == []
+    assert control_plane.client().get("/api/v1/users").json() == []
 
 
-def test_a_tampered_cookie_cannot_redirect_to_another_site(room, idp):
-    browser = room.client(None)
+def test_a_tampered_cookie_cannot_redirect_to_another_site(control_plane, idp):
+    browser = control_plane.client(None)
     link = come_back(idp, browser)
     name = "__Host-fedfleet-oidc"
     begun = dataclasses.replace(oidc.Pending.of(browser.cookies[name]), to="https://evil.example/")
@@ -201,40 +207,40 @@ def test_a_tampered_cookie_cannot_redirect_to_another_site(room, idp):
     assert browser.get(link, follow_redirects=False).headers["location"] == "/"
 
 
-def test_a_callback_works_once(room, idp):
-    browser = room.client(None)
+def test_a_callback_works_once(control_plane, idp):
+    browser = control_plane.client(None)
     link = come_back(idp, browser)
     assert browser.get(link, follow_redirects=False).status_code == 303
     assert browser.get(link, follow_redirects=False).status_code == 401
 
 
-def test_a_user_without_a_role_is_refused_and_not_created(room, idp):
+def test_a_user_without_a_role_is_refused_and_not_created(control_plane, idp):
     idp.claims["groups"] = ["cooks"]
-    _, answer = sign_in(room, idp)
+    _, answer = sign_in(control_plane, idp)
     assert "ada has no role here; groups: cooks" in answer.json()["detail"]
-    assert room.client().get("/api/v1/users").json() == []
+    assert control_plane.client().get("/api/v1/users").json() == []
 
 
-def test_a_disabled_user_cannot_sign_in(room, idp):
-    sign_in(room, idp)
-    room.users.add_user(rooms.OPERATOR, "bob", "admin")
-    room.users.disable_user(rooms.OPERATOR, "ada")
-    _, answer = sign_in(room, idp)
+def test_a_disabled_user_cannot_sign_in(control_plane, idp):
+    sign_in(control_plane, idp)
+    control_plane.users.add_user(control_planes.OPERATOR, "bob", "admin")
+    control_plane.users.disable_user(control_planes.OPERATOR, "ada")
+    _, answer = sign_in(control_plane, idp)
     assert answer.status_code == 422
     assert "ada is disabled at this centre" in answer.json()["detail"]
 
 
 def test_an_unreachable_provider_is_reported_and_tokens_still_work(tmp_path, idp):
-    room = a_room(tmp_path, idp, issuer="http://127.0.0.1:9")
-    answer = room.client(None).get(START, follow_redirects=False)
+    control_plane = a_control_plane(tmp_path, idp, issuer="http://127.0.0.1:9")
+    answer = control_plane.client(None).get(START, follow_redirects=False)
     assert answer.status_code == 503
     assert "cannot be reached" in answer.json()["detail"]
-    assert room.client().get("/api/v1/me").status_code == 200
+    assert control_plane.client().get("/api/v1/me").status_code == 200
 
 
 def test_another_issuer_at_the_same_address_is_refused(tmp_path, idp):
-    room = a_room(tmp_path, idp, issuer=idp.issuer + "/")
-    answer = room.client(None).get(START, follow_redirects=False)
+    control_plane = a_control_plane(tmp_path, idp, issuer=idp.issuer + "/")
+    answer = control_plane.client(None).get(START, follow_redirects=False)
     assert "reports a different issuer" in answer.json()["detail"]
 
 

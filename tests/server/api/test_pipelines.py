@@ -8,7 +8,7 @@ from sqlalchemy import select
 
 from server.store import pipelines as stored
 from server.store.tables import Audit, Pipeline, Run
-from tests.support import rooms
+from tests.support import control_planes
 
 API = "/api/v1"
 RUN = {"run": {"rounds": 3}, "task": {"name": "digits"}}
@@ -31,8 +31,8 @@ def actions(response):
     return {name: change["action"] for name, change in changes(response).items()}
 
 
-def audited(room):
-    with room.store.read() as session:
+def audited(control_plane):
+    with control_plane.store.read() as session:
         return list(
             session.scalars(select(Audit.action).where(Audit.action.startswith("pipeline.")).order_by("number"))
         )
@@ -46,10 +46,10 @@ def true_conditions(client):
     return {condition["type"] for condition in row(client)["conditions"] if condition["status"] == "True"}
 
 
-def test_applying_is_idempotent_and_a_change_starts_a_generation(room):
-    client = room.client()
+def test_applying_is_idempotent_and_a_change_starts_a_generation(control_plane):
+    client = control_plane.client()
     assert actions(apply(client, {"weekly": WEEKLY}, dry_run=True)) == {"weekly": "create"}
-    assert (client.get(f"{API}/pipelines").json(), audited(room)) == ([], [])
+    assert (client.get(f"{API}/pipelines").json(), audited(control_plane)) == ([], [])
     apply(client, {"weekly": WEEKLY}, revision="a")
     created = row(client)
     next_time = datetime.datetime.fromtimestamp(created["next_s"], datetime.UTC)
@@ -57,11 +57,11 @@ def test_applying_is_idempotent_and_a_change_starts_a_generation(room):
 
     same = {**dict(reversed(WEEKLY.items())), "priority": 0}
     assert actions(apply(client, {"weekly": same}, revision="a")) == {"weekly": "unchanged"}
-    assert (row(client), audited(room)) == (created, ["pipeline.create"])
+    assert (row(client), audited(control_plane)) == (created, ["pipeline.create"])
     assert actions(apply(client, {"weekly": same}, revision="b")) == {"weekly": "unchanged"}
     assert row(client) == {**created, "revision": "b"}
 
-    with room.store.write() as session:
+    with control_plane.store.write() as session:
         session.scalar(select(Pipeline)).next_s = 1000.0  # missed during an outage
     longer = {**WEEKLY, "run": {**RUN, "run": {"rounds": 30}}}
     change = changes(apply(client, {"weekly": longer}))["weekly"]
@@ -69,16 +69,16 @@ def test_applying_is_idempotent_and_a_change_starts_a_generation(room):
     assert (row(client)["generation"], row(client)["next_s"]) == (2, 1000.0)
     apply(client, {"weekly": {**longer, "time_zone": "UTC"}})
     assert row(client)["next_s"] % 86_400 == 20 * 3600
-    assert audited(room) == ["pipeline.create", "pipeline.sync", "pipeline.update", "pipeline.update"]
+    assert audited(control_plane) == ["pipeline.create", "pipeline.sync", "pipeline.update", "pipeline.update"]
 
 
-def test_a_count_and_a_fraction_of_equal_value_are_different_settings(room):
-    apply(room.client(), {"weekly": {**WEEKLY, "min_new_data": 1}})
-    assert actions(apply(room.client(), {"weekly": {**WEEKLY, "min_new_data": 1.0}})) == {"weekly": "update"}
+def test_a_count_and_a_fraction_of_equal_value_are_different_settings(control_plane):
+    apply(control_plane.client(), {"weekly": {**WEEKLY, "min_new_data": 1}})
+    assert actions(apply(control_plane.client(), {"weekly": {**WEEKLY, "min_new_data": 1.0}})) == {"weekly": "update"}
 
 
-def test_pruning_deletes_only_within_the_project_and_source(room):
-    client = room.client()
+def test_pruning_deletes_only_within_the_project_and_source(control_plane):
+    client = control_plane.client()
     apply(client, {"kept": WEEKLY, "weekly": WEEKLY})
     apply(client, {"other-source": WEEKLY}, source="helm")
     apply(client, {"other-project": WEEKLY}, project="radiology")
@@ -129,23 +129,25 @@ def test_pruning_deletes_only_within_the_project_and_source(room):
         ({"run": {**RUN, "run": {"purpose": "x" * 300_000}}}, "must have at most 262144"),
     ],
 )
-def test_one_invalid_definition_prevents_the_whole_apply(same_room, change, message):
+def test_one_invalid_definition_prevents_the_whole_apply(shared_control_plane, change, message):
     bad = {key: value for key, value in {**WEEKLY, **change}.items() if value is not None}
     body = json.dumps({"pipelines": {"a": WEEKLY, "b": bad}, "files": {"b": "dir/b.toml"}})
-    response = same_room.client().post(f"{API}/pipelines", content=body, headers={"Content-Type": "application/json"})
+    response = shared_control_plane.client().post(
+        f"{API}/pipelines", content=body, headers={"Content-Type": "application/json"}
+    )
     assert response.status_code == 422
     assert response.json()["detail"].startswith("dir/b.toml: ")
     assert message in response.json()["detail"]
-    assert audited(same_room) == []
+    assert audited(shared_control_plane) == []
 
 
-def test_an_apply_reports_epsilon_and_what_would_fail_later(room):
-    with room.store.write() as session:  # the run of the alias production
+def test_an_apply_reports_epsilon_and_what_would_fail_later(control_plane):
+    with control_plane.store.write() as session:  # the run of the alias production
         session.get(Run, 1).config = json.dumps({"task": {"name": "digits", "network": "linear"}})
     voted = {**GATE, "against": GATE["sites"]}
     found = changes(
         apply(
-            room.client(),
+            control_plane.client(),
             {
                 "weekly": WEEKLY,
                 "private": {**WEEKLY, "run": PRIVATE},
@@ -171,8 +173,8 @@ def test_an_apply_reports_epsilon_and_what_would_fail_later(room):
         assert [text.startswith(expected[name]) for text in change["warnings"]] == [True] * (name in expected), change
 
 
-def test_a_trigger_is_deduplicated_by_its_key_and_never_runs_twice_at_once(room):
-    client, url, key = room.client(), f"{API}/pipelines/weekly/trigger", {"Idempotency-Key": "load-17"}
+def test_a_trigger_is_deduplicated_by_its_key_and_never_runs_twice_at_once(control_plane):
+    client, url, key = control_plane.client(), f"{API}/pipelines/weekly/trigger", {"Idempotency-Key": "load-17"}
     apply(client, {"weekly": WEEKLY})
     first, again = client.post(url, headers=key), client.post(url, headers=key)
     assert (first.status_code, again.status_code, again.json()) == (201, 200, first.json())
@@ -190,8 +192,8 @@ def test_a_trigger_is_deduplicated_by_its_key_and_never_runs_twice_at_once(room)
     assert [item["number"] for item in client.get(f"{API}/executions?state=cancelled").json()["items"]] == [1]
 
 
-def test_an_apply_ends_only_the_suspension_that_the_definition_caused(room):
-    client, url = room.client(), f"{API}/pipelines/weekly"
+def test_an_apply_ends_only_the_suspension_that_the_definition_caused(control_plane):
+    client, url = control_plane.client(), f"{API}/pipelines/weekly"
     apply(client, {"weekly": {**WEEKLY, "suspend": True}})
     assert (row(client)["next_s"], true_conditions(client)) == (None, {"Ready", "Suspended"})
     assert [client.post(f"{url}/{action}").status_code for action in ("resume", "trigger")] == [409, 409]
@@ -206,12 +208,12 @@ def test_an_apply_ends_only_the_suspension_that_the_definition_caused(room):
     assert (bool(row(client)["next_s"]), true_conditions(client)) == (True, {"Ready"})
 
 
-def test_repeated_failures_show_as_conditions_until_the_pipeline_is_resumed(room):
-    client, seen = room.client(), []
+def test_repeated_failures_show_as_conditions_until_the_pipeline_is_resumed(control_plane):
+    client, seen = control_plane.client(), []
     apply(client, {"weekly": WEEKLY})
     for _ in range(stored.MAX_FAILURES):
         client.post(f"{API}/pipelines/weekly/trigger")
-        with room.store.write() as session:
+        with control_plane.store.write() as session:
             running = stored.execution_in_state(session, stored.find(session, "default", "weekly"), "running")
             stored.finish_execution(session, running, "failed", "no sites", now_s=1.0)
         seen.append(true_conditions(client))
@@ -220,9 +222,9 @@ def test_repeated_failures_show_as_conditions_until_the_pipeline_is_resumed(room
     assert true_conditions(client) == {"Ready"}
 
 
-def test_nobody_gains_the_permissions_of_another_user(room):
-    admin, bob = room.user("root", "admin"), room.user("bob", "operator", ["default"])
-    restricted = {**WEEKLY, "run": {"task": {**TABLE, "centre": str(room.folder / "secret.csv")}}}
+def test_nobody_gains_the_permissions_of_another_user(control_plane):
+    admin, bob = control_plane.user("root", "admin"), control_plane.user("bob", "operator", ["default"])
+    restricted = {**WEEKLY, "run": {"task": {**TABLE, "centre": str(control_plane.folder / "secret.csv")}}}
     assert actions(apply(admin, {"weekly": restricted})) == {"weekly": "create"}
     for definition in (restricted, {**restricted, "promote": "mine"}):
         assert "task.centre: project default may not use" in apply(bob, {"weekly": definition}).json()["detail"]
@@ -234,28 +236,32 @@ def test_nobody_gains_the_permissions_of_another_user(room):
         assert admin.post(f"{API}/pipelines/weekly/{action}").status_code == 204
     assert (row(admin)["author"], row(admin)["last"]["author"]) == ("bob", "root")
 
-    room.users.set_role(rooms.OPERATOR, "bob", "operator", ["radiology"])
+    control_plane.users.set_role(control_planes.OPERATOR, "bob", "operator", ["radiology"])
     assert "its author bob may no longer start runs" in admin.post(f"{API}/pipelines/weekly/resume").json()["detail"]
     change = changes(apply(admin, {"weekly": WEEKLY}))["weekly"]
     assert (change["differences"], change["generation"]) == ([{"key": "author", "before": "bob", "after": "root"}], 2)
     assert admin.post(f"{API}/pipelines/weekly/resume").status_code == 204
 
 
-def test_a_name_is_resolved_among_the_users_projects(room):
-    one, both = room.user("one", "operator", ["a"]), room.user("both", "operator", ["a", "b"])
+def test_a_name_is_resolved_among_the_users_projects(control_plane):
+    one, both = control_plane.user("one", "operator", ["a"]), control_plane.user("both", "operator", ["a", "b"])
     assert apply(both, {"weekly": WEEKLY}).status_code == 404
     assert apply(one, {"weekly": WEEKLY}).json()["project"] == "a"
     apply(both, {"weekly": WEEKLY}, project="b")
     assert row(one)["project"] == "a"
     assert "exists in several projects: a, b" in both.post(f"{API}/pipelines/weekly/trigger").json()["detail"]
-    room.actions.projects.update(rooms.OPERATOR, "b", is_archived=True)
+    control_plane.actions.projects.update(control_planes.OPERATOR, "b", is_archived=True)
     assert both.post(f"{API}/pipelines/weekly/trigger?project=b").status_code == 409
     assert apply(both, {"new": WEEKLY}, project="b").status_code == 409
     assert both.get(f"{API}/executions").json()["items"] == []
 
 
-def test_a_project_has_a_limited_number_of_pipelines(room, monkeypatch):
+def test_a_project_has_a_limited_number_of_pipelines(control_plane, monkeypatch):
     monkeypatch.setattr("server.actions.pipelines.MAX_PIPELINES", 2)
-    apply(room.client(), {"a": WEEKLY, "b": WEEKLY})
-    assert "would have 3 pipelines" in apply(room.client(), {"c": WEEKLY}).json()["detail"]
-    assert actions(apply(room.client(), {"c": WEEKLY}, prune=True)) == {"a": "delete", "b": "delete", "c": "create"}
+    apply(control_plane.client(), {"a": WEEKLY, "b": WEEKLY})
+    assert "would have 3 pipelines" in apply(control_plane.client(), {"c": WEEKLY}).json()["detail"]
+    assert actions(apply(control_plane.client(), {"c": WEEKLY}, prune=True)) == {
+        "a": "delete",
+        "b": "delete",
+        "c": "create",
+    }

@@ -27,7 +27,7 @@ def files(fleet):
 
 
 def test_an_artifact_may_exceed_the_limit_of_other_requests(fleet):
-    client = fleet.room.client()
+    client = fleet.control_plane.client()
     assert client.post(URL, content=CONTENT).status_code == 413
     assert client.put(ARTIFACT, content=CONTENT).status_code == 204
     assert client.get(ARTIFACT).json()["size_bytes"] == len(CONTENT)
@@ -39,7 +39,7 @@ def test_an_artifact_may_exceed_the_limit_of_other_requests(fleet):
     ("content", "detail"), [(CONTENT[:-1] + b"x", "has the SHA-256"), (b"", "is empty")], ids=["changed", "empty"]
 )
 def test_a_wrong_upload_does_not_replace_the_stored_artifact(fleet, content, detail):
-    client = fleet.room.client()
+    client = fleet.control_plane.client()
     client.put(ARTIFACT, content=CONTENT)
     response = client.put(ARTIFACT, content=content)
     assert response.status_code == 422
@@ -50,7 +50,7 @@ def test_a_wrong_upload_does_not_replace_the_stored_artifact(fleet, content, det
 @pytest.mark.parametrize("body", [lambda: CONTENT, lambda: iter([CONTENT])], ids=["with-length", "chunked"])
 def test_an_oversized_upload_leaves_nothing(fleet, monkeypatch, body):
     monkeypatch.setattr("server.api.security.MAX_MODEL_BYTES", len(CONTENT) - 1)
-    assert fleet.room.client().put(ARTIFACT, content=body()).status_code == 413
+    assert fleet.control_plane.client().put(ARTIFACT, content=body()).status_code == 413
     assert files(fleet) == fleet.audited() == []
 
 
@@ -59,14 +59,14 @@ def test_a_full_disk_is_reported_and_leaves_nothing(fleet, monkeypatch):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(os, "fsync", full)
-    response = fleet.room.client().put(ARTIFACT, content=CONTENT)
+    response = fleet.control_plane.client().put(ARTIFACT, content=CONTENT)
     assert (response.status_code, "free some disk space at the centre" in response.json()["hint"]) == (503, True)
     assert files(fleet) == fleet.audited() == []
 
 
 def test_repeating_the_request_starts_one_rollout(fleet):
     body = {**dataclasses.asdict(fleet.signed(b"model")), "model": 1}
-    first, second = (fleet.room.client().post(URL, json=body).json() for _ in range(2))
+    first, second = (fleet.control_plane.client().post(URL, json=body).json() for _ in range(2))
     assert first == second
     assert [row.action for row in fleet.audited()] == ["release.upload", "release.start"]
 
@@ -87,5 +87,5 @@ def test_repeating_the_request_starts_one_rollout(fleet):
 )
 def test_an_inconsistent_release_is_refused(fleet, signed, changed, detail):
     body = {**dataclasses.asdict(fleet.signed(b"model", **signed)), "model": 1, **changed}
-    assert detail in fleet.room.client().post(URL, json=body).json()["detail"]
+    assert detail in fleet.control_plane.client().post(URL, json=body).json()["detail"]
     assert fleet.serving().releases == ()

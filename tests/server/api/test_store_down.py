@@ -4,7 +4,7 @@ import pytest
 
 from server import web
 from server.store.backends import VARIABLE
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.postgres import PostgresServer, programs
 
 HTML = {"accept": "text/html"}
@@ -16,10 +16,10 @@ def test_a_stopped_postgresql_gives_503_everywhere_until_it_restarts(tmp_path, m
     server = PostgresServer()
     try:
         monkeypatch.setenv(VARIABLE, server.database())
-        room = rooms.open_room(tmp_path)
-        web.install(room.app)
-        rooms.fill(room.store, tmp_path)
-        client = room.client()
+        control_plane = control_planes.create(tmp_path)
+        web.install(control_plane.app)
+        control_planes.fill(control_plane.store, tmp_path)
+        client = control_plane.client()
         assert client.get("/api/v1/runs").json()["items"]
         server.stop()
         for path in ("/api/v1/runs", "/api/v1/sites", "/metrics"):
@@ -35,6 +35,6 @@ def test_a_stopped_postgresql_gives_503_everywhere_until_it_restarts(tmp_path, m
         assert client.get("/healthz").status_code == 200
         assert [run["number"] for run in client.get("/api/v1/runs").json()["items"]] == [2, 1]
         assert {site["id"] for site in client.get("/api/v1/sites").json()["sites"]["items"]} == {"north", "south"}
-        room.store.close()
+        control_plane.store.close()
     finally:
         server.end()

@@ -46,7 +46,7 @@ from server.store.audit import Actor
 from server.store.tables import Run
 from server.views import runs as views
 from server.views.health import list_problems
-from tests.support import app_runs, rooms
+from tests.support import app_runs, control_planes
 from tests.support.app_runs import messages, model, start_server_app, submit
 from tests.support.play import ADA
 from tests.support.post import SECRET as WEBHOOK_SECRET
@@ -59,15 +59,15 @@ SECRET = b"the secret seed of this very run"
 def play(tmp_path):
     made = app_runs.open_play(tmp_path)
     made.home = made.centre.home
-    access, token = AccessConfig(), digest(rooms.LOCAL_TOKEN)
+    access, token = AccessConfig(), digest(control_planes.LOCAL_TOKEN)
     app = create_app(
         home=made.home, store=made.store, actions=made.actions, live=made.live, access=access, local_token=token
     )
-    rooms.share_routes(app)
+    control_planes.share_routes(app)
     web.install(app)
-    made.room = rooms.Room(made.store, made.actions, made.live, app, tmp_path)
-    made.http = made.room.client()
-    with Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=made.http._transport) as made.client:
+    made.control_plane = control_planes.ControlPlane(made.store, made.actions, made.live, app, tmp_path)
+    made.http = made.control_plane.client()
+    with Client("https://fl.example.org", control_planes.LOCAL_TOKEN, transport=made.http._transport) as made.client:
         yield made
     made.centre.close()
 
@@ -183,7 +183,9 @@ def test_the_final_model_is_registered_with_its_lineage_and_gated_on_server_side
     assert (found.round, found.parameters, found.app_digest) == (2, 3, hashlib.sha256(bundle).hexdigest())
     assert (found.app.name, found.app.sites, found.app.epsilon) == ("tests/mean-app", ("north", "south"), None)
     assert found.app.run_config == {"rounds": 2, "pause-s": 0.0}
-    assert play.actions.runs.submit(rooms.OPERATOR, {"task": {"name": "digits"}, "run": {"initial_model": found.path}})
+    assert play.actions.runs.submit(
+        control_planes.OPERATOR, {"task": {"name": "digits"}, "run": {"initial_model": found.path}}
+    )
     play.client.set_alias("production", found.number)
     assert hashlib.sha256(b"".join(play.client.download("production"))).hexdigest() == found.digest
     assert re.search("north</a>.*south</a>", play.http.get("/models/1").text)
@@ -317,7 +319,7 @@ def with_secrets(play):
 @pytest.mark.parametrize(("role", "projects"), [("operator", ["xray"]), ("operator", ["*"]), ("admin", ["*"])])
 def test_a_run_file_can_start_from_an_apps_float32_model_but_cannot_name_its_replay(play, role, projects):
     name, process = with_secrets(play)
-    play.actions.users.add_user(rooms.OPERATOR, "eve", role, projects)
+    play.actions.users.add_user(control_planes.OPERATOR, "eve", role, projects)
 
     def warm_start(path):
         tables = {"task": {"name": "digits"}, "run": {"initial_model": f"runs/{name}/{path}"}}
@@ -336,7 +338,7 @@ def test_a_run_file_can_start_from_an_apps_float32_model_but_cannot_name_its_rep
 
 def test_no_route_reveals_the_seed(play):
     name, process = with_secrets(play)
-    paths = [path for path, methods in play.room.app.openapi()["paths"].items() if "get" in methods]
+    paths = [path for path, methods in play.control_plane.app.openapi()["paths"].items() if "get" in methods]
     paths = [path for path in paths if not path.endswith("/events")]
     paths += ["/runs/{name}", "/runs/{name}/usage", "/runs/{name}/log", "/static/{name}", "/models", "/metrics"]
     assert len(paths) > 25

@@ -10,31 +10,33 @@ from server.client import Client
 from server.commands import exports
 from server.store.tables import Metric
 from server.views import runs as views
-from tests.support import rooms, seeds
+from tests.support import control_planes, seeds
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("room")
-    made = rooms.open_room(folder)
+def control_plane(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("centre")
+    made = control_planes.create(folder)
     seeds.fill(made.store, folder / "home/models", time.time(), seeds.Size(sites=6, rounds=5, cohort=4))
     with made.store.write() as session:
         session.add(Metric(run=1, place="sites", name="spoilt", round=1, value=float("inf")))
-    made.actions.run_tags.edit(rooms.OPERATOR, "1", add=["paper", "lr=0.1"], note="First try")
+    made.actions.run_tags.edit(control_planes.OPERATOR, "1", add=["paper", "lr=0.1"], note="First try")
     yield made
     made.store.close()
 
 
 @pytest.fixture(scope="module")
-def drawn(room):
-    with Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=room.client()._transport) as client:
+def drawn(control_plane):
+    with Client(
+        "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=control_plane.client()._transport
+    ) as client:
         return exports.fetch_run(client, "1")
 
 
 @pytest.fixture(scope="module")
-def accuracy(room):
+def accuracy(control_plane):
     """Round and value, from the store."""
-    with room.store.read() as session:
+    with control_plane.store.read() as session:
         return list(views.curves(session, "1")["sites/accuracy"])
 
 

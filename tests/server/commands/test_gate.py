@@ -7,7 +7,7 @@ import pytest
 from fl.errors import ConfigError, RefusedError
 from server.client import Client
 from server.commands import data_client, gate, model_client
-from tests.support import rooms, seeds
+from tests.support import control_planes, seeds
 
 
 def a_result(accuracy: float | None, **sites: float) -> dict:
@@ -18,10 +18,10 @@ def a_result(accuracy: float | None, **sites: float) -> dict:
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("room")
-    made = rooms.open_room(folder)
+    folder = tmp_path_factory.mktemp("centre")
+    made = control_planes.create(folder)
     seeds.fill(made.store, folder / "home/models", time.time(), seeds.Size(sites=6, rounds=5, cohort=4))
-    with Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=made.client()._transport) as client:
+    with Client("https://fl.example.org", control_planes.LOCAL_TOKEN, transport=made.client()._transport) as client:
         yield client
     made.store.close()
 

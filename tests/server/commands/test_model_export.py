@@ -23,7 +23,7 @@ from server.scheduler import models
 from server.scheduler.ingest import Ingest
 from server.settings.access import AccessConfig
 from simulations.run import simulate
-from tests.support import app_runs, pages, rooms
+from tests.support import app_runs, control_planes, pages
 from tests.support.studies import AGES, study
 
 pytest.importorskip("torch")
@@ -48,8 +48,10 @@ def fl(capsys, tmp_path, monkeypatch):
 
 
 @contextlib.contextmanager
-def connected(room, monkeypatch):
-    with Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=room.client()._transport) as client:
+def connected(control_plane, monkeypatch):
+    with Client(
+        "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=control_plane.client()._transport
+    ) as client:
         monkeypatch.setattr(model_export, "required_client", lambda *_: contextlib.nullcontext(client))
         yield client
 
@@ -98,27 +100,27 @@ def test_a_run_file_that_a_program_simulated_is_marked_as_simulated(fl, tmp_path
 
 
 def test_a_private_model_has_the_same_epsilon_from_its_journal_and_from_the_registry(fl, tmp_path, monkeypatch):
-    room = rooms.open_room(tmp_path)
+    control_plane = control_planes.create(tmp_path)
     journal = tmp_path / "home/runs/private"
     file = study(tmp_path, '[privacy]\nepsilon = 4.0\nmode = "local"\n')
     status, _, err = fl("sim", "run", file, "--out", journal, "--set", "task.scale={age = [50, 17]}")
     assert status == 0, err
-    with room.store.write() as session:
-        session.add(row := rooms.a_run("private", state="completed", config=json.dumps(load_config(journal))))
+    with control_plane.store.write() as session:
+        session.add(row := control_planes.a_run("private", state="completed", config=json.dumps(load_config(journal))))
     ingest = Ingest(row.number, journal, 0, is_secure=False)
     while records := ingest.more():
-        with room.store.write() as session:
+        with control_plane.store.write() as session:
             ingest.write(session, records)
         ingest.done(records)
-    with room.store.write() as session:
+    with control_plane.store.write() as session:
         models.register(session, session.merge(row), journal, ingest.seen, now_s=0.0)
-    with connected(room, monkeypatch) as client:
+    with connected(control_plane, monkeypatch) as client:
         client.set_alias("production", 1)
         found = [
             json.loads(fl("model", "export", source, "a.onnx", "--force", "--json")[1])["manifest"]["lineage"]
             for source in (journal, "production")
         ]
-    room.store.close()
+    control_plane.store.close()
     assert 0 < found[0]["epsilon"] == load_state(journal).epsilon <= 4
     assert (found[0]["delta"], found[0]["protects"], found[0]["is_simulated"]) == (1e-5, "record", True)
     assert found[1] == found[0] | {"model": 1, "run": "private"}
@@ -178,11 +180,11 @@ def test_a_flower_apps_model_is_exported_with_a_task_that_the_user_names(fl, tmp
     process.end()
     play.tick()
     parts = {"home": play.centre.home, "store": play.store, "actions": play.actions, "live": play.live}
-    app = create_app(**parts, access=AccessConfig(), local_token=digest(rooms.LOCAL_TOKEN))
-    rooms.share_routes(app)
+    app = create_app(**parts, access=AccessConfig(), local_token=digest(control_planes.LOCAL_TOKEN))
+    control_planes.share_routes(app)
     Path("app_task.py").write_text(APP_TASK)
     Path("task.toml").write_text('[task]\nname = "app_task:Weighted"\n')
-    with connected(rooms.Room(play.store, play.actions, play.live, app, tmp_path), monkeypatch):
+    with connected(control_planes.ControlPlane(play.store, play.actions, play.live, app, tmp_path), monkeypatch):
         assert "--task FILE.toml" in fl("model", "export", 1, "a.onnx")[2]
         for source in (1, play.centre.home.path / "runs" / name):
             status, _, err = fl("model", "export", source, "a.onnx", "--task", "task.toml", "--force")

@@ -15,7 +15,7 @@ from server.client import Client
 from server.commands import connect, model, release_client
 from server.commands.model_release import parse_duration
 from server.registry import releases as registry
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.artifacts import tabular_artifact
 from tests.support.releases import LABELS, Fleet
 
@@ -25,7 +25,9 @@ RELEASE = "release production --key release.key --file 1.onnx"
 class Operator(Fleet):
     def __init__(self, folder, monkeypatch):
         super().__init__(folder)
-        self.client = Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=self.room.client()._transport)
+        self.client = Client(
+            "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=self.control_plane.client()._transport
+        )
         self._monkeypatch = monkeypatch
         monkeypatch.chdir(folder)
         monkeypatch.setattr(connect, "optional_client", lambda *_: contextlib.nullcontext(self.client))
@@ -171,7 +173,7 @@ def test_after_a_rollback_the_previous_model_needs_no_new_release(operator):
 def test_rollback_works_with_a_centre_that_has_no_release_routes(operator):
     from server.api import releases
 
-    routes = operator.room.app.router.routes
+    routes = operator.control_plane.app.router.routes
     routes[:] = [route for route in routes if getattr(route, "original_router", None) is not releases.router]
     operator.promote(2)
     assert "production is model 1 again" in operator.fl("rollback production").stderr

@@ -10,7 +10,7 @@ from fl import cli
 from server.client import Client
 from server.commands import model_status, status
 from server.views.health import list_problems
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.releases import NORTH, Fleet
 
 ROLLED_BACK = {"active": 1, "reason": "4.1 % errors, limit 1 %"}
@@ -19,7 +19,7 @@ ROLLED_BACK = {"active": 1, "reason": "4.1 % errors, limit 1 %"}
 @pytest.fixture
 def fleet(tmp_path, monkeypatch, capsys):
     made = Fleet(tmp_path)
-    made.http = made.room.client()
+    made.http = made.control_plane.client()
 
     def connect(*_):
         token = made.http.headers["authorization"].removeprefix("Bearer ")
@@ -122,7 +122,7 @@ def test_an_offline_sites_report_is_stale_and_its_withdrawn_version_is_a_problem
     fleet.roll_out()
     fleet.report("lyon", 1, "active", requests=1, drift=("crp",))
     fleet.wait(600, offline=["lyon"])
-    fleet.actions.releases.withdraw(rooms.OPERATOR, "production", "default", 1)
+    fleet.actions.releases.withdraw(control_planes.OPERATOR, "production", "default", 1)
     for site in ("berlin", "oslo"):
         fleet.report(site, 1, "withdrawn")
     exit_status, lines = fleet.fl("model status")
@@ -147,7 +147,7 @@ def test_a_user_of_another_project_sees_no_release(fleet):
     fleet.release(canary=NORTH)
     fleet.report("berlin", 1, "refused", reason="wrong signer")
     fleet.advance()
-    fleet.http = fleet.room.user("eve", projects=["xray"])
+    fleet.http = fleet.control_plane.user("eve", projects=["xray"])
     assert fleet.fl("model status --json") == (0, ["[]"])
     assert fleet.fl("model status production")[0] == 2
     assert fleet.fl("status")[1] == ["Healthy: 3 sites."]

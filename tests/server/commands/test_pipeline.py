@@ -14,16 +14,16 @@ from fl.errors import ConfigError, RefusedError, RunError
 from server.client import Client
 from server.commands import connect, pipeline, pipeline_client, pipeline_files
 from server.store import pipelines as stored
-from tests.support import rooms
+from tests.support import control_planes
 
 EXAMPLE = Path(__file__).parents[3] / "examples/pipelines"
 INLINE = '[run.task]\nname = "digits"\n'
 
 
 @pytest.fixture
-def room(tmp_path, monkeypatch):
-    made = rooms.open_room(tmp_path)
-    made.api = Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=made.client()._transport)
+def control_plane(tmp_path, monkeypatch):
+    made = control_planes.create(tmp_path)
+    made.api = Client("https://fl.example.org", control_planes.LOCAL_TOKEN, transport=made.client()._transport)
     monkeypatch.setattr(connect, "optional_client", lambda *_: contextlib.nullcontext(made.api))
     monkeypatch.chdir(tmp_path)
     shutil.copytree(EXAMPLE, "dir")
@@ -35,7 +35,7 @@ def fl(line):
     return CliRunner().invoke(pipeline.app, line.split(), catch_exceptions=False).stdout
 
 
-def test_apply_shows_a_diff_and_skips_run_and_gate_files(room):
+def test_apply_shows_a_diff_and_skips_run_and_gate_files(control_plane):
     shutil.copy("dir/digits-gate.toml", "dir/unused.toml")
     assert "retrain: create\n" in fl("apply dir")
     assert fl("apply dir") == "monitor: unchanged\nretrain: unchanged\n"
@@ -51,9 +51,9 @@ def test_apply_shows_a_diff_and_skips_run_and_gate_files(room):
         fl("apply dir/retrain.toml --prune")
 
 
-def test_all_invalid_files_are_reported_and_nothing_is_applied_or_pruned(room):
+def test_all_invalid_files_are_reported_and_nothing_is_applied_or_pruned(control_plane):
     fl("apply dir")
-    before = room.api.pipelines()
+    before = control_plane.api.pipelines()
     invalid = {
         "monitor": ("", "neither run nor model is set"),
         "syntax": ("schedule = ", "is not TOML"),
@@ -77,10 +77,10 @@ def test_all_invalid_files_are_reported_and_nothing_is_applied_or_pruned(room):
         fl("apply dir --prune")
     for name, (_, message) in invalid.items():
         assert [line for line in refused.value.message.split("\n") if f"dir/{name}.toml" in line and message in line]
-    assert room.api.pipelines() == before
+    assert control_plane.api.pipelines() == before
 
 
-def test_a_mounted_config_map_is_applied_again_after_each_update(room):
+def test_a_mounted_config_map_is_applied_again_after_each_update(control_plane):
     def update(version):
         """Lay out the volume as the kubelet's atomic writer does."""
         shutil.copytree("dir", f"volume/{version}")
@@ -94,7 +94,9 @@ def test_a_mounted_config_map_is_applied_again_after_each_update(room):
     for file in Path("dir").iterdir():
         Path("volume", file.name).symlink_to(f"..data/{file.name}")
     fl("apply volume --prune")
-    assert room.api.pipeline("retrain").definition["run"]["task"]["centre"] == str(Path.cwd() / "volume/test.csv")
+    assert control_plane.api.pipeline("retrain").definition["run"]["task"]["centre"] == str(
+        Path.cwd() / "volume/test.csv"
+    )
     update("..2026_01_02_00_00_00.2")
     assert fl("apply volume --prune") == "monitor: unchanged\nretrain: unchanged\n"
     for file in Path("volume").glob("*.toml"):
@@ -105,7 +107,7 @@ def test_a_mounted_config_map_is_applied_again_after_each_update(room):
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="needs git")
-def test_all_clones_have_one_source_without_credentials_and_record_their_commit(room):
+def test_all_clones_have_one_source_without_credentials_and_record_their_commit(control_plane):
     def git(*arguments):
         identity = ["-c", "user.name=Ada", "-c", "user.email=ada@example.org", "-c", "commit.gpgsign=false"]
         return subprocess.run(["git", *identity, *arguments], check=True, capture_output=True, text=True).stdout.strip()
@@ -119,15 +121,15 @@ def test_all_clones_have_one_source_without_credentials_and_record_their_commit(
         assert pipeline_files.origin(Path("dir"), Path("dir").iterdir()) == ("example.org/ml/models//dir", commit)
     Path("dir/digits-gate.toml").write_text("[sites.accuracy]\nat_least = 0.5")
     fl("apply dir")
-    assert room.api.pipeline("retrain").row.revision == f"{commit}-dirty"
+    assert control_plane.api.pipeline("retrain").row.revision == f"{commit}-dirty"
 
 
 @pytest.mark.parametrize(
     ("state", "error"), [("skipped", None), ("rejected", RefusedError), ("failed", RunError), ("cancelled", RunError)]
 )
-def test_waiting_for_an_execution_fails_unless_the_pipeline_did_its_job(room, monkeypatch, state, error):
+def test_waiting_for_an_execution_fails_unless_the_pipeline_did_its_job(control_plane, monkeypatch, state, error):
     def finish(_):
-        with room.store.write() as session:
+        with control_plane.store.write() as session:
             running = stored.execution_in_state(session, stored.find(session, "default", "retrain"), "running")
             stored.finish_execution(session, running, state, "the cause", now_s=1.0)
 
@@ -140,7 +142,7 @@ def test_waiting_for_an_execution_fails_unless_the_pipeline_did_its_job(room, mo
     assert f"{state}: the cause" in fl("show retrain 1")
 
 
-def test_a_pipeline_is_suspended_resumed_cancelled_and_deleted(room):
+def test_a_pipeline_is_suspended_resumed_cancelled_and_deleted(control_plane):
     fl("apply dir")
     fl("suspend retrain --reason holidays")
     assert "suspended" in fl("list")

@@ -13,7 +13,7 @@ from server.commands import pipeline_releaser, release_client
 from server.commands.pipeline_releaser import Releaser, Scope
 from server.pipelines.executor import Executor
 from server.registry import releases as registry
-from tests.support import executions, rooms
+from tests.support import control_planes, executions
 from tests.support.artifacts import tabular_artifact
 from tests.support.releases import KEY, NORTH, Fleet
 
@@ -30,11 +30,13 @@ class Centre(Fleet):
     def __init__(self, folder):
         super().__init__(folder)
         self.folder, self.client = folder, self.connect()
-        executions.apply(self.room, release=OPTIONS)
-        executions.execute(self.room, "waiting_for_release", stage="release", model=1)
+        executions.apply(self.control_plane, release=OPTIONS)
+        executions.execute(self.control_plane, "waiting_for_release", stage="release", model=1)
 
     def connect(self):
-        return Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=self.room.client()._transport)
+        return Client(
+            "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=self.control_plane.client()._transport
+        )
 
     def releaser(self, *, client=None, key=KEY, model=1, **scope):
         file, lineage = self.folder / f"{model}.onnx", {"parameters_digest": f"model-{model}"}
@@ -44,7 +46,7 @@ class Centre(Fleet):
         return Releaser(client or self.client, key, scope, release_client.Source(file=file))
 
     def outcome(self, number=1):
-        Executor(self.room.actions.registrar, self.room.live).tick()
+        Executor(self.control_plane.actions.registrar, self.control_plane.live).tick()
         row = self.client.execution("sepsis", number).row
         return row.state, row.release
 
@@ -69,7 +71,7 @@ def before(monkeypatch, client, method, step):
 
 
 def test_the_promoted_model_is_released_with_the_options_of_the_executions_snapshot(centre):
-    executions.apply(centre.room, release={"shadow_s": 99.0})
+    executions.apply(centre.control_plane, release={"shadow_s": 99.0})
     assert centre.outcome() == ("waiting_for_release", None)
     (row,) = centre.releaser().release_waiting()
     assert (row.model, row.canaries, row.soak_s) == (1, ("berlin", "oslo"), 60)
@@ -103,9 +105,9 @@ def test_a_killed_releaser_is_repeated_without_a_second_release(centre, monkeypa
 
 @pytest.mark.parametrize("step", ["execution", "serving", "model", "create_release", "between the two checks"])
 def test_two_releasers_with_different_keys_make_one_release(centre, monkeypatch, step):
-    centre.room.actions.pipelines.cancel(rooms.OPERATOR, "sepsis")
-    executions.apply(centre.room)  # without a canary phase, which would block a second release anyway
-    executions.execute(centre.room, "waiting_for_release", stage="release", model=1)
+    centre.control_plane.actions.pipelines.cancel(control_planes.OPERATOR, "sepsis")
+    executions.apply(centre.control_plane)  # without a canary phase, which would block a second release anyway
+    executions.execute(centre.control_plane, "waiting_for_release", stage="release", model=1)
     other = centre.releaser(client=centre.connect(), key=Ed25519PrivateKey.generate())
     if step == "between the two checks":
         before(monkeypatch, release_client, "release", other.release_waiting)
@@ -137,7 +139,7 @@ def test_a_withdrawn_model_is_not_released_again(centre):
 
 
 def test_the_key_signs_only_for_the_aliases_project_and_pipeline_of_the_command_line(centre, capsys):
-    executions.apply(centre.room, "other")
+    executions.apply(centre.control_plane, "other")
     for scope in ({"aliases": ("staging",)}, {"project": "xray"}, {"pipeline": "other"}):
         assert centre.releaser(**scope).release_waiting() == []
     assert "to sign it, add --alias production" in capsys.readouterr().err
@@ -182,7 +184,7 @@ def test_watching_outlasts_an_outage_and_waits_for_the_previous_canary_phase(cen
     centre.releaser().release_waiting()
     centre.promote(2)
     assert centre.outcome() == ("succeeded", 1)
-    executions.execute(centre.room, "waiting_for_release", stage="release", model=2)
+    executions.execute(centre.control_plane, "waiting_for_release", stage="release", model=2)
     polls = [lambda: None, lambda: None, lambda: centre.client.continue_release("production", 1), lambda: None]
 
     def sleep(_):

@@ -32,7 +32,7 @@ from server.flower import fab
 from server.flower.runs import build_app
 from server.scheduler import uploaded_tasks
 from server.store.tables import Model, Run, Site
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.uploads import needs_confinement
 
 PROJECTS = {"bob": ["xray"], "eve": ["sepsis"], "both": ["xray", "sepsis"]}
@@ -44,22 +44,28 @@ class Centre:
     """A control plane without a scheduler, and the commands of its users."""
 
     def __init__(self, folder, monkeypatch):
-        self.room = rooms.open_room(folder, access={"writes_per_minute": 1e6})
-        self.home, self._monkeypatch, self.tokens = self.room.actions.home, monkeypatch, {"local": rooms.LOCAL_TOKEN}
+        self.control_plane = control_planes.create(folder, access={"writes_per_minute": 1e6})
+        self.home, self._monkeypatch, self.tokens = (
+            self.control_plane.actions.home,
+            monkeypatch,
+            {"local": control_planes.LOCAL_TOKEN},
+        )
         for name, projects in PROJECTS.items():
-            self.room.users.add_user(rooms.OPERATOR, name, "operator", projects)
-            self.tokens[name] = self.room.users.add_token(rooms.OPERATOR, name).secret
+            self.control_plane.users.add_user(control_planes.OPERATOR, name, "operator", projects)
+            self.tokens[name] = self.control_plane.users.add_token(control_planes.OPERATOR, name).secret
         offers = {
             "north": [OfferedDataset(name="chest", projects=("xray",)), OfferedDataset(name="wards")],
             "south": [OfferedDataset(name="wards", description="\x1b[2Jbeds")],
         }
-        with self.room.store.write() as session:
+        with self.control_plane.store.write() as session:
             for site, datasets in offers.items():
-                session.add(rooms.a_site(site, report=json.dumps({"datasets": [*map(dataclasses.asdict, datasets)]})))
+                session.add(
+                    control_planes.a_site(site, report=json.dumps({"datasets": [*map(dataclasses.asdict, datasets)]}))
+                )
         monkeypatch.setattr(data_client, "last_state", lambda client, name: RunState("stopped", "no scheduler"))
 
     def client(self, name):
-        return Client("https://fl.example.org", self.tokens[name], transport=self.room.client()._transport)
+        return Client("https://fl.example.org", self.tokens[name], transport=self.control_plane.client()._transport)
 
     def fl(self, name, line):
         group, *arguments = line.split()
@@ -83,7 +89,7 @@ class Centre:
         of_run = of_run or self.client("local").start_run(
             config={"task": {"name": "digits"}, **(tables or {})}, project=project
         )
-        with self.room.store.write() as session:
+        with self.control_plane.store.write() as session:
             number = session.scalar(select(Run.number).where(Run.name == of_run))
             digest = hashlib.sha256(of_run.encode()).hexdigest()
             row = Model(run=number, round=1, digest=digest, size_bytes=1, parameters=1, schema_digest="", created_s=1)
@@ -104,7 +110,7 @@ def centre(tmp_path, monkeypatch):
     (tmp_path / "lab.py").write_bytes(MODULE)
     made = Centre(tmp_path, monkeypatch)
     yield made
-    made.room.store.close()
+    made.control_plane.store.close()
 
 
 # ---- aliases and downloads ----
@@ -253,8 +259,8 @@ def test_a_flower_app_takes_a_dataset_and_a_purpose(centre, request):
 
 
 def test_the_dashboard_starts_a_run_with_a_dataset_and_shows_its_purpose_as_text(centre):
-    web.install(centre.room.app)
-    browser = centre.room.client(None)
+    web.install(centre.control_plane.app)
+    browser = centre.control_plane.client(None)
     csrf = browser.post("/api/v1/session", json={"token": centre.tokens["bob"]}).json()["csrf"]
     assert 'name="project" value="xray"' in browser.get("/runs/new").text
     form = {"csrf": csrf, "file": DIGITS, "project": "xray", "dataset": "chest", "purpose": "<script>x</script>"}
@@ -303,8 +309,8 @@ def upload(centre):
 
 
 def test_nobody_may_upload_code_by_default_and_only_an_admin_grants_it(centre):
-    centre.room.users.add_user(rooms.OPERATOR, "ada", "admin")
-    centre.tokens["ada"] = centre.room.users.add_token(rooms.OPERATOR, "ada").secret
+    centre.control_plane.users.add_user(control_planes.OPERATOR, "ada", "admin")
+    centre.tokens["ada"] = centre.control_plane.users.add_token(control_planes.OPERATOR, "ada").secret
     for who in ("bob", "ada"):
         with pytest.raises(RefusedError, match=f"{who} does not have the permission") as refusal:
             centre.fl(who, "run start custom.toml --detach")
@@ -416,7 +422,7 @@ def test_an_app_needs_the_permission_to_submit_code_except_from_the_local_operat
 
 @needs_confinement
 def test_an_uploaded_app_is_confined_audited_and_limited_to_its_sites(centre):
-    with centre.room.store.write() as session:
+    with centre.control_plane.store.write() as session:
         session.scalar(select(Site).where(Site.id == "north")).labels = '{"region": "n"}'
     row = upload_app(centre, "-c rounds=2 --sites region=n --purpose trial").row
     assert (row.kind, row.project, row.dataset, row.purpose) == ("app", "xray", "wards", "trial")
@@ -453,5 +459,5 @@ def test_the_route_accepts_a_bundle_near_the_limit_and_validates_it_itself(centr
     journal = centre.home.runs / centre.client("bob").start_app(tmp_path / "large", dataset="wards")
     assert (journal / BUNDLE).stat().st_size > fab.MAX_BYTES - 50_000
     for bundle, message in (("?", "not valid Base64"), ("AAAA", "bundle is damaged")):
-        answer = centre.room.client(centre.tokens["bob"]).post("/api/v1/apps", json={"bundle": bundle})
+        answer = centre.control_plane.client(centre.tokens["bob"]).post("/api/v1/apps", json={"bundle": bundle})
         assert (answer.status_code, message in answer.json()["detail"]) == (422, True)

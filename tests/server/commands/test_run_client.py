@@ -10,15 +10,15 @@ from fl.errors import BusyError, RunError, StorageError, UnreachableError
 from server.client import Client
 from server.commands import run_client
 from server.store.tables import Metric
-from tests.support import rooms, seeds
+from tests.support import control_planes, seeds
 
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("room")
-    made = rooms.open_room(folder)
+    folder = tmp_path_factory.mktemp("centre")
+    made = control_planes.create(folder)
     seeds.fill(made.store, folder / "home/models", time.time(), seeds.Size(sites=6, rounds=5, cohort=4))
-    with Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=made.client()._transport) as client:
+    with Client("https://fl.example.org", control_planes.LOCAL_TOKEN, transport=made.client()._transport) as client:
         client.made = made
         yield client
     made.store.close()

@@ -13,7 +13,7 @@ from server import web
 from server.client import Client
 from server.commands import offline, run_client
 from server.scheduler.ingest import Ingest
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.html_page import Page
 from tests.support.studies import study, troubled_study
 
@@ -25,9 +25,9 @@ UNDEFINED = "auroc is undefined: the evaluation set has no positive case"
 @pytest.fixture(scope="module")
 def client(tmp_path_factory):
     """A centre with the journals of three simulated runs, ingested as those of deployed runs are."""
-    folder = tmp_path_factory.mktemp("room")
-    room = rooms.open_room(folder)
-    web.install(room.app)
+    folder = tmp_path_factory.mktemp("centre")
+    control_plane = control_planes.create(folder)
+    web.install(control_plane.app)
     runs = {
         "troubled": [troubled_study(folder / "troubled")],
         "plain": [plain := study(folder / "plain"), "--set", "evaluation.sites_every=2"],
@@ -37,17 +37,19 @@ def client(tmp_path_factory):
     for name, arguments in runs.items():
         journal = folder / "runs" / name
         cli.run(["sim", "run", *arguments, "--out", str(journal), "--json"])
-        with room.store.write() as session:
-            session.add(run := rooms.a_run(name, state="completed", config=json.dumps(load_config(journal))))
+        with control_plane.store.write() as session:
+            session.add(run := control_planes.a_run(name, state="completed", config=json.dumps(load_config(journal))))
         ingest = Ingest(run.number, journal, 0, is_secure=False)
         while records := ingest.more():
-            with room.store.write() as session:
+            with control_plane.store.write() as session:
                 ingest.write(session, records)
             ingest.done(records)
-    with Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=room.client()._transport) as client:
-        client.room, client.folder = room, folder
+    with Client(
+        "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=control_plane.client()._transport
+    ) as client:
+        client.control_plane, client.folder = control_plane, folder
         yield client
-    room.store.close()
+    control_plane.store.close()
 
 
 def test_following_a_run_ends_with_its_findings(client, monkeypatch, capsys):
@@ -96,15 +98,15 @@ def test_compare_lists_only_real_differences_and_warns_about_the_split(client, c
 
 
 def test_a_run_that_ended_before_summaries_were_stored_counts_as_split_by_position(client):
-    with client.room.store.write() as session:
-        session.add(rooms.a_run("old", state="completed", rounds_done=3))
+    with client.control_plane.store.write() as session:
+        session.add(control_planes.a_run("old", state="completed", rounds_done=3))
     assert client.run("old").summary is None
     assert client.compare(["old", "other"]).warnings == ()
     assert "position: old" in client.compare(["old", "plain"]).warnings[0]
 
 
 def test_the_dashboard_shows_the_summary(client):
-    browser = client.room.client()
+    browser = client.control_plane.client()
     text = Page(browser.get("/runs/troubled").text).text
     for words in (
         "Best round",

@@ -9,18 +9,20 @@ from fl import cli
 from fl.errors import UnreachableError
 from server.client import Client
 from server.commands import status
-from tests.support import rooms
+from tests.support import control_planes
 
 
 @pytest.fixture
 def client(tmp_path, monkeypatch):
-    room = rooms.open_room(tmp_path)
-    rooms.fill(room.store, tmp_path)
-    with Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=room.client()._transport) as client:
-        client.room = room
+    control_plane = control_planes.create(tmp_path)
+    control_planes.fill(control_plane.store, tmp_path)
+    with Client(
+        "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=control_plane.client()._transport
+    ) as client:
+        client.control_plane = control_plane
         monkeypatch.setattr(status, "required_client", lambda *asked: contextlib.nullcontext(client))
         yield client
-    room.store.close()
+    control_plane.store.close()
 
 
 def test_status_lists_problems_first_with_suggested_commands(client, capsys):
@@ -48,8 +50,8 @@ def test_watch_prints_only_changes_and_survives_a_restart(client, capsys, monkey
         if isinstance(found, BaseException):
             raise found
         if found == "back":
-            with client.room.store.write() as session:
-                session.merge(rooms.a_site("south", number=2))
+            with client.control_plane.store.write() as session:
+                session.merge(control_planes.a_site("south", number=2))
         return real()
 
     monkeypatch.setattr(client, "status", look)

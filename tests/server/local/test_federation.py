@@ -15,7 +15,7 @@ from server.scheduler import recover
 from server.settings.server import ServerConfig
 from server.store import Store
 from server.store.tables import Run
-from tests.support import rooms
+from tests.support import control_planes
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_a_centre_initialised_after_fl_up_keeps_the_runs_but_not_the_sites(tmp_p
     with contextlib.closing(Registrar(home)) as registrar:
         join_tokens.invite(registrar.enrolment, "site-1")
         with registrar.registry.store.write() as session:
-            session.add(rooms.a_run("first"))
+            session.add(control_planes.a_run("first"))
     shutil.rmtree(home.ca)
     home.config_file.unlink()  # as fl up does when it ends
     init_home(home, config, roster_authority=None)
@@ -72,7 +72,7 @@ def test_unfinished_runs_of_an_earlier_start_are_stopped(tmp_path):
     with contextlib.closing(Store(tmp_path / "store.db")) as store:
         with store.write() as session:
             for state in ("queued", "running", "completed"):
-                session.add(rooms.a_run(state, state=state))
+                session.add(control_planes.a_run(state, state=state))
         recover.stop_unfinished(store, "fl up ended", now_s=1.0)
         with store.read() as session:
             found = {run.name: (run.state, run.reason) for run in session.scalars(select(Run))}

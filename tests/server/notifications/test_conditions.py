@@ -12,7 +12,7 @@ from server.notifications import conditions
 from server.notifications.notifier import AFTER_START_S, Notifier
 from server.settings.notify import NotifyConfig
 from server.store.tables import Failure, Site
-from tests.support import members, rooms
+from tests.support import control_planes, members
 
 EMAIL = {"to": ["night@example.org"], "sender": "fl@example.org", "server": "127.0.0.1:1", "encryption": "none"}
 
@@ -43,7 +43,7 @@ class Clocked:
 def store(tmp_path):
     store = members.make_store(tmp_path / "store.db")
     with store.write() as session:
-        session.add_all([rooms.a_site(name) for name in ("berlin", "oslo")])
+        session.add_all([control_planes.a_site(name) for name in ("berlin", "oslo")])
     yield store
     store.close()
 
@@ -94,10 +94,12 @@ def test_the_offline_threshold_and_the_kinds_are_configurable(store):
 def test_a_run_that_waits_for_a_site_is_notified_after_an_hour(store):
     now_s = time.time()
     with store.write() as session:
-        session.add(rooms.a_run("digits", rounds_done=0, changed_s=now_s))
+        session.add(control_planes.a_run("digits", rounds_done=0, changed_s=now_s))
         session.flush()
-        session.add(rooms.a_round(1, 1, now_s=now_s, state="open", closed_s=None, committed_s=None, opened_s=now_s))
-        session.add(rooms.a_reply(1, 1, "berlin", now_s=now_s, outcome="asked", waited_s=None, report=""))
+        session.add(
+            control_planes.a_round(1, 1, now_s=now_s, state="open", closed_s=None, committed_s=None, opened_s=now_s)
+        )
+        session.add(control_planes.a_reply(1, 1, "berlin", now_s=now_s, outcome="asked", waited_s=None, report=""))
     it = Clocked(store, about=["run.waits"])
     it.seen("berlin")
     assert it.after(3500) == []
@@ -109,7 +111,7 @@ def test_a_run_that_waits_for_a_site_is_notified_after_an_hour(store):
 def test_an_overdue_certificate_renewal_is_notified_before_expiry(store):
     with store.write() as session:
         for site, left_days in ((1, 1.0), (2, 5.0)):
-            for row in rooms.a_certificate(site, left_days=left_days):
+            for row in control_planes.a_certificate(site, left_days=left_days):
                 session.add(row)
                 session.flush()
     (found,) = now(store)
@@ -140,9 +142,9 @@ def test_expiring_certificates_of_the_centre_are_notified(store, tmp_path):
 )
 def test_a_budget_too_low_for_a_round_is_notified_once_a_day(store, left, words):
     with store.write() as session:
-        session.add(rooms.a_run(state="completed"))
+        session.add(control_planes.a_run(state="completed"))
         session.flush()
-        session.add(rooms.a_reply(1, 1, "berlin"))
+        session.add(control_planes.a_reply(1, 1, "berlin"))
         session.query(Site).where(Site.id == "berlin").one().report = SiteReport(**left).to_json()
     found = now(store)
     assert [one.summary for one in found] == ([f"site berlin: {words}"] if words else [])
@@ -156,7 +158,7 @@ def test_a_budget_too_low_for_a_round_is_notified_once_a_day(store, left, words)
 def test_a_repeatedly_failing_site_is_notified(store):
     facts = {"site": "berlin", "phase": "train", "run": 1, "round": 3, "code": "task_failed", "reason": "no column age"}
     with store.write() as session:
-        session.add(rooms.a_run(state="completed"))
+        session.add(control_planes.a_run(state="completed"))
         session.flush()
         session.add(Failure(**facts, count=3, since_s=time.time() - 60))
     (found,) = now(store)

@@ -28,9 +28,9 @@ from server.store import Store, audit, copying
 from server.store.backends import Postgres
 from server.store.tables import Audit, Base, Counter, Run
 from server.views.page import DeletedError
-from tests.support import journals, postgres, rooms
+from tests.support import control_planes, journals, postgres
+from tests.support.control_planes import OPERATOR
 from tests.support.retention import DAY_S, row_counts, submit
-from tests.support.rooms import OPERATOR
 from tests.support.superlink_state import state_in
 
 API = "/api/v1"
@@ -64,12 +64,14 @@ def audited(centre, action):
 
 def add_unfinished(centre, config, name="child", **columns):
     with centre.store.write() as session:
-        session.add(rooms.a_run(name, config=json.dumps(config), **{"state": "queued", "rounds_done": 0, **columns}))
+        session.add(
+            control_planes.a_run(name, config=json.dumps(config), **{"state": "queued", "rounds_done": 0, **columns})
+        )
 
 
 def test_a_run_is_removed_with_every_submission_and_its_model_is_unchanged(centre):
     centre.add_run("other")
-    in_superlink, http = row_counts(centre.home.superlink_database), centre.room.client()
+    in_superlink, http = row_counts(centre.home.superlink_database), centre.control_plane.client()
     model = centre.add_run("old")
     transfers = centre.home.path / "files" / str(centre.add_flower_run("old"))  # an earlier attempt
     for directory in (transfers, centre.home.restored_logs / "old", centre.home.runs / "old/files/read-only"):
@@ -108,7 +110,7 @@ def test_a_deleted_run_is_in_no_list_and_every_page_still_renders(centre):
     model = centre.add_run("20260101-old")
     centre.now_s = 1_800_000_000
     delete(centre, "20260101-old")
-    http, html = centre.room.client(), {"accept": "text/html"}
+    http, html = centre.control_plane.client(), {"accept": "text/html"}
     for url in (
         "/",
         "/runs",
@@ -131,7 +133,9 @@ def test_a_deleted_run_is_in_no_list_and_every_page_still_renders(centre):
         centre.actions.runs.resume(OPERATOR, "20260101-old")
     assert delete(centre, "20260101-old").was_deleted
     assert audited(centre, "run.delete") == [("tester", "20260101-old")]
-    assert centre.room.user("outsider", "operator", ["xray"]).get(f"{API}/runs/1").json()["detail"] == "no run 1"
+    assert (
+        centre.control_plane.user("outsider", "operator", ["xray"]).get(f"{API}/runs/1").json()["detail"] == "no run 1"
+    )
 
 
 def test_unfinished_tagged_and_needed_runs_are_refused(centre):
@@ -148,7 +152,7 @@ def test_unfinished_tagged_and_needed_runs_are_refused(centre):
     with pytest.raises(BusyError, match="the unfinished run child depends on it"):
         delete(centre, "old")
     centre.actions.runs.stop(OPERATOR, "child")
-    http = centre.room.user("ada", "operator", ["default"])
+    http = centre.control_plane.user("ada", "operator", ["default"])
     for url in (f"{API}/runs/old", f"{API}/models/{model}"):
         assert http.delete(url).json()["detail"].endswith("an unfinished run of another project depends on it")
     assert is_whole(centre, "old")
@@ -244,7 +248,7 @@ def test_a_restore_keeps_the_model_and_removes_a_copied_directory_of_the_deleted
     shutil.copytree(centre.template.journal, restored.runs / "old")
     with contextlib.closing(restored.open_store()) as store:
         assert recover.adopt(store, restored.runs) == []
-        worker = RetentionWorker(store, restored, centre.room.live)
+        worker = RetentionWorker(store, restored, centre.control_plane.live)
         worker.find_copies()
         worker.complete_deletions()
     assert not any(restored.runs.iterdir())
@@ -262,7 +266,7 @@ def test_a_run_file_with_the_old_checkpoint_path_starts_from_the_kept_model_in_i
         path = f"runs/old/rounds/000{number}/model.safetensors"
         return http.post(f"{API}/runs", json={"config": {"run": {"initial_model": path}, "task": {"name": "digits"}}})
 
-    member, outsider = (centre.room.user(name, "operator", [name]) for name in ("sepsis", "xray"))
+    member, outsider = (centre.control_plane.user(name, "operator", [name]) for name in ("sepsis", "xray"))
     config = member.get(f"{API}/runs/{start(member, 3).json()['name']}").json()["config"]
     assert config["run"]["initial_model"].endswith(f"/models/{model}.safetensors")
     for response in (start(member, 2), start(outsider, 3)):
@@ -321,7 +325,7 @@ def test_models_with_an_alias_and_their_ancestors_cannot_be_deleted_and_numbers_
     size = size_bytes(centre.home.models)
     assert actions.delete_model(OPERATOR, last).freed_bytes == size - size_bytes(centre.home.models) > 0
     assert rows_of(centre, "last").keys() == {"deleted_models", "uses"}
-    assert f"model {last} was deleted on" in centre.room.client().get(f"{API}/models/{last}").json()["detail"]
+    assert f"model {last} was deleted on" in centre.control_plane.client().get(f"{API}/models/{last}").json()["detail"]
     assert centre.add_run("next") == last + 1
     (centre.home.models / f"{last + 2}.safetensors").write_text("copied in after a restore")
     assert centre.add_run("after") == last + 3
@@ -338,7 +342,7 @@ def test_the_policy_deletes_runs_and_models_on_postgresql(centre, monkeypatch):
         ) as store:
             copying.copy(centre.store, store)
             centre.store, sqlite = store, centre.store
-            centre.worker = RetentionWorker(store, centre.home, centre.room.live, now=lambda: centre.now_s)
+            centre.worker = RetentionWorker(store, centre.home, centre.control_plane.live, now=lambda: centre.now_s)
             centre.set_policy(max_age_days=1, model_max_age_days=2)
             for _ in range(3):
                 centre.pass_day(1)
@@ -366,7 +370,9 @@ def test_the_commands_confirm_and_delete_all_or_nothing(centre, monkeypatch, cap
     for name in ("a", "b"):
         centre.add_run(name)
     add_unfinished(centre, {}, "queued")
-    client = Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=centre.room.client()._transport)
+    client = Client(
+        "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=centre.control_plane.client()._transport
+    )
     monkeypatch.setattr(commands, "required_client", lambda *_: contextlib.nullcontext(client))
 
     def fl(line):
@@ -393,7 +399,9 @@ def test_the_commands_confirm_and_delete_all_or_nothing(centre, monkeypatch, cap
 def test_fl_run_start_leaves_the_checkpoint_of_a_deleted_run_to_the_centre(centre, tmp_path, monkeypatch, capsys):
     model = centre.add_run("old")
     delete(centre, "old")
-    client = Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=centre.room.client()._transport)
+    client = Client(
+        "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=centre.control_plane.client()._transport
+    )
     monkeypatch.setattr("server.commands.run.required_client", lambda *_: contextlib.nullcontext(client))
     for number, status in ((2, 2), (3, 0)):
         path = model_path(centre.home.runs / "old", number)

@@ -11,7 +11,7 @@ import pytest
 from fl.journal.checkpoint import model_path
 from server.retention import reserve
 from server.views.disk import disk_space, remaining_bytes
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.retention import Centre
 
 MIB = 1024**2
@@ -35,10 +35,10 @@ def add_running(centre, journal, **columns):
     (checkpoint := model_path(centre.home.runs / "active", 1)).parent.mkdir(parents=True)
     checkpoint.write_bytes(bytes(MIB))
     with centre.store.write() as session:
-        run = rooms.a_run("active", rounds_wanted=21, config=json.dumps({"journal": journal}), **columns)
+        run = control_planes.a_run("active", rounds_wanted=21, config=json.dumps({"journal": journal}), **columns)
         session.add(run)
         session.flush()
-        session.add(rooms.a_round(run.number, 1, received_bytes=3 * MIB))
+        session.add(control_planes.a_round(run.number, 1, received_bytes=3 * MIB))
     return run
 
 
@@ -55,7 +55,7 @@ def observed(centre):
     """The level, after checking that the status, the dashboard and the metrics agree with it."""
     with centre.store.read() as session:
         (volume,) = disk_space(session, centre.home)
-    http = centre.room.client()
+    http = centre.control_plane.client()
     problems = [it["level"] for it in http.get("/api/v1/status").json()["troubles"] if it["kind"] == "disk_low"]
     assert problems == ([] if volume.level == "good" else [volume.level])
     assert ("disk space is low" in http.get("/", headers={"accept": "text/html"}).text) == bool(problems)
@@ -81,6 +81,6 @@ def test_the_alert_precedes_a_full_disk_and_a_deletion_on_the_full_disk_ends_it(
         while file.write(bytes(4096)):
             pass
     assert (shutil.disk_usage(small.home.path).free, observed(small)) == (0, "bad")
-    deletion = small.room.client().delete("/api/v1/runs/old").json()
+    deletion = small.control_plane.client().delete("/api/v1/runs/old").json()
     assert (deletion["kept_models"], deletion["is_pending"]) == ([model], False)
     assert observed(small) == "good"

@@ -9,8 +9,8 @@ from fl.config import load
 from fl.errors import ConfigError
 from server.retention import kept_files, worker
 from server.settings.retention import RetentionConfig
+from tests.support.control_planes import OPERATOR
 from tests.support.retention import DAY_S, row_counts
-from tests.support.rooms import OPERATOR
 from tests.support.waiting import wait_until
 
 NAMES = ("tagged", "a1", "failed", "query", "x1", "a2", "a3")
@@ -67,13 +67,13 @@ def test_the_thread_applies_a_changed_policy_and_audits_it_although_one_run_cann
     assert sorted(os.listdir(centre.home.runs)) == sorted(NAMES)
     centre.set_policy(max_age_days=2.5, model_max_age_days=1)
     worker.RetentionWorker(
-        centre.store, centre.home, centre.room.live, is_paused=lambda: True, now=lambda: 1e12
+        centre.store, centre.home, centre.control_plane.live, is_paused=lambda: True, now=lambda: 1e12
     ).apply_policy()
     assert sorted(os.listdir(centre.home.runs)) == sorted(NAMES)
 
     kept_files.model_copy(centre.home, 2).mkdir()  # the model of a1 cannot be kept
     monkeypatch.setattr(worker, "PURGE_EVERY_S", 0.01)
-    stopped, http = threading.Event(), centre.room.client()
+    stopped, http = threading.Event(), centre.control_plane.client()
     thread = threading.Thread(target=centre.worker.run, args=(stopped,))
     thread.start()
     try:

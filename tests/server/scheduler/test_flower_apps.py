@@ -19,7 +19,7 @@ from server.settings.server import AppsConfig
 from server.store import audit
 from server.store.tables import Run, Site
 from server.views.runs import run_row
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.app_runs import open_play, submit
 from tests.support.play import ADA
 
@@ -273,7 +273,7 @@ def add_site(play, name, labels=None, **datasets):
     offers = [{"name": dataset, "projects": projects} for dataset, projects in datasets.items()]
     report = json.dumps({"datasets": offers} if offers else {})
     with play.store.write() as session:
-        session.add(rooms.a_site(name, labels=json.dumps(labels or {}), report=report))
+        session.add(control_planes.a_site(name, labels=json.dumps(labels or {}), report=report))
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ from server.registry import releases as registry
 from server.scheduler.audit_watch import AuditWatch
 from server.scheduler.rollouts import KEEP_UNUSED_S, Rollouts
 from server.store import releases
+from tests.support.control_planes import OPERATOR
 from tests.support.releases import LABELS, NORTH, Fleet
-from tests.support.rooms import OPERATOR
 
 HOUR_S = 3600
 
@@ -38,7 +38,7 @@ def soaking(fleet):
 
 def test_a_release_reaches_the_canaries_and_after_the_soak_all_sites(fleet):
     events = []
-    fleet.room.live.on_publish, watch = events.append, AuditWatch(fleet.store, fleet.room.live)
+    fleet.control_plane.live.on_publish, watch = events.append, AuditWatch(fleet.store, fleet.control_plane.live)
     fleet.release(canary=NORTH, soak_s=HOUR_S)
     assert fleet.versions() == {"berlin": 1, "oslo": 1, "lyon": 0}
     fleet.report("berlin", 1, "active", has_traffic=True)

@@ -26,7 +26,7 @@ from server.views import queue, runs
 from server.views.health import status
 from tests.fl.aggregation.test_hours import HOUR_S, NIGHT, NOON_S, allows, at_noon, when
 from tests.fl.workflows.test_training import happened
-from tests.support import app_runs, members, rooms
+from tests.support import app_runs, control_planes, members
 from tests.support.play import ADA, Play
 from tests.support.rounds.simulator import SimulatedSite, SiteSimulator
 
@@ -44,7 +44,7 @@ class Fleet(Play):
         self.new_controller()
         self.sites, self.reports = {name: SimulatedSite() for name in ("berlin", "lyon", "oslo")}, {}
         with self.store.write() as session:
-            session.add_all(rooms.a_site(name, now_s=NOON_S + 100 * DAY_S, report="") for name in self.sites)
+            session.add_all(control_planes.a_site(name, now_s=NOON_S + 100 * DAY_S, report="") for name in self.sites)
 
     @property
     def at_s(self):

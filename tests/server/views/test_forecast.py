@@ -26,7 +26,7 @@ from server.views.forecast import recorder, simulation
 from server.views.forecast.backtest import backtest
 from server.views.forecast.estimate import forecast
 from server.views.forecast.result import parse_stored
-from tests.support import rooms
+from tests.support import control_planes
 
 HOUR_S, DAY_S, MIB = 3600.0, 86_400.0, 1 << 20
 NOW_S = datetime.datetime(2026, 3, 2, tzinfo=datetime.UTC).timestamp()  # a Monday at midnight
@@ -43,10 +43,10 @@ def config_of(rounds=10, **tables):
 
 class Centre:
     def __init__(self, folder):
-        self.room = rooms.open_room(folder, prices=Prices(kwh=0.3, gpu_hour=2.0))
-        self.store = self.room.store
+        self.control_plane = control_planes.create(folder, prices=Prices(kwh=0.3, gpu_hour=2.0))
+        self.store = self.control_plane.store
         with self.store.write() as session:
-            session.add_all(rooms.a_site(site, now_s=NOW_S, report="") for site in TRAINING_S)
+            session.add_all(control_planes.a_site(site, now_s=NOW_S, report="") for site in TRAINING_S)
 
     def change_sites(self, *sites, report=None, **columns):
         with self.store.write() as session:
@@ -58,7 +58,7 @@ class Centre:
         with self.store.write() as session:
             facts = {"rounds_wanted": config.run.rounds, "rounds_done": 0, "changed_s": start_s, **columns}
             name = f"run-{len(session.scalars(select(Run.number)).all()) + 1}"
-            run = rooms.a_run(name, now_s=start_s, config=json.dumps(config.to_dict()), **facts)
+            run = control_planes.a_run(name, now_s=start_s, config=json.dumps(config.to_dict()), **facts)
             session.add(run)
             session.flush()
             session.add(Use(run=run.number, from_s=start_s, sites=3))
@@ -73,7 +73,7 @@ class Centre:
             took_s = closes_s or training_s["west"] + TRANSFER_S
             for index in range(1, (rounds or run.rounds_wanted) + 1):
                 times = {"opened_s": now_s, "closed_s": now_s + took_s, "committed_s": now_s + took_s + GAP_S}
-                session.add(rooms.a_round(number, index, cohort=3, until_s=now_s + 300, **times))
+                session.add(control_planes.a_round(number, index, cohort=3, until_s=now_s + 300, **times))
                 for site, wall_s in training_s.items():
                     report = {"device": "cuda", "wall_s": wall_s} | (
                         {"energy_j": 100 * wall_s} if site != "west" else {}
@@ -83,7 +83,7 @@ class Centre:
                         reply |= {"phase": "secagg", "waited_s": took_s, "report": ""}
                     if site in outcomes:
                         reply = {"outcome": outcomes[site], "waited_s": took_s, "size_bytes": 0, "report": ""}
-                    session.add(rooms.a_reply(number, index, site, at_s=now_s + wall_s + TRANSFER_S, **reply))
+                    session.add(control_planes.a_reply(number, index, site, at_s=now_s + wall_s + TRANSFER_S, **reply))
                 now_s, run.rounds_done = times["committed_s"], index
             if run.rounds_done == run.rounds_wanted:
                 run.state, run.finished_s = "completed", now_s
@@ -293,7 +293,7 @@ def test_a_failing_forecast_is_stored_once_and_leaves_the_run_alone(centre, capl
         recorder.ForecastRecorder(centre.store).tick(NOW_S + 1)
     assert centre.stored(number).initial.reason == "the forecast failed"
     assert [record.levelno for record in caplog.records].count(logging.ERROR) == 1
-    assert centre.room.client().get("/api/v1/runs/1").json()["row"]["state"] == "running"
+    assert centre.control_plane.client().get("/api/v1/runs/1").json()["row"]["state"] == "running"
 
 
 def test_the_completion_time_follows_the_forecast_and_then_the_pace_of_the_run(centre):
@@ -321,12 +321,14 @@ def test_the_completion_time_of_a_run_with_training_windows_is_forecast_again(ce
 
 def test_the_commands_and_the_run_page_show_forecasts(centre, monkeypatch, tmp_path):
     def fl(*arguments):
-        client = Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=centre.room.client()._transport)
+        client = Client(
+            "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=centre.control_plane.client()._transport
+        )
         for module in (connect, run_commands):
             monkeypatch.setattr(module, "optional_client", lambda *_: contextlib.nullcontext(client))
         return " ".join(CliRunner().invoke(run_commands.app, arguments, catch_exceptions=False).stdout.split())
 
-    web.install(centre.room.app)
+    web.install(centre.control_plane.app)
     (file := tmp_path / "run.toml").write_text('[task]\nname = "digits"\n[evaluation]\nsites_every = 0\n')
     assert fl("forecast", str(file)).startswith("no forecast no earlier run")
     assert json.loads(fl("forecast", str(file), "--json"))["estimate"] is None
@@ -339,7 +341,7 @@ def test_the_commands_and_the_run_page_show_forecasts(centre, monkeypatch, tmp_p
     recorder.ForecastRecorder(centre.store).tick(now_s)
     assert "completes in about" in fl("show", "run-2")
     assert "in about" in fl("list")
-    assert "Estimated completion: " in centre.room.client().get("/runs/run-2").text
+    assert "Estimated completion: " in centre.control_plane.client().get("/runs/run-2").text
     centre.train(number, slowdown=2)
     assert fl("forecast", "--backtest").endswith("-48 % median error 48 % within the interval 0 of 1 run")
     for arguments in ((), (str(file), "--backtest"), (str(tmp_path),)):

@@ -15,7 +15,7 @@ from server.store.copying import copy
 from server.store.tables import AvailabilityBucket, GatewayHeartbeat, Round, RoundBucket, RoundReply, Site
 from server.views import history, site_status, time_range
 from server.views.history_recorder import INTERVAL_S, Recorder
-from tests.support import rooms
+from tests.support import control_planes
 
 MIDNIGHT_S = 20_800 * DAY_S
 
@@ -27,7 +27,7 @@ def store(request, tmp_path):
     made = Store(place or SqliteFile(tmp_path / "store.db"))
     with made.write() as session:
         for site in ("north", "south"):
-            session.add(rooms.a_site(site, now_s=MIDNIGHT_S))
+            session.add(control_planes.a_site(site, now_s=MIDNIGHT_S))
             session.flush()
     yield made
     made.close()
@@ -50,14 +50,14 @@ def sample(store, at_s, online, *, gateway_started_s=0.0, heartbeat_s=None):
 def add_rounds(store, durations_s, *, project="default", opened_s=MIDNIGHT_S, reports=(), phase="train"):
     """Add a run whose rounds all open at the same time; each has one update per report."""
     with store.write() as session:
-        session.add(run := rooms.a_run(f"{project}-{phase}-{opened_s}", project=project))
+        session.add(run := control_planes.a_run(f"{project}-{phase}-{opened_s}", project=project))
         session.flush()
         for number, duration_s in enumerate(durations_s, 1):
             at_s = opened_s + duration_s
-            session.add(rooms.a_round(run.number, number, opened_s=opened_s, committed_s=at_s))
+            session.add(control_planes.a_round(run.number, number, opened_s=opened_s, committed_s=at_s))
             for report in reports:
                 text = json.dumps(report) if report else ""
-                session.add(rooms.a_reply(run.number, number, "north", at_s=at_s, report=text, phase=phase))
+                session.add(control_planes.a_reply(run.number, number, "north", at_s=at_s, report=text, phase=phase))
     return run.number
 
 
@@ -68,7 +68,7 @@ def collect(store, now_s):
 
 def test_availability_is_the_share_of_enrolled_site_time(store):
     with store.write() as session:
-        session.add_all(rooms.a_site(state, state=state) for state in ("invited", "quarantined", "revoked"))
+        session.add_all(control_planes.a_site(state, state=state) for state in ("invited", "quarantined", "revoked"))
     for index, online in enumerate([["north", "south"], ["north"], ["north"], ["north", "south"]]):
         sample(store, MIDNIGHT_S + index * INTERVAL_S, online)
     for preset in time_range.PRESETS_S:
@@ -105,7 +105,7 @@ def test_an_outage_of_the_centre_and_the_reconnection_after_it_are_a_gap(store):
 def test_each_site_is_judged_only_while_it_was_enrolled(store):
     """Sites join and leave at random; the expected times are summed from the samples directly."""
     with store.write() as session:
-        session.add_all(rooms.a_site(f"site-{number}") for number in range(3, 9))
+        session.add_all(control_planes.a_site(f"site-{number}") for number in range(3, 9))
     draw, expected = np.random.default_rng(1), np.zeros((9, 2))
     with store.write() as session:
         for index in range(16):
@@ -182,7 +182,7 @@ def test_rounds_and_gpu_time_of_other_projects_are_hidden(store):
 
 def test_the_history_outlives_rounds_and_is_copied_into_backups(store, tmp_path):
     sample(store, MIDNIGHT_S, ["north"])
-    run = add_rounds(store, [10, 20], reports=[rooms.TRAINED])
+    run = add_rounds(store, [10, 20], reports=[control_planes.TRAINED])
     with store.write() as session:
         round_history.collect(session, now_s := MIDNIGHT_S + 60, run=run)
         for table in (RoundReply, Round):

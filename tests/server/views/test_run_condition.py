@@ -36,7 +36,7 @@ from server.settings.notify import NotifyConfig
 from server.store import audit
 from server.store.tables import Run
 from server.views import flower_cli
-from tests.support import rooms
+from tests.support import control_planes
 
 SITES = ("berlin", "lyon", "oslo")
 NO_COLUMN = "data.csv has no column age"
@@ -99,31 +99,31 @@ def write_round(journal, number, case):
     journal.append(events.RoundCommitted(round=number, model_digest="m", **result))
 
 
-def add_run(room, name, journal, **columns):
+def add_run(control_plane, name, journal, **columns):
     """Store a run and ingest its journal, as the scheduler does."""
-    with room.store.write() as session:
-        run = rooms.a_run(name, title=name, config=json.dumps(config_of(name)), rounds_done=0, **columns)
+    with control_plane.store.write() as session:
+        run = control_planes.a_run(name, title=name, config=json.dumps(config_of(name)), rounds_done=0, **columns)
         session.add(run)
         if action := END_ACTIONS.get(run.state):
             audit.append(session, CONTROLLER_ACTOR, action, name, after={"state": run.state})
-    ingest_all(room.store, run, journal.directory)
+    ingest_all(control_plane.store, run, journal.directory)
 
 
-def new_journal(room, name):
-    (room.folder / "home" / "runs").mkdir(exist_ok=True)
-    return Journal.create(room.folder / "home" / "runs" / name, config_of(name), durable=False)
+def new_journal(control_plane, name):
+    (control_plane.folder / "home" / "runs").mkdir(exist_ok=True)
+    return Journal.create(control_plane.folder / "home" / "runs" / name, config_of(name), durable=False)
 
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory):
     """A centre with one run in each condition."""
-    room, now_s = rooms.open_room(tmp_path_factory.mktemp("room")), time.time()
-    web.install(room.app)
-    outbox = Outbox(room.store, [recipient := load(NotifyConfig, {"email": EMAIL, "run_waits_minutes": 1})])
+    control_plane, now_s = control_planes.create(tmp_path_factory.mktemp("centre")), time.time()
+    web.install(control_plane.app)
+    outbox = Outbox(control_plane.store, [recipient := load(NotifyConfig, {"email": EMAIL, "run_waits_minutes": 1})])
     with contextlib.ExitStack() as stack:
-        stack.callback(room.store.close)
+        stack.callback(control_plane.store.close)
         for condition, case in CASES.items():
-            journal, columns = stack.enter_context(new_journal(room, NAMES[condition])), {"state": case.state}
+            journal, columns = stack.enter_context(new_journal(control_plane, NAMES[condition])), {"state": case.state}
             if condition not in ("scheduled", "queued", "starting"):
                 journal.append(events.RunStarted(pid=os.getpid(), host=socket.gethostname()))
                 for number in (1, 2) if case.state == "completed" else (1,):
@@ -138,14 +138,17 @@ def client(tmp_path_factory):
                 columns["wait"] = StoredWait(cause=case.wait, sites=("oslo",), num_sites=1, **times).to_json()
             if case.state != "running":
                 journal.close()
-            add_run(room, NAMES[condition], journal, start_s=(now_s + 3600) * (condition == "scheduled"), **columns)
+            add_run(
+                control_plane, NAMES[condition], journal, start_s=(now_s + 3600) * (condition == "scheduled"), **columns
+            )
         outbox.collect()
-        with room.store.read() as session:
+        with control_plane.store.read() as session:
             found = list(current_conditions(session, time.time()))
         outbox.collect_conditions(found)
-        transport = room.client()._transport
-        client = stack.enter_context(Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=transport))
-        client.room, client.web, client.notifications = room, room.client(), outbox.due(recipient.name)
+        transport = control_plane.client()._transport
+        client = stack.enter_context(Client("https://fl.example.org", control_planes.LOCAL_TOKEN, transport=transport))
+        client.control_plane, client.web = control_plane, control_plane.client()
+        client.notifications = outbox.due(recipient.name)
         client.overview, client.listed = client.status(), client.runs()
         client.pages = {path: client.web.get(path).text for path in ("/", "/runs")}
         families = {one.name: one for one in text_string_to_metric_families(client.web.get("/metrics").text)}
@@ -194,9 +197,9 @@ def test_a_run_has_the_same_condition_everywhere(client, condition, capsys, monk
     lines = [line for line in capsys.readouterr().out.splitlines()[1:] if name in line.split()[:2]]
     assert bool(lines) == bool(in_status or problems)
     assert all(case.label in line for line in lines[-1:])
-    with client.room.store.read() as session:
+    with client.control_plane.store.read() as session:
         stored = session.scalars(select(Run).where(Run.name == name)).one()
-        details = flower_cli.describe(session, stored, client.room.folder, time.time()).details
+        details = flower_cli.describe(session, stored, client.control_plane.folder, time.time()).details
     assert details.startswith(f"{name}: {case.label}")
 
     badge = (case.level, case.label)
@@ -207,7 +210,7 @@ def test_a_run_has_the_same_condition_everywhere(client, condition, capsys, monk
     assert (f'class="l-{case.level}"' in row_of(client.pages["/"], name)) == bool(problems)
 
     if case.is_in_journal:
-        facts = gather(directory := client.room.folder / "home" / "runs" / name)
+        facts = gather(directory := client.control_plane.folder / "home" / "runs" / name)
         assert (facts.condition.name, facts.condition.level) == (condition, case.level)
         assert re.search(rf'<h1>{name} <span class="status [^>]*>{case.label}</span>', render(facts))
         assert journals.read(directory, is_alive=case.state in ("starting", "running")).label == case.label
@@ -237,11 +240,13 @@ def test_a_missing_site_is_named_with_its_error(client, capsys, monkeypatch):
 
 @pytest.fixture
 def centre(tmp_path):
-    room = rooms.open_room(tmp_path)
-    with Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=room.client()._transport) as client:
-        client.room = room
+    control_plane = control_planes.create(tmp_path)
+    with Client(
+        "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=control_plane.client()._transport
+    ) as client:
+        client.control_plane = control_plane
         yield client
-    room.store.close()
+    control_plane.store.close()
 
 
 @pytest.mark.parametrize(
@@ -260,14 +265,14 @@ def centre(tmp_path):
 def test_a_run_that_fails_while_it_is_first_read_shows_its_error_and_advice_that_helps(
     centre, monkeypatch, code, reason, hint
 ):
-    with new_journal(centre.room, "r") as journal:
+    with new_journal(centre.control_plane, "r") as journal:
         if code:
             failure = {"phase": "initialise", "site": "oslo", "code": code, "reason": reason, "waited_s": 0.1}
             journal.append(events.ReplyFailed(round=0, attempt=1, **failure))
-    add_run(centre.room, "r", journal, state="queued")
+    add_run(centre.control_plane, "r", journal, state="queued")
 
     def fail(**_):
-        with centre.room.store.write() as session:
+        with centre.control_plane.store.write() as session:
             run = session.get_one(Run, 1)
             run.state, run.reason = "failed", reason
         yield None
@@ -287,16 +292,16 @@ def test_a_run_that_fails_while_it_is_first_read_shows_its_error_and_advice_that
     ],
 )
 def test_the_summary_of_an_earlier_release_is_rebuilt_from_the_journal(centre, stored, before):
-    with new_journal(centre.room, "r") as journal:
+    with new_journal(centre.control_plane, "r") as journal:
         for number in (1, 2):
             write_round(journal, number, CASES["completed_without_sites"])
-    add_run(centre.room, "r", journal, state="completed")
-    with centre.room.store.write() as session:
+    add_run(centre.control_plane, "r", journal, state="completed")
+    with centre.control_plane.store.write() as session:
         session.get_one(Run, 1).summary = stored
-    summaries.rebuild(centre.room.store, centre.room.folder / "no-journals", threading.Event())
+    summaries.rebuild(centre.control_plane.store, centre.control_plane.folder / "no-journals", threading.Event())
     row = centre.run("r").row
     assert before in f"{row.label}: {row.words}"
-    summaries.rebuild(centre.room.store, journal.directory.parent, threading.Event())
+    summaries.rebuild(centre.control_plane.store, journal.directory.parent, threading.Event())
     run = centre.run("r")
     assert (run.row.label, run.row.words) == ("completed without oslo", "2 of 2 rounds")
     assert run.summary.failure_lines() == [f"oslo never trained: {NO_COLUMN}"]

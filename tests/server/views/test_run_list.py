@@ -13,7 +13,7 @@ from server.store.backends import SqliteFile, from_url
 from server.store.tables import Metric, MetricSummary, Run
 from server.views import run_list
 from server.views.run_list import RunFilter
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.ingest import a_journal, take_all
 from tests.support.schemas import migrate
 
@@ -34,7 +34,7 @@ def runs_and_metrics():
         measure = {"question": QUESTIONS.get(number, "vote")}
         config = json.dumps({"measure": measure} if number in QUESTIONS or is_app else {"run": {"name": "measure"}})
         facts = {"kind": "app" if is_app else "run", "state": "completed", "project": "ab"[number % 2]}
-        runs.append(rooms.a_run(f"run-{number}", number=number, config=config, **facts))
+        runs.append(control_planes.a_run(f"run-{number}", number=number, config=config, **facts))
         for at, value in enumerate(CURVES.get(number, ())):
             for name in ("loss", "val/score"):
                 metrics.append({"run": number, "place": "sites", "name": name, "round": at, "value": value})
@@ -166,7 +166,7 @@ def test_the_migration_derives_the_same_summaries_and_categories(store, places):
 def test_summaries_follow_ingested_and_replaced_values(places, tmp_path):
     store, draw = Store(places()), random.Random(1)
     with store.write() as session:
-        session.add(rooms.a_run())
+        session.add(control_planes.a_run())
     take_all(store, a_journal(tmp_path), at_once=17, fails=lambda: draw.random() < 0.2)
     with store.write() as session:
         rows = session.scalars(sa.select(Metric).where(Metric.place == "training").order_by(Metric.round)).all()
@@ -185,7 +185,7 @@ def test_a_declared_direction_decides_the_best_value_and_the_order(places):
     made, config = Store(places()), json.dumps({"evaluation": {"directions": {"gap": "lower"}}})
     with made.write() as session:
         for number, (low, high) in enumerate([(2.0, 3.0), (1.0, 9.0), (4.0, 5.0)], start=1):
-            session.add(rooms.a_run(f"run-{number}", number=number, config=config, state="completed"))
+            session.add(control_planes.a_run(f"run-{number}", number=number, config=config, state="completed"))
             session.flush()
             session.add(
                 MetricSummary(run=number, place="sites", name="gap", round=2, last=high, lowest=low, highest=high)

@@ -21,7 +21,7 @@ from server.registry import presence
 from server.registry.sites import Registry
 from server.store.tables import Event, Failure, Request, Site, Token
 from server.views import condition, fleet, site_status
-from tests.support import members, rooms
+from tests.support import control_planes, members
 
 GIB = 2**30
 UPLOAD = "0 KiB of replies to reach the centre"
@@ -94,15 +94,19 @@ def fill(store, now_s):
         for name, case in cases(now_s).items():
             # Seen in the future, so that no site goes offline while the tests run.
             row = {"seen_s": now_s + 3600, "report": SiteReport(**case.report).to_json(), **case.row}
-            session.add(rooms.a_site(name, number=number[name], **row))
+            session.add(control_planes.a_site(name, number=number[name], **row))
         session.flush()
         for row in (
-            rooms.a_run("digits", rounds_done=4, rounds_wanted=9),
-            rooms.a_reply(1, 5, "training", outcome="asked"),
-            *(rooms.a_reply(1, n, "failing", phase=p, **failed) for n in range(1, 5) for p in ("train", "evaluate")),
+            control_planes.a_run("digits", rounds_done=4, rounds_wanted=9),
+            control_planes.a_reply(1, 5, "training", outcome="asked"),
+            *(
+                control_planes.a_reply(1, n, "failing", phase=p, **failed)
+                for n in range(1, 5)
+                for p in ("train", "evaluate")
+            ),
             Failure(site="failing", phase="train", count=4, since_s=now_s - 60, **latest),
-            *rooms.a_certificate(number["expired"], left_days=-1),
-            *rooms.a_certificate(number["renewing"], left_days=2.2),
+            *control_planes.a_certificate(number["expired"], left_days=-1),
+            *control_planes.a_certificate(number["renewing"], left_days=2.2),
             Token(id="t", site=number["approve"], **token),
             Event(site=number["approve"], at_s=now_s, what="asked", words="keys K7.Q"),
             Request(
@@ -124,26 +128,26 @@ def text_of(client, path):
     return " ".join(html.unescape(re.sub("<[^>]*>", "", page)).split())
 
 
-def command(room, *words):
+def command(control_plane, *words):
     with contextlib.redirect_stdout(io.StringIO()) as out:
-        assert cli.run([*words, "--home", str(room.folder / "home")]) == 0
+        assert cli.run([*words, "--home", str(control_plane.folder / "home")]) == 0
     return out.getvalue()
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory):
-    room = rooms.open_room(tmp_path_factory.mktemp("conditions"))
-    web.install(room.app)
-    fill(room.store, time.time())
-    while site_status.refresh_stale(room.store, time.time()) is not None:
+def control_plane(tmp_path_factory):
+    control_plane = control_planes.create(tmp_path_factory.mktemp("conditions"))
+    web.install(control_plane.app)
+    fill(control_plane.store, time.time())
+    while site_status.refresh_stale(control_plane.store, time.time()) is not None:
         pass
-    yield room
-    room.store.close()
+    yield control_plane
+    control_plane.store.close()
 
 
-def test_no_page_or_status_offers_the_fingerprint_that_the_owner_must_give(room):
+def test_no_page_or_status_offers_the_fingerprint_that_the_owner_must_give(control_plane):
     for path in ("/", "/sites/approve", "/api/v1/status", "/api/v1/sites"):
-        text = text_of(room.client(), path)
+        text = text_of(control_plane.client(), path)
         assert "fl site approve approve --fingerprint FINGERPRINT" in text, path
         assert "K7.Q" not in text
         assert "--release" not in text
@@ -153,16 +157,16 @@ def test_every_condition_has_a_case():
     assert {case.condition for case in cases(0.0).values()} == set(typing.get_args(condition.Condition))
 
 
-def test_the_cli_api_dashboard_notifications_and_metrics_agree_on_each_condition(room):
-    client, expected = room.client(), cases(0.0)
+def test_the_cli_api_dashboard_notifications_and_metrics_agree_on_each_condition(control_plane):
+    client, expected = control_plane.client(), cases(0.0)
     listed = {row["id"]: row for row in client.get("/api/v1/sites").json()["sites"]["items"]}
     problems = {problem["subject"]: problem for problem in client.get("/api/v1/status").json()["troubles"]}
-    in_json = {row["site"]: row for row in json.loads(command(room, "site", "list", "--json"))}
-    lines = {line.split()[0]: line for line in command(room, "site", "list").splitlines()}
+    in_json = {row["site"]: row for row in json.loads(command(control_plane, "site", "list", "--json"))}
+    lines = {line.split()[0]: line for line in command(control_plane, "site", "list").splitlines()}
     overview = text_of(client, "/")
     metrics = {family.name: family.samples for family in text_string_to_metric_families(client.get("/metrics").text)}
     named = {sample.labels["site"]: sample.labels["condition"] for sample in metrics["fedfleet_site_problem"]}
-    with room.store.read() as session:
+    with control_plane.store.read() as session:
         notified = {found.subject: found for found in current_conditions(session, time.time())}
 
     for name, case in expected.items():
@@ -177,7 +181,7 @@ def test_the_cli_api_dashboard_notifications_and_metrics_agree_on_each_condition
         assert lines[name].endswith(text)
         assert text in overview
 
-        shown = command(room, "site", "show", name)
+        shown = command(control_plane, "site", "show", name)
         page = text_of(client, f"/sites/{name}")
         reasons = [error["reason"] for error in detail["errors"]]
         for part in (row["words"], *row["notes"], row["advice"], *reasons):
@@ -198,14 +202,18 @@ def test_the_cli_api_dashboard_notifications_and_metrics_agree_on_each_condition
         assert sample.value == sum(case.condition == sample.labels["condition"] for case in expected.values())
 
 
-def test_repeated_errors_are_shown_once_with_their_count(room):
-    (error,) = room.client().get("/api/v1/sites/failing").json()["errors"]
+def test_repeated_errors_are_shown_once_with_their_count(control_plane):
+    (error,) = control_plane.client().get("/api/v1/sites/failing").json()["errors"]
     assert (error["reason"], error["count"], error["run"], error["round"]) == (NO_COLUMN, 4, "digits", 4)
-    assert json.loads(command(room, "site", "show", "failing", "--json"))["errors"] == [error]
-    cards = text_of(room.client(), "/sites/failing").partition("Recent errors")[2].partition("System information")[0]
+    assert json.loads(command(control_plane, "site", "show", "failing", "--json"))["errors"] == [error]
+    cards = (
+        text_of(control_plane.client(), "/sites/failing")
+        .partition("Recent errors")[2]
+        .partition("System information")[0]
+    )
     assert cards.count(NO_COLUMN) == 1
     assert "4 times, last in digits, round 4" in cards
-    with room.store.read() as session:
+    with control_plane.store.read() as session:
         assert fleet.site(session, time.time(), "failing", visible=["radiology"]).errors == ()
 
 
@@ -215,7 +223,7 @@ class Timeline:
     def __init__(self, store):
         self.store, self.now_s = store, time.time()
         with store.write() as session:
-            session.add_all([rooms.a_site("oslo"), rooms.a_run("digits")])
+            session.add_all([control_planes.a_site("oslo"), control_planes.a_run("digits")])
         self.restart()
 
     def restart(self):
@@ -246,7 +254,7 @@ class Timeline:
 
     def succeed(self):
         with self.store.write() as session:
-            session.add(rooms.a_reply(1, 1, "oslo", at_s=self.now_s + 1))
+            session.add(control_planes.a_reply(1, 1, "oslo", at_s=self.now_s + 1))
             session.execute(update(Site).values(holds_until_s=0.0))
 
 
@@ -313,7 +321,7 @@ def test_a_site_that_does_not_return_after_a_restart_is_offline_and_stays_so_ove
 @pytest.mark.parametrize(("down_s", "label"), [(600, "unknown"), (7200, "offline")])
 def test_after_an_upgrade_only_the_sites_that_were_recently_online_are_unknown(it, down_s, label):
     with it.store.write() as session:
-        session.add(rooms.a_site("riga", seen_s=it.now_s - 900))
+        session.add(control_planes.a_site("riga", seen_s=it.now_s - 900))
         session.flush()
         presence.record_heartbeat(session, it.now_s + down_s, is_first=True)
     with it.store.read() as session:
@@ -338,27 +346,30 @@ def test_a_successful_reply_resolves_a_refused_run_but_not_a_refused_release(it,
 
 
 def test_the_reason_of_a_refusal_is_shown_only_to_the_project_of_its_run(tmp_path):
-    room, reasons = rooms.open_room(tmp_path), {7: "a complaint", 8: "an unknown run", 0: "a refused release"}
-    web.install(room.app)
+    control_plane, reasons = (
+        control_planes.create(tmp_path),
+        {7: "a complaint", 8: "an unknown run", 0: "a refused release"},
+    )
+    web.install(control_plane.app)
     refused = tuple(
         Refused(reason=reason, count=1, last_s=time.time() - age_s, run_id=run_id)
         for age_s, (run_id, reason) in enumerate(reasons.items())
     )
-    with room.store.write() as session:
-        session.add(rooms.a_site("berlin", report=SiteReport(refused=refused).to_json()))
-        session.add(rooms.a_run(project="sepsis", flower_run="7"))
-    site_status.refresh_stale(room.store, time.time())
-    own, other = room.user("ann", projects=("sepsis",)), room.user("bob", projects=("xray",))
+    with control_plane.store.write() as session:
+        session.add(control_planes.a_site("berlin", report=SiteReport(refused=refused).to_json()))
+        session.add(control_planes.a_run(project="sepsis", flower_run="7"))
+    site_status.refresh_stale(control_plane.store, time.time())
+    own, other = control_plane.user("ann", projects=("sepsis",)), control_plane.user("bob", projects=("xray",))
     for path in ("/", "/sites/berlin", "/api/v1/sites/berlin", "/api/v1/sites", "/api/v1/status"):
         for client, expected in ((own, ["a complaint"]), (other, [])):
             text = text_of(client, path)
             assert "refused by its policy" in text, path
             assert [reason for reason in reasons.values() if reason in text] == expected, path
-    assert all(reason in text_of(room.client(), "/sites/berlin") for reason in reasons.values())
-    with room.store.read() as session:
+    assert all(reason in text_of(control_plane.client(), "/sites/berlin") for reason in reasons.values())
+    with control_plane.store.read() as session:
         found = [fleet.fleet(session, time.time(), text="complaint", visible={name}) for name in ("sepsis", "xray")]
     assert [it.found for it in found] == [1, 0]
-    room.store.close()
+    control_plane.store.close()
 
 
 def test_a_crash_is_a_warning_for_five_minutes(it):
@@ -385,7 +396,7 @@ def test_an_offline_site_keeps_the_note_that_an_earlier_release_stored(it):
     reason = "message 73d2 was not delivered to site riga, or is answered"
     with it.store.write() as session:
         report = SiteReport(given_up=(reason,)).to_json()
-        session.add(rooms.a_site("riga", seen_s=it.now_s - 9000, report=report))
+        session.add(control_planes.a_site("riga", seen_s=it.now_s - 9000, report=report))
         session.flush()
         presence.record_heartbeat(session, it.now_s, is_first=True)
     with it.store.read() as session:

@@ -11,7 +11,7 @@ from server.store.rows import invalidate_standing
 from server.store.tables import Site, Tally
 from server.views import site_status
 from server.views.fleet import counts, fleet, site_rows, worst
-from tests.support import rooms, seeds
+from tests.support import control_planes, seeds
 
 NOW_S = 1_790_000_000.0
 
@@ -86,24 +86,24 @@ def test_cached_counts_match_the_rows(store):
 
 
 def test_a_site_turns_bad_without_contact_and_good_on_the_next_contact(tmp_path):
-    room = rooms.open_room(tmp_path)
-    rooms.fill(room.store, tmp_path)
-    settle(room.store, time.time())
+    control_plane = control_planes.create(tmp_path)
+    control_planes.fill(control_plane.store, tmp_path)
+    settle(control_plane.store, time.time())
     later_s = time.time() + 100
-    assert site_status.refresh_stale(room.store, later_s) == ["north"]
-    with room.store.read() as session:
+    assert site_status.refresh_stale(control_plane.store, later_s) == ["north"]
+    with control_plane.store.read() as session:
         assert counts(session, later_s)[1] == {"bad": 2}
-    registry = room.actions.sites._registrar.registry
+    registry = control_plane.actions.sites._registrar.registry
     registry.seen("north", "{}")
     registry.flush()
-    assert site_status.refresh_stale(room.store, time.time()) == ["north"]
-    with room.store.read() as session:
+    assert site_status.refresh_stale(control_plane.store, time.time()) == ["north"]
+    with control_plane.store.read() as session:
         assert counts(session, time.time())[0] == {"training": 1, "away": 1}
 
 
 def test_the_refresh_loop_reports_level_changes_and_stops(tmp_path):
-    room = rooms.open_room(tmp_path)
-    rooms.fill(room.store, tmp_path)
+    control_plane = control_planes.create(tmp_path)
+    control_planes.fill(control_plane.store, tmp_path)
     reported, ended = [], threading.Event()
 
     def changed(site):
@@ -111,5 +111,5 @@ def test_the_refresh_loop_reports_level_changes_and_stops(tmp_path):
         if len(reported) == 2:
             ended.set()
 
-    site_status.refresh_forever(room.store, ended, changed)
+    site_status.refresh_forever(control_plane.store, ended, changed)
     assert sorted(reported) == ["north", "south"]

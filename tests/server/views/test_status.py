@@ -13,7 +13,7 @@ from server.store.tables import Run, Site
 from server.views.condition import clock
 from server.views.fleet import fleet, site_rows
 from server.views.health import list_problems, status
-from tests.support import members, rooms
+from tests.support import control_planes, members
 from tests.support.ingest import CONFIG, take_all
 
 SITES = ("berlin", "madrid", "oslo")
@@ -23,8 +23,8 @@ SITES = ("berlin", "madrid", "oslo")
 def store(tmp_path):
     store = members.make_store(tmp_path / "store.db")
     with store.write() as session:
-        session.add_all([rooms.a_site(name) for name in SITES])
-        session.add(rooms.a_run("20261126-digits", rounds_done=0, changed_s=time.time()))
+        session.add_all([control_planes.a_site(name) for name in SITES])
+        session.add(control_planes.a_run("20261126-digits", rounds_done=0, changed_s=time.time()))
     yield store
     store.close()
 
@@ -69,7 +69,7 @@ def test_a_healthy_federation_has_a_one_sentence_summary(store):
 def test_a_reply_after_the_end_of_its_run_is_not_a_problem(store):
     with store.write() as session:
         for name, words in (("riga", RUN_OVER), ("turin", "its file was damaged")):
-            session.add(rooms.a_site(name, report=SiteReport(given_up=(words,)).to_json()))
+            session.add(control_planes.a_site(name, report=SiteReport(given_up=(words,)).to_json()))
     (problem,) = now(store).troubles
     assert (problem.subject, problem.cause) == ("turin", "could not deliver: its file was damaged")
 
@@ -105,7 +105,7 @@ def test_a_run_reports_the_sites_it_waits_for_and_its_deadline(store, journal):
     assert (run.waits.sites, run.waits.is_held_up, found.troubles) == (("berlin",), False, ())  # it still trains
 
     with store.write() as session:
-        session.merge(rooms.a_site("berlin", number=1, seen_s=time.time() - 600))
+        session.merge(control_planes.a_site("berlin", number=1, seen_s=time.time() - 600))
     found = now(store)
     assert [(one.kind, one.subject) for one in found.troubles] == [("away", "berlin"), ("run_waits", "20261126-digits")]
     since = clock(found.troubles[0].since_s, time.time())
@@ -147,12 +147,14 @@ def test_waiting_for_training_windows_is_not_a_failure(store, journal):
 def test_a_failed_run_is_a_problem_until_a_later_one_with_its_title_completes(store):
     now_s = time.time()
     with store.write() as session:
-        session.add(rooms.a_run("first", state="failed", reason="too few sites", changed_s=now_s - 60, project="p"))
+        session.add(
+            control_planes.a_run("first", state="failed", reason="too few sites", changed_s=now_s - 60, project="p")
+        )
     (problem,) = now(store).troubles
     assert (problem.kind, problem.command) == ("run_failed", "fl run resume first")
     assert "run first failed after 1 of 3 rounds" in now(store).sentence.lower()
     with store.write() as session:
-        session.add(rooms.a_run("second", state="completed", finished_s=now_s, project="p"))
+        session.add(control_planes.a_run("second", state="completed", finished_s=now_s, project="p"))
     assert now(store).troubles == ()
 
 
@@ -167,7 +169,7 @@ def test_the_status_hides_runs_of_other_projects(store, journal):
 
 def test_a_thousand_offline_sites_give_one_sentence_and_a_hundred_rows(store):
     with store.write() as session:
-        session.add_all([rooms.a_site(f"clinic-{number}", seen_s=1.0) for number in range(1000)])
+        session.add_all([control_planes.a_site(f"clinic-{number}", seen_s=1.0) for number in range(1000)])
     found = now(store)
     assert found.sentence.startswith("1000 sites are offline since ")
     assert (len(found.troubles), found.more) == (100, 900)
@@ -175,8 +177,8 @@ def test_a_thousand_offline_sites_give_one_sentence_and_a_hundred_rows(store):
 
 def test_the_summary_also_counts_sites_that_are_not_listed(store, journal):
     with store.write() as session:
-        session.add_all([rooms.a_site(f"away-{number}", seen_s=1.0) for number in range(3)])
-        session.add(rooms.a_site("turin", report=SiteReport(given_up=("its file was damaged",)).to_json()))
+        session.add_all([control_planes.a_site(f"away-{number}", seen_s=1.0) for number in range(3)])
+        session.add(control_planes.a_site("turin", report=SiteReport(given_up=("its file was damaged",)).to_json()))
     play(store, journal, 1, 5, failing=["oslo"])
     with store.read() as session:
         found = status(session, time.time(), most=2)
@@ -191,7 +193,7 @@ def test_the_summary_also_counts_sites_that_are_not_listed(store, journal):
 )
 def test_a_run_without_an_open_round_waits_for_sites_only_if_too_few_are_online(store, settings, is_waiting):
     with store.write() as session:
-        session.add(rooms.a_site("lyon", seen_s=1.0))
+        session.add(control_planes.a_site("lyon", seen_s=1.0))
         session.execute(update(Run).values(changed_s=time.time() - 100, config=json.dumps({"round": settings})))
     with store.read() as session:
         (run,) = status(session, time.time()).runs

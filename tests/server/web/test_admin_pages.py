@@ -11,7 +11,7 @@ from fl.errors import RefusedError
 from fl.link.token import decode
 from server import web
 from server.store.tables import Audit, Request, Token, User
-from tests.support import members, rooms
+from tests.support import control_planes, members
 
 DIGITS = '[task]\nname = "digits"\n'
 
@@ -19,8 +19,8 @@ DIGITS = '[task]\nname = "digits"\n'
 class Browser:
     """A signed-in browser that submits forms with its CSRF token."""
 
-    def __init__(self, room, token):
-        self.http = room.client(token=None, follow_redirects=True)
+    def __init__(self, control_plane, token):
+        self.http = control_plane.client(token=None, follow_redirects=True)
         self.http.headers.update({"accept": "text/html"})
         self.csrf = re.search(r'name="csrf" value="([^"]+)"', self.http.post("/sign-in", data={"token": token}).text)[1]
 
@@ -34,43 +34,45 @@ class Browser:
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory):
-    made = rooms.open_room(tmp_path_factory.mktemp("admin"), access={"writes_per_minute": 1e6})
+def control_plane(tmp_path_factory):
+    made = control_planes.create(tmp_path_factory.mktemp("admin"), access={"writes_per_minute": 1e6})
     web.install(made.app)
     yield made
     made.store.close()
 
 
 @pytest.fixture(scope="module")
-def admin(room):
-    room.users.add_user(rooms.OPERATOR, "ada", "admin")
-    return Browser(room, room.users.add_token(rooms.OPERATOR, "ada").secret)
+def admin(control_plane):
+    control_plane.users.add_user(control_planes.OPERATOR, "ada", "admin")
+    return Browser(control_plane, control_plane.users.add_token(control_planes.OPERATOR, "ada").secret)
 
 
-def audited(room, subject):
-    with room.store.read() as session:
+def audited(control_plane, subject):
+    with control_plane.store.read() as session:
         return list(session.scalars(select(Audit.action).where(Audit.subject == subject, Audit.via == "web")))
 
 
-def project_of(room, name):
-    return next(row for row in room.client().get("/api/v1/projects").json() if row["name"] == name)
+def project_of(control_plane, name):
+    return next(row for row in control_plane.client().get("/api/v1/projects").json() if row["name"] == name)
 
 
-def test_a_new_user_can_work_until_they_are_disabled(room, admin):
+def test_a_new_user_can_work_until_they_are_disabled(control_plane, admin):
     token = admin.token_from("users", name=" bob+x@example.org ", role="operator", project=["xray", "mri"])
-    bob, path = room.client(token), "users/bob%2Bx%40example.org"
+    bob, path = control_plane.client(token), "users/bob%2Bx%40example.org"
     assert bob.get("/api/v1/me").json()["projects"] == ["mri", "xray"]
     assert token not in admin.http.get(f"/admin/{path}").text
     assert "submit-code" in admin.submit(f"{path}/access", role="viewer", project="*", submit_code="1")
-    (user,) = [user for user in room.client().get("/api/v1/users").json() if user["name"].startswith("bob")]
+    (user,) = [user for user in control_plane.client().get("/api/v1/users").json() if user["name"].startswith("bob")]
     assert (user["role"], user["projects"], user["permissions"]) == ("viewer", ["*"], ["submit-code"])
-    laptop = room.client(admin.token_from(f"{path}/token", purpose="laptop", days="7"))
+    laptop = control_plane.client(admin.token_from(f"{path}/token", purpose="laptop", days="7"))
     admin.submit(f"{path}/revoke", token=user["tokens"][0]["id"])
     assert [client.get("/api/v1/me").status_code for client in (bob, laptop)] == [401, 200]
     admin.submit(f"{path}/disable")
     admin.submit(f"{path}/enable")
     assert laptop.get("/api/v1/me").status_code == 401
-    assert {"user.add", "user.role", "user.grant", "token.revoke", "user.disable"} < set(audited(room, user["name"]))
+    assert {"user.add", "user.role", "user.grant", "token.revoke", "user.disable"} < set(
+        audited(control_plane, user["name"])
+    )
 
 
 @pytest.mark.parametrize(
@@ -87,18 +89,18 @@ def test_a_new_user_can_work_until_they_are_disabled(room, admin):
         ("invitations/withdraw", {"site": "nowhere"}, "nowhere"),
     ],
 )
-def test_an_invalid_form_is_explained_and_changes_nothing(room, admin, path, fields, message):
-    before = room.client().get("/api/v1/audit/verify").json()["rows"]
+def test_an_invalid_form_is_explained_and_changes_nothing(control_plane, admin, path, fields, message):
+    before = control_plane.client().get("/api/v1/audit/verify").json()["rows"]
     assert message in re.search(r'role="alert">(.*)', admin.submit(path, 422, **fields))[1]
-    assert room.client().get("/api/v1/audit/verify").json()["rows"] == before
+    assert control_plane.client().get("/api/v1/audit/verify").json()["rows"] == before
 
 
 def test_a_form_without_the_csrf_token_is_rejected(admin):
     assert admin.http.post("/admin/projects", data={"name": "forged"}).status_code == 403
 
 
-def test_members_are_added_and_removed_and_the_project_outlives_them(room, admin):
-    cy = room.user("cy", "operator", ["sepsis"])
+def test_members_are_added_and_removed_and_the_project_outlives_them(control_plane, admin):
+    cy = control_plane.user("cy", "operator", ["sepsis"])
     admin.submit("projects", name="stroke", description="<b>CT</b>")
     assert "&lt;b&gt;CT" in admin.http.get("/admin/projects").text
     assert "already exists" in admin.submit("projects", 422, name="sepsis")
@@ -107,37 +109,37 @@ def test_members_are_added_and_removed_and_the_project_outlives_them(room, admin
     admin.submit("projects/stroke/add", user="cy")
     admin.submit("projects/sepsis/remove", user="cy")
     assert cy.get("/api/v1/me").json()["projects"] == ["stroke"]
-    assert [project_of(room, name)["members"] for name in ("stroke", "sepsis")] == [["cy"], []]
+    assert [project_of(control_plane, name)["members"] for name in ("stroke", "sepsis")] == [["cy"], []]
 
 
-def test_the_identity_provider_decides_its_users_projects(room, admin):
-    room.users.add_user(rooms.OPERATOR, "dee", "viewer", ["eyes", "ears"])
-    with room.store.write() as session:
+def test_the_identity_provider_decides_its_users_projects(control_plane, admin):
+    control_plane.users.add_user(control_planes.OPERATOR, "dee", "viewer", ["eyes", "ears"])
+    with control_plane.store.write() as session:
         session.execute(update(User).where(User.name == "dee").values(subject="https://id.example.org 1"))
     assert "identity provider" in admin.submit("projects/eyes/remove", 422, user="dee")
     assert 'name="role"' not in admin.submit("users/dee/access", submit_code="1")
-    assert project_of(room, "eyes")["members"] == ["dee"]
+    assert project_of(control_plane, "eyes")["members"] == ["dee"]
 
 
-def test_an_archived_project_starts_and_resumes_no_runs(room, admin):
-    api, body = room.client(), {"file": DIGITS, "project": "old"}
+def test_an_archived_project_starts_and_resumes_no_runs(control_plane, admin):
+    api, body = control_plane.client(), {"file": DIGITS, "project": "old"}
     run = api.post("/api/v1/runs", json=body).json()["name"]
     api.post(f"/api/v1/runs/{run}/stop")
     admin.submit("projects/old/archive")
     for response in (api.post("/api/v1/runs", json=body), api.post(f"/api/v1/runs/{run}/resume")):
         assert (response.status_code, "project old is archived" in response.text) == (409, True)
-    assert [path.name for path in room.actions.home.runs.iterdir()] == [run]
+    assert [path.name for path in control_plane.actions.home.runs.iterdir()] == [run]
     admin.submit("projects/old/unarchive")
     assert api.post(f"/api/v1/runs/{run}/resume").is_success
-    assert (audited(room, "old"), project_of(room, "old")["runs"]) == (["project.update"] * 2, 1)
+    assert (audited(control_plane, "old"), project_of(control_plane, "old")["runs"]) == (["project.update"] * 2, 1)
 
 
-def test_only_the_latest_join_token_works_until_it_is_withdrawn(room, admin):
+def test_only_the_latest_join_token_works_until_it_is_withdrawn(control_plane, admin):
     def states():
-        return {row["site"]: row["state"] for row in room.client().get("/api/v1/invitations").json()["items"]}
+        return {row["site"]: row["state"] for row in control_plane.client().get("/api/v1/invitations").json()["items"]}
 
     def join(token):
-        return members.ask(room.actions.registrar, decode(token), members.make_keys())
+        return members.ask(control_plane.actions.registrar, decode(token), members.make_keys())
 
     first = admin.token_from("invitations/invite", site="berlin", hours="2")
     second = admin.token_from("invitations/reinvite", site="berlin")
@@ -148,12 +150,12 @@ def test_only_the_latest_join_token_works_until_it_is_withdrawn(room, admin):
             join(token)
     assert states() == {}
     admin.token_from("invitations/invite", site="lyon")
-    with room.store.write() as session:
+    with control_plane.store.write() as session:
         session.execute(update(Token).values(expires_s=time.time() - 1))
     assert join(admin.token_from("invitations/reinvite", site="berlin")).state == "approved"
     assert states() == {"lyon": "expired"}
     assert "no unused join token" in admin.submit("invitations/withdraw", 422, site="berlin")
-    with room.store.write() as session:
+    with control_plane.store.write() as session:
         session.execute(update(Request).values(state="waiting"))
     assert states() == {"berlin": "pending", "lyon": "expired"}
-    assert audited(room, "berlin") == ["site.add", "site.rejoin", "site.withdraw", "site.rejoin"]
+    assert audited(control_plane, "berlin") == ["site.add", "site.rejoin", "site.withdraw", "site.rejoin"]

@@ -21,7 +21,7 @@ from server.client import Client
 from server.commands import exports, offline, run_client, run_list
 from server.scheduler import recover
 from server.store.tables import Run
-from tests.support import analysis_results, browser, rooms
+from tests.support import analysis_results, browser, control_planes
 from tests.support.html_page import Page
 from tests.support.rounds.fits import Study
 
@@ -36,9 +36,9 @@ TASKS = {
 @pytest.fixture(scope="module")
 def centre(tmp_path_factory):
     folder = tmp_path_factory.mktemp("analyses")
-    room = rooms.open_room(folder)
-    web.install(room.app)
-    runs = room.actions.home.runs
+    control_plane = control_planes.create(folder)
+    web.install(control_plane.app)
+    runs = control_plane.actions.home.runs
     runs.mkdir(exist_ok=True)
     for name, task in TASKS.items():
         study = Study(folder / name, sites=4, secure=name == "logistic", task=task, analysis={"quorum": 3})
@@ -48,11 +48,11 @@ def centre(tmp_path_factory):
         study.directory = runs / name
         with pytest.raises(RunError) if name == "separated" else contextlib.nullcontext():
             study.serve()
-    recover.adopt(room.store, runs)
-    http = room.client()
-    with Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=http._transport) as client:
-        yield types.SimpleNamespace(room=room, runs=runs, http=http, client=client)
-    room.store.close()
+    recover.adopt(control_plane.store, runs)
+    http = control_plane.client()
+    with Client("https://fl.example.org", control_planes.LOCAL_TOKEN, transport=http._transport) as client:
+        yield types.SimpleNamespace(control_plane=control_plane, runs=runs, http=http, client=client)
+    control_plane.store.close()
 
 
 def printed(capsys, command, *arguments, **options):
@@ -64,14 +64,14 @@ def printed(capsys, command, *arguments, **options):
 @contextlib.contextmanager
 def changed(centre, name, **values):
     """Change a stored run for the duration of the block."""
-    with centre.room.store.write() as session:
+    with centre.control_plane.store.write() as session:
         run = session.query(Run).filter_by(name=name).one()
         before = {key: getattr(run, key) for key in values}
         session.execute(update(Run).where(Run.name == name).values(**values))
     try:
         yield
     finally:
-        with centre.room.store.write() as session:
+        with centre.control_plane.store.write() as session:
             session.execute(update(Run).where(Run.name == name).values(**before))
 
 
@@ -115,7 +115,7 @@ def test_each_table_is_downloaded_as_csv(centre):
 
 
 def test_downloads_need_access_to_the_project(centre):
-    eve = centre.room.user("eve", "viewer", ["default"])
+    eve = centre.control_plane.user("eve", "viewer", ["default"])
     paths = ["/runs/logistic/result.csv", "/runs/logistic/result.json", "/api/v1/runs/logistic/result"]
     assert [eve.get(path).status_code for path in paths] == [200] * 3
     with changed(centre, "logistic", project="xray"):

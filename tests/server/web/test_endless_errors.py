@@ -11,7 +11,7 @@ from server import web
 from server.views.fleet import fleet
 from server.views.health import list_problems
 from tests.fl.workflows.test_training import run
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.ingest import take_all
 from tests.support.rounds.simulator import SimulatedSite, SiteSimulator, federation, run_config
 
@@ -43,12 +43,12 @@ def journal(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory, journal):
-    made = rooms.open_room(tmp_path_factory.mktemp("room"))
+def control_plane(tmp_path_factory, journal):
+    made = control_planes.create(tmp_path_factory.mktemp("centre"))
     web.install(made.app)
     with made.store.write() as session:
-        session.add_all([rooms.a_site(f"site-{number}") for number in (1, 2, 3)])
-        session.add(rooms.a_run(journal.name, rounds_done=0, rounds_wanted=ROUNDS))
+        session.add_all([control_planes.a_site(f"site-{number}") for number in (1, 2, 3)])
+        session.add(control_planes.a_run(journal.name, rounds_done=0, rounds_wanted=ROUNDS))
     take_all(made.store, journal)
     yield made
     made.store.close()
@@ -63,16 +63,16 @@ def test_the_journal_grows_by_the_same_few_lines_each_round(journal):
 
 
 @pytest.mark.parametrize("path", ["/", "/sites/site-3", "/runs/1", "/runs/1?round=1000", "/api/v1/status", "/metrics"])
-def test_each_page_stays_small_and_shows_the_failing_site(room, path):
-    answer = room.client().get(path, headers={"accept": "text/html"})
+def test_each_page_stays_small_and_shows_the_failing_site(control_plane, path):
+    answer = control_plane.client().get(path, headers={"accept": "text/html"})
     assert answer.status_code == 200
     assert len(answer.content) < 100_000
     if path in ("/", "/sites/site-3", "/api/v1/status"):
         assert "failed 1000 times since" in answer.text
 
 
-def test_repeated_failures_are_one_problem(room):
-    (problem,) = [one for one in list_problems(room.store, time.time()) if one.kind == "failing"]
+def test_repeated_failures_are_one_problem(control_plane):
+    (problem,) = [one for one in list_problems(control_plane.store, time.time()) if one.kind == "failing"]
     assert (problem.subject, problem.level, problem.count) == ("site-3", "bad", ROUNDS)
-    with room.store.read() as session:
+    with control_plane.store.read() as session:
         assert fleet(session, time.time()).levels == {"bad": 1, "good": 2}

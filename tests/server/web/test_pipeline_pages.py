@@ -11,7 +11,7 @@ from server import web
 from server.api import pipeline_metrics
 from server.store.pipelines import MAX_FAILURES
 from server.web.pipelines import PAGE_SIZE
-from tests.support import executions, rooms
+from tests.support import control_planes, executions
 from tests.support.releases import Fleet
 
 HOSTILE = "<script>alert(1)</script>"
@@ -19,38 +19,40 @@ SEPSIS, RUN = "/pipelines/default/sepsis", "20261126-digits"
 MONITORING = {"model": "production"} | dict.fromkeys(("run", "min_new_data", "promote", "release"))
 
 
-def seed(room):
+def seed(control_plane):
     """``sepsis`` waits for a release, the model of ``monitor`` is rejected, and ``broken`` is suspended."""
-    executions.apply(room, description=HOSTILE)
+    executions.apply(control_plane, description=HOSTILE)
     for weeks, state, accuracy in ((3, "succeeded", 0.91), (2, "rejected", 0.85)):
         facts = {"model": 4 - weeks, "created_s": time.time() - weeks * 604_800, "accuracy": accuracy}
-        executions.execute(room, state, stage="gate" if state == "rejected" else "release", reason=HOSTILE, **facts)
-    executions.execute(room, "waiting_for_release", stage="release", model=3, accuracy=0.94, run=RUN)
-    executions.apply(room, "monitor", **MONITORING)
-    executions.execute(room, "rejected", "monitor", stage="gate", model=1, accuracy=0.7)
-    executions.execute(room, "cancelled", "monitor")
-    executions.apply(room, "broken")
+        executions.execute(
+            control_plane, state, stage="gate" if state == "rejected" else "release", reason=HOSTILE, **facts
+        )
+    executions.execute(control_plane, "waiting_for_release", stage="release", model=3, accuracy=0.94, run=RUN)
+    executions.apply(control_plane, "monitor", **MONITORING)
+    executions.execute(control_plane, "rejected", "monitor", stage="gate", model=1, accuracy=0.7)
+    executions.execute(control_plane, "cancelled", "monitor")
+    executions.apply(control_plane, "broken")
     for _ in range(MAX_FAILURES):
-        executions.execute(room, "failed", "broken", stage="train", reason="x" * 300)
+        executions.execute(control_plane, "failed", "broken", stage="train", reason="x" * 300)
 
 
 @pytest.fixture
-def room(tmp_path):
-    made = Fleet(tmp_path).room
+def control_plane(tmp_path):
+    made = Fleet(tmp_path).control_plane
     web.install(made.app)
     seed(made)
     yield made
     made.store.close()
 
 
-def token_of(room, role):
-    room.users.add_user(rooms.OPERATOR, "ada", role, ["*"])
-    return room.users.add_token(rooms.OPERATOR, "ada").secret
+def token_of(control_plane, role):
+    control_plane.users.add_user(control_planes.OPERATOR, "ada", role, ["*"])
+    return control_plane.users.add_token(control_planes.OPERATOR, "ada").secret
 
 
-def sign_in(room, role):
-    browser = room.client(token=None)
-    page = browser.post("/sign-in", data={"token": token_of(room, role), "to": "/pipelines"})
+def sign_in(control_plane, role):
+    browser = control_plane.client(token=None)
+    page = browser.post("/sign-in", data={"token": token_of(control_plane, role), "to": "/pipelines"})
     return browser, re.search(r'name="csrf" value="([^"]+)"', page.text)[1]
 
 
@@ -58,8 +60,8 @@ def stages(page):
     return re.findall(r"<b>([\w ]+)</b> <span>([\w ]+)</span>", page)
 
 
-def test_the_pages_show_stages_verdicts_and_metrics_and_a_viewer_has_no_forms(room):
-    browser, _ = sign_in(room, "viewer")
+def test_the_pages_show_stages_verdicts_and_metrics_and_a_viewer_has_no_forms(control_plane):
+    browser, _ = sign_in(control_plane, "viewer")
     pages = listed, pipeline, rejected = [browser.get(path).text for path in ("/pipelines", SEPSIS, f"{SEPSIS}/2")]
     assert re.findall(r'<th scope="row"><a href="/pipelines/default/(\w+)"', listed) == ["broken", "sepsis", "monitor"]
     assert stages(pipeline)[-2:] == [("promote", "done"), ("release", "waiting")]
@@ -77,9 +79,9 @@ def test_the_pages_show_stages_verdicts_and_metrics_and_a_viewer_has_no_forms(ro
         assert 'action="/pipelines' not in page
 
 
-def test_a_run_and_its_execution_link_to_each_other_even_after_the_pipeline_is_deleted(room):
-    browser, _ = sign_in(room, "viewer")
-    room.actions.pipelines.delete(rooms.OPERATOR, "sepsis")
+def test_a_run_and_its_execution_link_to_each_other_even_after_the_pipeline_is_deleted(control_plane):
+    browser, _ = sign_in(control_plane, "viewer")
+    control_plane.actions.pipelines.delete(control_planes.OPERATOR, "sepsis")
     assert f'href="{SEPSIS}/3"' in browser.get(f"/runs/{RUN}").text
     page = browser.get(f"{SEPSIS}/3").text
     assert (f'href="/runs/{RUN}"' in page, f'href="{SEPSIS}"' in page) == (True, False)
@@ -87,8 +89,8 @@ def test_a_run_and_its_execution_link_to_each_other_even_after_the_pipeline_is_d
         assert browser.get(path).status_code == status
 
 
-def test_an_operator_triggers_cancels_suspends_and_resumes_and_a_repeated_form_changes_nothing(room):
-    browser, csrf = sign_in(room, "operator")
+def test_an_operator_triggers_cancels_suspends_and_resumes_and_a_repeated_form_changes_nothing(control_plane):
+    browser, csrf = sign_in(control_plane, "operator")
 
     def post(verb, **fields):
         return browser.post(f"{SEPSIS}/{verb}", data={"csrf": csrf, **fields})
@@ -105,18 +107,18 @@ def test_an_operator_triggers_cancels_suspends_and_resumes_and_a_repeated_form_c
     assert "Next execution: " in post("resume").text
 
 
-def test_the_table_of_executions_has_pages(room):
+def test_the_table_of_executions_has_pages(control_plane):
     for _ in range(PAGE_SIZE):
-        executions.execute(room, "skipped")
-    browser, _ = sign_in(room, "viewer")
+        executions.execute(control_plane, "skipped")
+    browser, _ = sign_in(control_plane, "viewer")
     assert 'href="?before=4#executions"' in browser.get(SEPSIS).text
     older = browser.get(f"{SEPSIS}?before=4").text
     assert re.findall(r'<th scope="row"><a href="[^"]+">#(\d+)', older) == ["3", "2", "1"]
 
 
-def test_metrics_have_each_pipelines_last_result_times_and_model_metrics(room):
+def test_metrics_have_each_pipelines_last_result_times_and_model_metrics(control_plane):
     found = {}
-    for family in text_string_to_metric_families(room.client().get("/metrics").text):
+    for family in text_string_to_metric_families(control_plane.client().get("/metrics").text):
         for name, labels, value, *_ in family.samples:
             if name.startswith("fedfleet_pipeline_") and labels.pop("project") == "default":
                 found[labels.pop("pipeline"), name.removeprefix("fedfleet_pipeline_"), *labels.values()] = value
@@ -138,10 +140,10 @@ def test_metrics_have_each_pipelines_last_result_times_and_model_metrics(room):
     )
 
 
-def test_a_scrape_makes_three_queries_and_keeps_the_pipelines_that_need_attention(room, monkeypatch):
+def test_a_scrape_makes_three_queries_and_keeps_the_pipelines_that_need_attention(control_plane, monkeypatch):
     monkeypatch.setattr(pipeline_metrics, "MAX_PIPELINES", 1)
     queries = []
-    with room.store.read() as session:
+    with control_plane.store.read() as session:
         event.listen(session, "do_orm_execute", queries.append)
         count, *families = pipeline_metrics.collect(session, time.time())
     assert (count.samples[0].value, len(queries)) == (3, 3)
@@ -149,19 +151,19 @@ def test_a_scrape_makes_three_queries_and_keeps_the_pipelines_that_need_attentio
 
 
 @pytest.mark.browser
-def test_the_pages_are_accessible_fit_a_phone_and_update_live(room, chromium):
+def test_the_pages_are_accessible_fit_a_phone_and_update_live(control_plane, chromium):
     from tests.support.browser import Watched, is_as_wide_as_the_screen, serious
 
-    with rooms.served(room) as address, chromium.new_context(base_url=address) as context:
+    with control_planes.served(control_plane) as address, chromium.new_context(base_url=address) as context:
         page = context.new_page()
         watched = Watched(page)
         page.goto(f"/sign-in?to={SEPSIS}")
-        page.get_by_label("Access token").fill(token_of(room, "operator"))
+        page.get_by_label("Access token").fill(token_of(control_plane, "operator"))
         page.get_by_role("button", name="Sign in").click()
         page.locator("summary", has_text="Trigger").click()
         page.get_by_role("button", name="Yes, trigger").click()
         page.get_by_text("execution 4 has started").wait_for()
-        room.actions.pipelines.cancel(rooms.OPERATOR, "sepsis")
+        control_plane.actions.pipelines.cancel(control_planes.OPERATOR, "sepsis")
         page.locator("h1", has_text="cancelled").wait_for(timeout=20_000)  # before the periodic reload
         for path, width in ((SEPSIS, 1280), (SEPSIS, 360), ("/pipelines", 360), ("/pipelines/default/broken/1", 360)):
             page.set_viewport_size({"width": width, "height": 800})

@@ -8,7 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from server import web
 from server.api.release_metrics import MAX_NAMED_SITES
 from server.web.releases import MAX_SITES
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.releases import NORTH, Fleet
 
 HOSTILE = "<script>alert(1)</script>"
@@ -19,7 +19,7 @@ FORM = {"name": "production", "project": "default", "version": "2"}
 def fleet(tmp_path):
     """Version 2 is in its canary phase. Berlin serves it and has drift, Oslo loads it, and Lyon is offline."""
     made = Fleet(tmp_path)
-    web.install(made.room.app)
+    web.install(made.control_plane.app)
     made.now_s -= 600
     made.roll_out()
     made.report("lyon", 1, "active", requests=7, errors=7, p95_ms=900, drift=("age",))
@@ -32,12 +32,12 @@ def fleet(tmp_path):
 
 
 def token_of(fleet, role, projects=("*",)):
-    fleet.room.users.add_user(rooms.OPERATOR, "ada", role, projects)
-    return fleet.room.users.add_token(rooms.OPERATOR, "ada").secret
+    fleet.control_plane.users.add_user(control_planes.OPERATOR, "ada", role, projects)
+    return fleet.control_plane.users.add_token(control_planes.OPERATOR, "ada").secret
 
 
 def sign_in(fleet, role, projects=("*",)):
-    browser = fleet.room.client(token=None)
+    browser = fleet.control_plane.client(token=None)
     page = browser.post("/sign-in", data={"token": token_of(fleet, role, projects), "to": "/models"})
     return browser, re.search(r'name="csrf" value="([^"]+)"', page.text)[1]
 
@@ -45,7 +45,7 @@ def sign_in(fleet, role, projects=("*",)):
 def scrape(fleet):
     """Return the alias's samples, by name and the values of their further labels."""
     found = {}
-    for family in text_string_to_metric_families(fleet.room.client().get("/metrics").text):
+    for family in text_string_to_metric_families(fleet.control_plane.client().get("/metrics").text):
         for name, labels, value, *_ in family.samples:
             if (labels.pop("project", ""), labels.pop("alias", "")) == ("default", "production"):
                 found[name.removeprefix("fedfleet_"), *labels.values()] = value
@@ -123,14 +123,14 @@ def test_many_sites_with_invented_versions_keep_the_metrics_and_the_page_bounded
     found = scrape(fleet)
     assert (found["serving_sites", "other"], found["serving_problem_sites", "drift"]) == (60, 61)
     assert len(found) == few + MAX_NAMED_SITES
-    page = fleet.room.client().get("/models").text
+    page = fleet.control_plane.client().get("/models").text
     assert page.count('<a href="/sites/') == MAX_SITES
     assert "13 more: <code>fl model status production</code>" in page
 
 
 @pytest.fixture
 def address(fleet):
-    with rooms.served(fleet.room) as url:
+    with control_planes.served(fleet.control_plane) as url:
         yield url
 
 
@@ -149,7 +149,7 @@ def test_the_models_page_is_accessible_and_updates_live(fleet, address, chromium
         page.get_by_text("production v2 is rolling out").wait_for()
         page.evaluate("window.stays = true")
         fleet.report("oslo", 2, "failed", active=1, reason="x" * 300)
-        fleet.room.live.publish("release", "production", project="default")
+        fleet.control_plane.live.publish("release", "production", project="default")
         page.get_by_role("cell", name="v2 failed: xxx").wait_for(timeout=20_000)  # before the periodic reload
         assert page.evaluate("window.stays")
         for path, width in (("/models", 1200), ("/models", 390), ("/sites/oslo", 390), ("/", 390)):

@@ -24,7 +24,7 @@ from server.scheduler import model_cards, recover
 from server.store.tables import Model, ModelResult, Run
 from server.views import model_card as card_view
 from simulations.engine.secure import secure_federation
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.html_page import Page
 from tests.support.releases import Fleet
 from tests.support.rounds import hospitals
@@ -52,9 +52,9 @@ QUERIES = {
 def centre(tmp_path_factory):
     """Model 1 is plain, and all evaluations and votes are about it. Model 2, its child, is secure. 3 is private."""
     folder = tmp_path_factory.mktemp("results")
-    room = rooms.open_room(folder, access={"writes_per_minute": 1e6})
-    web.install(room.app)
-    home, sizes = room.actions.home, (200, 220, 240, 260)
+    control_plane = control_planes.create(folder, access={"writes_per_minute": 1e6})
+    web.install(control_plane.app)
+    home, sizes = control_plane.actions.home, (200, 220, 240, 260)
     tables, directories = hospitals.write_tables(folder / "sites", *sizes)
     tables[3].rename(columns={"age": "years"}).to_csv(directories["site-4"] / "patients.csv", index=False)
     (folder / "keys").mkdir()
@@ -73,7 +73,7 @@ def centre(tmp_path_factory):
         )
         at = {site: directories[site] for site in sites.get("sites", directories)}
         serve(home.runs / name, config, WorkingSites(config, at, secure), credentials if config.secagg else None)
-        recover.adopt(room.store, home.runs)
+        recover.adopt(control_plane.store, home.runs)
 
     home.runs.mkdir(exist_ok=True)
     first = str(model_path(home.runs / "plain", 3))
@@ -83,10 +83,12 @@ def centre(tmp_path_factory):
     for name, (question, more) in QUERIES.items():
         models = [first] if question in ("evaluation", "vote") else []
         run(name, measure={"question": question, "models": models}, **more)
-    http = room.client()
-    with Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=http._transport) as client:
-        yield types.SimpleNamespace(room=room, home=home, http=http, client=client, store=room.store)
-    room.store.close()
+    http = control_plane.client()
+    with Client("https://fl.example.org", control_planes.LOCAL_TOKEN, transport=http._transport) as client:
+        yield types.SimpleNamespace(
+            control_plane=control_plane, home=home, http=http, client=client, store=control_plane.store
+        )
+    control_plane.store.close()
 
 
 def html_of(centre, path):
@@ -222,7 +224,7 @@ def moved(centre, runs, project):
 
 
 def test_a_card_omits_the_runs_and_models_of_other_projects(centre):
-    eve = centre.room.user("eve", "viewer", ["default"])
+    eve = centre.control_plane.user("eve", "viewer", ["default"])
     with moved(centre, ["secure", "evaluate", "vote"], "xray"):
         card = eve.get("/api/v1/models/1/card").json()
         assert (card["children"], len(card["evaluations"]), len(card["votes"])) == ([], 2, 1)
@@ -248,16 +250,16 @@ def test_the_card_of_an_earlier_releases_model_is_completed_at_start(centre):
 
 
 def test_a_card_outlasts_its_runs(centre, tmp_path):
-    room = rooms.open_room(tmp_path)
-    web.install(room.app)
+    control_plane = control_planes.create(tmp_path)
+    web.install(control_plane.app)
     for name in ("plain", "secure", "evaluate", "vote"):
-        shutil.copytree(centre.home.runs / name, room.actions.home.runs / f"{'x' * (name != 'plain')}{name}")
-    recover.adopt(room.store, room.actions.home.runs)
-    http = room.client()
-    with Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=http._transport) as client:
+        shutil.copytree(centre.home.runs / name, control_plane.actions.home.runs / f"{'x' * (name != 'plain')}{name}")
+    recover.adopt(control_plane.store, control_plane.actions.home.runs)
+    http = control_plane.client()
+    with Client("https://fl.example.org", control_planes.LOCAL_TOKEN, transport=http._transport) as client:
         before = client.model_card("1")
         for name in ("plain", "xsecure", "xevaluate", "xvote"):
-            room.actions.retention.delete_run(rooms.OPERATOR, name)
+            control_plane.actions.retention.delete_run(control_planes.OPERATOR, name)
         after = client.model_card("1")
         assert model_client.run_file(client, after.model) == before.config
     assert (after.data, after.model.metrics, after.model.is_run_deleted) == (before.data, before.model.metrics, True)
@@ -270,12 +272,12 @@ def test_a_card_outlasts_its_runs(centre, tmp_path):
         assert 'href="/runs/' not in http.get(path).text
         assert "plain (deleted)" in http.get(path).text
     assert http.get("/api/v1/models/1/file").content == model_path(centre.home.runs / "plain", 3).read_bytes()
-    room.store.close()
+    control_plane.store.close()
 
 
 def test_a_card_has_the_alias_history_and_the_sites_that_serve_the_model(tmp_path):
     fleet = Fleet(tmp_path)
-    web.install(fleet.room.app)
+    web.install(fleet.control_plane.app)
     fleet.roll_out()
     fleet.release(2)
     fleet.report("berlin", 2, "active")
@@ -287,6 +289,6 @@ def test_a_card_has_the_alias_history_and_the_sites_that_serve_the_model(tmp_pat
     assert [site.site for site in new.deployments[0].sites] == ["berlin"]
     assert (old.alias_history[0].next_model, old.alias_history[0].to_s) == (2, new.alias_history[0].from_s)
     assert new.alias_history[0].to_s is None
-    assert "Served at 2 sites" in Page(fleet.room.client().get("/models/1").text).text
-    assert "Model 2" in fleet.room.client().get("/models/production").text
+    assert "Served at 2 sites" in Page(fleet.control_plane.client().get("/models/1").text).text
+    assert "Model 2" in fleet.control_plane.client().get("/models/production").text
     fleet.store.close()

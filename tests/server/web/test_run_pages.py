@@ -19,7 +19,7 @@ from server.commands import exports, run_list
 from server.store import metric_summaries
 from server.store.tables import Audit, Metric
 from tests.server.web.test_pages import csrf_of, sign_in
-from tests.support import rooms
+from tests.support import control_planes
 from tests.support.html_page import Page
 
 DIGITS = '[task]\nname = "digits"\n'
@@ -33,28 +33,32 @@ TABLES = {
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory):
+def control_plane(tmp_path_factory):
     """Run ``n`` ends with an accuracy of ``100 - n`` percent after a peak of ``n + 40``; run 7 diverges."""
-    made = rooms.open_room(tmp_path_factory.mktemp("room"), access={"writes_per_minute": 1e6})
+    made = control_planes.create(tmp_path_factory.mktemp("centre"), access={"writes_per_minute": 1e6})
     web.install(made.app)
     with made.store.write() as session:
         for number in range(1, NUM_RUNS + 1):
             config = RunConfig.from_dict({"task": {"name": "digits"}, **TABLES.get(number, {})}).to_dict()
-            session.add(rooms.a_run(f"digits-{number}", state="completed", config=json.dumps(config)))
+            session.add(control_planes.a_run(f"digits-{number}", state="completed", config=json.dumps(config)))
             session.flush()
             for at, value in enumerate((number + 40, float("inf") if number == 7 else 100 - number), 1):
                 session.add(Metric(run=number, place="sites", name="accuracy", round=at, value=value / 100))
             if number != 2:
                 session.add(Metric(run=number, place="training", name="[/x]<i>", round=1, value=number))
             metric_summaries.rebuild(session, number)
-        session.add(rooms.a_run("stats", state="completed", config=json.dumps({"measure": {"question": "statistics"}})))
+        session.add(
+            control_planes.a_run("stats", state="completed", config=json.dumps({"measure": {"question": "statistics"}}))
+        )
     yield made
     made.store.close()
 
 
 @pytest.fixture(scope="module")
-def client(room):
-    with Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=room.client()._transport) as made:
+def client(control_plane):
+    with Client(
+        "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=control_plane.client()._transport
+    ) as made:
         yield made
 
 
@@ -69,8 +73,8 @@ def link(text, label):
 # ---- the list ----
 
 
-def test_a_column_sorts_all_pages_and_a_second_click_reverses_it(room):
-    browser = room.client()
+def test_a_column_sorts_all_pages_and_a_second_click_reverses_it(control_plane):
+    browser = control_plane.client()
     first = browser.get(link(browser.get("/runs?project=default").text, "accuracy")).text
     second = browser.get(link(first, "Next page")).text
     ranked = [f"digits-{number}" for number in range(1, NUM_RUNS + 1) if number != 7]
@@ -81,16 +85,16 @@ def test_a_column_sorts_all_pages_and_a_second_click_reverses_it(room):
     assert names_in(browser.get(link(second, "accuracy")).text) == ranked[::-1][:50]
 
 
-def test_tabs_separate_training_from_queries_but_a_search_finds_both(room):
-    text = room.client().get("/runs?project=default").text
+def test_tabs_separate_training_from_queries_but_a_search_finds_both(control_plane):
+    text = control_plane.client().get("/runs?project=default").text
     assert f"Training {NUM_RUNS} Analyses 0 Evaluations 0 Queries 1 All {NUM_RUNS + 1}" in Page(text).text
     assert "stats" not in names_in(text)
-    assert names_in(room.client().get(link(text, "Queries")).text) == ["stats"]
-    assert names_in(room.client().get("/runs?text=stat").text) == ["stats"]
+    assert names_in(control_plane.client().get(link(text, "Queries")).text) == ["stats"]
+    assert names_in(control_plane.client().get("/runs?text=stat").text) == ["stats"]
 
 
-def test_chosen_columns_replace_the_default_ones(room):
-    text = room.client().get("/runs", params={"metric": "training/[/x]<i>", "value": "best"}).text
+def test_chosen_columns_replace_the_default_ones(control_plane):
+    text = control_plane.client().get("/runs", params={"metric": "training/[/x]<i>", "value": "best"}).text
     assert "status [/x]<i> best, in training project" in Page(text).text
 
 
@@ -108,30 +112,30 @@ def test_the_command_sorts_by_the_best_value_and_is_unchanged_without_options(cl
 # ---- tags and notes ----
 
 
-def audited(room, name):
-    with room.store.read() as session:
+def audited(control_plane, name):
+    with control_plane.store.read() as session:
         rows = session.scalars(select(Audit).where(Audit.subject == name).order_by(Audit.number))
         return [(row.action, json.loads(row.after)) for row in rows]
 
 
-def test_tags_and_note_of_a_submission_are_audited_and_stay_out_of_its_files(room, client):
+def test_tags_and_note_of_a_submission_are_audited_and_stay_out_of_its_files(control_plane, client):
     name = client.start_run(file=DIGITS, project="other", tags=["Zebra", "keep"], note="a zebra\r\nwas here ")
     row = client.run(name).row
     assert (row.tags, row.note) == (("keep", "zebra"), "a zebra\nwas here")
-    assert audited(room, name)[0][1]["tags"] == ["keep", "zebra"]
-    files = [path.read_bytes() for path in (room.actions.home.runs / name).rglob("*") if path.is_file()]
+    assert audited(control_plane, name)[0][1]["tags"] == ["keep", "zebra"]
+    files = [path.read_bytes() for path in (control_plane.actions.home.runs / name).rglob("*") if path.is_file()]
     assert files
     assert not any(b"zebra" in content.lower() for content in files)
 
 
-def test_each_change_is_audited_once(room, client, capsys):
+def test_each_change_is_audited_once(control_plane, client, capsys):
     for _ in range(2):
         run_list.tag(client, "11", ["b", "a"], [], as_json=False)
         run_list.note(client, "11", "[red]x :smile:", as_json=False)
     assert client.tag_run("11", "cd", remove=["a", "absent"]).tags == ("b", "cd")
     assert client.set_run_note("11", "").note == ""
     assert capsys.readouterr().out == "a b\n[red]x :smile:\n" * 2
-    assert audited(room, "digits-11") == [
+    assert audited(control_plane, "digits-11") == [
         ("run.tag", {"tags": ["a", "b"]}),
         ("run.note", {"note": "[red]x :smile:"}),
         ("run.tag", {"tags": ["b", "cd"]}),
@@ -149,18 +153,18 @@ def test_each_change_is_audited_once(room, client, capsys):
         (["valid"], "a\x1b[2J", "U\\+001B at position 2"),
     ],
 )
-def test_an_invalid_tag_or_note_changes_nothing(room, client, tags, note, message):
-    before = sorted(room.actions.home.runs.glob("*"))
+def test_an_invalid_tag_or_note_changes_nothing(control_plane, client, tags, note, message):
+    before = sorted(control_plane.actions.home.runs.glob("*"))
     with pytest.raises(InputError, match=message):
         client.start_run(file=DIGITS, tags=tags, note=note)
-    answer = room.client().patch("/api/v1/runs/12", json={"add_tags": tags, "note": note})
+    answer = control_plane.client().patch("/api/v1/runs/12", json={"add_tags": tags, "note": note})
     assert (answer.status_code, bool(re.search(message, answer.text))) == (422, True)
     assert (client.run("12").row.tags, client.run("12").row.note) == ((), "")
-    assert sorted(room.actions.home.runs.glob("*")) == before
+    assert sorted(control_plane.actions.home.runs.glob("*")) == before
 
 
-def test_the_form_applies_only_its_own_changes_and_keeps_invalid_input(room, client):
-    browser = sign_in(room, "tina")
+def test_the_form_applies_only_its_own_changes_and_keeps_invalid_input(control_plane, client):
+    browser = sign_in(control_plane, "tina")
     client.tag_run("13", ["old"])
     client.set_run_note("13", "one\ntwo")
     inputs = Page(browser.get("/runs/13/tags").text).of("input")
@@ -203,8 +207,8 @@ def test_differences_omit_names_defaults_and_state_directories(client, names, ex
     assert found.all_settings["training.epochs"] == ("1", "1")
 
 
-def test_a_run_keeps_its_colour_in_a_chart_that_another_run_is_missing_from(room):
-    text = room.client().get("/compare?run=2&run=53&run=7").text
+def test_a_run_keeps_its_colour_in_a_chart_that_another_run_is_missing_from(control_plane):
+    text = control_plane.client().get("/compare?run=2&run=53&run=7").text
     legends = [re.findall(r'k-run(\d)"></i>#(\d+)', part) for part in re.findall(r'class="legend">.*?</ul>', text)]
     assert legends == [[("0", "2"), ("1", "53"), ("2", "7")], [("1", "53"), ("2", "7")]]
     assert "last, evaluation at the sites 98.0 % 47.0 % not finite" in Page(text).text
@@ -212,20 +216,20 @@ def test_a_run_keeps_its_colour_in_a_chart_that_another_run_is_missing_from(room
     assert "<mark>98.0 %</mark>" in text
 
 
-def test_a_long_curve_is_downsampled_without_losing_its_end_or_a_short_run(room):
-    with room.store.write() as session:
+def test_a_long_curve_is_downsampled_without_losing_its_end_or_a_short_run(control_plane):
+    with control_plane.store.write() as session:
         for run, rounds in ((20, 600), (21, 3)):
             session.add_all(Metric(run=run, place="centre", name="f1", round=at + 1, value=at) for at in range(rounds))
             metric_summaries.rebuild(session, run)
-    page = Page(room.client().get("/compare?run=20&run=21").text)
+    page = Page(control_plane.client().get("/compare?run=20&run=21").text)
     hover = max((json.loads(script) for script in page.scripts), key=lambda data: len(data["x"]))
     long, short = ([text for text in row[2] if text] for row in hover["rows"])
     assert (long, short) == ([*map(str, range(0, 600, 4)), "599"], ["0", "1", "2"])
     assert "long runs are downsampled" in page.text
 
 
-def test_the_picker_keeps_a_selection_that_is_too_large_or_older_than_its_list(room):
-    answer = room.client().get("/compare", params={"run": list(range(1, 12))})
+def test_the_picker_keeps_a_selection_that_is_too_large_or_older_than_its_list(control_plane):
+    answer = control_plane.client().get("/compare", params={"run": list(range(1, 12))})
     checked = [each["value"] for each in Page(answer.text).of("input") if "checked" in each]
     assert (answer.status_code, checked) == (422, [f"digits-{number}" for number in range(1, 12)])
     assert "at most 10 can be compared" in answer.text

@@ -15,7 +15,7 @@ from server.gateway.files import Files
 from server.registry.join_tokens import invite
 from server.settings.gateway import GatewayConfig
 from server.store.rows import find
-from tests.support import model_server, releases, rooms
+from tests.support import control_planes, model_server, releases
 from tests.support.artifacts import tabular_artifact
 from tests.support.centre import RunningGateway
 from tests.support.link.world import until
@@ -31,7 +31,7 @@ class Delivery(contextlib.ExitStack):
         super().__init__()
         self.directory, self.fleet = directory, releases.Fleet(directory)
         self.fleet.registry.now = time.time
-        self.registrar, centre = self.fleet.room.actions.registrar, self.fleet.home
+        self.registrar, centre = self.fleet.control_plane.actions.registrar, self.fleet.home
         self.callback(self.registrar.close)
         self.key = releases.KEY.public_key().public_bytes_raw().hex()
         shutil.copy(centre.gateway / "authorities.pem", centre.path / "ca" / "authorities.pem")
@@ -85,7 +85,7 @@ class Delivery(contextlib.ExitStack):
         path = tabular_artifact(self.directory / f"{number}.onnx", bias=-3 + number / 100, **artifact)
         signed = self.fleet.signed(path.read_bytes())
         signed = signing.sign(signing.parse(signed), key) if key else signed
-        self.fleet.actions.releases.create(rooms.OPERATOR, signed, 1)
+        self.fleet.actions.releases.create(control_planes.OPERATOR, signed, 1)
         return signed, self.fleet.home.artifact("default", signing.parse(signed).digest)
 
     def report(self):

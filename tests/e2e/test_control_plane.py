@@ -22,8 +22,8 @@ from server.store import Store
 from server.store.tables import Metric, Model, Round, RoundReply, Run
 from simulations import simulate
 from tests.support import gates
-from tests.support.control_room import Room
 from tests.support.post import SECRET, Webhook, secret_file
+from tests.support.real_centre import RealCentre
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
 
@@ -40,21 +40,21 @@ def model_of(directory: Path, rounds: int) -> bytes:
         return file.vector_P.tobytes()
 
 
-def undisturbed(room: Room, config: dict, folder: Path) -> bytes:
+def undisturbed(centre: RealCentre, config: dict, folder: Path) -> bytes:
     """The model of the same run, simulated on the sites' data with nothing killed."""
     data = folder / "data"
     data.mkdir()
-    names = sorted(path.parent.name for path in room.folder.glob("site-*/data"))
+    names = sorted(path.parent.name for path in centre.folder.glob("site-*/data"))
     for name in names:
-        (data / name).symlink_to(room.folder / name / "data")
+        (data / name).symlink_to(centre.folder / name / "data")
     simulate(RunConfig.from_dict(config), folder / "undisturbed", sites=len(names), data=data)
     return model_of(folder / "undisturbed", config["run"]["rounds"])
 
 
-def check_tables(room: Room, name: str) -> None:
+def check_tables(centre: RealCentre, name: str) -> None:
     """Assert that the store, which the dashboard shows, matches the journal."""
-    journal = room.home.runs / name
-    state, store = load_state(journal), Store(room.home.store)
+    journal = centre.home.runs / name
+    state, store = load_state(journal), Store(centre.home.store)
     with store.read() as session:
         run = session.scalars(select(Run).where(Run.name == name)).one()
         assert (run.state, run.rounds_done, run.lines) == (state.status, state.committed_rounds, len(read(journal)))
@@ -75,36 +75,36 @@ def check_tables(room: Room, name: str) -> None:
     store.close()
 
 
-def until(room: Room, name: str, what, *, timeout_s: float = 300.0):
+def until(centre: RealCentre, name: str, what, *, timeout_s: float = 300.0):
     """Wait for a condition on a run. Reads the store directly, so that it works while the control plane is down."""
 
     def look():
-        store = room.home.open_store()
+        store = centre.home.open_store()
         try:
             with store.read() as session:
                 return what(session.scalars(select(Run).where(Run.name == name)).one())
         finally:
             store.close()
 
-    return room.wait(look, f"run {name}", timeout_s=timeout_s)
+    return centre.wait(look, f"run {name}", timeout_s=timeout_s)
 
 
-def start_held(room: Room, config: dict, folder: Path):
+def start_held(centre: RealCentre, config: dict, folder: Path):
     """Start a run that waits at the first site's gate, and return its name and the gate."""
-    gate = gates.gates_of(room.folder)["site-1"]
+    gate = gates.gates_of(centre.folder)["site-1"]
     gate.allow(0)
-    return gates.start(room.home.path, folder, config).name, gate
+    return gates.start(centre.home.path, folder, config).name, gate
 
 
-def hold(room: Room, name: str, gate, number: int) -> None:
+def hold(centre: RealCentre, name: str, gate, number: int) -> None:
     """Let such a run continue until the site trains in this round."""
-    room.wait(lambda: gate.reach(room.home.runs / name, number), f"round {number} of {name}")
+    centre.wait(lambda: gate.reach(centre.home.runs / name, number), f"round {number} of {name}")
 
 
 @pytest.fixture(scope="module")
-def room(tmp_path_factory):
+def centre(tmp_path_factory):
     """A centre shared by the tests that leave it intact. It runs one run at a time."""
-    made = Room(tmp_path_factory.mktemp("room"), control={"runs_at_once": 1})
+    made = RealCentre(tmp_path_factory.mktemp("centre"), control={"runs_at_once": 1})
     try:
         yield made
     finally:
@@ -119,16 +119,16 @@ def outside():
 
 
 def test_every_process_is_killed_in_turn_and_the_run_produces_the_same_model(tmp_path, outside):
-    room = Room(tmp_path)
-    with room.home.config_file.open("a") as settings:  # the control plane reads them when it restarts
+    centre = RealCentre(tmp_path)
+    with centre.home.config_file.open("a") as settings:  # the control plane reads them when it restarts
         secret = secret_file(tmp_path, SECRET)
         settings.write(
             f'\n[[notify]]\nabout = ["run.ended"]\nwebhook.url = "{outside.url}"\nwebhook.secret_file = "{secret}"\n'
         )
     config = {**RUN, "run": {**RUN["run"], "rounds": 6}}
     try:
-        name, gate = start_held(room, config, tmp_path)
-        with room.client() as client:
+        name, gate = start_held(centre, config, tmp_path)
+        with centre.client() as client:
             number = client.run(name).row.number
         parts = [
             ("flwr-serverapp",),
@@ -138,95 +138,95 @@ def test_every_process_is_killed_in_turn_and_the_run_produces_the_same_model(tmp
             ("flower-superlink",),
         ]
         for done, part in enumerate(parts):
-            hold(room, name, gate, done + 1)
-            until(room, name, lambda run, done=done: run.rounds_done >= done and run.state == "running")
-            assert room.kill_part(*part), part
+            hold(centre, name, gate, done + 1)
+            until(centre, name, lambda run, done=done: run.rounds_done >= done and run.state == "running")
+            assert centre.kill_part(*part), part
         gate.allow()
-        until(room, name, lambda run: run.state == "completed")
-        with room.client() as client:
+        until(centre, name, lambda run: run.state == "completed")
+        with centre.client() as client:
             assert client.run(name).row.number == number
             assert client.verify_audit().holds
-        check_tables(room, name)
-        assert model_of(room.home.runs / name, 6) == undisturbed(room, config, tmp_path)
-        room.wait(lambda: outside.heard, "the completion notification")
+        check_tables(centre, name)
+        assert model_of(centre.home.runs / name, 6) == undisturbed(centre, config, tmp_path)
+        centre.wait(lambda: outside.heard, "the completion notification")
         (summary,) = [json.loads(body)["data"]["summary"] for _, body in outside.heard]
         assert summary == f"run {name} is complete"
     finally:
-        room.end()
+        centre.end()
 
 
-def test_a_run_resumes_after_the_whole_centre_is_killed(room, tmp_path):
-    name, gate = start_held(room, RUN, tmp_path)
-    hold(room, name, gate, 2)
-    room.kill()
+def test_a_run_resumes_after_the_whole_centre_is_killed(centre, tmp_path):
+    name, gate = start_held(centre, RUN, tmp_path)
+    hold(centre, name, gate, 2)
+    centre.kill()
     gate.allow()
-    room.start()
-    until(room, name, lambda run: run.state == "completed")
-    check_tables(room, name)
-    assert model_of(room.home.runs / name, 4) == undisturbed(room, RUN, tmp_path)
+    centre.start()
+    until(centre, name, lambda run: run.state == "completed")
+    check_tables(centre, name)
+    assert model_of(centre.home.runs / name, 4) == undisturbed(centre, RUN, tmp_path)
 
 
-def test_a_hung_executor_is_restarted(room):
-    (stuck,) = room.pids("flower-superexec")
+def test_a_hung_executor_is_restarted(centre):
+    (stuck,) = centre.pids("flower-superexec")
     os.kill(stuck, signal.SIGSTOP)
-    with room.client() as client:
+    with centre.client() as client:
         name = client.start_run(config={**RUN, "run": {**RUN["run"], "rounds": 1}})
-    until(room, name, lambda run: run.state == "completed", timeout_s=150)
-    assert "superlink executor has not started a pending run" in room.log.read_text()
-    assert room.pids("flower-superexec") != [stuck]
+    until(centre, name, lambda run: run.state == "completed", timeout_s=150)
+    assert "superlink executor has not started a pending run" in centre.log.read_text()
+    assert centre.pids("flower-superexec") != [stuck]
 
 
 def test_processes_are_killed_at_random_during_twenty_rounds(tmp_path):
-    chance, room = random.Random(20261126), Room(tmp_path)
+    chance, centre = random.Random(20261126), RealCentre(tmp_path)
     config = {**RUN, "run": {**RUN["run"], "rounds": 20}}
     parts = ["flwr-serverapp", "server.control_plane", "flower-superexec", "flower-superlink", "server\0gateway"]
     try:
-        name, gate = start_held(room, config, tmp_path)
+        name, gate = start_held(centre, config, tmp_path)
         killed = 0
         for done in range(1, 19, 3):
-            hold(room, name, gate, done + 1)
+            hold(centre, name, gate, done + 1)
             gate.allow(gate.passed + 2)
             time.sleep(chance.uniform(0, 0.3))
-            killed += room.kill_part(chance.choice(parts))
+            killed += centre.kill_part(chance.choice(parts))
             if chance.random() < 0.4:
-                site = room.sites.children[f"site-{chance.randint(1, 2)}"]
+                site = centre.sites.children[f"site-{chance.randint(1, 2)}"]
                 site.process.kill()
         gate.allow()
-        until(room, name, lambda run: run.state == "completed", timeout_s=500)
+        until(centre, name, lambda run: run.state == "completed", timeout_s=500)
         assert killed >= 4
-        check_tables(room, name)
-        assert model_of(room.home.runs / name, 20) == undisturbed(room, config, tmp_path)
+        check_tables(centre, name)
+        assert model_of(centre.home.runs / name, 20) == undisturbed(centre, config, tmp_path)
     finally:
-        room.end()
+        centre.end()
 
 
-def test_runs_queue_pause_stop_and_resume(room, tmp_path):
-    first, gate = start_held(room, RUN, tmp_path)
-    with room.client() as client:
+def test_runs_queue_pause_stop_and_resume(centre, tmp_path):
+    first, gate = start_held(centre, RUN, tmp_path)
+    with centre.client() as client:
         second = client.start_run(config={**RUN, "run": {**RUN["run"], "rounds": 100_000}}, project="other")
-        hold(room, first, gate, 2)
-        until(room, first, lambda run: run.state == "running" and run.rounds_done >= 1)
+        hold(centre, first, gate, 2)
+        until(centre, first, lambda run: run.state == "running" and run.rounds_done >= 1)
         assert client.run(second).row.state == "queued"
         client.change_run(first, "pause")
-        until(room, first, lambda run: run.state == "paused")
+        until(centre, first, lambda run: run.state == "paused")
         gate.allow()
-        until(room, second, lambda run: run.state == "running")
+        until(centre, second, lambda run: run.state == "running")
         client.change_run(second, "stop")
-        until(room, second, lambda run: run.state == "stopped")
+        until(centre, second, lambda run: run.state == "stopped")
         client.change_run(first, "resume")
-        until(room, first, lambda run: run.state == "completed")
-        check_tables(room, first)
-        assert load_state(room.home.runs / second).status == "stopped"
-    assert model_of(room.home.runs / first, 4) == undisturbed(room, RUN, tmp_path)
+        until(centre, first, lambda run: run.state == "completed")
+        check_tables(centre, first)
+        assert load_state(centre.home.runs / second).status == "stopped"
+    assert model_of(centre.home.runs / first, 4) == undisturbed(centre, RUN, tmp_path)
 
 
-def test_a_queued_flower_app_completes(room):
+def test_a_queued_flower_app_completes(centre):
     app = Path(__file__).parent / "apps" / "mean"
     argv = [program("fl"), "run", "start", "--app", str(app), "-c", "rounds=2", "--project", "xray", "--json"]
-    done = subprocess.run([*argv, "--home", str(room.home.path)], capture_output=True, text=True, timeout=200)
+    done = subprocess.run([*argv, "--home", str(centre.home.path)], capture_output=True, text=True, timeout=200)
     assert done.returncode == 0, done.stderr
     name = json.loads(done.stdout)["run"]
-    with room.client() as client:
+    with centre.client() as client:
         row = client.run(name).row
         assert (row.state, row.project, row.lives) == ("completed", "xray", 1)
         assert "the mean is [1.0, 1.0, 1.0]" in client.log(name).text  # each is the only site of its own data

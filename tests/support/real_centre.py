@@ -28,7 +28,7 @@ from server.settings.server import ControlConfig, EnrolmentConfig, ServerConfig
 READY_S = 400.0
 
 
-class Room:
+class RealCentre:
     """A centre and its sites, which run until ``end``.
 
     Args:

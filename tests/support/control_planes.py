@@ -147,7 +147,7 @@ def _portal():
 
 
 @dataclasses.dataclass
-class Room:
+class ControlPlane:
     """An in-process control plane."""
 
     store: Store
@@ -182,7 +182,7 @@ def share_routes(app):
             app.router.routes[place] = _PREPARED.setdefault(id(router), route)
 
 
-def open_room(folder, **options):
+def create(folder, **options):
     """Create a control plane; only SuperLink's list of nodes is faked."""
     home, live = folder / "home", EventHub()
     centre = make_centre(home)
@@ -198,16 +198,16 @@ def open_room(folder, **options):
         **options,
     )
     share_routes(app)
-    return Room(actions.store, actions, live, app, folder)
+    return ControlPlane(actions.store, actions, live, app, folder)
 
 
 @contextlib.contextmanager
-def served(room):
+def served(control_plane):
     """Serve a control plane on loopback, for a browser, and yield its URL."""
     import uvicorn
 
     config = uvicorn.Config(
-        room.app, port=ports.free_port(), log_level="warning", ws="none", timeout_graceful_shutdown=1
+        control_plane.app, port=ports.free_port(), log_level="warning", ws="none", timeout_graceful_shutdown=1
     )
     server = uvicorn.Server(config)
     thread = threading.Thread(target=server.run)
