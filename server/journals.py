@@ -89,7 +89,12 @@ def read_run_file(path: Path, *, for_centre: bool = False, is_local: bool = Fals
     Raises:
         ConfigError: If the file is invalid. The message names the key.
     """
-    config, directory = RunConfig.from_file(path), path.resolve().parent
+    return _prepare(RunConfig.from_file(path), path, for_centre=for_centre, is_local=is_local)
+
+
+def _prepare(config: RunConfig, path: Path, *, for_centre: bool = False, is_local: bool = False) -> RunConfig:
+    """``read_run_file`` for a file that is already loaded, because a pipe can be read only once."""
+    directory = path.resolve().parent
     if is_local:
         config = dataclasses.replace(config, task=hub.with_downloaded_models(config.task, directory))
     else:

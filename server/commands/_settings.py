@@ -11,9 +11,8 @@ from fl.runfile._written import written_of
 from fl.tasks._outline import of_source
 
 
-def review(path: Path) -> list[str]:
-    """Print the notes and warnings about a run file, and return the printed lines."""
-    config = RunConfig.from_file(path)
+def review(config: RunConfig, path: Path) -> list[str]:
+    """Print the notes and warnings about a run file as it was loaded, and return the printed lines."""
     name, written = config.task["name"], written_of(config)
     task = of_source(name, plugins.local_module_files(name, path.resolve().parent))
     lines = [f"note: {note}"] if (note := privacy_defaults._describe(config.to_dict(), written)) else []

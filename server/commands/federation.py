@@ -158,8 +158,8 @@ def _read_task(task: str) -> tuple[str, Mapping[str, Any], Path | None, Holdout 
     from fl.tasks import hub
     from server.commands._settings import review
 
-    review(path := Path(task))
-    config = RunConfig.from_file(path)
+    config = RunConfig.from_file(path := Path(task))
+    review(config, path)
     table = hub.with_downloaded_models(config.task, path.resolve().parent)
     return table["name"], options(table), path.resolve().parent, config.holdout
 

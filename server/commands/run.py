@@ -104,16 +104,18 @@ def start(
         raise ConfigError(
             f"there is no federation {federation}", hint=f"omit --federation; the only one is {FEDERATION}"
         )
+    from fl.runfile import RunConfig
     from server import journals
     from server.commands import _settings, run_client
 
     # Validate before connecting.
-    config = None
+    config, printed = None, []
     if file:
-        config = journals.read_run_file(file, for_centre=True, is_local=uses_local_federation(home, server))
+        loaded = RunConfig.from_file(file)
+        config = journals._prepare(loaded, file, for_centre=True, is_local=uses_local_federation(home, server))
         config = journals.with_study(config, dataset, purpose)
+        printed = _settings.review(loaded, file)
     parse_overrides(options)
-    printed = _settings.review(file) if file else []
     with required_client(home, server, token_file, ca) as client:
         if app_directory is not None:
             name = run_client.start_app(

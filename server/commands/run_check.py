@@ -9,7 +9,7 @@ from typing import Any
 from fl import console
 from fl.config import plugins
 from fl.flower.strategy_factory import preview_warnings
-from fl.runfile import options
+from fl.runfile import RunConfig, options
 from fl.tasks import registry
 from server import journals
 from server.commands._settings import review
@@ -27,14 +27,15 @@ def check(what: Path, *, as_json: bool) -> None:
 
 
 def _run_file(path: Path) -> dict[str, Any]:
-    config, base_dir = journals.read_run_file(path), path.resolve().parent
+    loaded = RunConfig.from_file(path)
+    config, base_dir = journals._prepare(loaded, path), path.resolve().parent
     preview_warnings(config, base_dir)
     name = config.task["name"]
     if ":" in name:
         plugins.module_files(name, base_dir)  # the files that the centre would send to the sites
         if importlib.util.find_spec("torch"):  # without torch, as at a centre, only the sites check the task
             registry.create(name, options(config.task), search_path=base_dir)
-    review(path)
+    review(loaded, path)
     return {"task": name, "strategy": config.strategy["name"], "rounds": config.run.rounds}
 
 

@@ -1,10 +1,12 @@
 """``fl run check`` and ``fl sim check``: validation without a running federation."""
 
 import json
+import os
 
 import pytest
 
 from fl import cli
+from fl.errors import UnreachableError
 from tests.support.pages import ROOT
 
 EXAMPLES = ROOT / "examples"
@@ -32,6 +34,20 @@ def test_an_invalid_run_file_fails_with_the_cause(command, text, words, tmp_path
     (tmp_path / "run.toml").write_text(text)
     assert cli.run([command, "check", str(tmp_path / "run.toml"), "--json"]) == 2
     assert words in json.loads(capsys.readouterr().out)["error"]
+
+
+@pytest.mark.parametrize("command", ["run check", "sim check", "run start"])
+def test_a_run_file_can_be_a_pipe(command, tmp_path, capsys, monkeypatch):
+    """A rollout sends its smoke test to ``fl run start /dev/stdin``. Here, that command finds no centre."""
+    monkeypatch.chdir(tmp_path)
+    reading, writing = os.pipe()
+    os.write(writing, b'[task]\nname = "digits"\n[round]\ndeadline_s = 60\ndeadline_factor = 2\n')
+    os.close(writing)
+    with os.fdopen(reading):
+        status = cli.run([*command.split(), f"/dev/fd/{reading}"])
+    printed = "".join(capsys.readouterr())
+    assert status == (UnreachableError.exit_status if command == "run start" else 0), printed
+    assert "round.deadline_factor" in printed  # the warning about a setting without effect
 
 
 def test_every_run_of_a_sweep_is_checked(tmp_path, capsys):
