@@ -278,7 +278,7 @@ async def _read(descriptor: int, size_bytes: int, offset: int) -> bytes:
     """Read a chunk directly if its last byte is in the page cache, and otherwise in a worker thread."""
     try:
         os.preadv(descriptor, [bytearray(1)], offset + size_bytes - 1, os.RWF_NOWAIT)
-    except OSError:
+    except (OSError, AttributeError):  # conda-forge's Python 3.11 has no RWF_NOWAIT
         return await asyncio.to_thread(os.pread, descriptor, size_bytes, offset)
     return os.pread(descriptor, size_bytes, offset)
 
