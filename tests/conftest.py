@@ -7,9 +7,12 @@ import signal
 import pytest
 from hypothesis import settings
 
-from tests.support import selection
+pytest_plugins = [f"tests.support.suite.{name}" for name in ("processes", "timings", "selection", "limits")]
 
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # onnxruntime reads it on import; child processes inherit it
+os.environ["FLWR_TELEMETRY_ENABLED"], os.environ["FLWR_DISABLE_UPDATE_CHECK"] = "0", "1"
+# Idle compute threads would otherwise spin, on the cores that the other workers need.
+os.environ["OMP_WAIT_POLICY"], os.environ["OPENBLAS_THREAD_TIMEOUT"] = "passive", "4"
 
 # No deadlines, because a loaded machine is slow. A failing example prints how to reproduce it.
 settings.register_profile("fedfleet", deadline=None, max_examples=40, derandomize=True, print_blob=True)
@@ -20,20 +23,20 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "fedfleet"))
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-MEMORY, ROOM_BYTES = "/dev/shm", 8 * 1024**3
+MEMORY, FREE_BYTES = "/dev/shm", 8 * 1024**3
 
 
-def is_roomy(path):
+def has_space(path):
     """Whether a file system exists, has free space, and allows execution."""
     try:
         found = os.statvfs(path)
     except OSError:
         return False
-    return found.f_bavail * found.f_frsize >= ROOM_BYTES and not found.f_flag & os.ST_NOEXEC
+    return found.f_bavail * found.f_frsize >= FREE_BYTES and not found.f_flag & os.ST_NOEXEC
 
 
 # Stores and journals call fsync at each step, but test files need not survive a power cut.
-if is_roomy(MEMORY):
+if has_space(MEMORY):
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", MEMORY)
 
 PROCESS = os.getpid()
@@ -72,43 +75,6 @@ def pytest_make_collect_report(collector):
     if isinstance(collector, pytest.Directory) and int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]) % 2:
         report.result.reverse()
     return report
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(config, items):
-    """Add the derived markers before ``-m`` is evaluated, defer variants in CI, and start long files first."""
-    items.sort(key=lambda item: item.path)
-    for item in items:
-        if selection.is_guarantee(item.nodeid):
-            item.add_marker("guarantee")
-        if any(mark.name in selection.HEAVY_MARKERS for mark in item.iter_markers()):
-            item.add_marker("heavy")
-    collected = list(items)
-    result = yield
-    if turn := os.environ.get("FEDFLEET_TURN"):
-        deferred = set()
-        for is_cluster in (False, True):  # cluster tests are so slow that whole tests rotate
-            cases = [
-                (item.nodeid, has_marker(item, "variant") and not has_marker(item, "guarantee"))
-                for item in collected
-                if has_marker(item, "cluster") == is_cluster
-            ]
-            deferred |= selection.deferred_variants(cases, int(turn), keep_each_test=not is_cluster)
-        config.hook.pytest_deselected(items=[item for item in items if item.nodeid in deferred])
-        items[:] = [item for item in items if item.nodeid not in deferred]
-    if any(has_marker(item, "heavy") for item in items):
-        items.sort(key=lambda item: selection.start_rank(item.nodeid.partition("::")[0]))
-    return result
-
-
-def has_marker(item, name):
-    return item.get_closest_marker(name) is not None
-
-
-def pytest_runtest_setup(item):
-    """``.ci/retry`` sets this variable for its second attempt."""
-    if os.environ.get("FEDFLEET_RETRY") and has_marker(item, "guarantee"):
-        pytest.fail("a guarantee test is never retried", pytrace=False)
 
 
 @pytest.fixture(scope="module", autouse=True)

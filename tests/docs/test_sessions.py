@@ -85,17 +85,18 @@ patient_id;age;crp;ward;admitted;ventilated;sepsis
 
 @pytest.fixture
 def session(request, tmp_path, tmp_path_factory, monkeypatch):
-    """A working directory with free ports for the documented centre. Slow tests use the installed package."""
+    """A working directory with free ports for the documented centre. Federations use the installed package."""
     gateway, control, api = (f"127.0.0.1:{ports.free_port()}" for _ in range(3))
-    takes_long = {"slow", "federation"} & {mark.name for mark in request.node.iter_markers()}
-    programs = installed(tmp_path_factory.getbasetemp()) if takes_long else None
+    where = getattr(request, "param", "package" if request.node.get_closest_marker("federation") else "clone")
+    programs = installed(tmp_path_factory.getbasetemp()) if where == "package" else None
     opened = Session(tmp_path, monkeypatch, {"fl.example.org:8443": gateway}, programs)
     opened.names |= {"fl.example.org:8444": control, "127.0.0.1:8444": control, "0.0.0.0:8445": api}
     yield opened
     opened.end()
 
 
-also_installed = pytest.mark.parametrize("where", ["clone", "package"])
+also_installed = pytest.mark.parametrize("session", ["clone", "package"], indirect=True)
+only_installed = pytest.mark.parametrize("session", ["package"], indirect=True)
 
 
 @pytest.fixture
@@ -141,6 +142,7 @@ def test_the_quickstart_simulates_a_run_and_writes_its_report(session):
     assert (session.directory / "runs/quickstart/rounds/0003/model.safetensors").is_file()
 
 
+@only_installed
 def test_models_are_personalised_and_exported_as_the_page_says(session):
     shutil.copytree(pages.ROOT / "examples/personalised", session.directory / "examples/personalised")
     session.follow(PERSONALISE)
@@ -148,6 +150,7 @@ def test_models_are_personalised_and_exported_as_the_page_says(session):
 
 
 @pytest.mark.timeout(600)
+@only_installed
 def test_baselines_are_compared_as_the_page_says(session):
     shutil.copytree(pages.ROOT / "examples/baselines", session.directory / "examples/baselines")
     session.follow(BASELINES)
@@ -189,13 +192,13 @@ def test_the_egress_log_is_reviewed_as_the_page_says(session):
 
 
 @also_installed
-def test_people_sign_in_as_the_page_says(session, where):
+def test_people_sign_in_as_the_page_says(session):
     session.type("fl server init --address fl.example.org:8443 --roster-key-here")
     session.follow("docs/how-to/authentication.md", without=["fl run list"])
 
 
 @also_installed
-def test_a_task_is_written_and_checked_as_the_page_says(session, where):
+def test_a_task_is_written_and_checked_as_the_page_says(session):
     page = "docs/how-to/write-a-task.md"
     task, data, *_ = pages.fences(page, "python")
     (session.directory / "wards.py").write_text(task)
@@ -245,6 +248,7 @@ def test_a_table_is_checked_as_the_page_says(session):
     session.follow(TABLES, without=["fl up", "fl run"])
 
 
+@only_installed
 def test_flower_apps_are_simulated_as_the_page_says(session):
     session.copy("flower_app")
     session.copy("legacy_app")
@@ -252,13 +256,14 @@ def test_flower_apps_are_simulated_as_the_page_says(session):
     assert (session.directory / "final_model.pt").is_file()
 
 
+@only_installed
 def test_a_rare_class_is_found_as_the_page_says(session):
     session.copy("rare_class")
     session.follow(RARE)
 
 
 @also_installed
-def test_a_policy_allows_what_the_page_says(session, where):
+def test_a_policy_allows_what_the_page_says(session):
     _, policy, _, _, unversioned = pages.fences(POLICY, "toml")
     home = session.directory / ".fedfleet/site"
     home.mkdir(parents=True)
@@ -274,7 +279,7 @@ def test_a_policy_allows_what_the_page_says(session, where):
 
 
 @also_installed
-def test_reports_are_written_as_the_pages_say(session, where):
+def test_reports_are_written_as_the_pages_say(session):
     for directory, seed in {"digits": 1, "sweep/one": 1, "sweep/two": 2}.items():
         tables = {"task": {"name": "digits", "network": "mlp"}, "run": {"name": "digits", "rounds": 1, "seed": seed}}
         simulate(RunConfig.from_dict(tables), session.directory / "runs" / directory, sites=3)
@@ -332,6 +337,7 @@ def test_a_federation_on_this_computer_does_what_the_tutorials_say(session):
     session.python(pages.fences(FEDERATION[0], "python")[0].replace(shown, session.names[shown]))
 
 
+@only_installed
 def test_strategies_compare_as_the_page_says(session):
     page = "docs/how-to/choose-a-strategy.md"
     session.copy("digits")
@@ -510,6 +516,7 @@ def test_monitoring_sign_in_and_enrolment_work_as_the_pages_say(postgres, collec
     )
 
 
+@only_installed
 def test_a_bundle_is_built_as_the_pages_say(session, helm):
     """The chart and the signature are real; the downloads for hosts are placeholder files."""
     files = made.bundle_source(session.directory / "files").parent
@@ -522,6 +529,7 @@ def test_a_bundle_is_built_as_the_pages_say(session, helm):
 
 
 @pytest.mark.parametrize("page", CHARTS)
+@only_installed
 def test_helm_renders_the_documented_install_command(session, helm, page):
     line = " && ".join(command for command, _ in steps(page) if command.startswith(("chart=", "helm upgrade")))
     for shown, here in {"upgrade --install": "template", "64-hexadecimal-digits": "ab" * 32, "…": "ab" * 32}.items():
@@ -541,6 +549,7 @@ def test_a_language_model_is_fine_tuned_as_the_tutorial_says(session):
 
 
 @pytest.mark.timeout(900)
+@only_installed
 def test_a_chat_model_is_fine_tuned_as_the_page_says(session):
     pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
     session.copy("text")

@@ -16,6 +16,7 @@ from fl.journal.event_log import read
 from server.store.tables import Site
 from tests.support import gates
 from tests.support.real_centre import RealCentre
+from tests.support.up import processes_of_site
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
 
@@ -57,12 +58,7 @@ def start_sites(centre):
 
 def processes(centre, site, words=""):
     """Return a site's processes with these words in their command line, oldest first."""
-    found = []
-    for process in psutil.Process(centre.sites.children[site].process.pid).children(recursive=True):
-        with contextlib.suppress(psutil.NoSuchProcess):
-            if words in " ".join(process.cmdline()):
-                found.append((process.create_time(), process.pid, process))
-    return [process for _, _, process in sorted(found)]
+    return processes_of_site(centre.folder / site, words)
 
 
 def happened(journal, kind):

@@ -112,9 +112,9 @@ class Beside:
     """A background command and its log."""
 
     def __init__(self, command, log):
-        self.log = log
+        self.log, words = log, shlex.split(command, comments=True)
         with log.open("w") as out:
-            self.process = subprocess.Popen(["env", *shlex.split(command, comments=True)], stdout=out, stderr=out)
+            self.process = subprocess.Popen(words if words[0] == "fl" else ["env", *words], stdout=out, stderr=out)
 
     def until(self, text, timeout_s=240):
         """Wait until the command prints ``text``. Fail if it exits or times out first."""
@@ -207,8 +207,9 @@ class Session:
             with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(output):
                 self.status = cli.run(words[1:])
             return output.getvalue()
-        shell = ["bash", "-c", command]
-        done = subprocess.run(shell, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=900)
+        needs_shell = words[0] != "fl" or re.search(r"[&|<>$*?~;`{]", command)  # a shell bypasses the fork server
+        argv = ["bash", "-c", command] if needs_shell else words
+        done = subprocess.run(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=900)
         self.status = done.returncode
         return done.stdout
 

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
+
 from tests.support.waiting import wait_until
 
 FL = str(Path(sys.executable).with_name("fl"))
@@ -25,6 +27,16 @@ def processes_of(home):
             if known and arguments:
                 found[int(entry.name)] = arguments.replace(b"\0", b" ").decode()
     return found
+
+
+def processes_of_site(home, words=""):
+    """Return the processes of a site, except its supervisor, whose command line has these words, oldest first."""
+    found = []
+    for pid, line in processes_of(home).items():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if words in line and " site run " not in line:
+                found.append(psutil.Process(pid))
+    return sorted(found, key=lambda process: (process.create_time(), process.pid))
 
 
 def fl(*arguments, home, **options):

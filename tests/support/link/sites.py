@@ -6,11 +6,10 @@ import os
 import sys
 import time
 
-import psutil
-
 from fl.errors import UnreachableError
 from fl.system.processes import Restart
 from server.flower import fab
+from tests.support.up import processes_of_site
 
 APP = "tests/support/gateway/echo_app"
 
@@ -34,12 +33,7 @@ class RunningSite:
 
     def processes(self, words):
         """Its processes whose command line has these words."""
-        found = []
-        for process in psutil.Process(self.child.process.pid).children(recursive=True):
-            with contextlib.suppress(psutil.NoSuchProcess):
-                if words in " ".join(process.cmdline()):
-                    found.append(process)
-        return found
+        return processes_of_site(self.home, words)
 
     def kill(self, words):
         """SIGKILL to the first of them: the one that started the others."""
