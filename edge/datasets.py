@@ -120,7 +120,7 @@ def parse(text: str, path: Path) -> dict[str, Dataset]:
     try:
         return {name: from_table(name, table) for name, table in state_directory.expand(declared, path.parent).items()}
     except ConfigError as err:
-        raise ConfigError(f"{path}: {err.message}", hint=err.hint) from err
+        raise ConfigError(f"{path}: {err.message}", hint=err.hint, code=err.code, key=err.key) from err
 
 
 def from_table(name: str, table: Mapping[str, Any]) -> Dataset:
@@ -135,7 +135,7 @@ def from_table(name: str, table: Mapping[str, Any]) -> Dataset:
             raise ConfigError("unknown key name", hint="the name is in the table's header")
         return config.load(Dataset, {**table, "name": name})
     except ConfigError as err:
-        raise ConfigError(f"dataset {name}: {err.message}", hint=err.hint) from err
+        raise ConfigError(f"dataset {name}: {err.message}", hint=err.hint, code=err.code, key=err.key) from err
 
 
 def declared(home: Home) -> Mapping[str, Dataset] | None:

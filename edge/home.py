@@ -85,7 +85,12 @@ class ServingSettings:
                 )
             _ = split_address(address)
         if (self.tls_cert is None) != (self.tls_key is None):
-            raise ConfigError("only one of serving.tls_cert and serving.tls_key is set", hint="set both, or neither")
+            raise ConfigError(
+                "only one of serving.tls_cert and serving.tls_key is set",
+                hint="set both, or neither",
+                code="conflict",
+                key="serving.tls_key",
+            )
         check_range("idle_unload_s", self.idle_unload_s, at_least=0)
 
 
@@ -187,7 +192,9 @@ class SiteFile:
         check_range("warm_apps", self.warm_apps, at_least=0)
         check_range("wheelhouse_mib", self.wheelhouse_mib, at_least=1)
         if not self.gateways:
-            raise ConfigError("gateways is empty", hint='gateways = ["gateway.example.org:443"]')
+            raise ConfigError(
+                "gateways is empty", hint='gateways = ["gateway.example.org:443"]', code="empty", key="gateways"
+            )
         for address in (*self.gateways, *([self.health] if self.health else [])):
             _ = split_address(address)
         if self.proxy:
@@ -196,6 +203,8 @@ class SiteFile:
                 raise ConfigError(
                     f"proxy is {self.proxy.rpartition('@')[2]!r}, must be http://host:port",
                     hint="put the user and password in proxy_credentials_file",
+                    code="invalid_value",
+                    key="proxy",
                 )
 
 
@@ -396,7 +405,11 @@ class Home:
         """
         if not self.site_file.exists():
             cause = "no site.toml" if self.path.exists() else "no such directory"
-            raise ConfigError(f"{self.path} is not a site's state directory: {cause}", hint="fl site join TOKEN")
+            raise ConfigError(
+                f"{self.path} is not a site's state directory: {cause}",
+                hint="fl site join TOKEN",
+                code="no_state_directory",
+            )
         site = load(SiteFile, state_directory.expand(read_toml(self.site_file), self.path))
         for path in (site.data_dir, self.path):
             if "'" in str(path) or '"' in str(path):
@@ -424,7 +437,7 @@ def split_address(address: str, default_port: int = DEFAULT_PORT) -> tuple[str, 
     is_valid = is_name and port.isdigit() and 0 < int(port) < 65536
     if not is_valid:
         hint = f"[{address}]:{default_port}" if _is_v6(address) else f"gateway.example.org:{default_port}"
-        raise ConfigError(f"{address!r} is not a host:port address", hint=hint)
+        raise ConfigError(f"{address!r} is not a host:port address", hint=hint, code="invalid_address")
     return bare, int(port)
 
 

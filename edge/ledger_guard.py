@@ -72,8 +72,8 @@ def check(home: Home, request: SiteRequest | None = None, *, version: int | None
         version = Policy.from_file(home.policy).version
     if (version or 1) >= 2:
         if summary.rollback:
-            raise RefusedError(ROLLED_BACK, hint="the site's owner runs fl site privacy")
-        raise RefusedError(HAS_GAP, hint="the site's owner runs fl site log --verify")
+            raise RefusedError(ROLLED_BACK, hint="the site's owner runs fl site privacy", code="ledger_rolled_back")
+        raise RefusedError(HAS_GAP, hint="the site's owner runs fl site log --verify", code="egress_log_gap")
 
 
 def rollback(home: Home) -> Rollback | None:
@@ -98,7 +98,9 @@ def resolve(home: Home, reason: str) -> None:
         StorageError: If the decision cannot be logged.
     """
     if not reason.strip():
-        raise ConfigError("the decision needs a reason, which is recorded in the egress log", hint=RECOVER)
+        raise ConfigError(
+            "the decision needs a reason, which is recorded in the egress log", hint=RECOVER, code="reason_missing"
+        )
     if rollback(home) is None:
         return
     with open_log(home.egress) as log:

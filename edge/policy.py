@@ -170,12 +170,16 @@ class AppsPolicy:
                 raise ConfigError(
                     f"apps.allow[{number}] is {digest[:80]!r}, must be a SHA-256 in lower-case hexadecimal",
                     hint="the error for a refused app shows its digest",
+                    code="invalid_value",
+                    key=f"apps.allow[{number}]",
                 )
         for number, key in enumerate(self.trusted_keys):
             if not _DIGEST.fullmatch(key):
                 raise ConfigError(
                     f"apps.trusted_keys[{number}] is not a public key of 64 lower-case hexadecimal digits",
                     hint="copy the content of the developer's .pub file, which fl secagg key writes",
+                    code="invalid_value",
+                    key=f"apps.trusted_keys[{number}]",
                 )
 
 
@@ -192,7 +196,12 @@ class ApprovalsPolicy:
 
     def __post_init__(self) -> None:
         if self.every_study and not self.enabled:
-            raise ConfigError("approvals.every_study is true, but approvals.enabled is not", hint="set enabled = true")
+            raise ConfigError(
+                "approvals.every_study is true, but approvals.enabled is not",
+                hint="set enabled = true",
+                code="conflict",
+                key="approvals.every_study",
+            )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -218,7 +227,9 @@ class HoursPolicy:
         try:
             return [time_windows.parse(text, self.time_zone) for text in getattr(self, name)]
         except ConfigError as err:
-            raise ConfigError(f"hours.{name}: {err.message}", hint=err.hint) from err
+            raise ConfigError(
+                f"hours.{name}: {err.message}", hint=err.hint, code="invalid_value", key=f"hours.{name}"
+            ) from err
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -261,7 +272,11 @@ class ServingPolicy:
 
     def __post_init__(self) -> None:
         if len(self.models) > MAX_MODELS:
-            raise ConfigError(f"serving.models has {len(self.models)} entries, must have at most {MAX_MODELS}")
+            raise ConfigError(
+                f"serving.models has {len(self.models)} entries, must have at most {MAX_MODELS}",
+                code="too_long",
+                key="serving.models",
+            )
         seen = set()
         for number, (project, alias) in enumerate(self.allowed):
             names.PROJECT.check(project, key=f"the project of serving.models[{number}]")
@@ -270,6 +285,8 @@ class ServingPolicy:
                 raise ConfigError(
                     f"serving.models[{number}] repeats the alias {alias}",
                     hint="requests name a model by its alias, so each project needs a different one",
+                    code="duplicate",
+                    key=f"serving.models[{number}]",
                 )
             seen.add(alias)
         for number, key in enumerate(self.keys):
@@ -277,6 +294,8 @@ class ServingPolicy:
                 raise ConfigError(
                     f"serving.keys[{number}] is not a public key of 64 lower-case hexadecimal digits",
                     hint="copy the content of the signer's .pub file, which fl secagg key writes",
+                    code="invalid_value",
+                    key=f"serving.keys[{number}]",
                 )
 
     @property
@@ -367,12 +386,22 @@ class Policy:
         """
         for name, table in tables.items():
             if name != "vote" and isinstance(table, Mapping) and "version" in table:
-                raise ConfigError(f"unknown key {name}.version", hint="move version above the first table")
+                raise ConfigError(
+                    f"unknown key {name}.version",
+                    hint="move version above the first table",
+                    code="unknown_key",
+                    key=f"{name}.version",
+                )
         if version_of(tables) < VERSION:
             for name, keys in VERSION_2_KEYS.items():
                 table = tables.get(name)
                 if isinstance(table, Mapping) and (key := next((key for key in keys if key in table), None)):
-                    raise ConfigError(f"{name}.{key} needs version = {VERSION}", hint="fl site policy upgrade")
+                    raise ConfigError(
+                        f"{name}.{key} needs version = {VERSION}",
+                        hint="fl site policy upgrade",
+                        code="needs_version",
+                        key=f"{name}.{key}",
+                    )
         return load(cls, tables)
 
     @classmethod
@@ -410,11 +439,13 @@ def check_complete(text: str, path: Path) -> None:
         raise ConfigError(
             f"{path} is truncated, so the site's restrictions are unknown",
             hint=f'restore the file; if it is complete, add the last line "{END_LINE}"',
+            code="policy_truncated",
         )
     if is_blank(text) or any(whole.startswith(kept) and kept != whole.strip() for whole in (FIRST_POLICY, SAFE_POLICY)):
         raise ConfigError(
             f"{path} is {'truncated' if kept else 'empty'}, so the site's restrictions are unknown",
             hint=TRUNCATED_HINT,
+            code="policy_truncated" if kept else "policy_empty",
         )
 
 
@@ -490,7 +521,7 @@ def check_app(policy: Policy, digest: str) -> None:
         RefusedError: Naming the digest and the key.
     """
     if gap := app_gap(policy, digest):
-        raise RefusedError(gap)
+        raise RefusedError(gap, code="app_not_allowed")
 
 
 def check_release(serving: ServingPolicy, signed: SignedRelease, project: str, alias: str) -> Release:
@@ -502,10 +533,15 @@ def check_release(serving: ServingPolicy, signed: SignedRelease, project: str, a
     """
     if not serving.allows(project, alias):
         name = alias if project == DEFAULT_PROJECT else f"{project}/{alias}"
-        raise RefusedError(f"the model {name} is not in serving.models of this site's policy")
+        raise RefusedError(
+            f"the model {name} is not in serving.models of this site's policy", code="policy", key="serving.models"
+        )
     release = signing.verify(signed, serving.keys)
     if (release.project, release.alias) != (project, alias):
-        raise RefusedError(f"the release was signed for {release.project}/{release.alias}, not for {project}/{alias}")
+        raise RefusedError(
+            f"the release was signed for {release.project}/{release.alias}, not for {project}/{alias}",
+            code="release_mismatch",
+        )
     return release
 
 
@@ -539,6 +575,7 @@ def _check_hours(policy: Policy, name: str, now: datetime.datetime) -> None:
         raise NotNowError(
             f"outside hours.{name} of this site's policy; the next starts {time_windows.opens_next(allowed, now)}",
             until_s=allows_work_s(policy, now),
+            key=f"hours.{name}",
         )
 
 
@@ -591,6 +628,12 @@ def check_signature(path: Path, key: Ed25519PublicKey, context: bytes = SIGNING_
     try:
         key.verify(bytes.fromhex(signed.read_text(encoding="ascii").strip()), context + path.read_bytes())
     except FileNotFoundError as err:
-        raise RefusedError(f"no such file: {err.filename}, and this site requires a signed policy", hint=hint) from err
+        raise RefusedError(
+            f"no such file: {err.filename}, and this site requires a signed policy",
+            hint=hint,
+            code="signed_policy_missing",
+        ) from err
     except (InvalidSignature, ValueError) as err:
-        raise RefusedError(f"{signed} is not a signature of {path.name} by the pinned key", hint=hint) from err
+        raise RefusedError(
+            f"{signed} is not a signature of {path.name} by the pinned key", hint=hint, code="policy_signature"
+        ) from err

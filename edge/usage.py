@@ -91,17 +91,14 @@ class Usage:
         """
         limits, reset_hint = self.policy.limits, f"the budget resets at midnight, {self.policy.hours.time_zone}"
         if self.bytes_left(now) == 0:
-            spent, budget = f"the {limits.mib_per_day:g} MiB of limits.mib_per_day", limits.mib_per_day
+            key, budget, unit = "limits.mib_per_day", limits.mib_per_day, "MiB"
         elif self.gpu_left_s(now=now) == 0:
-            spent, budget = (
-                f"the {limits.gpu_minutes_per_day:g} minutes of limits.gpu_minutes_per_day",
-                limits.gpu_minutes_per_day,
-            )
+            key, budget, unit = "limits.gpu_minutes_per_day", limits.gpu_minutes_per_day, "minutes"
         else:
             return
         # A budget of zero never allows work, so there is no time to wait for.
         until_s = allows_work_s(self.policy, self._midnight(now)) if budget else None
-        raise NotNowError(f"{spent} are spent; {reset_hint}", until_s=until_s)
+        raise NotNowError(f"the {budget:g} {unit} of {key} are spent; {reset_hint}", until_s=until_s, key=key)
 
     def check_bytes(self, size_bytes: int, now: datetime.datetime | None = None) -> None:
         """Refuse work whose model and update exceed today's remaining traffic budget.
@@ -114,11 +111,12 @@ class Usage:
             return
         needs = f"{size_bytes / MIB:.1f} MiB would have to be transferred"
         if size_bytes > budget * MIB:
-            raise NotNowError(f"{needs}, and limits.mib_per_day is {budget:g}", until_s=None)
+            raise NotNowError(f"{needs}, and limits.mib_per_day is {budget:g}", until_s=None, key="limits.mib_per_day")
         raise NotNowError(
             f"{needs}, and {left / MIB:.1f} are left of limits.mib_per_day; "
             f"the budget resets at midnight, {self.policy.hours.time_zone}",
             until_s=allows_work_s(self.policy, self._midnight(now)),
+            key="limits.mib_per_day",
         )
 
     def _date(self, now: datetime.datetime | None) -> str:

@@ -20,11 +20,15 @@
     └── UnreachableError        4  a server did not respond
 
 Success is 0, and an interrupt is 130. Any other exception is a bug, and is printed with its traceback.
+
+Messages may be reworded. Programs and tests use an error's class, ``code`` and ``key``, which are stable.
 """
 
 from __future__ import annotations
 
-from typing import ClassVar, Literal
+import functools
+import re
+from typing import Any, ClassVar, Literal
 
 
 class FLError(Exception):
@@ -36,28 +40,59 @@ class FLError(Exception):
         public: For an error raised at a site, the text that the centre may receive instead of the message. It may
             quote the run file, but no data value, file name or other library's message. ``True`` if the message
             itself is safe. See ``fl.disclosure``.
+        code: A stable name for the cause, such as ``unknown_key``, if the class has several causes.
+        key: The dotted configuration key at fault, or the key of the policy that refused.
     """
 
     exit_status: ClassVar[int] = 1
     is_public: ClassVar[bool] = False
     """Whether all messages of this class may leave a site unchanged."""
     public: str | None = None
+    key: str | None = None
 
-    def __init__(self, message: str, *, hint: str | None = None, public: str | Literal[True] | None = None) -> None:
+    def __init__(
+        self,
+        message: str,
+        *,
+        hint: str | None = None,
+        public: str | Literal[True] | None = None,
+        code: str | None = None,
+        key: str | None = None,
+    ) -> None:
         super().__init__(message)
         self.message = message
         self.hint = hint
         if public:
             self.public = message if public is True else public
+        if code:
+            self.code = code
+        if key:
+            self.key = key
+
+    @functools.cached_property
+    def code(self) -> str:
+        """The stable name of the cause. The default comes from the class: ``not_now`` for ``NotNowError``."""
+        name = "Failed" if type(self) is FLError else type(self).__name__.lstrip("_").removesuffix("Error")
+        return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The default calls the constructor with the message alone, which fails for subclasses with other parameters.
+        return _restore, (type(self), self.args), vars(self)
 
     def as_dict(self) -> dict[str, object]:
-        """Return the error for JSON output: ``error``, ``class``, ``hint`` and ``exit_status``."""
+        """Return the error for JSON output: ``error``, ``class``, ``code``, ``key``, ``hint`` and ``exit_status``."""
         return {
             "error": self.message,
             "class": type(self).__name__,
+            "code": self.code,
+            "key": self.key,
             "hint": self.hint,
             "exit_status": self.exit_status,
         }
+
+
+def _restore(cls: type[FLError], args: tuple[object, ...]) -> FLError:
+    return cls.__new__(cls, *args)
 
 
 class InputError(FLError):
@@ -82,10 +117,12 @@ class NotNowError(RefusedError):
     Args:
         message: The cause and its location.
         until_s: The Unix time, by the site's clock, from which it is allowed; ``None`` if there is no such time.
+        code: As for ``FLError``.
+        key: The key of the policy that refused.
     """
 
-    def __init__(self, message: str, *, until_s: float | None) -> None:
-        super().__init__(message)
+    def __init__(self, message: str, *, until_s: float | None, code: str | None = None, key: str | None = None) -> None:
+        super().__init__(message, code=code, key=key)
         self.until_s = until_s
 
 

@@ -143,6 +143,7 @@ class Home:
             raise ConfigError(
                 f"{self.path} is not a centre's state directory{missing}",
                 hint="create one with fl server init, or select one with --home",
+                code="no_state_directory",
             )
         return configs.load(ServerConfig, configs.read_toml(self.config_file))
 

@@ -329,7 +329,7 @@ class Scenario:
             try:
                 changed = base.changed({**point.settings, sweep_axes.SEED_KEY: seed, "run.name": name})
             except ConfigError as err:
-                raise ConfigError(f"sweep: {err.message}", hint=err.hint) from err
+                raise ConfigError(f"sweep: {err.message}", hint=err.hint, code=err.code, key=err.key) from err
             if not changed._is_seed_of(base):
                 changed = dataclasses.replace(changed, scenario=dataclasses.replace(changed.scenario, expect={}))
             found.append(Variant(point.name or name, point.label, point.settings, seed, changed))

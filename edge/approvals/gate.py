@@ -76,13 +76,13 @@ def decide(
     state = entry.state(now_s)
     if entry.decision and state in ("rejected", "revoked"):
         reason = f": {entry.decision.reason}" if entry.decision.reason else ""
-        raise RefusedError(f"the owner {state} study {entry.id}{reason}")
+        raise RefusedError(f"the owner {state} study {entry.id}{reason}", code="study_refused")
     if state == "approved":
         return Approval(id=entry.id, is_approved=True, columns=entry.scope.columns)
     if needs_approval:
         again = ", whose approval has expired" if entry.decision else ""
         retry_s = now_s + probe_interval_s(now_s - entry.first_s)  # for a centre that does not back off itself
-        raise NotNowError(f"{PENDING} of study {entry.id}{again}", until_s=retry_s)
+        raise NotNowError(f"{PENDING} of study {entry.id}{again}", until_s=retry_s, code="approval_pending")
     return Approval(id=entry.id, is_approved=False)
 
 
@@ -132,7 +132,10 @@ def scope_of(request: SiteRequest, dataset: str) -> Scope:
                 raise RefusedError("the message is not a request of fedfleet")
             protection = MinimumProtection.decode(study.protection)
             if not protection.is_met_by(job.request):
-                raise RefusedError(f"the request is less protected than the centre declared: {protection.describe()}")
+                raise RefusedError(
+                    f"the request is less protected than the centre declared: {protection.describe()}",
+                    code="less_protected",
+                )
             scope = dataclasses.replace(
                 scope,
                 kind="built-in task" if request.is_builtin else "custom task",
@@ -220,7 +223,7 @@ def _task_name(request: SiteRequest) -> str:
 
 def _files_of(request: SiteRequest) -> dict[str, bytes]:
     if hashlib.sha256(request.bundle).hexdigest() != request.app_digest:
-        raise RefusedError(f"the app's bundle does not match the digest {request.app_digest[:64]}")
+        raise RefusedError(f"the app's bundle does not match the digest {request.app_digest[:64]}", code="app_digest")
     try:
         return signing.read_bundle(request.bundle)
     except ConfigError as err:

@@ -293,7 +293,9 @@ def _policy(site: Site) -> str | None:
         try:
             Policy.from_tables(parse_toml(text, str(site.policy)))
         except ConfigError as err:
-            raise ConfigError(f"the policy of site {site.id}: {err.message}", hint=err.hint) from err
+            raise ConfigError(
+                f"the policy of site {site.id}: {err.message}", hint=err.hint, code=err.code, key=err.key
+            ) from err
         check_complete(text, site.policy)
     return text
 

@@ -78,7 +78,12 @@ def load(cls: type[T], values: Mapping[str, Any], *, table: str = "") -> T:
     for key, value in values.items():
         name = documented.get(key, key)
         if name != key and name in values:
-            raise ConfigError(f"{dotted(table, key)} is also set under its old name, {name}", hint=f"remove {name}")
+            raise ConfigError(
+                f"{dotted(table, key)} is also set under its old name, {name}",
+                hint=f"remove {name}",
+                code="duplicate",
+                key=dotted(table, key),
+            )
         arguments[name] = _convert(hints[name], value, dotted(table, key))
     for name, field in fields.items():
         if (
@@ -86,7 +91,12 @@ def load(cls: type[T], values: Mapping[str, Any], *, table: str = "") -> T:
             and field.default is dataclasses.MISSING
             and field.default_factory is dataclasses.MISSING
         ):
-            raise ConfigError(f"{dotted(table, name)} is missing", hint=first_sentence(cls, name))
+            raise ConfigError(
+                f"{dotted(table, name)} is missing",
+                hint=first_sentence(cls, name),
+                code="missing_key",
+                key=dotted(table, name),
+            )
     return typing.cast(T, cls(**arguments))
 
 
@@ -114,7 +124,7 @@ def unknown(kind: str, name: str, known: Iterable[str]) -> ConfigError:
     known = sorted(known)
     close_matches = difflib.get_close_matches(name, known, n=1, cutoff=0.6)
     hint = f"did you mean {close_matches[0]}?" if close_matches else f"known: {', '.join(known) or 'none'}"
-    return ConfigError(f"unknown {kind} {name}", hint=hint)
+    return ConfigError(f"unknown {kind} {name}", hint=hint, code="unknown_name")
 
 
 def _unknown_key(table: str, key: str, known: list[str]) -> ConfigError:
@@ -124,7 +134,10 @@ def _unknown_key(table: str, key: str, known: list[str]) -> ConfigError:
     close = difflib.get_close_matches(key.lower(), known, 1, 0.65) or difflib.get_close_matches(key, related, 1, 0)
     names = ", ".join(dotted(table, name) for name in close or known) or "none"
     return ConfigError(
-        f"unknown key {dotted(table, key)}", hint=f"did you mean {names}?" if close else f"known: {names}"
+        f"unknown key {dotted(table, key)}",
+        hint=f"did you mean {names}?" if close else f"known: {names}",
+        code="unknown_key",
+        key=dotted(table, key),
     )
 
 
@@ -156,10 +169,10 @@ def check_range(
         (f"below {below}", below is None or value < below),
     ]
     if not math.isfinite(value):
-        raise ConfigError(f"{name} is {value}, must be a finite number")
+        raise ConfigError(f"{name} is {value}, must be a finite number", code="not_finite", key=name)
     for bound, is_satisfied in bounds:
         if not is_satisfied:
-            raise ConfigError(f"{name} is {value}, must be {bound}")
+            raise ConfigError(f"{name} is {value}, must be {bound}", code="out_of_range", key=name)
 
 
 def check_share_or_count(name: str, value: int | float) -> None:
@@ -234,7 +247,7 @@ def _convert(hint: Any, value: Any, name: str) -> Any:
         if isinstance(value, hint):
             return value
         if not isinstance(value, Mapping):
-            raise ConfigError(f"{name} is {value!r}, must be a table")
+            raise ConfigError(f"{name} is {value!r}, must be a table", code="wrong_type", key=name)
         return load(hint, value, table=name)
     origin = get_origin(hint)
     if origin in (Union, types.UnionType):
@@ -242,16 +255,18 @@ def _convert(hint: Any, value: Any, name: str) -> Any:
     if origin is Literal:
         if value not in get_args(hint):
             hinted = unknown("value", f"{value}", [str(arg) for arg in get_args(hint)])
-            raise ConfigError(f"{name} is {value!r}, which is not an allowed value", hint=hinted.hint)
+            raise ConfigError(
+                f"{name} is {value!r}, which is not an allowed value", hint=hinted.hint, code="invalid_value", key=name
+            )
         return value
     if origin in (tuple, list):
         if not isinstance(value, (list, tuple)):
-            raise ConfigError(f"{name} is {value!r}, must be a list")
+            raise ConfigError(f"{name} is {value!r}, must be a list", code="wrong_type", key=name)
         item = get_args(hint)[0]
         return origin(_convert(item, entry, f"{name}[{i}]") for i, entry in enumerate(value))
     if origin in (dict, Mapping) or hint in (dict, Mapping) or getattr(origin, "__name__", "") == "Mapping":
         if not isinstance(value, Mapping):
-            raise ConfigError(f"{name} is {value!r}, must be a table")
+            raise ConfigError(f"{name} is {value!r}, must be a table", code="wrong_type", key=name)
         item_type = (get_args(hint) or [Any])[-1]
         return {key: as_typed(item_type, item, dotted(name, str(key))) for key, item in value.items()}
     return _convert_scalar(hint, value, name)
@@ -271,7 +286,7 @@ def _convert_union(options: list[Any], value: Any, name: str) -> Any:
     if len(errors) == 1:
         raise errors[0]
     description = " or ".join(_describe_type(option) for option in options)
-    raise ConfigError(f"{name} is {value!r}, must be {description}")
+    raise ConfigError(f"{name} is {value!r}, must be {description}", code="wrong_type", key=name)
 
 
 _NUMBERS: Mapping[type, set[type]] = {RetypedBool: {bool}, RetypedInt: {int, float}, RetypedFloat: {float}}
@@ -290,7 +305,9 @@ def as_typed(hint: Any, value: Any, name: str) -> Any:
             quoted = f"write {int(value.typed)} or {value.plain}"
         elif hint is Any:
             quoted += f"; or write {value.plain}"
-        raise ConfigError(f"{name} is {value.typed}, which YAML reads as {value.plain}", hint=quoted)
+        raise ConfigError(
+            f"{name} is {value.typed}, which YAML reads as {value.plain}", hint=quoted, code="ambiguous_yaml", key=name
+        )
     if isinstance(value, Mapping):
         for key, item in value.items():
             as_typed(Any, item, dotted(name, str(key)))
@@ -309,7 +326,7 @@ def _convert_scalar(hint: Any, value: Any, name: str) -> Any:
         return Path(value)
     if isinstance(hint, type) and isinstance(value, hint) and (hint is bool or not isinstance(value, bool)):
         return value
-    raise ConfigError(f"{name} is {value!r}, must be {_describe_type(hint)}")
+    raise ConfigError(f"{name} is {value!r}, must be {_describe_type(hint)}", code="wrong_type", key=name)
 
 
 def _describe_type(hint: Any) -> str:

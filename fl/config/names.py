@@ -31,7 +31,7 @@ class Rule:
         """
         if not self.pattern.fullmatch(name):
             written = f"{key} is {name[:80]!r}, which" if key else repr(name[:80])
-            raise ConfigError(f"{written} is not valid as {self.what}", hint=self.form)
+            raise ConfigError(f"{written} is not valid as {self.what}", hint=self.form, code="invalid_name")
         return name
 
 

@@ -39,7 +39,9 @@ def read_policy(path: Path) -> dict[str, Any]:
         if table not in (VERSION, *TABLES):  # a misspelt table would otherwise disable its restrictions
             raise unknown("table", table, TABLES)
     if is_blank(text):
-        raise ConfigError(f"{path} is empty, so the site's restrictions are unknown", hint=TRUNCATED_HINT)
+        raise ConfigError(
+            f"{path} is empty, so the site's restrictions are unknown", hint=TRUNCATED_HINT, code="policy_empty"
+        )
     return tables
 
 
@@ -54,5 +56,7 @@ def version_of(tables: Mapping[str, Any]) -> int:
         raise ConfigError(
             f"the policy's version is {version!r:.40}, must be 1 or 2",
             hint="correct it, or upgrade fedfleet at the site and in its task pods",
+            code="invalid_value",
+            key="version",
         )
     return version

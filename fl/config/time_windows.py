@@ -170,7 +170,9 @@ def find_zone(name: str) -> zoneinfo.ZoneInfo:
     try:
         return zoneinfo.ZoneInfo(name)
     except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError) as err:
-        raise ConfigError(f"unknown time zone {name!r}", hint="Europe/Berlin, America/New_York, UTC") from err
+        raise ConfigError(
+            f"unknown time zone {name!r}", hint="Europe/Berlin, America/New_York, UTC", code="unknown_name"
+        ) from err
 
 
 def _minutes(text: str, window: str) -> int:

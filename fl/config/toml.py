@@ -57,7 +57,9 @@ def read_text(path: Path) -> str:
 def _decoded(data: bytes, path: Path) -> str:
     is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     if data and not data.strip(b"\0"):
-        raise ConfigError(f"{path} contains only zero bytes, so it was not fully written", hint="write it again")
+        raise ConfigError(
+            f"{path} contains only zero bytes, so it was not fully written", hint="write it again", code="zero_bytes"
+        )
     if b"\0" in data and not is_wide:
         raise ConfigError(f"{path} is binary, or UTF-16 without a byte order mark", hint="save it as UTF-8")
     try:
@@ -67,7 +69,9 @@ def _decoded(data: bytes, path: Path) -> str:
             raise ConfigError(f"{path} is not valid UTF-16: {err.reason}", hint="save it as UTF-8") from err
         line = data.count(b"\n", 0, err.start) + 1
         raise ConfigError(
-            f"cannot read {path}: byte 0x{data[err.start]:02x} in line {line} is not UTF-8", hint="save it as UTF-8"
+            f"cannot read {path}: byte 0x{data[err.start]:02x} in line {line} is not UTF-8",
+            hint="save it as UTF-8",
+            code="not_utf8",
         ) from err
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
@@ -99,7 +103,7 @@ def parse_toml(text: str, what: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except ValueError as err:  # a TOMLDecodeError is one
-        raise ConfigError(f"{what} is not TOML: {err}", hint=lookalike(text, str(err))) from err
+        raise ConfigError(f"{what} is not TOML: {err}", hint=lookalike(text, str(err)), code="not_toml") from err
 
 
 _TOML = re.compile(

@@ -94,7 +94,7 @@ class SiteTask:
                 raise ConfigError(f"task is {settings!r}, must be a table")
             return load(cls, settings, table="task")
         except ConfigError as err:
-            raise ConfigError(f"{path}: {err.message}", hint=err.hint) from err
+            raise ConfigError(f"{path}: {err.message}", hint=err.hint, code=err.code, key=err.key) from err
 
     def encode(self) -> str:
         """Encode the settings as one base64 string, for Flower's node config."""

@@ -166,6 +166,7 @@ def _read_variables(journal: Journal, variables: Sequence[Variable], model: Layo
             raise JournalError(
                 f"the strategy's variables differ from those in {file.path}: {difference}",
                 hint="restore the strategy's code, or start a new run",
+                code="variables_differ",
             )
         return file.vector_P
 
@@ -214,6 +215,7 @@ def verify(journal: Journal) -> None:
             raise JournalError(
                 f"the checkpoint {path} is damaged: {what}",
                 hint=f"restore that file, or start a new run with run.initial_model set to {_older_model(journal)}",
+                code="checkpoint_damaged",
             )
 
 

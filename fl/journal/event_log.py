@@ -140,7 +140,9 @@ class Journal:
         if not self._events_path.is_file():
             _require(directory)
             raise JournalError(
-                f"{directory} is not a journal: it has no {EVENTS}", hint="fl run list shows the existing journals"
+                f"{directory} is not a journal: it has no {EVENTS}",
+                hint="fl run list shows the existing journals",
+                code="not_a_journal",
             )
         self._lock = Lock(directory / "lock")
         self._lock.acquire()
@@ -148,7 +150,11 @@ class Journal:
             reader = Reader(directory)
             self.state = RunState.of(reader.more())
             if self.state.created is None:
-                raise JournalError(f"{self._events_path} does not begin with a complete line", hint="start a new run")
+                raise JournalError(
+                    f"{self._events_path} does not begin with a complete line",
+                    hint="start a new run",
+                    code="journal_truncated",
+                )
             self._seq, self._check = reader.seq, reader.check
             self._started = self.clock.monotonic() if self.clock.origin_s is None else self.clock.origin_s
             self._file = self._events_path.open("r+b", buffering=0)
@@ -185,7 +191,9 @@ class Journal:
             StorageError: If a write fails.
         """
         if directory.exists() and any(directory.iterdir()):
-            raise JournalError(f"{directory} is not empty", hint="a new run needs a directory of its own")
+            raise JournalError(
+                f"{directory} is not empty", hint="a new run needs a directory of its own", code="not_empty"
+            )
         text = json.dumps(config, indent=2, sort_keys=True) + "\n"
         created = events.RunCreated(
             format=events.FORMAT if APP_TABLE in config else events.RUN_FILE_FORMAT,
@@ -334,6 +342,7 @@ class Reader:
             raise JournalError(
                 f"{self.path.parent} is not a journal: cannot read {self.path.name}: {err.strerror}",
                 hint="fl run list shows the existing journals",
+                code="not_a_journal",
             ) from err
         records: list[Record] = []
         start = 0
@@ -347,6 +356,7 @@ class Reader:
                     raise JournalError(
                         f"{self.path} line {self.seq + 1} is damaged: its checksum does not match",
                         hint="restore the journal from a backup; a crash cannot cause this damage",
+                        code="journal_damaged",
                     )
                 break
             self.check = fields.pop("check")
@@ -389,7 +399,9 @@ def load_config(directory: Path) -> dict[str, Any]:
     first = read(directory)[0].event
     assert isinstance(first, events.RunCreated)
     if hashlib.sha256(text.encode()).hexdigest() != first.config_digest:
-        raise JournalError(f"{path} was changed after the run began", hint="restore it, or start a new run")
+        raise JournalError(
+            f"{path} was changed after the run began", hint="restore it, or start a new run", code="config_changed"
+        )
     return stored_paths.from_journal(json.loads(text), directory)
 
 
@@ -438,7 +450,9 @@ def _is_torn_group(tail: bytes) -> bool:
 def _require(directory: Path) -> None:
     if not directory.exists():
         raise JournalError(
-            f"{directory} is not a journal: no such directory", hint="fl run list shows the existing journals"
+            f"{directory} is not a journal: no such directory",
+            hint="fl run list shows the existing journals",
+            code="not_a_journal",
         )
 
 
@@ -484,4 +498,5 @@ def _refuse_newer(path: Path, first_line: bytes) -> None:
             f"{path.parent} is a journal of format {fields['format']}, "
             f"fedfleet {__version__} reads up to {events.FORMAT}",
             hint=f"install fedfleet {fields.get('fedfleet', 'of that format')} or newer",
+            code="newer_format",
         )

@@ -46,7 +46,7 @@ class UnusableError(FLError):
     """
 
     def __init__(self, code: str, reason: str) -> None:
-        super().__init__(reason)
+        super().__init__(reason, code=code)
         self.failure = Failure(code=code, reason=reason)
 
 

@@ -194,7 +194,9 @@ def ledger_path(directory: Path, budget: str = "") -> Path:
     """
     name = f"privacy.{budget}.jsonl" if budget else FILE
     if not is_ledger_file(name):
-        raise ConfigError(f"the population {budget[:80]!r} must be 1 to 63 lower-case letters, digits, - or _")
+        raise ConfigError(
+            f"the population {budget[:80]!r} must be 1 to 63 lower-case letters, digits, - or _", code="invalid_name"
+        )
     return directory / name
 
 
@@ -348,7 +350,11 @@ class Ledger:
             StorageError: If writing fails.
         """
         if not because.strip():
-            raise ConfigError("recovering a ledger needs a reason", hint="fl site privacy recover --reason TEXT")
+            raise ConfigError(
+                "recovering a ledger needs a reason",
+                hint="fl site privacy recover --reason TEXT",
+                code="reason_missing",
+            )
         with self._locked():
             state = self._read_or_set_aside()
             added = max(0.0, rho - state.rho_of(self._unit))
@@ -372,11 +378,17 @@ class Ledger:
             StorageError: If writing fails.
         """
         if not (data.strip() and because.strip()):
-            raise ConfigError("new data needs a name and a reason", hint="fl site privacy new NAME --reason TEXT")
+            raise ConfigError(
+                "new data needs a name and a reason",
+                hint="fl site privacy new NAME --reason TEXT",
+                code="reason_missing",
+            )
         with self._locked():
             state = self._read_or_set_aside()
             if data in state.names:
-                raise ConfigError(f"the ledger already has a data set {data!r}", hint="choose another name")
+                raise ConfigError(
+                    f"the ledger already has a data set {data!r}", hint="choose another name", code="duplicate"
+                )
             self._append(state, {"data": data, "because": because})
 
     @contextlib.contextmanager
@@ -416,7 +428,9 @@ class Ledger:
         is_intact = state.lines >= len(lines) - 1 and len(head) in (1, 2) and head[0].isdecimal()
         if not is_intact or checksums.get(int(head[0])) != "".join(head[1:]):
             raise RefusedError(
-                DAMAGED_MESSAGE, hint="restore it from a backup, or: fl site privacy new NAME --reason TEXT"
+                DAMAGED_MESSAGE,
+                hint="restore it from a backup, or: fl site privacy new NAME --reason TEXT",
+                code="ledger_damaged",
             )
         self._parsed = content, head, state
         return state
@@ -439,18 +453,22 @@ class Ledger:
         spending = state.runs.get(charge.run)
         if spending and spending.terms != charge.terms:
             raise RefusedError(
-                f"the [privacy] settings of run {charge.run} have changed", hint="start a new run to change them"
+                f"the [privacy] settings of run {charge.run} have changed",
+                hint="start a new run to change them",
+                code="privacy_changed",
             )
         if spending and charge.division not in ("", spending.division):
             raise RefusedError(
                 f"this site's records or key have changed since run {charge.run} partitioned the records",
                 hint="start a new run",
+                code="records_changed",
             )
         charged = spending.turns.get(charge.turn, 0) if spending else 0
         if charged >= charge.answers:
             raise BudgetSpentError(
                 f"run {charge.run} has used all {charged} answers that its [privacy] allows",
                 hint="raise privacy.spare_rounds in the next run",
+                code="answers_spent",
             )
         if self._epsilon is None:
             return
@@ -465,6 +483,7 @@ class Ledger:
                 f"privacy.epsilon = {self._epsilon:g}, of which {epsilon_of(spent, self._delta):.2f} is spent; "
                 f"{what} would raise that to {epsilon_after:.2f}",
                 hint="ask the site's owner, or lower privacy.epsilon",
+                key="privacy.epsilon",
             )
 
     def _append(self, state: LedgerState, fields: dict[str, Any]) -> None:

@@ -54,7 +54,12 @@ class PrivacyPolicy:
         check_range("privacy.epsilon_per_run", self.epsilon_per_run, above=0)
         check_range("privacy.delta", self.delta, above=0, at_most=1e-3)
         if self.required and self.allow_unprotected:
-            raise ConfigError("privacy.required and privacy.allow_unprotected are both true", hint="remove one of them")
+            raise ConfigError(
+                "privacy.required and privacy.allow_unprotected are both true",
+                hint="remove one of them",
+                code="conflict",
+                key="privacy.required",
+            )
         for mode in self.modes:
             if mode not in MODES:
                 raise unknown("value of privacy.modes", mode, MODES)
@@ -149,4 +154,10 @@ class PrivacyPolicy:
 
     def _require(self, condition: bool, setting: str, requested: str, fix: str) -> None:
         if not condition:
-            raise RefusedError(f"the site's policy has privacy.{setting}; {requested}", hint=f"{fix}, or ask the owner")
+            key = f"privacy.{setting.partition(' = ')[0]}"
+            raise RefusedError(
+                f"the site's policy has privacy.{setting}; {requested}",
+                hint=f"{fix}, or ask the owner",
+                code="policy",
+                key=key,
+            )

@@ -82,12 +82,14 @@ class Quantisation:
                 f"{sites} sites and {elements} trained parameters are too many for [privacy]: "
                 "quantisation would increase the sensitivity too much",
                 hint="lower round.cohort, or train fewer parameters",
+                code="quantisation_too_coarse",
             )
         sigma = noise_multiplier * sensitivity / math.sqrt(noisy_sites)
         if sigma < MIN_SIGMA:
             raise ConfigError(
                 f"each site's noise would be {sigma:.1f} quantisation steps, but {MIN_SIGMA:g} are needed",
                 hint="lower privacy.epsilon",
+                code="noise_too_small",
             )
         largest = max_per_site - math.ceil(12 * sigma)
         return cls(elements=elements, scale=scale, largest=largest, sensitivity=sensitivity, sigma=sigma)

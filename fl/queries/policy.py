@@ -77,7 +77,9 @@ class DataPolicy:
         check_range("data.queries_per_day", self.questions_per_day, at_least=0)
         check_range("data.min_cell", self.min_cell, at_least=1)
         if self.id_column is not None and not self.id_column.strip():
-            raise ConfigError("data.id_column is empty", hint="name a column, or leave it out")
+            raise ConfigError(
+                "data.id_column is empty", hint="name a column, or leave it out", code="empty", key="data.id_column"
+            )
         for directory in self.model_dirs:
             if not Path(directory).is_absolute():
                 raise ConfigError(f"data.model_dirs lists {directory!r}, which is not an absolute path")
@@ -127,7 +129,10 @@ class DataPolicy:
             PolicyError: With the policy key, but not the actual number.
         """
         if rows < self.min_rows:
-            raise PolicyError(f"the site has fewer rows than its policy requires (data.min_rows = {self.min_rows})")
+            raise PolicyError(
+                f"the site has fewer rows than its policy requires (data.min_rows = {self.min_rows})",
+                key="data.min_rows",
+            )
 
     def check_people(self, people: int | None) -> None:
         """Refuse to answer about too few people; ``people`` is ``None`` if the run file does not identify them.
@@ -138,7 +143,9 @@ class DataPolicy:
         if self.min_people and (people is None or people < self.min_people):
             unknown = "the run file sets no task.group, or the owner of a version 2 policy no id_column"
             cause = unknown if people is None else "the site has fewer people"
-            raise PolicyError(f"data.min_people = {self.min_people} in the site's policy, but {cause}")
+            raise PolicyError(
+                f"data.min_people = {self.min_people} in the site's policy, but {cause}", key="data.min_people"
+            )
 
     def check_unmasked(self) -> None:
         """Refuse to answer unmasked, if the owner forbids it.
@@ -150,6 +157,7 @@ class DataPolicy:
             raise PolicyError(
                 "the site's policy sets data.secagg_only: queries are only answered with secure aggregation",
                 hint="repeat the command with --secagg",
+                key="data.secagg_only",
             )
 
     def count(self, question: Query, numbers_P: I64, ledger: Path, *, now_s: float | None = None) -> None:
@@ -211,6 +219,7 @@ class DataPolicy:
             raise PolicyError(
                 f"the site's daily query limit is reached (data.queries_per_day = {self.questions_per_day})",
                 hint="try again tomorrow, or repeat one of today's queries",
+                key="data.queries_per_day",
             )
         state.answers = {day: [*entries, *leaves]}
         return True

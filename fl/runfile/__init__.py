@@ -167,6 +167,8 @@ class RunConfig(_written.RemembersKeys):
             raise ConfigError(
                 "run.site_state carries information about records between rounds, which [privacy] does not account for",
                 hint="leave out one of them",
+                code="conflict",
+                key="run.site_state",
             )
         if self.privacy:
             privacy_rules.check(
@@ -235,6 +237,8 @@ class RunConfig(_written.RemembersKeys):
             raise ConfigError(
                 f"measure.model_options sets {keys[0][:63]!r}, in which models of this task may not differ",
                 hint=f"allowed: {', '.join(sorted(allowed)) or 'none'}",
+                code="invalid_value",
+                key="measure.model_options",
             )
 
     def _check_holdout(self, holdout: Holdout) -> None:

@@ -77,10 +77,14 @@ def check(sections: Mapping[str, Any]) -> None:
         raise ConfigError(
             f"[analysis] is set, but the task {name} is trained in rounds",
             hint=f"leave the table out, or use one of the tasks {', '.join(registry.ANALYSES)}",
+            code="conflict",
+            key="analysis",
         )
     if privacy and name != "kaplan_meier":
         reason, hint = _NOT_PRIVATE.get(name, _CUSTOM_NOT_PRIVATE)
-        raise ConfigError(f"the task {name} does not support [privacy]: {reason}", hint=hint)
+        raise ConfigError(
+            f"the task {name} does not support [privacy]: {reason}", hint=hint, code="conflict", key="privacy"
+        )
     if privacy and (privacy.mode == "central" or privacy.protects == "site"):
         key = 'mode "central"' if privacy.mode == "central" else 'protects "site"'
         raise ConfigError(
@@ -89,7 +93,9 @@ def check(sections: Mapping[str, Any]) -> None:
         )
     if name == "kaplan_meier" and (metrics or (holdout and not holdout.is_empty)):
         key = "evaluation.metrics" if metrics else "[holdout]"
-        raise ConfigError(f"{key} is set, but the task {name} has no model to evaluate", hint="leave it out")
+        raise ConfigError(
+            f"{key} is set, but the task {name} has no model to evaluate", hint="leave it out", code="no_model"
+        )
     for table, key in _changed_keys(sections):
         _check_key(name, table, key)
     if rounds.sites:

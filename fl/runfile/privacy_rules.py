@@ -31,6 +31,7 @@ def check(
         raise ConfigError(
             'privacy.mode "distributed" needs [secagg]',
             hint='add the table, or set mode = "local", which adds 3.2 times the noise with 10 sites',
+            code="needs_secagg",
         )
     one_step = "per-example clipping covers only one full-batch step per round"
     record_level_rules: list[tuple[bool, str, str, str]] = [
@@ -143,9 +144,13 @@ def check_classes(task: Mapping[str, Any], training: TrainingConfig, evaluation:
         raise ConfigError(
             f"evaluation.metrics names auroc, which needs two classes with [privacy], but the task has {classes}",
             hint="leave it out",
+            code="conflict",
+            key="evaluation.metrics",
         )
     if isinstance(weights, tuple) and len(weights) != classes:
         raise ConfigError(
             f"training.class_weights has {counted(len(weights), 'weight')}, but the task has {classes} classes",
             hint="give one weight per class, in the order of the model's outputs",
+            code="invalid_value",
+            key="training.class_weights",
         )

@@ -208,7 +208,10 @@ class AggregatorSession:
         """
         kind = kind_of(payload)
         if kind == MaskedInput.KIND and self._stage > STAGES.index("mask"):
-            raise VectorError(f"the masked vector of {site} arrived after the survivors were fixed; it was not read")
+            raise VectorError(
+                f"the masked vector of {site} arrived after the survivors were fixed; it was not read",
+                code="vector_late",
+            )
         if site not in self._asked or self.stage == "over":
             raise StageError(f"the site {site} was not asked")
         if site in self._replies or site in self.faults:
@@ -235,7 +238,9 @@ class AggregatorSession:
 
     def _check_sender(self, site: str, message: SignedMessage, context: bytes) -> None:
         if message.site != site:
-            raise MessageError(f"a message that claims to be from {message.site} came from the site {site}")
+            raise MessageError(
+                f"a message that claims to be from {message.site} came from the site {site}", code="wrong_sender"
+            )
         message.check(self._roster.key_of(site), context)
 
     def _accept(self, site: str, payload: bytes, vector: Pieces | None) -> None:

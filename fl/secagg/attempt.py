@@ -91,9 +91,15 @@ class Attempt:
         check_newer(roster, digest, seen_version=self.ledger.roster_version, seen_digest=self.ledger.roster_digest)
         roster.check_time(self.now_s)
         if config.roster != digest.hex():
-            raise RosterError("the configuration names a different roster than the one sent with it")
+            raise RosterError(
+                "the configuration names a different roster than the one sent with it", code="roster_differs"
+            )
         if roster.key_of(site) != self.identity.public:
-            raise RosterError(f"the roster has a different key for {site}", hint="sign a roster with this site's key")
+            raise RosterError(
+                f"the roster has a different key for {site}",
+                hint="sign a roster with this site's key",
+                code="roster_key_differs",
+            )
         self.policy.check_proposal(config)
         self.ledger.open_attempt(config)
         self.ledger.roster_version, self.ledger.roster_digest = roster.version, digest
@@ -118,9 +124,9 @@ class Attempt:
         state, site = self.state, self.identity.name
         cohort = self._read_cohort(request.advertisements, check=True)
         if site not in cohort.members:
-            raise KeySubstitutionError("this site's own keys are missing from the session")
+            raise KeySubstitutionError("this site's own keys are missing from the session", code="own_keys_missing")
         if state.advertisement not in request.advertisements:
-            raise KeySubstitutionError("this site's own keys were replaced")
+            raise KeySubstitutionError("this site's own keys were replaced", code="own_keys_replaced")
         self.policy.check_session(cohort.thresholds)
         check_graph(self.config, cohort)
         state.keys, self._cohort = request.advertisements, cohort
@@ -157,7 +163,7 @@ class Attempt:
         cohort = self.cohort
         headers = self._read_headers(cohort, request)
         if site not in headers:
-            raise KeySubstitutionError("this site's own shares are missing from the session")
+            raise KeySubstitutionError("this site's own shares are missing from the session", code="own_shares_missing")
         sharers = check_sharers(cohort, list(headers))
         channel = keys.private_key(state.channel_private)
         for dealer, ciphertext in zip(
@@ -173,13 +179,19 @@ class Attempt:
                 state.shares[dealer] = bytearray(b"".join(shares))
         neighbours = Neighbours(config, cohort, headers).of(site)
         if model is None:
-            raise ModelMismatchError("no global model came with the request to mask an update")
+            raise ModelMismatchError("no global model came with the request to mask an update", code="model_missing")
         if model.schema.hex() != config.schema:
-            raise ModelMismatchError("the global model's layout differs from the one in the configuration")
+            raise ModelMismatchError(
+                "the global model's layout differs from the one in the configuration", code="layout_differs"
+            )
         if model.digest != request.model:
-            raise ModelMismatchError("the global model's digest differs from the one that the server announced")
+            raise ModelMismatchError(
+                "the global model's digest differs from the one that the server announced", code="digest_differs"
+            )
         if model.terms != config.terms:
-            raise PolicyError("the request's privacy terms differ from those announced to all sites")
+            raise PolicyError(
+                "the request's privacy terms differ from those announced to all sites", code="terms_differ"
+            )
         state.headers, state.model = request.headers, request.model
         self.ledger.set_subjects(config, model.subjects)
         update = model.train()
@@ -207,7 +219,9 @@ class Attempt:
         """Return the update and the side vector, quantised and masked."""
         state, site, config = self.state, self.identity.name, self.config
         if update.num_examples < 1:
-            raise UpdateError(f"the update has {update.num_examples} examples, but at least one is needed")
+            raise UpdateError(
+                f"the update has {update.num_examples} examples, but at least one is needed", code="no_examples"
+            )
         steps = steps_of(config, key or self.random(32), cohort.thresholds)
         sent, wide_W, values_W = _wide.split(config, update)
         sent = masked_form(steps, sent, config.ring, config.n_max)
@@ -245,11 +259,13 @@ class Attempt:
         names = tuple(dec_site(name) for name in request.survivors)
         survivors = check_remaining(cohort, ordered_names(names, "survivors"), set(sharers), "survivors")
         if self.identity.name not in survivors:
-            raise ConsistencyError("this site's own update is not in the sum")
+            raise ConsistencyError("this site's own update is not in the sum", code="own_update_missing")
         if request.sharers != sharers_hash(sharers):
-            raise ConsistencyError("the server names different sharers than before")
+            raise ConsistencyError("the server names different sharers than before", code="sharers_differ")
         if request.model != state.model:
-            raise ModelMismatchError("the server names a different model than this site trained from")
+            raise ModelMismatchError(
+                "the server names a different model than this site trained from", code="model_differs"
+            )
         self.policy.check_survivors(frozenset(survivors), self.ledger.last_survivors(config.run_id))
         self.ledger.check_differencing(config, survivors)
         state.survivors = survivors
@@ -267,19 +283,23 @@ class Attempt:
         agreed: set[str] = set()
         for agreement in agreements:
             if agreement.site in agreed:
-                raise DuplicateError(f"the site {agreement.site} agreed twice")
+                raise DuplicateError(f"the site {agreement.site} agreed twice", code="agreed_twice")
             if agreement.site not in state.survivors:
-                raise ConsistencyError(f"the site {agreement.site} agreed but is not a survivor")
+                raise ConsistencyError(f"the site {agreement.site} agreed but is not a survivor", code="not_a_survivor")
             try:
                 agreement.check(roster.key_of(agreement.site), context)
             except SignatureError as err:
                 raise ConsistencyError(
-                    f"the site {agreement.site} did not agree to the survivors, model and configuration seen here"
+                    f"the site {agreement.site} did not agree to the survivors, model and configuration seen here",
+                    code="disagreement",
                 ) from err
             agreed.add(agreement.site)
         need = cohort.thresholds.threshold
         if len(agreed) < need:
-            raise ConsistencyError(f"{counted(len(agreed), 'site')} agreed to these survivors, but {need} are needed")
+            raise ConsistencyError(
+                f"{counted(len(agreed), 'site')} agreed to these survivors, but {need} are needed",
+                code="too_few_agreed",
+            )
         self.ledger.reveal(config, state.survivors)
         # This site's own view selects the share, so it never reveals both of one site, whatever the server asks.
         survivors = set(state.survivors)

@@ -182,7 +182,7 @@ def decode_config(data: bytes) -> RoundConfig:
         raise MessageError("the configuration is not a table")
     config = load(RoundConfig, values, table="secagg")
     if config.encode() != data:
-        raise MessageError("the configuration is not in its canonical form")
+        raise MessageError("the configuration is not in its canonical form", code="not_canonical")
     return config
 
 

@@ -37,7 +37,7 @@ def exchange(private: X25519PrivateKey, public: bytes, who: str) -> bytes:
     try:
         return private.exchange(X25519PublicKey.from_public_bytes(public))
     except ValueError as err:
-        raise KeySubstitutionError(f"the site {who} advertised a key of small order") from err
+        raise KeySubstitutionError(f"the site {who} advertised a key of small order", code="small_order") from err
 
 
 def pair_seed(secret: bytes, suite: str, sid2: bytes, one: str, other: str) -> bytes:

@@ -86,12 +86,14 @@ class Ledger:
         entry = self.runs.setdefault(config.run_id, RunEntry())
         where = f"round {config.round} of run {config.run_id}"
         if config.round < entry.round:
-            raise AttemptError(f"{where} is over: this site is in round {entry.round}")
+            raise AttemptError(f"{where} is over: this site is in round {entry.round}", code="round_over")
         if config.round == entry.round:
             if entry.revealed:
-                raise AttemptError(f"{where} was already unmasked; an update is summed only once")
+                raise AttemptError(
+                    f"{where} was already unmasked; an update is summed only once", code="already_unmasked"
+                )
             if config.attempt <= entry.attempt:
-                raise AttemptError(f"attempt {config.attempt} at {where} was already used")
+                raise AttemptError(f"attempt {config.attempt} at {where} was already used", code="attempt_used")
         entry.round, entry.attempt, entry.stage, entry.revealed = config.round, config.attempt, 0, False
 
     def enter(self, config: RoundConfig, stage: int) -> None:
@@ -103,7 +105,8 @@ class Ledger:
         entry = self.runs.get(config.run_id, RunEntry())
         if (entry.round, entry.attempt) != (config.round, config.attempt) or stage <= entry.stage:
             raise AttemptError(
-                f"stage {stage} of attempt {config.attempt} at round {config.round} was already answered or aborted"
+                f"stage {stage} of attempt {config.attempt} at round {config.round} was already answered or aborted",
+                code="stage_used",
             )
         entry.stage = stage
 
@@ -123,6 +126,7 @@ class Ledger:
                     raise PolicyError(
                         f"{subject} was already queried with one site more or less; the difference would reveal it",
                         hint="query the same sites as before, or wait until two more have joined",
+                        code="differencing",
                     )
 
     def _cohorts(self, subject: str) -> list[tuple[str, ...]]:
@@ -138,7 +142,9 @@ class Ledger:
         """
         entry = self.runs.get(config.run_id, RunEntry())
         if (entry.round, entry.attempt) != (config.round, config.attempt) or entry.revealed:
-            raise AttemptError(f"round {config.round} of run {config.run_id} was already unmasked or restarted")
+            raise AttemptError(
+                f"round {config.round} of run {config.run_id} was already unmasked or restarted", code="round_closed"
+            )
         entry.revealed, entry.survivors = True, survivors
         for subject in entry.subjects:
             known = self.together.setdefault(subject, [])
@@ -200,5 +206,7 @@ class Ledger:
             )
         except (ValueError, KeyError, TypeError, AttributeError) as err:
             raise SecAggError(
-                "the site's secure aggregation ledger is damaged", hint="restore it from a backup"
+                "the site's secure aggregation ledger is damaged",
+                hint="restore it from a backup",
+                code="ledger_damaged",
             ) from err

@@ -100,7 +100,7 @@ class MaskedSum:
         received = gather(vector, length, dtype, self._buffer)
         self._buffer = None if received is vector else received
         if vector_digest(received) != digest:
-            raise VectorError(f"the masked vector of {site} is not the one that it signed")
+            raise VectorError(f"the masked vector of {site} is not the one that it signed", code="vector_differs")
         if self.vector is None:
             self.vector = received.copy()
         else:

@@ -123,6 +123,7 @@ class SitePolicy:
             raise PolicyError(
                 f"the site's policy has secagg.min_cohort = {self.min_cohort}, but {actual}",
                 hint="raise round.cohort and round.min_online, or ask the site owner about secagg.min_cohort",
+                key="secagg.min_cohort",
             )
 
     def check_proposal(self, config: RoundConfig) -> None:
@@ -166,4 +167,5 @@ class SitePolicy:
             raise PolicyError(
                 f"the site's policy has secagg.{key} = {getattr(self, key)!r}, the server proposes {proposed}",
                 hint=f"change the run's [secagg] table, or ask the site owner about secagg.{key}",
+                key=f"secagg.{key}",
             )

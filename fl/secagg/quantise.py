@@ -110,9 +110,11 @@ def check_trailer(sum_V: Vector, count: int, profile: Profile, n_max: int) -> in
     """
     weight, *values = (int(value) for value in sum_V[-profile.trailer :])
     if tuple(values) != profile.check_values(count):
-        raise UnmaskError(f"the sum does not have the check values of {count} sites: its masks did not cancel")
+        raise UnmaskError(
+            f"the sum does not have the check values of {count} sites: its masks did not cancel", code="check_values"
+        )
     if not 0 < weight <= count * profile.q_max(n_max):
-        raise UnmaskError(f"the sum's weight {weight} cannot come from {count} sites")
+        raise UnmaskError(f"the sum's weight {weight} cannot come from {count} sites", code="impossible_weight")
     return weight
 
 

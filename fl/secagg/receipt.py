@@ -160,7 +160,9 @@ def verify_receipt(data: bytes, roster: Roster, roster_data: bytes) -> Findings:
     public = bytes.fromhex(config.aggregator) if role == "server" else roster.key_of(signer)
     verify_document(data, public, f"the {role} {signer}", LABEL)
     if not named_roster == config.roster == roster_hash(roster_data).hex():
-        raise ConsistencyError("the receipt refers to a different roster", hint="pass the roster file of that round")
+        raise ConsistencyError(
+            "the receipt refers to a different roster", hint="pass the roster file of that round", code="roster_differs"
+        )
     digest = config_hash(config_bytes)
     cohort = read_cohort(config, digest, roster, keys)
     check_sharers(cohort, sharers)
@@ -174,7 +176,10 @@ def verify_receipt(data: bytes, roster: Roster, roster_data: bytes) -> Findings:
         agreement.check(roster.key_of(agreement.site), context)
         agreed.append(agreement.site)
     if len(agreed) < cohort.thresholds.threshold:
-        raise ConsistencyError(f"{counted(len(agreed), 'site')} agreed, but {cohort.thresholds.threshold} are needed")
+        raise ConsistencyError(
+            f"{counted(len(agreed), 'site')} agreed, but {cohort.thresholds.threshold} are needed",
+            code="too_few_agreed",
+        )
     return Findings(
         role=role,
         signer=signer,

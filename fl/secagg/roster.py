@@ -80,10 +80,12 @@ class Roster:
         entry = self.sites.get(site)
         if entry is None:
             raise RosterSiteError(
-                f"the site {site} is not in the roster", hint=f"fl roster add {site} KEY, then fl roster sign"
+                f"the site {site} is not in the roster",
+                hint=f"fl roster add {site} KEY, then fl roster sign",
+                code="site_unknown",
             )
         if entry.revoked:
-            raise RosterSiteError(f"the site {site} was revoked in the roster")
+            raise RosterSiteError(f"the site {site} was revoked in the roster", code="site_revoked")
         return entry.key
 
     def check_time(self, now_s: float) -> None:
@@ -100,6 +102,7 @@ class Roster:
             raise RosterExpiredError(
                 f"the roster was signed on {iso(self.issued_s)}, which is in the future",
                 hint="set this machine's clock",
+                code="roster_in_future",
             )
 
     def body(self) -> bytes:
@@ -133,7 +136,8 @@ def sign_roster(roster: Roster, authority: Identity) -> bytes:
     if authority.public != roster.authority:
         raise RosterSignatureError(
             f"the roster names the signing key {fingerprint(roster.authority)}, "
-            f"but this key is {fingerprint(authority.public)}"
+            f"but this key is {fingerprint(authority.public)}",
+            code="wrong_signing_key",
         )
     return sign_document(roster.body(), authority, LABEL)
 
@@ -150,11 +154,15 @@ def read_roster(data: bytes, *, authority: bytes) -> Roster:
         RosterError: If it is malformed.
     """
     if text_of(data) == data:
-        raise RosterSignatureError("the roster is not signed", hint="fl roster sign, with the roster signing key")
+        raise RosterSignatureError(
+            "the roster is not signed", hint="fl roster sign, with the roster signing key", code="roster_unsigned"
+        )
     try:
         body = verify_document(data, authority, "the roster signing key", LABEL)
     except SignatureError as err:
-        raise RosterSignatureError(f"the roster is not signed with the pinned key {fingerprint(authority)}") from err
+        raise RosterSignatureError(
+            f"the roster is not signed with the pinned key {fingerprint(authority)}", code="not_pinned_key"
+        ) from err
     roster = parse_roster(body)
     if roster.authority != authority:
         raise RosterSignatureError("the roster names a different signing key than the one that signed it")
@@ -202,7 +210,9 @@ def check_newer(roster: Roster, digest: bytes, *, seen_version: int, seen_digest
             f"the roster has version {roster.version}, but version {seen_version} was seen before"
         )
     if roster.version == seen_version and seen_digest and digest != seen_digest:
-        raise RosterRollbackError(f"a different roster with version {roster.version} was seen before")
+        raise RosterRollbackError(
+            f"a different roster with version {roster.version} was seen before", code="roster_forked"
+        )
 
 
 def iso(seconds: float) -> str:

@@ -56,9 +56,15 @@ def read_cohort(
         TooFewSurvivorsError: If there are too few.
     """
     if len(messages) > config.n_max:
-        raise CohortError(f"{counted(len(messages), 'site')} advertised keys, but only {config.n_max} were announced")
+        raise CohortError(
+            f"{counted(len(messages), 'site')} advertised keys, but only {config.n_max} were announced",
+            code="too_many_advertised",
+        )
     if len(messages) < config.n_min:
-        raise TooFewSurvivorsError(f"{counted(len(messages), 'site')} advertised keys, but {config.n_min} are needed")
+        raise TooFewSurvivorsError(
+            f"{counted(len(messages), 'site')} advertised keys, but {config.n_min} are needed",
+            code="too_few_advertised",
+        )
     members = [Advertisement.decode(message) for message in messages]
     sites = ordered_names([member.site for member in members], "advertisements")
     keys = [key for member in members for key in (member.mask_key, member.channel_key)]
@@ -95,14 +101,17 @@ def check_remaining(cohort: Cohort, names: tuple[str, ...], allowed: set[str], w
     """
     foreign = sorted(set(names) - allowed)
     if foreign:
-        raise CohortError(f"the site {foreign[0]} is among the {what} but was not in the previous stage")
+        raise CohortError(
+            f"the site {foreign[0]} is among the {what} but was not in the previous stage", code="foreign_site"
+        )
     limits = cohort.thresholds
     need = max(limits.threshold, limits.min_aggregate)
     if len(names) < need:
         raise TooFewSurvivorsError(f"{len(names)} {what} of {limits.n} sites, but {need} are needed")
     if limits.n - len(names) > limits.max_dropouts:
         raise TooFewSurvivorsError(
-            f"{limits.n - len(names)} of {limits.n} sites dropped out, but the limit is {limits.max_dropouts}"
+            f"{limits.n - len(names)} of {limits.n} sites dropped out, but the limit is {limits.max_dropouts}",
+            code="too_many_dropouts",
         )
     return names
 
@@ -124,7 +133,9 @@ def check_nonce(member: Advertisement, header: SharesHeader) -> None:
         MessageError: If not.
     """
     if H("nonce", member.site, header.nonce) != member.commitment:
-        raise MessageError(f"the site {member.site} revealed a different nonce than it committed to")
+        raise MessageError(
+            f"the site {member.site} revealed a different nonce than it committed to", code="nonce_differs"
+        )
 
 
 def check_graph(config: RoundConfig, cohort: Cohort) -> int:

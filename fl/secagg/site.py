@@ -120,10 +120,10 @@ class SiteSession:
         state.stage = number + 1 if number < len(STAGES) else STAGE_ENDED
         try:
             if number >= len(STAGES):
-                raise StageError("the session is over: it ended, failed, or was erased")
+                raise StageError("the session is over: it ended, failed, or was erased", code="session_over")
             kind, expected = kind_of(payload), REQUESTS[number]
             if kind != expected.KIND and kind in {request.KIND for request in REQUESTS}:
-                raise StageError(f"expected a {expected.KIND} message, got {kind}")
+                raise StageError(f"expected a {expected.KIND} message, got {kind}", code="out_of_order")
             if number:
                 self.ledger.enter(attempt.config, number)
             request: Any = expected.decode(payload)
@@ -139,6 +139,6 @@ class SiteSession:
             state.erase()
             if number == 0 and isinstance(err, FLError) and not isinstance(err, SecAggError):
                 raise PolicyError(
-                    printable(err.message, 512), hint=printable(err.hint or "", 512) or None
+                    printable(err.message, 512), hint=printable(err.hint or "", 512) or None, code=err.code, key=err.key
                 ) from err  # a value out of its range in the proposal
             raise

@@ -31,7 +31,7 @@ def write_private_key(path: Path, key: Ed25519PrivateKey, password: bytes | None
         StorageError: If a file is there already: a key is never overwritten.
     """
     if path.exists():
-        raise StorageError(f"{path} exists; a key is never overwritten")
+        raise StorageError(f"{path} exists; a key is never overwritten", code="key_exists")
     encryption = serialization.BestAvailableEncryption(password) if password else serialization.NoEncryption()
     pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption)
     write_atomic(path, pem, mode=0o600)
@@ -45,14 +45,18 @@ def read_identity(path: Path, name: str, password: bytes | None = None) -> Ident
     """
     data = _read(path)
     if os.name == "posix" and stat.S_IMODE(path.stat().st_mode) & 0o077:
-        raise ConfigError(f"the private key {path} is accessible to other users", hint=f"chmod 600 {path}")
+        raise ConfigError(
+            f"the private key {path} is accessible to other users", hint=f"chmod 600 {path}", code="key_exposed"
+        )
     try:
         key = serialization.load_pem_private_key(data, password)
     except TypeError as err:  # raised for a missing or superfluous password
         problem = "needs no password" if password else "is encrypted and needs its password"
-        raise ConfigError(f"the private key {path} {problem}", hint="--password-file FILE") from err
+        raise ConfigError(
+            f"the private key {path} {problem}", hint="--password-file FILE", code="password_missing"
+        ) from err
     except (ValueError, InvalidKey) as err:
-        raise ConfigError(f"{path} is not a private key that this password decrypts") from err
+        raise ConfigError(f"{path} is not a private key that this password decrypts", code="wrong_password") from err
     if not isinstance(key, Ed25519PrivateKey):
         raise ConfigError(f"{path} is not an Ed25519 key", hint="create one with fl secagg key")
     return Identity(name, key)

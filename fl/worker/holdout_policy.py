@@ -33,7 +33,8 @@ def check(job: Job) -> None:
         raise PolicyError(f"holdout.column: {err.message}", hint="use another column, or ask the owner") from err
     if not _is_allowed(job, holdout):
         raise PolicyError(
-            f"the site's policy does not list this [holdout]; its owner can add {holdout.describe()} to data.holdouts"
+            f"the site's policy does not list this [holdout]; its owner can add {holdout.describe()} to data.holdouts",
+            code="holdout_not_allowed",
         )
 
 

@@ -37,7 +37,9 @@ def check(job: Job, part: Part, num_examples: int, num_used: int | None = None) 
     data = job.policy.data
     data.check_rows(num_examples)
     if num_examples < data.min_cell:  # the reply contains this count
-        raise PolicyError(f"the site has fewer rows than its policy requires (data.min_cell = {data.min_cell})")
+        raise PolicyError(
+            f"the site has fewer rows than its policy requires (data.min_cell = {data.min_cell})", key="data.min_cell"
+        )
     if data.min_people:
         data.check_people(count_people(job.task, job.site, part))
     if num_used is None or num_used >= num_examples:

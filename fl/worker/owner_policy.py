@@ -43,7 +43,12 @@ class OwnerPolicy:
         secagg = dataclasses.replace(SitePolicy.from_tables(tables), privacy_required=privacy.needs_noise(version))
         data = load(DataPolicy, tables.get("data", {}), table="data")
         if version < 2 and (key := next((key for key in VERSION_2_RESTRICTIONS if key in tables.get("data", {})), "")):
-            raise ConfigError(f"data.{key} needs version = 2 in the site's policy", hint="fl site policy upgrade")
+            raise ConfigError(
+                f"data.{key} needs version = 2 in the site's policy",
+                hint="fl site policy upgrade",
+                code="needs_version",
+                key=f"data.{key}",
+            )
         analyses = load(AnalysisPolicy, tables.get("analyses", {}), table="analyses")
         return cls(version=version, secagg=secagg, privacy=privacy, data=data, analyses=analyses)
 
@@ -85,7 +90,7 @@ class OwnerPolicy:
         try:
             self.privacy.check_non_private(self.version)
         except RefusedError as err:
-            raise PolicyError(err.message, hint=err.hint) from err
+            raise PolicyError(err.message, hint=err.hint, code=err.code, key=err.key) from err
 
 
 SIMULATED = OwnerPolicy(analyses=AnalysisPolicy(allow=KINDS))

@@ -69,9 +69,9 @@ def authorise(job: Job) -> Rule:
     """
     rule = RULES.get(type(job.operation))
     if rule is None:
-        raise PolicyError(f"the site has no policy rule for the request {type(job.operation).__name__}")
+        raise PolicyError(f"the site has no policy rule for the request {type(job.operation).__name__}", code="no_rule")
     if job.is_masked and job.secure is None:
-        raise ConfigError(NO_KEYS, public=True)
+        raise ConfigError(NO_KEYS, public=True, code="no_secagg_keys")
     if job.private and not rule.can_be_private:
         raise ConfigError(f"the phase {job.request.phase} does not support differential privacy", public=True)
     if job.private and isinstance(job.operation, operations.Train) and job.operation.variables:
@@ -152,6 +152,11 @@ def _authorise_unmasked(job: Job, rule: Rule) -> None:
         raise PolicyError(
             "the site's policy sets data.secagg_only: class counts are only sent with secure aggregation",
             hint="add [secagg] to the run file, or list training.class_weights as numbers",
+            key="data.secagg_only",
         )
     if job.private and job.private.terms.mode != "local":
-        raise ConfigError("distributed noise requires secure aggregation: one site's share is too small", public=True)
+        raise ConfigError(
+            "distributed noise requires secure aggregation: one site's share is too small",
+            public=True,
+            code="needs_secagg",
+        )

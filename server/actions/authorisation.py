@@ -135,6 +135,7 @@ class RunAuthoriser:
                 raise ConfigError(
                     "[task] differs from that of the run that trained the model, which a custom task does not allow",
                     hint="fl model evaluate MODEL uses the model's own [task] table",
+                    code="task_differs",
                 )
             return table
         cls = type(registry.create(name, options(table)))
@@ -171,6 +172,8 @@ class RunAuthoriser:
                 f"strategy.name: project {self._project} may not use {name[:200]!r}",
                 hint="a strategy cannot be uploaded; an admin can install it at the centre, "
                 f"and add it to projects.{self._project}.strategies in server.toml",
+                code="not_permitted",
+                key="strategy.name",
             )
         cls = getattr(plugins.import_module(name, "strategy", None, ConfigError), name.partition(":")[2], None)
         return map_paths(cls, table, "strategy", self._check, trust_types=False)
@@ -178,9 +181,18 @@ class RunAuthoriser:
     def _check(self, setting: PathSetting) -> str:
         path = resolve(self._home, setting.value)
         if path is None:
-            raise ConfigError(f"{setting.key} is {setting.value[:200]!r}, which is not a valid path")
+            raise ConfigError(
+                f"{setting.key} is {setting.value[:200]!r}, which is not a valid path",
+                code="invalid_value",
+                key=setting.key,
+            )
         if _is_replay(self._home, path):
-            raise ConfigError(f"{setting.key}: no such file: {setting.value[:200]}", hint="fl model list")
+            raise ConfigError(
+                f"{setting.key}: no such file: {setting.value[:200]}",
+                hint="fl model list",
+                code="no_such_file",
+                key=setting.key,
+            )
         if setting.is_model:
             self._check_model(setting, path)
         elif not self._permissions.is_admin and not self._is_granted(path):
@@ -188,6 +200,8 @@ class RunAuthoriser:
                 f"{setting.key}: project {self._project} may not use {setting.value[:200]!r}",
                 hint=f"remove {setting.key} if the run does not need it, "
                 f"or ask an admin to add the path to projects.{self._project}.paths in server.toml",
+                code="not_permitted",
+                key=setting.key,
             )
         return _absolute(self._home, setting.value)
 
@@ -201,10 +215,14 @@ class RunAuthoriser:
             raise ConfigError(
                 f"{setting.key}: no such file: {setting.value[:200]}",
                 hint="fl model list shows your models; a run keeps its last journal.keep_models checkpoints",
+                code="no_such_file",
+                key=setting.key,
             )
         raise ConfigError(
             f"{setting.key}: {setting.value[:200]} is not in models/ or runs/ of the centre's state directory",
             hint=f"fl model list shows your models; an admin can add others to projects.{self._project}.paths",
+            code="outside_state_directory",
+            key=setting.key,
         )
 
     def _visible_run(self, model: Path) -> Run | None:

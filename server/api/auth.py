@@ -71,6 +71,7 @@ class CurrentUser:
             raise ForbiddenError(
                 f"{self.name} has the role {self.role}, but this requires {role}",
                 hint=f"ask an admin to run: fl user role {self.name} {role}",
+                code="role_too_low",
             )
 
     def check_sites(self) -> None:
@@ -84,6 +85,7 @@ class CurrentUser:
             raise ForbiddenError(
                 f"{self.name} needs access to all projects to manage sites",
                 hint=f"ask an admin to run: fl user role {self.name} operator --project '*'",
+                code="needs_all_projects",
             )
 
     def check_project(self, project: str) -> None:
@@ -122,7 +124,7 @@ def flower_cli_user(request: Request) -> CurrentUser:
     secret = bearer_of(request)
     found = secret and find_token(context_of(request), secret, address_of(request), is_flower_cli=True)
     if not found:
-        raise SignInError("the access token is missing, expired or revoked", hint="flwr login")
+        raise SignInError("the access token is missing, expired or revoked", hint="flwr login", code="invalid_token")
     return found
 
 
@@ -148,7 +150,7 @@ def check_csrf(request: Request, current: CurrentUser, given: str) -> None:
     check_origin(request)
     if not current.csrf or not hmac.compare_digest(given.encode(), current.csrf.encode()):
         hint = f"reload the page; API clients send {CSRF_HEADER}, or a token instead of a cookie"
-        raise ForbiddenError("the CSRF token is missing or invalid", hint=hint)
+        raise ForbiddenError("the CSRF token is missing or invalid", hint=hint, code="csrf")
 
 
 def check_origin(request: Request) -> None:
@@ -159,7 +161,7 @@ def check_origin(request: Request) -> None:
     """
     origin = request.headers.get("origin")
     if origin and urllib.parse.urlsplit(origin).netloc != request.headers.get("host", ""):
-        raise ForbiddenError(f"cross-origin request from {origin[:80]} is not allowed")
+        raise ForbiddenError(f"cross-origin request from {origin[:80]} is not allowed", code="cross_origin")
 
 
 def needs(role: Role) -> Callable[[CurrentUser], CurrentUser]:
@@ -237,7 +239,9 @@ def _authenticate(request: Request, context: Context) -> CurrentUser:
     if (secret := bearer_of(request)) is not None:
         found = find_token(context, secret, address)
         if found is None:
-            raise SignInError("the access token is unknown, expired or revoked", hint="fl user token NAME")
+            raise SignInError(
+                "the access token is unknown, expired or revoked", hint="fl user token NAME", code="invalid_token"
+            )
         return found
     cookie = request.cookies.get(cookie_name(context))
     if cookie:
@@ -249,7 +253,7 @@ def _authenticate(request: Request, context: Context) -> CurrentUser:
                 check_csrf(request, current, request.headers.get(CSRF_HEADER, ""))
             return current
         if not context.access.anonymous_view:
-            raise SignInError("the session has expired", hint="sign in again")
+            raise SignInError("the session has expired", hint="sign in again", code="session_expired")
     if context.access.anonymous_view:
         return CurrentUser(name="anonymous", role="viewer", visible=None, via="web", address=address, is_anonymous=True)
     raise SignInError("not signed in", hint=SIGN_IN_HINT)

@@ -84,7 +84,7 @@ def problem(request: Request, error: FLError) -> Response:
         headers["Retry-After"] = f"{max(1, round(error.again_after_s))}"
     elif status == 503:
         headers["Retry-After"] = "5"
-    return _problem_response(request, status, type(error).__name__, error.message, error.hint, headers)
+    return _problem_response(request, status, error, headers)
 
 
 def _page(request: Request, error: FLError, status: int) -> Response | None:
@@ -110,7 +110,7 @@ def install(app: FastAPI) -> None:
         message = f"{where}: {detail[:1].lower()}{detail[1:]}"[:300]
         if (page := _page(request, InputError(message), 422)) is not None:
             return page
-        return _problem_response(request, 422, "InputError", message, "see /api/v1/openapi.json", {})
+        return _problem_response(request, 422, InputError(message, hint="see /api/v1/openapi.json"), {})
 
     @app.exception_handler(HTTPException)
     def _http(request: Request, error: HTTPException) -> Response:
@@ -118,7 +118,7 @@ def install(app: FastAPI) -> None:
         message = detail.get(error.status_code, str(error.detail).lower())
         if (page := _page(request, InputError(message), error.status_code)) is not None:
             return page
-        return _problem_response(request, error.status_code, "InputError", message, None, dict(error.headers or {}))
+        return _problem_response(request, error.status_code, InputError(message), dict(error.headers or {}))
 
     @app.exception_handler(SQLAlchemyError)
     def _store(request: Request, error: SQLAlchemyError) -> Response:
@@ -130,18 +130,22 @@ def install(app: FastAPI) -> None:
     def _bug(request: Request, error: Exception) -> Response:
         log.error("unhandled exception in %s %s", request.method, request.url.path, exc_info=error)
         message = "internal error (a bug in fedfleet); the control plane's log has the traceback"
-        return _page(request, FLError(message), 500) or _problem_response(request, 500, "Bug", message, None, {})
+        bug = FLError(message, code="bug")
+        return _page(request, bug, 500) or _problem_response(request, 500, bug, {}, kind="Bug")
 
 
 def _problem_response(
-    request: Request, status: int, kind: str, message: str, hint: str | None, headers: Mapping[str, str]
+    request: Request, status: int, error: FLError, headers: Mapping[str, str], *, kind: str = ""
 ) -> Response:
+    kind = kind or type(error).__name__
     body = {
         "type": f"urn:fedfleet:{kind}",
         "title": kind,
         "status": status,
-        "detail": message,
-        "hint": hint,
+        "detail": error.message,
+        "hint": error.hint,
+        "code": error.code,
+        "key": error.key,
         "instance": request.url.path,
     }
     return JSONResponse(body, status, dict(headers), media_type=MEDIA_TYPE)

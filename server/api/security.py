@@ -101,7 +101,10 @@ class Security:
 
 
 async def _too_long(send: Send, limit_bytes: int) -> None:
-    body = b'{"title":"InputError","status":413,"detail":"the request is longer than %d MiB","hint":null}'
+    body = (
+        b'{"title":"InputError","status":413,"detail":"the request is longer than %d MiB","hint":null,'
+        b'"code":"request_too_long","key":null}'
+    )
     headers = [(b"content-type", b"application/problem+json"), (b"connection", b"close")]
     await send({"type": "http.response.start", "status": 413, "headers": headers})
     await send({"type": "http.response.body", "body": body % (limit_bytes // MIB)})

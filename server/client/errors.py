@@ -59,5 +59,5 @@ def error_from_response(url: str, answer: httpx.Response) -> FLError:
     kind = getattr(fl.errors, str(facts.get("title")), None)
     if not (isinstance(kind, type) and issubclass(kind, FLError)):
         kind = BY_STATUS.get(answer.status_code, FLError)
-    hint = facts.get("hint")
-    return kind(str(facts["detail"]), hint=str(hint) if hint else None)
+    hint, code, key = (str(facts[name]) if facts.get(name) else None for name in ("hint", "code", "key"))
+    return kind(str(facts["detail"]), hint=hint, code=code, key=key)

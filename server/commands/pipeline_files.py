@@ -146,7 +146,7 @@ def _with_absolute_paths(tables: dict[str, Any], directory: Path) -> dict[str, A
     try:
         task = registry.create(config.task["name"], options(config.task), search_path=base)
     except InputError as err:
-        raise ConfigError(err.message, hint=err.hint) from err
+        raise ConfigError(err.message, hint=err.hint, code=err.code, key=err.key) from err
     paths = {key: os.path.normpath(path) for key in config.task if isinstance(path := getattr(task, key, None), Path)}
     return {**tables, "task": {**config.task, **paths}}
 

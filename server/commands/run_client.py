@@ -170,7 +170,7 @@ def follow(
         _follow(client, name, journals, follow=follow, as_json=as_json, printed=printed)
     except (UnreachableError, StorageError) as err:
         hint = f"run {name} was not stopped; when the centre is available, follow it with: fl run resume {name}"
-        raise type(err)(err.message, hint=hint) from err
+        raise type(err)(err.message, hint=hint, code=err.code, key=err.key) from err
 
 
 def _follow(
@@ -284,7 +284,7 @@ def refused_as_input() -> Iterator[None]:
     try:
         yield
     except BusyError as err:
-        raise ConfigError(err.message, hint=err.hint) from err
+        raise ConfigError(err.message, hint=err.hint, code=err.code, key=err.key) from err
 
 
 def show(

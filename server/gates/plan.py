@@ -150,15 +150,19 @@ def check_fit(gate: Gate, config: RunConfig) -> None:
         raise ConfigError(
             "the gate has [centre] thresholds, but the run does not evaluate at the centre",
             hint="set evaluation.centre_every",
+            code="no_centre_evaluation",
         )
     needs_evaluation = gate.sites or gate.worst_site or gate.against
     if not (needs_evaluation or gate.votes):
         return
     if config.holdout and config.holdout.is_empty:
-        raise ConfigError("the gate evaluates at the sites, but holdout.fraction = 0 leaves no examples for that")
+        raise ConfigError(
+            "the gate evaluates at the sites, but holdout.fraction = 0 leaves no examples for that", code="no_holdout"
+        )
     if config.personalisation and config.personalisation.has_local_tensors:
         raise ConfigError(
-            f"the gate evaluates the global model, which the method {config.personalisation.method} leaves incomplete"
+            f"the gate evaluates the global model, which the method {config.personalisation.method} leaves incomplete",
+            code="incomplete_model",
         )
     for question in [EVALUATION] * bool(needs_evaluation) + [VOTE] * bool(gate.votes):
         # This applies the rules of differential privacy for queries.
@@ -170,6 +174,7 @@ def _check_analysis(gate: Gate, config: RunConfig, subject: str) -> None:
         raise ConfigError(
             "the gate has [centre] thresholds, but an analysis is not evaluated at the centre",
             hint="set them under [sites]",
+            code="analysis_at_centre",
         )
     check_has_test_set(config, subject)
 
@@ -178,4 +183,5 @@ def _needs_site_metrics() -> ConfigError:
     return ConfigError(
         "worst_site needs each site's own metrics, which secure aggregation hides",
         hint="set the threshold under [sites]",
+        code="site_metrics_hidden",
     )

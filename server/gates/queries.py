@@ -169,6 +169,7 @@ def check_has_test_set(config: RunConfig, subject: str) -> None:
         raise ConfigError(
             f"{subject} has no test set, because its fit uses all rows",
             hint="fit it with a [holdout] table in the run file, such as fraction = 0.2",
+            code="no_test_set",
         )
 
 
@@ -187,7 +188,9 @@ def check_same_task(config: RunConfig, other: Mapping[str, Any], subject: str) -
     else:
         hint = "evaluate each model alone; in a gate, use thresholds under [sites] instead of [against]"
     names = ", ".join(f"task.{key}" for key in keys)
-    raise ConfigError(f"{subject} cannot be compared on the same examples: they differ in {names}", hint=hint)
+    raise ConfigError(
+        f"{subject} cannot be compared on the same examples: they differ in {names}", hint=hint, code="settings_differ"
+    )
 
 
 def check_same_split(config: RunConfig, baseline: RunConfig, subject: str) -> None:
@@ -200,7 +203,7 @@ def check_same_split(config: RunConfig, baseline: RunConfig, subject: str) -> No
     """
     used, trained = _split_of(config), _split_of(baseline)
     if used and trained and (problem := data_checks.comparison_problem(trained, used)):
-        raise ConfigError(f"{subject} cannot be compared: {problem}", hint=SPLIT_HINT)
+        raise ConfigError(f"{subject} cannot be compared: {problem}", hint=SPLIT_HINT, code="incomparable")
 
 
 SPLIT_HINT = "train both with the same [holdout] and task.group, or use thresholds under [sites] instead of [against]"

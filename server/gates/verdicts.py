@@ -95,18 +95,25 @@ def describe_failures(verdicts: Sequence[Verdict]) -> str:
 def check_has_examples(found: Mapping[str, Any]) -> None:
     """Raise ``RunError`` if an evaluation had no examples."""
     if not found["rows"]:
-        raise RunError("no site has an evaluation example", hint="add examples; about a fifth of them is held out")
+        raise RunError(
+            "no site has an evaluation example",
+            hint="add examples; about a fifth of them is held out",
+            code="no_examples",
+        )
 
 
 def _check_same_examples(found: Mapping[str, Any]) -> None:
     if problem := found.get("incomparable"):
         raise ConfigError(
-            f"the model and its baseline cannot be compared: {problem}", hint=found.get("hint", SPLIT_HINT)
+            f"the model and its baseline cannot be compared: {problem}",
+            hint=found.get("hint", SPLIT_HINT),
+            code="incomparable",
         )
     if found.get("has_data_changed"):
         raise RunError(
             "the model and its baseline were evaluated on different numbers of examples",
             hint="a site's data probably changed during the evaluation; repeat the gate",
+            code="examples_differ",
         )
 
 

@@ -53,7 +53,12 @@ class Gate:
         if self.min_sites is not None:
             check_share_or_count("min_sites", self.min_sites)
             if not (self.sites or self.worst_site or self.against or self.votes):
-                raise ConfigError("min_sites is set, but no threshold of the gate asks the sites", hint="leave it out")
+                raise ConfigError(
+                    "min_sites is set, but no threshold of the gate asks the sites",
+                    hint="leave it out",
+                    code="conflict",
+                    key="min_sites",
+                )
 
     def bounds(self) -> Iterator[tuple[str, str, Bound]]:
         """Yield the table, metric and bound of each threshold.

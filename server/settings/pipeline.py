@@ -237,7 +237,7 @@ def located(location: str) -> Iterator[None]:
     try:
         yield
     except ConfigError as err:
-        raise ConfigError(f"{location}: {err.message}", hint=err.hint) from err
+        raise ConfigError(f"{location}: {err.message}", hint=err.hint, code=err.code, key=err.key) from err
 
 
 def combined(problems: Sequence[ConfigError]) -> ConfigError:

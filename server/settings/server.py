@@ -137,7 +137,9 @@ class ServerConfig:
 
     def __post_init__(self) -> None:
         if not self.addresses:
-            raise ConfigError("addresses is empty", hint='addresses = ["fl.example.org:8443"]')
+            raise ConfigError(
+                "addresses is empty", hint='addresses = ["fl.example.org:8443"]', code="empty", key="addresses"
+            )
         for address in self.addresses:
             check_address(address)
         load_projects(self.projects)

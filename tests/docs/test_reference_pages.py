@@ -1,5 +1,6 @@
 """The reference pages match the code."""
 
+import ast
 import dataclasses
 import re
 
@@ -47,8 +48,14 @@ def test_every_code_of_a_failed_reply_is_documented():
         for folder in ("aggregation", "flower", "journal", "worker", "workflows")
         for path in (pages.ROOT / "fl" / folder).glob("*.py")
     ]
-    code_pattern = re.compile(r'(?:UnusableError\(|code=)"(\w+)"')
-    codes = {code for source in sources for code in code_pattern.findall(source)} | set(FAILURES.values())
+    codes = set(FAILURES.values())
+    for source in sources:
+        codes.update(re.findall(r'UnusableError\("(\w+)"', source))
+        for call in ast.walk(ast.parse(source)):
+            # The code of any other exception is not part of a reply.
+            if isinstance(call, ast.Call) and not ast.unparse(call.func).endswith("Error"):
+                for keyword in call.keywords:
+                    codes.update(re.findall(r"^code='(\w+)'", ast.unparse(keyword)))
     assert "not_finite" in codes
     page = pages.read("docs/reference/journal.md")
     assert [code for code in sorted(codes) if f"`{code}`" not in page] == []

@@ -2,6 +2,7 @@ import pytest
 
 from edge.home import Home, split_address
 from fl.errors import ConfigError
+from tests.support.errors import raises_error
 
 
 @pytest.mark.parametrize(
@@ -20,7 +21,7 @@ def test_addresses_of_both_kinds_are_read(text, address):
 
 @pytest.mark.parametrize("text", ["", ":443", "host:0", "host:65536", "host:http", "2001:db8::1", "[host]:1", "a/b:1"])
 def test_an_invalid_address_is_refused(text):
-    with pytest.raises(ConfigError, match="is not a host:port address"):
+    with raises_error(ConfigError, "invalid_address"):
         split_address(text)
 
 
@@ -31,23 +32,27 @@ def test_an_ipv6_address_without_brackets_gets_a_hint():
 
 
 @pytest.mark.parametrize(
-    ("text", "complaint"),
+    ("text", "code", "key", "values"),
     [
-        ('id = "site-1"', "gateways is missing"),
-        ('id = "../etc"\ngateways = ["a:1"]', "is not valid as a site ID"),
-        ('id = "site-1"\ngateways = []', "gateways is empty"),
-        ('id = "site-1"\ngateways = ["a:1"]\nproxy = "socks5://p:1"', "must be http://host:port"),
-        ('id = "site-1"\ngateways = ["a:1"]\nproxy = "http://me:pw@p:1"', "proxy is 'p:1', must be http://host:port"),
-        ('id = "site-1"\ngateways = ["a:1"]\nhealth = "8080"', "is not a host:port address"),
-        ('id = "site-1"\ngateways = ["a:1"]\ngateway = "b"', "unknown key gateway"),
-        ('id = "site-1"\ngateways = ["a:1"]\npartition_id = 2\nnum_partitions = 2', "partition_id is 2"),
+        ('id = "site-1"', "missing_key", "gateways", []),
+        ('id = "../etc"\ngateways = ["a:1"]', "invalid_name", None, ["../etc"]),
+        ('id = "site-1"\ngateways = []', "empty", "gateways", []),
+        ('id = "site-1"\ngateways = ["a:1"]\nproxy = "socks5://p:1"', "invalid_value", "proxy", []),
+        ('id = "site-1"\ngateways = ["a:1"]\nproxy = "http://me:pw@p:1"', "invalid_value", "proxy", ["'p:1'"]),
+        ('id = "site-1"\ngateways = ["a:1"]\nhealth = "8080"', "invalid_address", None, [8080]),
+        ('id = "site-1"\ngateways = ["a:1"]\ngateway = "b"', "unknown_key", "gateway", []),
+        (
+            'id = "site-1"\ngateways = ["a:1"]\npartition_id = 2\nnum_partitions = 2',
+            "out_of_range",
+            "partition_id",
+            [2],
+        ),
     ],
 )
-def test_a_wrong_key_of_site_toml_is_named(tmp_path, text, complaint):
+def test_a_wrong_key_of_site_toml_is_named(tmp_path, text, code, key, values):
     (tmp_path / "site.toml").write_text(text)
-    with pytest.raises(ConfigError) as caught:
+    with raises_error(ConfigError, code, key=key, values=values):
         Home(tmp_path).site()
-    assert complaint in caught.value.message
 
 
 def test_a_password_of_the_proxy_is_not_printed(tmp_path):
@@ -58,6 +63,6 @@ def test_a_password_of_the_proxy_is_not_printed(tmp_path):
 
 
 def test_a_site_that_has_not_joined_gets_a_hint(tmp_path):
-    with pytest.raises(ConfigError, match=r"no site.toml") as caught:
+    with raises_error(ConfigError, "no_state_directory", values=["site.toml"]) as caught:
         Home(tmp_path).site()
     assert caught.value.hint == "fl site join TOKEN"

@@ -10,6 +10,7 @@ from edge.egress.acceptance import accept
 from fl.errors import ConfigError, RefusedError
 from fl.link import marks
 from tests.support.egress import charge, entries, findings, make_home, refuse, send, send_private
+from tests.support.errors import raises_error
 
 
 @pytest.fixture
@@ -34,7 +35,7 @@ def kept(home):
 
 
 def assert_stopped(home):
-    with pytest.raises(RefusedError, match="spent more privacy budget than its ledger records"):
+    with raises_error(RefusedError, "ledger_rolled_back"):
         ledger_guard.check(home)
 
 
@@ -52,7 +53,7 @@ def test_a_restored_ledger_stops_work_until_the_owner_decides(home, budget, char
     assert len(entries(home, "rollback")) == 1
     assert "fl site privacy recover" in ledger_guard.alerts(home)[0]
 
-    with pytest.raises(ConfigError, match="needs a reason"):
+    with raises_error(ConfigError, "reason_missing"):
         ledger_guard.resolve(home, "")
     ledger_guard.resolve(home, "restored from Monday's backup")
     ledger_guard.check(home)
@@ -151,7 +152,7 @@ def test_a_deleted_log_next_to_an_intact_ledger_is_a_gap_but_no_rollback(home):
     shutil.rmtree(home.egress)
     ledger_guard.compare_with_centre(home, at_centre)
     assert ledger_guard.rollback(home) is None
-    with pytest.raises(RefusedError, match="egress log has a gap"):
+    with raises_error(RefusedError, "egress_log_gap"):
         ledger_guard.check(home)
 
 

@@ -12,6 +12,7 @@ from edge.usage import Usage
 from fl.errors import ConfigError, NotNowError, RefusedError
 from fl.protocol.study import Study
 from fl.secagg.policy import SitePolicy
+from tests.support.errors import raises_error
 
 DIGEST = "ab" * 32
 NIGHT = datetime.datetime(2026, 1, 5, 3, 0, tzinfo=datetime.UTC)
@@ -68,24 +69,23 @@ def test_a_spent_budget_holds_until_the_first_hours_of_the_next_day(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("text", "complaint"),
+    ("text", "code", "key", "values"),
     [
-        ("[apps]\nalow = []", "unknown key apps.alow"),
-        ('[apps]\nallow = ["abc"]', "apps.allow[0] is 'abc', must be a SHA-256"),
-        (f'[apps]\nallow = ["{DIGEST.upper()}"]', "apps.allow[0]"),
-        ('[hours]\nwork = ["weekends"]', "hours.work: 'weekends' is not a time window"),
-        ('[hours]\ntime_zone = "Mars"', "unknown time zone 'Mars'"),
-        ("[limits]\nupload_mbit_per_s = 0", "limits.upload_mbit_per_s is 0.0, must be at least 0.01"),
-        ("[limits]\nmib_per_day = -1", "limits.mib_per_day is -1.0"),
-        ("[secagg]\nmin_sites = 1", "min_sites is 1, must be at least"),
-        ("[budget]\n", "unknown key budget"),
-        ("apps = 3", "apps is 3, must be a table"),
+        ("[apps]\nalow = []", "unknown_key", "apps.alow", []),
+        ('[apps]\nallow = ["abc"]', "invalid_value", "apps.allow[0]", ["abc"]),
+        (f'[apps]\nallow = ["{DIGEST.upper()}"]', "invalid_value", "apps.allow[0]", []),
+        ('[hours]\nwork = ["weekends"]', "invalid_value", "hours.work", ["weekends"]),
+        ('[hours]\ntime_zone = "Mars"', "unknown_name", None, ["Mars"]),
+        ("[limits]\nupload_mbit_per_s = 0", "out_of_range", "limits.upload_mbit_per_s", [0.0, 0.01]),
+        ("[limits]\nmib_per_day = -1", "out_of_range", "limits.mib_per_day", [-1.0]),
+        ("[secagg]\nmin_sites = 1", "out_of_range", "min_sites", [1]),
+        ("[budget]\n", "unknown_key", "budget", []),
+        ("apps = 3", "wrong_type", "apps", [3]),
     ],
 )
-def test_a_wrong_key_is_named(tmp_path, text, complaint):
-    with pytest.raises(ConfigError) as caught:
+def test_a_wrong_key_is_named(tmp_path, text, code, key, values):
+    with raises_error(ConfigError, code, key=key, values=values):
         policy(tmp_path, text)
-    assert complaint in caught.value.message
 
 
 def test_budgets_count_down_and_reset_at_midnight_in_the_owners_time_zone(tmp_path):
@@ -141,16 +141,16 @@ def owner(tmp_path):
 def test_only_a_correctly_signed_policy_is_accepted(owner):
     home, key = owner
     home.policy.write_text("[limits]\nmib_per_day = 5\n")
-    with pytest.raises(RefusedError, match="requires a signed policy") as caught:
+    with raises_error(RefusedError, "signed_policy_missing") as caught:
         Policy.from_file(home.policy)
     assert "fl site policy sign" in caught.value.hint
     rules.sign(home.policy, key)
     assert Policy.from_file(home.policy).limits.mib_per_day == 5
     home.policy.write_text("[limits]\nmib_per_day = 5000\n")
-    with pytest.raises(RefusedError, match=r"not a signature of policy.toml by the pinned key"):
+    with raises_error(RefusedError, "policy_signature", values=["policy.toml"]):
         Policy.from_file(home.policy)
     rules.sign(home.policy, Ed25519PrivateKey.generate())
-    with pytest.raises(RefusedError, match="not a signature"):
+    with raises_error(RefusedError, "policy_signature"):
         Policy.from_file(home.policy)
 
 
@@ -159,13 +159,13 @@ def test_a_policy_that_was_removed_does_not_open_the_site(owner):
     home.policy.write_text("")
     rules.sign(home.policy, key)
     home.policy.unlink()
-    with pytest.raises(RefusedError, match=r"no such file: .*policy.toml"):
+    with raises_error(RefusedError, "signed_policy_missing", values=["policy.toml"]):
         Policy.from_file(home.policy)
 
 
 def test_a_policy_that_cannot_be_used_is_not_signed(tmp_path):
     (tmp_path / "policy.toml").write_text("[limit]")
-    with pytest.raises(ConfigError, match="unknown key limit"):
+    with raises_error(ConfigError, "unknown_key", key="limit"):
         rules.sign(tmp_path / "policy.toml", Ed25519PrivateKey.generate())
     assert not (tmp_path / "policy.toml.sig").exists()
 
@@ -186,10 +186,10 @@ def test_an_empty_or_truncated_policy_forbids_work_and_one_with_only_comments_al
             policy(tmp_path, damaged)
         assert caught.value.public == rules.UNUSABLE
     (tmp_path / "policy.toml").write_bytes(bytes(400))  # what some file systems leave after a power cut
-    with pytest.raises(ConfigError, match="contains only zero bytes"):
+    with raises_error(ConfigError, "zero_bytes"):
         Policy.from_file(tmp_path / "policy.toml")
     (tmp_path / "policy.toml").write_text("")
-    with pytest.raises(ConfigError, match="is empty, so the site's restrictions are unknown"):
+    with raises_error(ConfigError, "policy_empty"):
         SitePolicy.from_file(tmp_path / "policy.toml")
 
 
@@ -280,5 +280,5 @@ def test_the_cached_policy_follows_every_edit_and_the_pinned_key(tmp_path):
     assert rules.current(path) is rules.current(path)
     (tmp_path / "keys").mkdir()
     (tmp_path / rules.PINNED).write_text(Ed25519PrivateKey.generate().public_key().public_bytes_raw().hex())
-    with pytest.raises(RefusedError, match="requires a signed policy"):
+    with raises_error(RefusedError, "signed_policy_missing"):
         rules.current(path)

@@ -12,6 +12,7 @@ from fl.errors import ConfigError, UnreachableError
 from server.home import Home
 from server.settings.server import ServerConfig
 from tests.support import members
+from tests.support.errors import raises_error
 
 
 @pytest.fixture
@@ -62,7 +63,7 @@ def test_an_invalid_configuration_is_refused_with_the_key(home, text, words):
 
 
 def test_an_uninitialised_directory_is_reported(tmp_path):
-    with pytest.raises(ConfigError, match="is not a centre's state directory") as caught:
+    with raises_error(ConfigError, "no_state_directory") as caught:
         Home(tmp_path).config()
     assert "fl server init" in caught.value.hint
 

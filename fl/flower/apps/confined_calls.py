@@ -82,7 +82,8 @@ class GridService:
         except Exception as err:
             self._errors.append((number := next(self._numbers), err))
             if isinstance(err, FLError):
-                return None, (number, type(err), (err.message,), {"message": err.message, "hint": err.hint})
+                attributes = {"message": err.message, "hint": err.hint, "code": err.code, "key": err.key}
+                return None, (number, type(err), (err.message,), attributes)
             # Only the text, because a library's exception may refer to a request with Flower's token.
             kind = type(err) if type(err) in (ValueError, TypeError, KeyError) else RuntimeError
             return None, (number, kind, (str(err),), {})

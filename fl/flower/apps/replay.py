@@ -463,7 +463,8 @@ def _renamed(replies: Iterable[Message], own_ids: dict[str, str]) -> Iterator[Me
 def _replay_sum(entry: Entry, payload: bytes) -> SecureSum:
     if entry.kind == "raised":
         error = entry.header["error"]
-        raise getattr(errors, error["class"], RunError)(error["error"], hint=error["hint"])
+        kind = getattr(errors, error["class"], RunError)
+        raise kind(error["error"], hint=error["hint"], code=error.get("code"), key=error.get("key"))
     fields = entry.header["sum"]
     fields |= {name: tuple(value) for name, value in fields.items() if isinstance(value, list)}
     return SecureSum(content=app_messages.content_from_bytes(payload) if payload else None, **fields)

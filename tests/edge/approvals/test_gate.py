@@ -14,6 +14,7 @@ from fl.protocol.approval import is_pending
 from fl.protocol.operations import CheckData, CountClasses, Evaluate, Initialise, Ping, RunQuery, Train
 from server.flower import fab
 from tests.support.approvals import POLICY, TRAIN, a_home, a_request, an_app_request, ask, task_bundle
+from tests.support.errors import raises_error
 from tests.support.rounds.hospitals import TASK
 
 PRIVATE = {"secagg": {}, "privacy": {"epsilon": 4.0}}
@@ -115,7 +116,7 @@ def test_an_approval_does_not_cover_another_dataset(home):
 )
 def test_a_request_that_is_less_protected_than_declared_is_refused(home, request_):
     approve(home, a_request(sent(Initialise()), tables=PRIVATE))
-    with pytest.raises(RefusedError, match="less protected than the centre declared") as caught:
+    with raises_error(RefusedError, "less_protected") as caught:
         ask(home, a_request(request_, tables=PRIVATE))
     assert not isinstance(caught.value, NotNowError)
 

@@ -43,6 +43,7 @@ async def refused(it):
         ("[limits]\ngpu_minutes_per_day = 0", "limits.gpu_minutes_per_day are spent"),
         ("[limits]\nmib_per_dya = 0", "this site's policy file cannot be used: fl site status tells its owner why"),
     ],
+    ids=["app", "work hours", "transfer hours", "traffic", "gpu", "invalid policy"],
 )
 def test_the_link_sends_an_error_reply_for_a_message_that_the_policy_refuses(tmp_path, policy, words):
     async def scenario():

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from fl.config import check_range, check_share_or_count, field_docs, load, read_toml, share_or_count, to_dict
 from fl.errors import ConfigError
 from fl.runfile import RunConfig
+from tests.support.errors import raises_error
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,7 +143,7 @@ def test_invalid_toml_is_refused_with_its_path(tmp_path: Path, content: bytes, m
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
 def test_non_finite_numbers_are_refused(value: float) -> None:
-    with pytest.raises(ConfigError, match="must be a finite number"):
+    with raises_error(ConfigError, "not_finite", key="x"):
         check_range("x", value, at_least=0)
 
 
@@ -164,8 +165,8 @@ def test_a_key_is_accepted_under_its_documented_and_its_old_name():
     new, old = (load(DataPolicy, {key: 3}, table="data") for key in ("queries_per_day", "questions_per_day"))
     assert new == old
     assert to_dict(new)["questions_per_day"] == 3  # as earlier releases read it
-    with pytest.raises(ConfigError, match=r"data\.queries_per_day is also set under its old name"):
+    with raises_error(ConfigError, "duplicate", key="data.queries_per_day"):
         load(DataPolicy, {"questions_per_day": 1, "queries_per_day": 2}, table="data")
-    with pytest.raises(ConfigError, match="unknown key") as caught:
+    with raises_error(ConfigError, "unknown_key", key="data.questions_a_day") as caught:
         load(DataPolicy, {"questions_a_day": 1}, table="data")
     assert caught.value.hint == "did you mean data.queries_per_day?"

@@ -19,6 +19,7 @@ from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import EVENTS, Journal, Reader, load_config, load_state, read
 from fl.workflows.training import Engine
+from tests.support.errors import raises_error
 from tests.support.rounds.simulator import SiteSimulator, federation, run_config
 
 
@@ -109,7 +110,7 @@ def test_a_line_that_was_removed_is_noticed(tmp_path: Path) -> None:
     directory = make(tmp_path / "run")
     lines = (directory / EVENTS).read_bytes().splitlines(keepends=True)
     (directory / EVENTS).write_bytes(b"".join(lines[:3] + lines[4:]))
-    with pytest.raises(JournalError, match="line 4 is damaged"):
+    with raises_error(JournalError, "journal_damaged", values=[4]):
         Journal(directory)
 
 
@@ -118,7 +119,7 @@ def test_a_journal_of_a_newer_format_is_refused_with_the_version_to_install(tmp_
     lines = (directory / EVENTS).read_text().splitlines(keepends=True)
     first = json.loads(lines[0]) | {"format": 9, "fedfleet": "7.0"}
     (directory / EVENTS).write_text(json.dumps(first) + "\n" + "".join(lines[1:]))
-    with pytest.raises(JournalError, match="format 9") as caught:
+    with raises_error(JournalError, "newer_format", values=[9]) as caught:
         read(directory)
     assert caught.value.hint == "install fedfleet 7.0 or newer"
 
@@ -154,15 +155,15 @@ def test_a_stale_lock_file_does_not_block_a_writer(tmp_path: Path) -> None:
 
 
 def test_a_directory_that_is_no_journal_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(JournalError, match="is not a journal"):
+    with raises_error(JournalError, "not_a_journal"):
         Journal(tmp_path)
-    with pytest.raises(JournalError, match="is not a journal"):
+    with raises_error(JournalError, "not_a_journal"):
         read(tmp_path)
 
 
 def test_a_new_run_does_not_write_over_something(tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("mine")
-    with pytest.raises(JournalError, match="is not empty"):
+    with raises_error(JournalError, "not_empty"):
         Journal.create(tmp_path, run_config().to_dict())
     assert [path.name for path in tmp_path.iterdir()] == ["notes.txt"]
 
@@ -172,7 +173,7 @@ def test_a_configuration_that_was_changed_after_the_start_is_refused(tmp_path: P
     path = directory / "config.json"
     assert load_config(directory)["run"]["seed"] == 5
     path.write_text(path.read_text().replace('"seed": 5', '"seed": 6'))
-    with pytest.raises(JournalError, match="was changed after the run began"):
+    with raises_error(JournalError, "config_changed"):
         load_config(directory)
 
 

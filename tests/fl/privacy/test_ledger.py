@@ -22,6 +22,7 @@ from fl.privacy.ledger import (
     note_unprotected,
 )
 from fl.system.hash_chain import encode_line
+from tests.support.errors import raises_error
 from tests.support.rounds.killed import in_child, kill_at
 
 RHO = rho_of(4.0, 1e-5)
@@ -77,13 +78,13 @@ def test_a_budget_that_other_runs_have_spent_ends_a_run_half_way(path):
 def test_a_run_gets_no_more_answers_than_its_terms_allow(path):
     for attempt in range(1, 5):
         Ledger(path).charge(payment(1, attempt=attempt))
-    with pytest.raises(RefusedError, match="has used all 4 answers"):
+    with raises_error(RefusedError, "answers_spent", values=[4]):
         Ledger(path).charge(payment(2))
 
 
 def test_a_run_keeps_its_terms(path):
     Ledger(path).charge(payment(1))
-    with pytest.raises(RefusedError, match=r"settings of run .* have changed"):
+    with raises_error(RefusedError, "privacy_changed"):
         Ledger(path).charge(payment(2, terms="bb"))
 
 
@@ -135,7 +136,7 @@ def test_a_damaged_ledger_refuses_charges_until_the_owner_resets_it(path, harm):
     for number in (1, 2, 3):
         Ledger(path).charge(payment(number))
     harm(path)
-    with pytest.raises(RefusedError, match="missing or damaged") as refused:
+    with raises_error(RefusedError, "ledger_damaged") as refused:
         Ledger(path).charge(payment(4))
     assert "fl site privacy new" in refused.value.hint
     Ledger(path).begin("2027", "restored from nothing")
@@ -150,9 +151,9 @@ def test_a_new_data_set_has_a_fresh_budget_and_old_charges_stay(path):
     book = Ledger(path).read()
     assert (book.data, book.rho, len(book.names)) == ("2027", 0, 2)
     assert '"rho"' in path.read_text()
-    with pytest.raises(ConfigError, match="already has a data set '2027'"):
+    with raises_error(ConfigError, "duplicate", values=[2027]):
         Ledger(path).begin("2027", "again")
-    with pytest.raises(ConfigError, match="a name and a reason"):
+    with raises_error(ConfigError, "reason_missing"):
         Ledger(path).begin("2028", " ")
 
 
@@ -258,7 +259,7 @@ def test_a_damaged_ledger_that_was_set_aside_is_not_taken_for_a_budget(tmp_path)
 
 @pytest.mark.parametrize("budget", ["../up", "a.b", "Heart", "x" * 64])
 def test_a_budgets_name_cannot_choose_another_file(tmp_path, budget):
-    with pytest.raises(ConfigError, match="the population"):
+    with raises_error(ConfigError, "invalid_name"):
         ledger_path(tmp_path, budget)
 
 
@@ -287,7 +288,7 @@ def test_a_damaged_ledger_does_not_block_work_without_noise_and_stays_damaged(pa
     Ledger(path).charge(payment())
     path.unlink()
     note_unprotected(path.parent, "", "plain", "train")
-    with pytest.raises(RefusedError, match="missing or damaged"):
+    with raises_error(RefusedError, "ledger_damaged"):
         Ledger(path).read()
 
 

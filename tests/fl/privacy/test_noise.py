@@ -21,6 +21,7 @@ from fl.privacy.noise import BLOCK, DiscreteGaussian, decode, encode, keystream_
 from fl.privacy.quantisation import Quantisation
 from fl.secagg.ciphers import cipher, fill
 from fl.secagg.profiles import AES_SUITE
+from tests.support.errors import raises_error
 
 COST = Cost.of(4.0, 1e-5, answers=63)
 
@@ -111,12 +112,12 @@ def test_values_beyond_the_quantisation_range_are_clipped():
 
 
 def test_too_many_sites_and_parameters_to_quantise_are_refused():
-    with pytest.raises(ConfigError, match=r"400 sites and 1000000 trained parameters"):
+    with raises_error(ConfigError, "quantisation_too_coarse", values=[400, 1000000]):
         grid_of(10**6, sites=400)
 
 
 def test_noise_too_small_to_add_up_is_refused():
-    with pytest.raises(ConfigError, match="quantisation steps"):
+    with raises_error(ConfigError, "noise_too_small"):
         grid_of(10, sites=1000, noisy_sites=600, z=0.1)
 
 

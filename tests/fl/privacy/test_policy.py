@@ -13,6 +13,7 @@ from fl.privacy.cost import Cost
 from fl.privacy.ledger import FILE, BudgetSpentError, Charge
 from fl.privacy.policy import PrivacyPolicy
 from fl.secagg.policy import SitePolicy
+from tests.support.errors import raises_error
 
 
 @pytest.fixture
@@ -42,7 +43,7 @@ def test_a_run_above_epsilon_per_run_is_refused(policy):
     found.check(Cost.of(4.0, 1e-5, 63), "distributed")
     with pytest.raises(RefusedError, match=r"epsilon_per_run = 4.0; the run needs 5.00 at delta = 1e-05"):
         found.check(Cost.of(5.0, 1e-5, 63), "distributed")
-    with pytest.raises(RefusedError, match="epsilon_per_run"):  # the same ε at a much weaker δ
+    with raises_error(RefusedError, "policy", key="privacy.epsilon_per_run"):  # the same ε at a much weaker δ
         found.check(Cost.of(4.0, 1e-3, 63), "distributed")
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from fl.errors import ConfigError
 from fl.runfile import PrivacySection, RunConfig, SecAggSection
+from tests.support.errors import raises_error
 
 DIGITS = {"task": {"name": "digits"}, "secagg": {}}
 
@@ -14,7 +15,7 @@ def test_only_epsilon_is_required():
     section = RunConfig.from_dict({**DIGITS, "privacy": {"epsilon": 4}}).privacy
     assert (section.epsilon, section.delta, section.protects, section.mode) == (4.0, 1e-5, "record", "distributed")
     assert section.metric_limits == {"loss": 5.0, "accuracy": 1.0}
-    with pytest.raises(ConfigError, match=r"privacy.epsilon is missing"):
+    with raises_error(ConfigError, "missing_key", key="privacy.epsilon"):
         RunConfig.from_dict({**DIGITS, "privacy": {}})
 
 

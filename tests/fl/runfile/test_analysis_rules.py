@@ -9,6 +9,7 @@ from fl.aggregation.private import describe_guarantee, guaranteed_noisy_sites, t
 from fl.errors import ConfigError
 from fl.runfile import RunConfig
 from server.journals import validate_config
+from tests.support.errors import raises_error
 
 TASKS = {
     "glm": {"name": "glm", "target": "y", "classes": [0, 1], "columns": ["x"]},
@@ -98,10 +99,10 @@ def test_a_stored_run_file_loads_again_unless_an_ignored_key_was_changed(task):
 
 def test_a_task_that_trains_has_no_analysis_table():
     assert "analysis" not in RunConfig.from_dict({"task": {"name": "digits"}}).to_dict()
-    with pytest.raises(ConfigError, match="the task digits is trained in rounds"):
+    with raises_error(ConfigError, "conflict", key="analysis", values=["digits"]):
         RunConfig.from_dict({"task": {"name": "digits"}, "analysis": {}})
 
 
 def test_the_centre_checks_the_options_of_an_analysis_at_submission(tmp_path):
-    with pytest.raises(ConfigError, match=r"task\.trees"):
+    with raises_error(ConfigError, "out_of_range", key="task.trees"):
         validate_config(RunConfig.from_dict({"task": TASKS["gbdt"] | {"trees": 0}}), tmp_path)

@@ -27,6 +27,7 @@ from fl.secagg.roster import Entry, roster_hash, sign_roster
 from fl.secagg.session import session_model_id
 from fl.secagg.shamir import SHARE_BYTES
 from fl.secagg.vectors import vector_digest
+from tests.support.errors import raises_error
 from tests.support.secagg.federation import (
     AUTHORITY,
     NOW_S,
@@ -65,7 +66,7 @@ def test_a_replaced_own_key_is_detected() -> None:
     # Even with the site's own identity key, which the server does not have.
     signed = forged.signed(identity(victim), config_hash(federation.server._config_bytes)).encode()
     payload = Keys(advertisements=(signed, *request.advertisements[1:])).encode()
-    with pytest.raises(errors.KeySubstitutionError, match="own keys were replaced"):
+    with raises_error(errors.KeySubstitutionError, "own_keys_replaced"):
         federation.site_handles(victim, payload)
 
 
@@ -81,7 +82,7 @@ def test_a_replaced_key_of_another_site_is_detected() -> None:
 def test_omitted_own_keys_are_detected() -> None:
     federation = at("share")
     request = Keys.decode(federation.server.request_for(federation.names[0]))
-    with pytest.raises(errors.KeySubstitutionError, match="own keys are missing"):
+    with raises_error(errors.KeySubstitutionError, "own_keys_missing"):
         federation.site_handles(federation.names[0], Keys(advertisements=request.advertisements[1:]).encode())
 
 
@@ -93,7 +94,7 @@ def test_a_site_outside_the_roster_cannot_be_invented() -> None:
     signed = invented.signed(identity("zz-sybil"), config_hash(federation.server._config_bytes)).encode()
     request = Keys.decode(federation.server.request_for(federation.names[0]))
     payload = Keys(advertisements=(*request.advertisements[:-1], signed)).encode()
-    with pytest.raises(errors.RosterSiteError, match="zz-sybil is not in the roster"):
+    with raises_error(errors.RosterSiteError, "site_unknown", values=["zz-sybil"]):
         federation.site_handles(federation.names[0], payload)
 
 
@@ -109,7 +110,7 @@ def test_more_sites_than_were_announced_are_refused() -> None:
     federation = at("share")
     request = Keys.decode(federation.server.request_for(federation.names[0]))
     payload = Keys(advertisements=(*request.advertisements, request.advertisements[0])).encode()
-    with pytest.raises(errors.CohortError, match="6 sites advertised keys, but only 5 were announced"):
+    with raises_error(errors.CohortError, "too_many_advertised", values=[6, 5]):
         federation.site_handles(federation.names[0], payload)
 
 
@@ -125,7 +126,7 @@ def test_a_key_of_small_order_is_refused() -> None:
     context = config_hash(federation.server._config_bytes)
     federation.server.receive(liar, bad.signed(identity(liar), context).encode())
     federation.server.close_stage()
-    with pytest.raises(errors.KeySubstitutionError, match="small order"):
+    with raises_error(errors.KeySubstitutionError, "small_order"):
         federation.site_handles(federation.names[0], federation.server.request_for(federation.names[0]))
 
 
@@ -204,17 +205,17 @@ def test_a_roster_that_was_rolled_back_is_refused() -> None:
     newer = sign_roster(make_roster(federation.names, version=5), AUTHORITY)
     federation.site_handles(name, proposal_with_roster(federation, newer))
     site = federation.new_site(name)
-    with pytest.raises(errors.RosterRollbackError, match="has version 1, but version 5 was seen"):
+    with raises_error(errors.RosterRollbackError, "roster_rollback", values=[1, 5]):
         site.handle(federation.server.request_for(name))
     twin = sign_roster(make_roster(federation.names, version=5, expires_s=NOW_S + 86_400), AUTHORITY)
-    with pytest.raises(errors.RosterRollbackError, match="a different roster with version 5"):
+    with raises_error(errors.RosterRollbackError, "roster_forked", values=[5]):
         federation.new_site(name).handle(proposal_with_roster(federation, twin))
 
 
 def test_a_configuration_about_another_roster_than_the_one_sent_is_refused() -> None:
     federation = Federation(3)
     payload = Proposal(config=federation.config(roster="ab" * 32).encode(), roster=federation.roster).encode()
-    with pytest.raises(errors.RosterError, match="names a different roster"):
+    with raises_error(errors.RosterError, "roster_differs"):
         federation.site_handles(federation.names[0], payload)
 
 
@@ -222,7 +223,7 @@ def test_a_server_whose_roster_lacks_an_invited_site_fails_before_any_request() 
     federation = Federation(4)
     federation.names.append("site-9999")
     federation.settings["n_max"] = 5
-    with pytest.raises(errors.RosterSiteError, match="site-9999 is not in the roster") as caught:
+    with raises_error(errors.RosterSiteError, "site_unknown", values=["site-9999"]) as caught:
         federation.new_server()
     assert caught.value.hint == "fl roster add site-9999 KEY, then fl roster sign"
 
@@ -231,7 +232,7 @@ def test_a_message_of_one_site_cannot_come_from_another() -> None:
     federation = Federation(4)
     one, other = federation.names[:2]
     reply = federation.site_handles(one, federation.server.request_for(one))
-    with pytest.raises(errors.MessageError, match="site-0000 came from the site site-0001"):
+    with raises_error(errors.MessageError, "wrong_sender", values=["site-0000", "site-0001"]):
         federation.server.receive(other, reply.payload)
 
 
@@ -267,7 +268,7 @@ def test_a_cohort_that_turns_out_smaller_than_min_sites_is_refused() -> None:
     federation.policy = dataclasses.replace(federation.policy, min_sites=5)
     federation.open()
     federation.play("advertise", {federation.names[4]})
-    with pytest.raises(errors.PolicyError, match=r"secagg\.min_sites = 5, the server proposes 4"):
+    with raises_error(errors.PolicyError, key="secagg.min_sites", values=[5, 4]):
         federation.play("share")
 
 
@@ -286,14 +287,14 @@ def test_thresholds_come_from_the_actual_number_of_sites_and_not_from_the_server
 def test_a_threshold_in_the_configuration_is_an_unknown_key() -> None:
     federation = Federation(3)
     config = federation.config().encode().replace(b'"weight_cap"', b'"threshold":2,"weight_cap"')
-    with pytest.raises(errors.PolicyError, match=r"unknown key secagg\.threshold"):
+    with raises_error(errors.PolicyError, "unknown_key", key="secagg.threshold"):
         federation.site_handles(federation.names[0], Proposal(config=config, roster=federation.roster).encode())
 
 
 def test_a_non_canonical_configuration_is_refused() -> None:
     federation = Federation(3)
     config = federation.config().encode().replace(b'"attempt":1', b'"attempt": 1')
-    with pytest.raises(errors.MessageError, match="canonical"):
+    with raises_error(errors.MessageError, "not_canonical"):
         federation.site_handles(federation.names[0], Proposal(config=config, roster=federation.roster).encode())
 
 
@@ -306,7 +307,7 @@ def test_min_difference_refuses_survivors_too_similar_to_the_last_ones() -> None
     for stage in ("advertise", "share"):
         federation.play(stage)
     federation.play("mask", {federation.names[5]})
-    with pytest.raises(errors.PolicyError, match=r"secagg.min_difference = 2, the server proposes 1"):
+    with raises_error(errors.PolicyError, key="secagg.min_difference", values=[2, 1]):
         federation.play("agree")
 
 
@@ -324,9 +325,9 @@ def test_a_split_view_of_the_survivors_unmasks_nothing() -> None:
             reply = federation.site_handles(victim, dataclasses.replace(request, survivors=shown).encode())
             federation.replies.setdefault("agree", {})[victim] = reply.payload
     agreements = tuple(federation.replies["agree"][name] for name in names[:5])
-    with pytest.raises(errors.ConsistencyError, match="site-0003 did not agree"):
+    with raises_error(errors.ConsistencyError, "disagreement", values=["site-0003"]):
         federation.sites[names[0]].handle(Agreements(agreements=agreements).encode())
-    with pytest.raises(errors.ConsistencyError, match="3 sites agreed to these survivors, but 4 are needed"):
+    with raises_error(errors.ConsistencyError, "too_few_agreed", values=[3, 4]):
         federation.sites[names[1]].handle(Agreements(agreements=agreements[:3]).encode())
 
 
@@ -334,7 +335,7 @@ def test_sharers_that_change_afterwards_are_refused() -> None:
     federation = at("agree")
     name = federation.names[0]
     payload = change(Survivors, federation.server.request_for(name), sharers=bytes(32))
-    with pytest.raises(errors.ConsistencyError, match="different sharers"):
+    with raises_error(errors.ConsistencyError, "sharers_differ"):
         federation.site_handles(name, payload)
 
 
@@ -346,14 +347,14 @@ def test_a_survivor_that_never_shared_is_refused() -> None:
     federation.play("mask")
     request = Survivors.decode(federation.server.request_for(federation.names[0]))
     payload = dataclasses.replace(request, survivors=(*request.survivors, silent.encode())).encode()
-    with pytest.raises(errors.CohortError, match="site-0009 is among the survivors but was not in the previous stage"):
+    with raises_error(errors.CohortError, "foreign_site", values=["site-0009", "survivors"]):
         federation.site_handles(federation.names[0], payload)
 
 
 def test_a_site_signs_only_sums_that_hold_its_own_update() -> None:
     federation = at("agree")
     request = Survivors.decode(federation.server.request_for(federation.names[0]))
-    with pytest.raises(errors.ConsistencyError, match="own update is not in the sum"):
+    with raises_error(errors.ConsistencyError, "own_update_missing"):
         federation.site_handles(
             federation.names[0], dataclasses.replace(request, survivors=request.survivors[1:]).encode()
         )
@@ -363,7 +364,7 @@ def test_agreements_twice_or_from_others_do_not_count() -> None:
     federation = at("unmask")
     request = Agreements.decode(federation.server.request_for(federation.names[0]))
     twice = Agreements(agreements=(*request.agreements[:4], request.agreements[0]))
-    with pytest.raises(errors.DuplicateError, match="agreed twice"):
+    with raises_error(errors.DuplicateError, "agreed_twice"):
         federation.site_handles(federation.names[0], twice.encode())
     federation = Federation(10)
     for stage in ("advertise", "share"):
@@ -372,7 +373,7 @@ def test_agreements_twice_or_from_others_do_not_count() -> None:
     federation.play("agree")
     request = Agreements.decode(federation.server.request_for(federation.names[0]))
     stranger = change_site(request.agreements[0], federation.names[9])
-    with pytest.raises(errors.ConsistencyError, match="site-0009 agreed but is not a survivor"):
+    with raises_error(errors.ConsistencyError, "not_a_survivor", values=["site-0009"]):
         federation.site_handles(federation.names[0], Agreements(agreements=(stranger, *request.agreements)).encode())
 
 
@@ -387,7 +388,7 @@ def test_a_different_model_sent_to_one_site_is_detected() -> None:
     victim = federation.names[0]
     request = federation.server.request_for(victim)
     model = dataclasses.replace(federation.local_model(victim), digest=vector_digest(np.ones(40, np.float32)))
-    with pytest.raises(errors.ModelMismatchError, match="digest differs from the one that the server announced"):
+    with raises_error(errors.ModelMismatchError, "digest_differs"):
         federation.sites[victim].handle(request, model=model)
 
 
@@ -406,7 +407,7 @@ def test_another_model_announced_to_one_site_unmasks_nothing() -> None:
         sharers=MaskedInput.decode(masked.payload).sharers,
         model=vector_digest(federation.model),
     )
-    with pytest.raises(errors.ModelMismatchError, match="a different model than this site trained from"):
+    with raises_error(errors.ModelMismatchError, "model_differs"):
         federation.sites[victim].handle(request.encode())
 
 
@@ -418,7 +419,7 @@ def test_a_model_of_another_layout_is_refused_before_training() -> None:
         raise AssertionError("trained")
 
     model = dataclasses.replace(federation.local_model(victim), schema=bytes(32), train=never)
-    with pytest.raises(errors.ModelMismatchError, match="layout differs"):
+    with raises_error(errors.ModelMismatchError, "layout_differs"):
         federation.sites[victim].handle(federation.server.request_for(victim), model=model)
 
 
@@ -432,7 +433,7 @@ def test_both_shares_of_one_site_cannot_be_asked_for() -> None:
     request = federation.server.request_for(name)
     reveal = Reveal.decode(federation.site_handles(name, request).payload)
     assert len(reveal.shares) == SHARE_BYTES * len(federation.names)
-    with pytest.raises(errors.StageError, match="the session is over"):
+    with raises_error(errors.StageError, "session_over"):
         federation.site_handles(name, request)
 
 
@@ -484,9 +485,9 @@ def test_stages_cannot_be_skipped_or_reordered(stage: str) -> None:
     for other in ("advertise", "share", "mask", "agree"):
         if other != stage and other in federation.requests:
             federation = at(stage, 4)
-            with pytest.raises(errors.StageError, match=r"expected a .* message, got"):
+            with raises_error(errors.StageError, "out_of_order"):
                 federation.site_handles(name, federation.requests[other][name])
-            with pytest.raises(errors.StageError, match="over"):
+            with raises_error(errors.StageError, "session_over"):
                 federation.site_handles(name, federation.server.request_for(name))
 
 
@@ -547,7 +548,7 @@ def test_shares_that_do_not_reconstruct_the_secret_name_their_dealer() -> None:
     federation.server.close_stage()
     for stage in ("mask", "agree"):
         federation.play(stage)
-    with pytest.raises(errors.UnmaskError, match="does not have the check values"):
+    with raises_error(errors.UnmaskError, "check_values"):
         federation.play("unmask")
 
 
@@ -587,7 +588,7 @@ def test_a_late_vector_is_not_read() -> None:
         raise AssertionError("read")
         yield b""
 
-    with pytest.raises(errors.VectorError, match="arrived after the survivors were fixed"):
+    with raises_error(errors.VectorError, "vector_late"):
         federation.server.receive(late, reply.payload, unread())
     federation.play("agree")
     federation.play("unmask")
@@ -599,7 +600,7 @@ def test_a_vector_other_than_the_signed_one_is_not_added() -> None:
     liar = federation.names[0]
     reply = federation.site_handles(liar, federation.server.request_for(liar))
     assert reply.vector is not None
-    with pytest.raises(errors.VectorError, match="is not the one that it signed"):
+    with raises_error(errors.VectorError, "vector_differs"):
         federation.server.receive(liar, reply.payload, reply.vector + np.uint32(1))
     federation.play("mask", {liar})
     federation.play("agree")

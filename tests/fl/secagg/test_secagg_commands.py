@@ -19,6 +19,7 @@ from fl.secagg.ledger import Ledger
 from fl.secagg.receipt import verify_receipt
 from fl.secagg.roster import read_roster
 from fl.secagg.storage import load_ledger, load_roster, save_ledger
+from tests.support.errors import raises_error
 from tests.support.secagg.federation import AUTHORITY, Federation, identity, make_roster
 
 
@@ -46,7 +47,7 @@ def test_a_roster_is_created_filled_and_signed(home: Path) -> None:
     assert stat.S_IMODE((home / "roster-authority.key").stat().st_mode) == 0o600
     for name in ("berlin", "paris", "rome"):
         run(roster_command.app, "add", name, site_key(home, name))
-    with pytest.raises(errors.RosterSignatureError, match="not signed"):
+    with raises_error(errors.RosterSignatureError, "roster_unsigned"):
         load_roster(home / "fleet.roster", bytes.fromhex(authority))
     run(roster_command.app, "sign")
     roster, _ = load_roster(home / "fleet.roster", bytes.fromhex(authority))
@@ -64,10 +65,10 @@ def test_a_key_is_never_overwritten_and_must_not_be_accessible_to_others(home: P
     run(roster_command.app, "init")
     with pytest.raises(FLError, match="exists"):
         run(roster_command.app, "init")
-    with pytest.raises(FLError, match="a key is never overwritten"):
+    with raises_error(FLError, "key_exists"):
         run(roster_command.app, "init", "--roster", "other.roster")
     (home / "roster-authority.key").chmod(0o644)
-    with pytest.raises(FLError, match="is accessible to other users"):
+    with raises_error(FLError, "key_exposed"):
         run(roster_command.app, "sign")
 
 
@@ -79,7 +80,7 @@ def test_the_roster_signing_key_may_be_encrypted(home: Path) -> None:
     run(roster_command.app, "sign", "--password-file", "password")
     with pytest.raises(FLError, match="encrypted and needs its password"):
         run(roster_command.app, "sign")
-    with pytest.raises(FLError, match="not a private key that this password decrypts"):
+    with raises_error(FLError, "wrong_password"):
         run(roster_command.app, "sign", "--password-file", "wrong")
 
 
@@ -114,7 +115,7 @@ def test_two_sites_cannot_share_a_key(home: Path) -> None:
 def test_a_different_key_cannot_sign_the_roster(home: Path) -> None:
     run(roster_command.app, "init")
     run(roster_command.app, "init", "--roster", "b.roster", "--key", "b.key")
-    with pytest.raises(errors.RosterSignatureError, match="the roster names the signing key"):
+    with raises_error(errors.RosterSignatureError, "wrong_signing_key"):
         run(roster_command.app, "sign", "--key", "b.key")
 
 
@@ -185,7 +186,7 @@ def test_a_server_cannot_leave_out_a_survivor_in_its_receipt(played: Federation)
         check(played, sign_document(json.dumps(document).encode(), SERVER, "receipt"))
     document["survivors"] = list(played.server.result().survivors)
     document["agreements"] = document["agreements"][:2]
-    with pytest.raises(errors.ConsistencyError, match="2 sites agreed, but 4 are needed"):
+    with raises_error(errors.ConsistencyError, "too_few_agreed", values=[2, 4]):
         check(played, sign_document(json.dumps(document).encode(), SERVER, "receipt"))
 
 
@@ -193,7 +194,7 @@ def test_a_receipt_needs_the_roster_of_its_round(played: Federation) -> None:
     from fl.secagg.roster import sign_roster
 
     other = sign_roster(make_roster(played.names, version=2), AUTHORITY)
-    with pytest.raises(errors.ConsistencyError, match="a different roster"):
+    with raises_error(errors.ConsistencyError, "roster_differs"):
         check(played, played.server.result().receipt, roster=other)
 
 

@@ -20,6 +20,7 @@ from fl.secagg.policy import TABLES, SitePolicy
 from fl.secagg.profiles import PROFILES
 from fl.secagg.quantise import BLOCK, check_trailer, decode_mean, quantise
 from fl.secagg.sidevector import WEIGHT_UNIT, decode_side, encode_side, side_length, site_weight
+from tests.support.errors import raises_error
 from tests.support.secagg.federation import Federation
 
 STANDARD, PACKED = PROFILES["standard"], PROFILES["packed16"]
@@ -78,13 +79,13 @@ def test_a_thousand_sites_of_which_a_third_may_be_corrupt_have_184_neighbours_ea
 
 @pytest.mark.parametrize("count", [1, 2])
 def test_fewer_than_three_sites_are_refused(count: int) -> None:
-    with pytest.raises(ConfigError, match="n_max"):
+    with raises_error(ConfigError, "out_of_range", key="n_max"):
         Federation(count)
 
 
 def test_too_few_advertisements_end_the_session() -> None:
     federation = Federation(5, settings={"n_min": 5})
-    with pytest.raises(errors.TooFewSurvivorsError, match="4 sites advertised keys, but 5 are needed"):
+    with raises_error(errors.TooFewSurvivorsError, "too_few_advertised", values=[4, 5]):
         federation.play("advertise", {federation.names[1]})
 
 
@@ -187,7 +188,7 @@ def test_a_site_without_examples_is_refused() -> None:
     federation.play_until("mask")
     name = federation.names[0]
     federation.num_examples[name] = 0
-    with pytest.raises(errors.UpdateError, match="0 examples"):
+    with raises_error(errors.UpdateError, "no_examples", values=[0]):
         federation.site_handles(name, federation.server.request_for(name))
 
 
@@ -256,11 +257,11 @@ def test_a_sum_that_lacks_its_check_values_is_refused() -> None:
     for place in (-1, -2):
         wrong = vector.copy()
         wrong[place] += 1
-        with pytest.raises(errors.UnmaskError, match="check values"):
+        with raises_error(errors.UnmaskError, "check_values"):
             check_trailer(wrong, 1, STANDARD, 3)
     wrong = vector.copy()
     wrong[-3] = 0
-    with pytest.raises(errors.UnmaskError, match="weight 0"):
+    with raises_error(errors.UnmaskError, "impossible_weight", values=[0]):
         check_trailer(wrong, 1, STANDARD, 3)
 
 
@@ -306,7 +307,7 @@ def test_an_invalid_policy_file_is_reported_with_the_cause(tmp_path: Path) -> No
     path.write_text("[secagg]\nmin_sites = 5\nprofiles = ['standard']\n")
     assert SitePolicy.from_file(path) == SitePolicy(min_sites=5, profiles=("standard",))
     path.write_text("[secagg]\nmin_site = 5\n")
-    with pytest.raises(ConfigError, match=r"unknown key secagg\.min_site") as caught:
+    with raises_error(ConfigError, "unknown_key", key="secagg.min_site") as caught:
         SitePolicy.from_file(path)
     assert caught.value.hint == "did you mean secagg.min_sites?"
     path.write_text("[secagg]\nmin_sites = 2\n")
@@ -335,7 +336,7 @@ def test_a_ledger_is_read_as_it_was_written_and_a_damaged_one_is_refused() -> No
     assert Ledger.decode(ledger.encode()) == ledger
     assert ledger.runs["run-1"].revealed
     for data in (b"", b"{}", b"[]", ledger.encode()[:-20], ledger.encode().replace(b"v1", b"v9")):
-        with pytest.raises(errors.SecAggError, match="ledger is damaged"):
+        with raises_error(errors.SecAggError, "ledger_damaged"):
             Ledger.decode(data)
 
 

@@ -13,6 +13,7 @@ from fl.privacy.terms import Terms
 from fl.secagg import noised
 from fl.secagg.errors import PolicyError, TooFewSurvivorsError
 from fl.secagg.local import LocalModel, LocalUpdate
+from tests.support.errors import raises_error
 from tests.support.secagg.federation import Federation
 
 TERMS = Terms(epsilon=4.0, delta=1e-5, answers=63, mode="distributed", clip=0.5, limits={}, max_dropouts=1)
@@ -64,7 +65,7 @@ def test_more_dropouts_than_the_noise_allows_for_end_the_round() -> None:
 def test_a_site_only_answers_under_the_terms_announced_to_all() -> None:
     federation = private(50, terms=dataclasses.replace(TERMS, epsilon=50.0))
     federation.play_until("mask")
-    with pytest.raises(PolicyError, match="privacy terms differ"):
+    with raises_error(PolicyError, "terms_differ"):
         federation.play("mask")
 
 

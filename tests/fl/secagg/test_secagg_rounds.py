@@ -14,6 +14,7 @@ from fl.secagg.messages import STAGES
 from fl.secagg.parameters import thresholds
 from fl.secagg.replay import replay
 from fl.secagg.sidevector import WEIGHT_UNIT
+from tests.support.errors import raises_error
 from tests.support.secagg.federation import NOW_S, Federation, random_source, site_names
 
 KEY = bytes(range(32))
@@ -220,7 +221,7 @@ def test_an_old_sealed_state_cannot_answer_a_stage_again() -> None:
     federation.play("agree")
     site = federation.new_site(name)
     site.open(KEY, old)
-    with pytest.raises(errors.AttemptError, match="was already answered or aborted"):
+    with raises_error(errors.AttemptError, "stage_used"):
         site.handle(federation.requests["agree"][name])
 
 
@@ -252,7 +253,7 @@ def test_after_a_round_was_unmasked_no_attempt_at_it_is_answered() -> None:
     federation.run()
     federation.attempt = 2
     federation.open()
-    with pytest.raises(errors.AttemptError, match="was already unmasked"):
+    with raises_error(errors.AttemptError, "already_unmasked"):
         federation.play("advertise")
 
 

@@ -10,6 +10,7 @@ from fl.secagg import _flags, _wide
 from fl.secagg.errors import PolicyError, UpdateError
 from fl.secagg.policy import SitePolicy
 from fl.secagg.profiles import WIDE_CLIP
+from tests.support.errors import raises_error
 from tests.support.secagg.federation import Federation
 
 SETTINGS = {"sizes": (3, 16, 5, 16), "clips": (1.0, WIDE_CLIP, 1.0, WIDE_CLIP), "wide": (1, 3)}
@@ -84,7 +85,7 @@ def test_the_upload_of_a_resnet_grows_by_less_than_two_percent(parameters, stati
 
 def test_the_wide_encoding_cannot_bypass_max_clip():
     federation = Federation(3)
-    with pytest.raises(PolicyError, match="max_clip"):
+    with raises_error(PolicyError, key="secagg.max_clip"):
         SitePolicy(max_clip=100.0).check_proposal(federation.config(**SETTINGS))
     for wide in ((0,), (3, 1), (1, 1), (-1,), (4,), ()):
         with pytest.raises(ConfigError, match="wide"):

@@ -29,6 +29,7 @@ from fl.worker.error_feedback import ErrorFeedback
 from fl.worker.state_store import DirectoryStore, apply_changes, run_key
 from fl.worker.state_versions import StateVersions, checkout
 from fl.worker.worker import Worker
+from tests.support.errors import raises_error
 from tests.support.rounds.killed import in_child, kill_at
 from tests.support.stateful_task import History, history_in
 
@@ -286,7 +287,7 @@ def test_a_site_refuses_state_with_differential_privacy(tmp_path, caplog, ref):
     assert "site state cannot be used with [privacy]" in (reply.failure.reason if ref else caplog.text)
     assert [path.name for path in tmp_path.glob("store/*/*")] == ([] if ref else ["private-answer"])
     assert (tmp_path / "privacy.jsonl").exists() == (ref is None)
-    with pytest.raises(ConfigError, match=r"run\.site_state carries information"):
+    with raises_error(ConfigError, "conflict", key="run.site_state"):
         RunConfig.from_dict({**tables, "run": {"site_state": True}})
 
 

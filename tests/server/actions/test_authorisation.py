@@ -11,6 +11,7 @@ from fl.journal.event_log import load_config
 from server.actions import Actions
 from server.store.audit import Actor
 from tests.support import members
+from tests.support.errors import raises_error
 
 LOCAL = Actor(who="local", via="cli")
 EVE, ADMIN = Actor(who="eve", via="api"), Actor(who="ada", via="api")
@@ -57,7 +58,7 @@ def test_a_grant_applies_without_a_restart_to_its_project_or_to_all(actions):
     task = {**TABULAR, "path": "/only/at/sites/table.csv"}
     for projects in ({}, {"xray": {"paths": ["/only"]}}, {"sepsis": {"paths": ["/only/at/site"]}}):
         grant(actions, projects)
-        with pytest.raises(ConfigError, match=r"task\.path: project sepsis may not use") as refused:
+        with raises_error(ConfigError, "not_permitted", key="task.path", values=["sepsis"]) as refused:
             submit(actions, task=task)
         assert "projects.sepsis.paths in server.toml" in refused.value.hint
     for project in ("sepsis", "*"):
@@ -69,9 +70,9 @@ def test_a_grant_of_a_parent_directory_does_not_expose_the_state_directory(actio
     foreign = trained(actions, {"name": "digits"}, project="xray")["models"][0]
     grant(actions, {"sepsis": {"paths": [str(tmp_path), "runs", "data/sepsis"]}})
     for path in (foreign, "store.db", "data/xray/a.csv", ".", tmp_path):
-        with pytest.raises(ConfigError, match="may not use"):
+        with raises_error(ConfigError, "not_permitted", key="task.centre"):
             submit(actions, task={**TABULAR, "centre": str(path)})
-    with pytest.raises(ConfigError, match="no such file"):
+    with raises_error(ConfigError, "no_such_file", key="run.initial_model"):
         submit(actions, run={"initial_model": foreign})
     assert submit(actions, task={**TABULAR, "centre": str(tmp_path / "a.csv"), "path": "data/sepsis/a.csv"})
     grant(actions, {"sepsis": {"paths": [foreign]}})
@@ -96,9 +97,9 @@ def test_an_evaluation_may_repeat_the_paths_of_its_models_run_and_no_others(acti
     task = {**TABULAR, "centre": "/srv/held_out.csv"}
     measure = trained(actions, task)
     assert submit(actions, task=task, measure=measure)
-    with pytest.raises(ConfigError, match=r"task\.centre: project sepsis may not use"):
+    with raises_error(ConfigError, "not_permitted", key="task.centre", values=["sepsis"]):
         submit(actions, task={**task, "centre": "/srv/other.csv"}, measure=measure)
-    with pytest.raises(ConfigError, match=r"task\.centre: project sepsis may not use"):
+    with raises_error(ConfigError, "not_permitted", key="task.centre", values=["sepsis"]):
         submit(actions, task=task, run={"initial_model": measure["models"][0]})
 
 
@@ -109,9 +110,9 @@ def test_a_custom_task_is_evaluated_with_its_own_options_and_code_only(actions, 
     name = submit(actions, task=task, measure=own)
     assert (actions.home.runs / name / "app/mine.py").is_file()
     for changed in ({**task, "table": "theirs.csv"}, {**task, "name": f"{tmp_path}/mine:Task"}):
-        with pytest.raises(ConfigError, match=r"\[task\] differs"):
+        with raises_error(ConfigError, "task_differs"):
             submit(actions, task=changed, measure=own)
-    with pytest.raises(ConfigError, match=r"measure\.models: no such file"):
+    with raises_error(ConfigError, "no_such_file", key="measure.models"):
         submit(actions, task=task, measure=foreign)
 
 
@@ -120,7 +121,7 @@ def test_a_strategy_module_is_imported_only_after_it_was_granted(actions, tmp_pa
     sys.path.append(str(tmp_path))
     name = "installed_strategy:Guided"
     for refused in (name, "runs.some-run.app.theirs:Strategy", "fl.strategies.__main__:X", "fl.strategies_x:X"):
-        with pytest.raises(ConfigError, match=r"strategy\.name: project sepsis may not use"):
+        with raises_error(ConfigError, "not_permitted", key="strategy.name", values=["sepsis"]):
             submit(actions, strategy={"name": refused})
     assert "installed_strategy" not in sys.modules
     try:
@@ -140,7 +141,7 @@ def test_flowers_strategies_need_no_grant(actions):
 
 def test_a_path_in_the_untyped_simulation_table_needs_a_grant(actions):
     assert submit(actions, simulation={"sites": {"number": 3, "split": "iid"}})
-    with pytest.raises(ConfigError, match=r"simulation\.sites\.source: project sepsis may not use"):
+    with raises_error(ConfigError, "not_permitted", key="simulation.sites.source", values=["sepsis"]):
         submit(actions, simulation={"sites": {"source": "/srv/xray"}})
 
 
@@ -152,7 +153,7 @@ def test_a_resume_is_checked_against_the_current_grants_unless_an_admin_is_invol
         actions.runs.pause(EVE, name)
     actions.runs.resume(EVE, names[0])
     grant(actions, {})
-    with pytest.raises(ConfigError, match=r"task\.centre: project sepsis may not use"):
+    with raises_error(ConfigError, "not_permitted", key="task.centre", values=["sepsis"]):
         actions.runs.resume(EVE, names[1])
     for actor, name in zip((ADMIN, EVE, EVE), names[1:], strict=True):
         actions.runs.resume(actor, name)
@@ -164,5 +165,5 @@ def test_a_warm_start_resumes_after_its_initial_checkpoint_was_deleted(actions):
     actions.runs.pause(EVE, name)
     actions.home.path.joinpath(model).unlink()
     actions.runs.resume(EVE, name)
-    with pytest.raises(ConfigError, match="no such file"):
+    with raises_error(ConfigError, "no_such_file", key="run.initial_model"):
         submit(actions, run={"initial_model": model})

@@ -12,6 +12,7 @@ from fl.runfile import RunConfig
 from fl.tasks import comparison
 from server.gates import plan, queries, verdicts
 from server.settings.gate import Gate
+from tests.support.errors import raises_error
 from tests.support.rounds.cohort import MARKED, TASKS, Cohort
 from tests.support.rounds.hospitals import answer
 
@@ -36,7 +37,7 @@ def check(cohort, gate, model, baseline=None):
     "gate", [{"sites": BOUND}, {"worst_site": BOUND}, {"against": BOUND}, {"votes": {"at_least": 1}}]
 )
 def test_a_model_that_was_fitted_on_all_rows_is_refused(gate):
-    with pytest.raises(ConfigError, match="model 1 has no test set, because its fit uses all rows") as raised:
+    with raises_error(ConfigError, "no_test_set", values=["model 1"]) as raised:
         plan.plan(Gate.from_dict(gate), planned(1, TASKS["binomial"]), None)
     assert "[holdout]" in raised.value.hint
 
@@ -58,7 +59,7 @@ def test_a_baseline_that_has_other_test_rows_is_refused(model, baseline, tables,
 
 
 def test_thresholds_at_the_centre_are_refused():
-    with pytest.raises(ConfigError, match="an analysis is not evaluated at the centre"):
+    with raises_error(ConfigError, "analysis_at_centre"):
         plan.plan(Gate.from_dict({"centre": BOUND}), planned(1, TASKS["gbdt"]), None)
 
 

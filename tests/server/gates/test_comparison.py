@@ -26,6 +26,7 @@ from server.gates import _preflight, plan, verdicts
 from server.gates.queries import TrainedModel
 from server.settings.gate import Gate
 from simulations.engine.secure import secure_federation
+from tests.support.errors import raises_error
 from tests.support.rounds.hospitals import answer, table, write_tables
 from tests.support.rounds.working import WorkingSites, serve
 
@@ -334,7 +335,7 @@ def test_data_that_arrives_between_the_two_evaluations_fails_the_gate(federation
             super().amend(agreed)
 
     found = answer(federation.run(config, Growing(config, federation.directories)))
-    with pytest.raises(RunError, match="different numbers of examples"):
+    with raises_error(RunError, "examples_differ"):
         verdicts.judge(AGAINST, model.row, {"evaluation": found})
 
 
@@ -389,7 +390,7 @@ def test_every_model_option_is_an_option_of_its_task_and_none_is_a_path(name):
 
 def test_a_query_cannot_set_other_keys_of_the_task_for_one_model():
     measure = {"question": "evaluation", "models": ["a"], "model_options": [{"path": "other.csv"}]}
-    with pytest.raises(ConfigError, match=r"measure\.model_options sets 'path'"):
+    with raises_error(ConfigError, "invalid_value", key="measure.model_options", values=["path"]):
         RunConfig.from_dict({"task": TASK, "measure": measure})
 
 
