@@ -10,7 +10,7 @@ INSTALLED := .venv/.installed
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo docs test test-all test-cluster flower lint format types benchmarks charts proto constraints clean
+.PHONY: help install demo docs test test-all test-cluster times mutants flower lint format types benchmarks charts proto constraints clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-12s %s\n", $$1, $$2}'
@@ -41,14 +41,20 @@ docs: .venv/.installed-docs  ## build the documentation site in build/site; fail
 	$(BIN)/mkdocs build --strict
 	@echo "==> built; to browse and search it: python3 -m http.server --bind 127.0.0.1 -d build/site"
 
-test: $(INSTALLED)  ## run the fast tests, in under 3 minutes
-	$(BIN)/pytest -q -n 2 --dist worksteal --ignore tests/e2e -m "not (variant or heavy or cluster or gpu)"
+test: $(INSTALLED)  ## run quick tests of every package, a secure federation, and all new tests
+	$(BIN)/pytest -q -n 2 --part quick $(OPTIONS)
 
 test-all:  ## run every test and check that this machine supports
 	@bash .ci/run
 
 test-cluster: $(INSTALLED)  ## run the tests on a real Kubernetes; needs root on Debian 12
 	@bash .ci/cluster
+
+times:  ## run every test, and record its wall and CPU time in tests/times.tsv
+	RECORD_TIMES=1 HYPOTHESIS_PROFILE=fedfleet bash .ci/run install suite cluster
+
+mutants: $(INSTALLED)  ## check that the tests catch random faults: make mutants SEED=2 COUNT=30
+	$(BIN)/python -m tests.support.mutation $(if $(SEED),--seed $(SEED)) $(if $(COUNT),--count $(COUNT))
 
 flower: $(INSTALLED)  ## test another version of Flower: make flower VERSION=1.42.0
 	$(BIN)/python -m tests.support.flower_versions $(VERSION)
@@ -58,7 +64,7 @@ lint: $(INSTALLED)  ## run ruff, the import contracts, mypy --strict and codespe
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
 	$(BIN)/mypy
-	$(BIN)/mypy tests/support/selection.py
+	$(BIN)/mypy tests/support/suite
 	$(BIN)/codespell fl server edge simulations docs benchmarks examples README.md ARCHITECTURE.md CONTRIBUTING.md CHANGELOG.md SECURITY.md
 
 format: $(INSTALLED)  ## format the code and apply ruff's fixes

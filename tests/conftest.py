@@ -10,6 +10,7 @@ from hypothesis import settings
 pytest_plugins = [f"tests.support.suite.{name}" for name in ("processes", "timings", "selection", "limits")]
 
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # onnxruntime reads it on import; child processes inherit it
+os.environ["MLFLOW_DISABLE_TELEMETRY"] = "true"
 os.environ["FLWR_TELEMETRY_ENABLED"], os.environ["FLWR_DISABLE_UPDATE_CHECK"] = "0", "1"
 # Idle compute threads would otherwise spin, on the cores that the other workers need.
 os.environ["OMP_WAIT_POLICY"], os.environ["OPENBLAS_THREAD_TIMEOUT"] = "passive", "4"

@@ -539,6 +539,7 @@ def test_helm_renders_the_documented_install_command(session, helm, page):
 
 @pytest.mark.federation
 @pytest.mark.timeout(1200)
+@pytest.mark.download
 def test_a_language_model_is_fine_tuned_as_the_tutorial_says(session):
     pretrained("sentence-transformers/all-MiniLM-L6-v2")
     session.copy("text")
@@ -550,6 +551,7 @@ def test_a_language_model_is_fine_tuned_as_the_tutorial_says(session):
 
 @pytest.mark.timeout(900)
 @only_installed
+@pytest.mark.download
 def test_a_chat_model_is_fine_tuned_as_the_page_says(session):
     pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
     session.copy("text")

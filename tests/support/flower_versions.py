@@ -70,7 +70,7 @@ def _make(folder, wanted):
         raise OSError(f"flwr {wanted} cannot be installed: {done.stderr.strip().splitlines()[-1]}")
 
 
-def main(wanted, *, quick=False):
+def main(wanted, *, quick=False, options=()):
     """Test a Flower version, and exit with the status of the first failing test run."""
     try:
         chosen = python(wanted)
@@ -80,7 +80,7 @@ def main(wanted, *, quick=False):
     for words, run_by in tried[:1] if quick else tried:
         print(f"==> {' '.join(words)}, with flwr {wanted}", flush=True)
         done = subprocess.run(
-            [run_by, "-m", "pytest", "-q", "-p", "no:cacheprovider", *words],
+            [run_by, "-m", "pytest", "-q", "-p", "no:cacheprovider", *words, *options],
             cwd=ROOT,
             env={**os.environ, ASKED: wanted},
             check=False,
@@ -91,5 +91,6 @@ def main(wanted, *, quick=False):
 
 
 if __name__ == "__main__":
-    given = [word for word in sys.argv[1:] if word != "--quick"]
-    main(*(given or [other()]), quick="--quick" in sys.argv)
+    given = [word for word in sys.argv[1:] if not word.startswith("-")]
+    for_pytest = [word for word in sys.argv[1:] if word not in (*given, "--quick")]
+    main(*(given or [other()]), quick="--quick" in sys.argv, options=for_pytest)

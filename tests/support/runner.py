@@ -101,8 +101,11 @@ def sites(directory):
     finally:
         for site in made:
             site.close()
-        left = [pid for pid in _all_processes() for site in made if str(site.home) in _command(pid)]
-    assert left == []
+
+    def is_any_left():  # the kernel kills each generation of a runner's children after the one before
+        return any(str(site.home) in line for line in map(_command, _all_processes()) for site in made)
+
+    wait_until(lambda: not is_any_left(), 20, "a process outlives its runner")
 
 
 def _all_processes():

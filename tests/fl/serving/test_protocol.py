@@ -123,6 +123,7 @@ asyncio.run(main(sys.argv[1]))
 
 
 @pytest.mark.timeout(1000)  # the first run installs the client
+@pytest.mark.download
 def test_the_kserve_client_gets_the_probabilities_that_numpy_computes(server):
     argv = [peers.python("kserve"), "-c", KSERVE, server.url]
     done = subprocess.run(argv, env=peers.ENVIRONMENT, capture_output=True, text=True, check=False)

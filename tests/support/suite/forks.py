@@ -36,12 +36,14 @@ from typing import Any
 _TORCH = "torch torch._dynamo fl.tasks.*"
 _COMMANDS = "fl.commands.* server.commands.* edge.commands.* server.client.* server.local.* edge.site httpcore"
 _ENGINE = "fl.workflows.* fl.aggregation.* fl.strategies.* fl.analyses.* fl.report.*"
+_RUNNER = "edge.runner.warm.* edge.runner.runner fl.flower.client_app fl.worker.* httpcore"
 PROGRAMS = {
     r"fl server gateway": "server.commands.* server.gateway.process server.gateway.*",
     r"fl (sim|demo|task|model|example) ": f"{_COMMANDS} {_ENGINE} {_TORCH} simulations.commands.* sklearn.datasets",
     r"fl (?!fleet)": f"{_COMMANDS} {_ENGINE} server.actions.* server.views.* sklearn.datasets",
     r"edge\.link": "edge.link.process",
-    r"edge\.runner": f"edge.runner.warm.* edge.runner.runner fl.flower.client_app fl.worker.* httpcore {_TORCH}",
+    r"edge\.runner(\.pod_agent| .*--preload torch)": f"{_RUNNER} edge.runner.pods.agent {_TORCH}",
+    r"edge\.runner": _RUNNER,
     r"server\.control_plane": f"server.control_plane.* server.api.* server.web.* httpcore {_ENGINE}",
     r"server\.flower\.requeue": "fl.flower.wire.superlink",
     r"flower-supernode": "flwr.supernode.cli",

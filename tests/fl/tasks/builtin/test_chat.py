@@ -86,6 +86,7 @@ def decoded(task):
 
 
 @pytest.mark.parametrize("name", [None, "HuggingFaceTB/SmolLM2-135M-Instruct"])
+@pytest.mark.download
 def test_the_mask_is_that_of_transformers_for_the_template_with_generation_markers(base, tmp_path, name):
     from transformers import AutoTokenizer
 
