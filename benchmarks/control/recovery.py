@@ -27,7 +27,7 @@ def restore_s(quick: bool) -> Iterator[Row]:
 
     sites, outage_s = (2, 5.0) if quick else (6, 120.0)
     with tempfile.TemporaryDirectory() as folder:
-        centre, file = RealCentre(Path(folder), sites=sites), f"{folder}/centre.backup"
+        centre, file = RealCentre(Path(folder), sites=sites, longest_backoff_s=30.0), f"{folder}/centre.backup"
 
         def server(*words: str) -> None:
             subprocess.run(

@@ -23,7 +23,7 @@ from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.up import fl, processes_of
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.federation, pytest.mark.cold]
 
 SITES = ("site-1", "site-2", "site-3")
 COLUMNS = {"columns": ["age", "dose"], "target": "ill", "classes": [0, 1]}

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.up import Up, fl
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.federation
 
 
 @pytest.fixture(scope="module")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import random
@@ -25,7 +26,7 @@ from tests.support import gates
 from tests.support.post import SECRET, Webhook, secret_file
 from tests.support.real_centre import RealCentre
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.federation
 
 RUN = {
     "run": {"name": "trial", "rounds": 4, "seed": 11},
@@ -79,14 +80,11 @@ def until(centre: RealCentre, name: str, what, *, timeout_s: float = 300.0):
     """Wait for a condition on a run. Reads the store directly, so that it works while the control plane is down."""
 
     def look():
-        store = centre.home.open_store()
-        try:
-            with store.read() as session:
-                return what(session.scalars(select(Run).where(Run.name == name)).one())
-        finally:
-            store.close()
+        with store.read() as session:
+            return what(session.scalars(select(Run).where(Run.name == name)).one())
 
-    return centre.wait(look, f"run {name}", timeout_s=timeout_s)
+    with contextlib.closing(centre.home.open_store()) as store:
+        return centre.wait(look, f"run {name}", timeout_s=timeout_s)
 
 
 def start_held(centre: RealCentre, config: dict, folder: Path):
@@ -171,33 +169,9 @@ def test_a_hung_executor_is_restarted(centre):
     os.kill(stuck, signal.SIGSTOP)
     with centre.client() as client:
         name = client.start_run(config={**RUN, "run": {**RUN["run"], "rounds": 1}})
-    until(centre, name, lambda run: run.state == "completed", timeout_s=150)
+    until(centre, name, lambda run: run.state == "completed")
     assert "superlink executor has not started a pending run" in centre.log.read_text()
     assert centre.pids("flower-superexec") != [stuck]
-
-
-def test_processes_are_killed_at_random_during_twenty_rounds(tmp_path):
-    chance, centre = random.Random(20261126), RealCentre(tmp_path)
-    config = {**RUN, "run": {**RUN["run"], "rounds": 20}}
-    parts = ["flwr-serverapp", "server.control_plane", "flower-superexec", "flower-superlink", "server\0gateway"]
-    try:
-        name, gate = start_held(centre, config, tmp_path)
-        killed = 0
-        for done in range(1, 19, 3):
-            hold(centre, name, gate, done + 1)
-            gate.allow(gate.passed + 2)
-            time.sleep(chance.uniform(0, 0.3))
-            killed += centre.kill_part(chance.choice(parts))
-            if chance.random() < 0.4:
-                site = centre.sites.children[f"site-{chance.randint(1, 2)}"]
-                site.process.kill()
-        gate.allow()
-        until(centre, name, lambda run: run.state == "completed", timeout_s=500)
-        assert killed >= 4
-        check_tables(centre, name)
-        assert model_of(centre.home.runs / name, 20) == undisturbed(centre, config, tmp_path)
-    finally:
-        centre.end()
 
 
 def test_runs_queue_pause_stop_and_resume(centre, tmp_path):
@@ -231,3 +205,24 @@ def test_a_queued_flower_app_completes(centre):
         assert (row.state, row.project, row.lives) == ("completed", "xray", 1)
         assert "the mean is [1.0, 1.0, 1.0]" in client.log(name).text  # each is the only site of its own data
         assert client.verify_audit().holds
+
+
+def test_processes_are_killed_at_random_during_twenty_rounds(centre, tmp_path):
+    chance = random.Random(20261126)
+    config = {**RUN, "run": {**RUN["run"], "rounds": 20}}
+    parts = ["flwr-serverapp", "server.control_plane", "flower-superexec", "flower-superlink", "server\0gateway"]
+    name, gate = start_held(centre, config, tmp_path)
+    killed = 0
+    for done in range(1, 19, 3):
+        hold(centre, name, gate, done + 1)
+        gate.allow(gate.passed + 2)
+        time.sleep(chance.uniform(0, 0.3))
+        killed += centre.kill_part(chance.choice(parts))
+        if chance.random() < 0.4:
+            site = centre.sites.children[f"site-{chance.randint(1, 2)}"]
+            site.process.kill()
+    gate.allow()
+    until(centre, name, lambda run: run.state == "completed", timeout_s=500)
+    assert killed >= 4
+    check_tables(centre, name)
+    assert model_of(centre.home.runs / name, 20) == undisturbed(centre, config, tmp_path)

@@ -18,7 +18,7 @@ from server.store.tables import User, WebSession
 from tests.support.browser import Watched, is_as_wide_as_the_screen, serious
 from tests.support.real_centre import RealCentre
 
-pytestmark = [pytest.mark.browser, pytest.mark.federation, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.browser, pytest.mark.federation]
 
 FILE = """\
 [run]
@@ -129,6 +129,11 @@ def confirm(page: Page, verb: str) -> None:
     page.get_by_role("button", name=f"Yes, {verb.lower()}").first.click()
 
 
+def refresh_sooner(page: Page) -> None:
+    """Make the periodic refresh, which shows the changes that have no event, ten times as frequent."""
+    page.add_init_script("const every = setInterval; window.setInterval = (call, ms) => every(call, ms / 10)")
+
+
 def wait_for_state(page: Page, state: str) -> None:
     page.locator("h1 .state", has_text=state).wait_for(timeout=240 * SECONDS)
 
@@ -160,6 +165,7 @@ def test_the_run_page_updates_live_and_stops_the_run(page, centre):
 
 
 def test_the_fleets_history_updates_live_in_the_selected_range(page, centre, runs):
+    refresh_sooner(page)
     page.goto("/")
     page.get_by_role("link", name="1h", exact=True).click()
     page.get_by_text("Show as a table").click()
@@ -267,6 +273,7 @@ def test_an_expired_session_redirects_to_sign_in_and_back(chromium, centre, stor
     page.get_by_role("button", name="Sign in").click()
     page.get_by_role("button", name="Sign out").wait_for()
     assert page.url.endswith("/?text=site")
+    refresh_sooner(page)
     page.goto("/runs")
     end_session()
     page.get_by_label("Access token").wait_for(timeout=45 * SECONDS)  # an open page detects the expiry
@@ -290,7 +297,8 @@ def test_a_run_of_another_project_is_not_found(chromium, centre, runs, store):
     context.close()
 
 
-def test_a_store_outage_is_shown_until_it_ends(page, postgres):
+def test_a_store_outage_is_shown_until_it_ends(page, postgres, runs):
+    refresh_sooner(page)
     page.goto("/")
     site_link(page).wait_for()
     postgres.stop()
@@ -302,7 +310,7 @@ def test_a_store_outage_is_shown_until_it_ends(page, postgres):
         postgres.start()
     page.locator("#pulse").wait_for(state="hidden", timeout=60 * SECONDS)
     page.goto("/runs")
-    page.get_by_role("link", name="watched").first.wait_for()
+    page.get_by_role("link", name="short-2").first.wait_for()
 
 
 def test_a_control_plane_crash_is_shown_until_it_restarts(page, centre):

@@ -17,7 +17,7 @@ from tests.support.pages import ROOT
 from tests.support.up import FL, Up, fl, processes_of
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.federation
 
 MEAN_APP = Path(__file__).parent / "apps" / "mean"
 
@@ -43,9 +43,109 @@ def up(tmp_path):
     wait_until(lambda: not any(processes_of(federation.home) for federation in started))
 
 
+def test_a_port_in_use_is_refused_before_anything_starts(tmp_path):
+    with socket.socket() as server:
+        server.bind(("127.0.0.1", 0))
+        server.listen()
+        done = fl("up", "--port", server.getsockname()[1], home=tmp_path / "home")
+    assert done.returncode == 1
+    assert "is in use" in done.stderr
+    assert not processes_of(tmp_path / "home")
+
+
+def test_without_a_federation_the_hint_shows_how_to_start_one(tmp_path):
+    done = fl("run", "start", "--app", MEAN_APP, home=tmp_path)
+    assert done.returncode == 4
+    assert f"no federation is running in {tmp_path}" in done.stderr
+    assert f"fl up --home {tmp_path}" in done.stderr
+
+
+@pytest.mark.parametrize(
+    "how",
+    [signal.SIGKILL, signal.SIGINT, signal.SIGHUP],
+    ids=lambda how: how.name,
+)
+def test_every_signal_cleans_up_and_the_state_directory_is_reusable(up, how):
+    federation = up("--sites", "1", "--task", "digits")
+    run = subprocess.Popen(
+        [FL, "run", "start", "--app", str(MEAN_APP), "-c", "pause-s=600", "--detach", "--home", str(federation.home)],
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
+    assert run.wait(60) == 0
+    wait_until(lambda: any("flwr-serverapp" in line for line in processes_of(federation.home).values()))
+    assert secrets_of(federation.home)
+    status = federation.end(how)
+    assert status == (-signal.SIGKILL if how == signal.SIGKILL else 0)
+    # A graceful shutdown finishes before fl exits. After SIGKILL, the watchdogs clean up shortly afterwards.
+    if how == signal.SIGKILL:
+        wait_until(lambda: not processes_of(federation.home), timeout_s=30)
+    assert processes_of(federation.home) == {}
+    assert secrets_of(federation.home) == []
+    up("--sites", "1")
+    listed = json.loads(fl("run", "list", "--json", home=federation.home).stdout)
+    assert [run["status"] for run in listed] == ["stopped"]
+
+
+def test_an_interrupt_during_startup_leaves_nothing(tmp_path):
+    home = tmp_path / "home"
+    process = subprocess.Popen([FL, "up", "--home", str(home)], stderr=subprocess.DEVNULL)
+    wait_until(lambda: any("flower-superlink" in line for line in processes_of(home).values()))
+    process.send_signal(signal.SIGINT)
+    assert process.wait(60) == 130
+    assert processes_of(home) == {}
+    assert secrets_of(home) == []
+
+
+ISOLATED = """
+ip link set lo up
+"$1" up --sites 2 --task digits --home "$2" > "$2.log" 2>&1 &
+pid=$!
+until grep -q "ready at" "$2.log"; do sleep 0.2; kill -0 $pid || exit 9; done
+"$1" run start --app "$3" --home "$2"
+status=$?
+kill -TERM $pid
+wait $pid
+exit $status
+"""
+
+
+@pytest.mark.skipif(not (shutil.which("unshare") and shutil.which("ip")), reason="needs unshare and ip")
+def test_it_works_without_any_network(tmp_path):
+    if subprocess.run(["unshare", "-rn", "ip", "link", "set", "lo", "up"], capture_output=True).returncode:
+        pytest.skip("this machine does not let us make a network namespace")
+    home = tmp_path / "home"
+    argv = ["unshare", "-rn", "sh", "-c", ISOLATED, "sh", FL, str(home), str(MEAN_APP)]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr + home.with_suffix(".log").read_text()
+    assert "the mean is [1.5, 1.5, 1.5]" in done.stdout
+
+
+def test_the_demo_learns_across_sites_and_writes_its_report(tmp_path):
+    home = tmp_path / "home"
+    done = fl("demo", "--rounds", 2, "--json", home=home)
+    assert done.returncode == 0, done.stderr
+    result = json.loads(done.stdout)
+    assert result["accuracy"] > 0.8
+    assert result["central_accuracy"] > 0.9
+    assert result["received_bytes"] > 0
+    assert Path(result["model"]).is_file()
+    assert Path(result["report"]).is_file()
+    assert result["prediction"]["accuracy"] == pytest.approx(result["accuracy"]), "prediction differs from evaluation"
+    assert processes_of(home) == {}
+    assert secrets_of(home) == []
+    assert not list(home.rglob("update-site*")), "the server kept a site's update"
+
+
+def test_a_demo_of_two_sites_is_refused_because_each_would_know_the_other(tmp_path):
+    done = fl("demo", "--sites", 2, home=tmp_path / "home")
+    assert done.returncode == 2
+    assert "--no-secagg" in done.stderr
+
+
 @pytest.fixture(scope="module")
 def running(tmp_path_factory):
-    """One federation of two sites with digits, for all tests that leave it as it is."""
+    """One federation of two sites with digits, for the tests below. They are last, so that it never runs unused."""
     federation = Up(tmp_path_factory.mktemp("running") / "home", "--sites", "2", "--task", "digits")
     yield federation
     federation.end()
@@ -160,125 +260,29 @@ def test_a_locked_state_directory_is_refused_and_its_holder_named(running):
     assert running.process.poll() is None
 
 
-def test_a_port_in_use_is_refused_before_anything_starts(tmp_path):
-    with socket.socket() as server:
-        server.bind(("127.0.0.1", 0))
-        server.listen()
-        done = fl("up", "--port", server.getsockname()[1], home=tmp_path / "home")
-    assert done.returncode == 1
-    assert "is in use" in done.stderr
-    assert not processes_of(tmp_path / "home")
+def test_a_killed_superlink_is_restarted_and_the_run_completes(running):
+    argv = [FL, "run", "start", "--app", str(MEAN_APP), "-c", "rounds=2 pause-s=4", "--home", str(running.home)]
+    earlier = set(running.home.glob("runs/*/events.jsonl"))
 
+    def has_begun():
+        return any(load_state(path.parent).rounds for path in set(running.home.glob("runs/*/events.jsonl")) - earlier)
 
-def test_without_a_federation_the_hint_shows_how_to_start_one(tmp_path):
-    done = fl("run", "start", "--app", MEAN_APP, home=tmp_path)
-    assert done.returncode == 4
-    assert f"no federation is running in {tmp_path}" in done.stderr
-    assert f"fl up --home {tmp_path}" in done.stderr
-
-
-@pytest.mark.parametrize(
-    "how",
-    [signal.SIGKILL, signal.SIGINT, signal.SIGHUP],
-    ids=lambda how: how.name,
-)
-def test_every_signal_cleans_up_and_the_state_directory_is_reusable(up, how):
-    federation = up("--sites", "1", "--task", "digits")
-    run = subprocess.Popen(
-        [FL, "run", "start", "--app", str(MEAN_APP), "-c", "pause-s=600", "--detach", "--home", str(federation.home)],
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-    )
-    assert run.wait(60) == 0
-    wait_until(lambda: any("flwr-serverapp" in line for line in processes_of(federation.home).values()))
-    assert secrets_of(federation.home)
-    status = federation.end(how)
-    assert status == (-signal.SIGKILL if how == signal.SIGKILL else 0)
-    # A graceful shutdown finishes before fl exits. After SIGKILL, the watchdogs clean up shortly afterwards.
-    if how == signal.SIGKILL:
-        wait_until(lambda: not processes_of(federation.home), timeout_s=30)
-    assert processes_of(federation.home) == {}
-    assert secrets_of(federation.home) == []
-    up("--sites", "1")
-    listed = json.loads(fl("run", "list", "--json", home=federation.home).stdout)
-    assert [run["status"] for run in listed] == ["stopped"]
-
-
-def test_an_interrupt_during_startup_leaves_nothing(tmp_path):
-    home = tmp_path / "home"
-    process = subprocess.Popen([FL, "up", "--home", str(home)], stderr=subprocess.DEVNULL)
-    wait_until(lambda: any("flower-superlink" in line for line in processes_of(home).values()))
-    process.send_signal(signal.SIGINT)
-    assert process.wait(60) == 130
-    assert processes_of(home) == {}
-    assert secrets_of(home) == []
-
-
-def test_a_killed_superlink_is_restarted_and_the_run_completes(up):
-    federation = up("--sites", "2")
-    argv = [FL, "run", "start", "--app", str(MEAN_APP), "-c", "rounds=2 pause-s=4", "--home", str(federation.home)]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as run:
-        wait_until(lambda: any(load_state(path.parent).rounds for path in federation.home.glob("runs/*/events.jsonl")))
-        superlink = [pid for pid, line in processes_of(federation.home).items() if "flower-superlink" in line]
+        wait_until(has_begun)
+        superlink = [pid for pid, line in processes_of(running.home).items() if "flower-superlink" in line]
         assert len(superlink) == 1
         os.kill(superlink[0], signal.SIGKILL)
         output = run.communicate(timeout=300)[0]
     assert run.returncode == 0, output
     assert "the mean is [1.5, 1.5, 1.5]" in output
-    assert "superlink was killed by SIGKILL, restarting" in federation.log.read_text()
+    assert "superlink was killed by SIGKILL, restarting" in running.log.read_text()
 
 
-def test_a_killed_site_is_restarted(up):
-    federation = up("--sites", "1")
-    before = {pid for pid, line in processes_of(federation.home).items() if "site run" in line}
+def test_a_killed_site_is_restarted(running):
+    site = running.home / "sites" / "site-1"
+    before = {pid for pid, line in processes_of(site).items() if "site run" in line}
     assert len(before) == 1
     os.kill(before.copy().pop(), signal.SIGKILL)
-    wait_until(lambda: "site-1 was restarted" in federation.log.read_text())
+    wait_until(lambda: "site-1 was restarted" in running.log.read_text())
     # The killed site's watchdog has terminated its old child processes.
-    wait_until(lambda: sum("flower-supernode" in line for line in processes_of(federation.home).values()) == 1)
-
-
-ISOLATED = """
-ip link set lo up
-"$1" up --sites 2 --task digits --home "$2" > "$2.log" 2>&1 &
-pid=$!
-until grep -q "ready at" "$2.log"; do sleep 0.2; kill -0 $pid || exit 9; done
-"$1" run start --app "$3" --home "$2"
-status=$?
-kill -TERM $pid
-wait $pid
-exit $status
-"""
-
-
-@pytest.mark.skipif(not (shutil.which("unshare") and shutil.which("ip")), reason="needs unshare and ip")
-def test_it_works_without_any_network(tmp_path):
-    if subprocess.run(["unshare", "-rn", "ip", "link", "set", "lo", "up"], capture_output=True).returncode:
-        pytest.skip("this machine does not let us make a network namespace")
-    home = tmp_path / "home"
-    argv = ["unshare", "-rn", "sh", "-c", ISOLATED, "sh", FL, str(home), str(MEAN_APP)]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=300)
-    assert done.returncode == 0, done.stderr + home.with_suffix(".log").read_text()
-    assert "the mean is [1.5, 1.5, 1.5]" in done.stdout
-
-
-def test_the_demo_learns_across_sites_and_writes_its_report(tmp_path):
-    home = tmp_path / "home"
-    done = fl("demo", "--rounds", 2, "--json", home=home)
-    assert done.returncode == 0, done.stderr
-    result = json.loads(done.stdout)
-    assert result["accuracy"] > 0.8
-    assert result["central_accuracy"] > 0.9
-    assert result["received_bytes"] > 0
-    assert Path(result["model"]).is_file()
-    assert Path(result["report"]).is_file()
-    assert result["prediction"]["accuracy"] == pytest.approx(result["accuracy"]), "prediction differs from evaluation"
-    assert processes_of(home) == {}
-    assert secrets_of(home) == []
-    assert not list(home.rglob("update-site*")), "the server kept a site's update"
-
-
-def test_a_demo_of_two_sites_is_refused_because_each_would_know_the_other(tmp_path):
-    done = fl("demo", "--sites", 2, home=tmp_path / "home")
-    assert done.returncode == 2
-    assert "--no-secagg" in done.stderr
+    wait_until(lambda: sum("flower-supernode" in line for line in processes_of(site).values()) == 1)

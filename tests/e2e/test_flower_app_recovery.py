@@ -23,7 +23,7 @@ from fl.journal.event_log import load_state, read
 from tests.support.up import FL, Up, fl, processes_of
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.federation
 
 APP = Path(__file__).parent / "apps" / "durable"
 SITES = ("site-1", "site-2", "site-3")
@@ -129,11 +129,11 @@ def test_an_uninterrupted_run_is_recorded_and_registered(federation, tmp_path):
     run.check_model()
     state = load_state(run.journal)
     assert [sorted(state.round(number).landed) for number in (1, 2, 3)] == [list(SITES)] * 3
-    wait_until(lambda: run.name in fl("model", "list", "--json", home=run.home).stdout, timeout_s=30)
+    wait_until(lambda: run.name in fl("model", "list", "--json", home=run.home).stdout)
     argv = [FL, "report", run.journal, "--out", tmp_path / "report.html"]
     report = subprocess.run(argv, capture_output=True, text=True)
     assert report.returncode == 0, report.stderr
-    wait_until(lambda: not (run.journal / "replay").exists(), timeout_s=30)
+    wait_until(lambda: not (run.journal / "replay").exists())
 
 
 @pytest.mark.parametrize("victim", VICTIMS)

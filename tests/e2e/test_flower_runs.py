@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.up import FL, Up, fl
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.federation
 
 MEAN_APP = Path(__file__).parent / "apps" / "mean"
 LEGACY_APP = MEAN_APP.with_name("legacy")

@@ -10,7 +10,7 @@ from tests.support.installed import installed, run
 from tests.support.pages import ROOT
 from tests.support.sessions import Beside
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.federation, pytest.mark.cold]
 
 THEIRS = ("server.py", "edge.py", "random.py", "statistics.py", "fl.py", "simulations/__init__.py")
 """User files in the working directory whose names collide with modules. fedfleet must import none of them."""

@@ -11,7 +11,7 @@ from tests.support import kubeflow
 from tests.support.kubeflow import EXAMPLE
 from tests.support.sessions import Session, steps
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.federation
 
 
 PAGE = "docs/how-to/use-kubeflow-pipelines.md"

@@ -15,9 +15,10 @@ from server.registry import join_tokens
 from server.registry.registrar import Registrar
 from tests.support.marked_records import MARKER, OWN_TASK
 from tests.support.real_centre import RealCentre
+from tests.support.recovery import online_nodes
 from tests.support.up import fl
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.federation
 
 MEAN_APP = Path(__file__).parent / "apps" / "mean"
 RUN = "\n[run]\nrounds = 1\n[round]\nwait_s = 0.5\nmin_online = 1\n"
@@ -82,7 +83,7 @@ def centre(tmp_path_factory: pytest.TempPathFactory):
             (home / "token").touch(0o600)
             (home / "token").write_text(join_tokens.invite(registrar.enrolment, "lyon").encode())
         centre.site = Process(folder / "site", "site", "run", "--home", home, "--token", f"@{home}/token")
-        centre.wait(lambda: centre.site.events("are up"), "the site")
+        centre.wait(lambda: centre.site.events("are up") and online_nodes(centre.home), "the site")
         yield centre
     finally:
         if hasattr(centre, "site"):

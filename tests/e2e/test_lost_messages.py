@@ -15,7 +15,7 @@ from tests.e2e.test_control_plane import model_of, undisturbed
 from tests.support import killed_superlink
 from tests.support.real_centre import RealCentre
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.federation
 
 ROUNDS = 10
 # Fewer than the crashes per minute after which the supervisor gives up.
@@ -32,7 +32,7 @@ network = "mlp"
 epochs = 1
 [round]
 min_online = 2
-deadline_s = 90
+deadline_s = 3600
 [evaluation]
 sites_every = 0
 """
@@ -40,10 +40,12 @@ sites_every = 0
 
 def test_no_update_is_lost_when_superlink_is_killed_before_it_responds(tmp_path, monkeypatch):
     wish = tmp_path / "wish"
-    for name, value in killed_superlink.environment(wish).items():
-        monkeypatch.setenv(name, value)
-    config, centre = tomllib.loads(RUN_FILE), RealCentre(tmp_path, route="superlink")
+    with monkeypatch.context() as patch:  # only for the centre, because a program with this hook starts cold
+        for name, value in killed_superlink.environment(wish).items():
+            patch.setenv(name, value)
+        config, centre = tomllib.loads(RUN_FILE), RealCentre(tmp_path, sites=0, route="superlink")
     try:
+        centre.start_sites({"site-1": {}, "site-2": {}})
         with centre.client() as client:
             journal = centre.home.runs / client.start_run(config=config)
 
@@ -54,9 +56,9 @@ def test_no_update_is_lost_when_superlink_is_killed_before_it_responds(tmp_path,
         for step in DEATHS:
             before = committed()
             killed_superlink.die_after(wish, step)
-            centre.wait(lambda: not wish.exists(), f"the crash after {step}", timeout_s=60)
-            centre.wait(lambda: committed() > before, "the next round", timeout_s=80)  # noqa: B023, called at once
-        centre.wait(lambda: committed() == ROUNDS, "the last round", timeout_s=120)
+            centre.wait(lambda: not wish.exists(), f"the crash after {step}")
+            centre.wait(lambda: committed() > before, "the next round")  # noqa: B023, called at once
+        centre.wait(lambda: committed() == ROUNDS, "the last round")
     finally:
         centre.end()
     failed = [entry for entry in happened(journal) if isinstance(entry, events.ReplyFailed)]

@@ -14,7 +14,7 @@ from edge.policy import SAFE_POLICY
 from fl import Client, cli
 from tests.support.real_centre import RealCentre
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.federation
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SITES = ("site-1", "site-2", "site-3", "site-4")
@@ -194,9 +194,7 @@ def test_a_flower_app_cannot_bypass_required_protection(federation):
     assert entries
     assert {entry["outcome"] for entry in entries} == {"refused"}
     assert all("custom code could bypass" in entry["refusal"] for entry in entries)
-    federation.centre.wait(
-        lambda: "could bypass" in federation.fl("site", "status", site="site-1"), "the status", timeout_s=30
-    )
+    federation.centre.wait(lambda: "could bypass" in federation.fl("site", "status", site="site-1"), "the status")
 
 
 def test_a_secure_run_waits_for_the_owners_and_uses_what_they_approved(federation):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from fl.flower.gateway_client import GatewayClient
 from fl.journal import events
 from fl.journal.event_log import load_state, read
 from fl.system.files import write_atomic
+from server.notifications.conditions import current_conditions
 from server.views.condition import clock
 from tests.e2e.test_control_plane import model_of, undisturbed
 from tests.e2e.test_private_run import get
@@ -39,13 +41,13 @@ def webhook():
 
 @pytest.fixture(scope="module")
 def centre(tmp_path_factory, webhook):
-    """A centre with one slot, whose Flower apps cannot be resumed, and which reports a wait after a minute."""
+    """A centre with one slot, whose Flower apps cannot be resumed."""
     centre = RealCentre(tmp_path_factory.mktemp("federation"), sites=0, control={"runs_at_once": 1})
     try:
         centre.kill()
         receiver = {"url": webhook.url, "secret_file": str(secret_file(centre.folder, SECRET))}
         settings = tomllib.loads(centre.home.config_file.read_text())
-        settings["notify"] = [{"about": ["run.waits", "run.ended"], "run_waits_minutes": 1, "webhook": receiver}]
+        settings["notify"] = [{"about": ["run.ended"], "webhook": receiver}]
         centre.home.config_file.write_text(tomli_w.dumps(settings | {"apps": {"replay_limit_gib": 0.0}}))
         centre.start()
         centre.start_sites({site: {} for site in SITES})
@@ -122,8 +124,11 @@ def test_waiting_runs_of_every_kind_say_so_and_leave_the_slot_to_others(centre, 
     centre.crash()
     (centre.home.path / "control.json").unlink(missing_ok=True)
     centre.start()
-    set_windows(centre, dict.fromkeys(SITES[:2], opens := in_minutes(2.5)))
+    set_windows(centre, dict.fromkeys(SITES[:2], opens := in_minutes(120)))
     await_waits(opens)
+    with contextlib.closing(centre.home.open_store()) as store, store.read() as session:
+        assert "run.waits" not in {condition.kind for condition in current_conditions(session, time.time())}
+    set_windows(centre, dict.fromkeys(SITES[:2], opens := in_minutes(1.1)))  # the clock opens them, in 6 to 66 s
     await_completed(centre, *names)
     periods = []
     for name in names:
@@ -137,7 +142,6 @@ def test_waiting_runs_of_every_kind_say_so_and_leave_the_slot_to_others(centre, 
     assert model_of(centre.home.runs / names[0], 2) == undisturbed(centre, RUN, tmp_path)
     assert load_state(centre.home.runs / names[3]).resume_disabled
     centre.wait(lambda: len(webhook.heard) >= 5, "the notifications")
-    assert not [body for _, body in webhook.heard if b"run.waits" in body]
 
 
 def test_fl_run_start_shows_the_wait_and_completes_when_the_owner_opens_the_window(centre, tmp_path):

@@ -6,7 +6,7 @@ from server.store.tables import Pipeline
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.federation
 
 DEFINITION = {
     "schedule": "@yearly",

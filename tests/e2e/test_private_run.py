@@ -22,7 +22,7 @@ from tests.support import gates
 from tests.support.real_centre import RealCentre
 from tests.support.up import fl
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.federation
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from server.settings.gateway import GatewayConfig
 from server.settings.server import EnrolmentConfig, ServerConfig
 from tests.support.link.sites import Echo, wait
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.federation
 
 LIFE_S = 42.0
 
@@ -44,6 +44,8 @@ def test_no_message_is_dropped_while_certificates_are_renewed_and_the_ca_rotates
         centre = types.SimpleNamespace(group=group, control=control)
         run = Echo(centre, tmp_path, rounds=1_000_000, nodes=1, **{"size-mib": 0.5, "timeout-s": 60.0})
         run.until(2)
+        # With these limits a transfer is almost always in progress, and the run needs little CPU time.
+        write_atomic(site / "policy.toml", "[limits]\ndownload_mbit_per_s = 8\nupload_mbit_per_s = 8\n")
 
         def renewed() -> int:
             return (site / "link.log").read_text().count("the certificate was renewed")

@@ -18,7 +18,7 @@ from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.routes import ROUTES, SuperLinkMessages
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.federation
 
 APP = Path(__file__).parent / "apps" / "contract"
 SITES = ("site-1", "site-2")

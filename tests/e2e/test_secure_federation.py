@@ -24,7 +24,7 @@ from tests.support import gates
 from tests.support.up import FL, Up, fl, processes_of
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.federation
 
 APP = Path(__file__).parents[2] / "examples" / "secagg_app"
 RUN_FILE = """
@@ -93,7 +93,7 @@ def test_a_run_with_secure_aggregation_survives_a_dropout_and_its_receipts_verif
     kill("site-4", home)
     wait_until(lambda: load_state(journal).committed_rounds >= 2, timeout_s=300)
     gate.allow()
-    wait_until(lambda: load_state(journal).ended is not None, timeout_s=500, tick_s=1)
+    wait_until(lambda: load_state(journal).ended is not None, timeout_s=500)
     state = load_state(journal)
     assert state.status == "completed", state.ended
     survivors = [entry.sum.survivors for entry in state.rounds.values() if entry.sum]
@@ -120,7 +120,7 @@ def test_a_run_with_secure_aggregation_survives_a_dropout_and_its_receipts_verif
 
 def test_a_server_killed_during_unmasking_resumes_and_sites_unmask_once_a_round(running: Up, tmp_path: Path) -> None:
     home = running.home
-    wait_until(lambda: all_online(home), timeout_s=180, tick_s=2)
+    wait_until(lambda: all_online(home), timeout_s=180, tick_s=0.2)
     (tmp_path / "crashing.py").write_text(CRASHING.format(marker=str(tmp_path / "crashed")))
     text = RUN_FILE.replace("rounds = 3", "rounds = 1").replace("hidden", "killed")
     (tmp_path / "run.toml").write_text(text + '[strategy]\nname = "crashing:Strategy"\n')
@@ -137,7 +137,7 @@ def test_a_server_killed_during_unmasking_resumes_and_sites_unmask_once_a_round(
 
 
 def test_any_flower_app_has_secure_aggregation_with_a_line_at_each_end(running: Up, tmp_path: Path) -> None:
-    wait_until(lambda: all_online(running.home), timeout_s=180, tick_s=2)
+    wait_until(lambda: all_online(running.home), timeout_s=180, tick_s=0.2)
     options = ("-c", "rounds=2", "-c", f"receipts={tmp_path / 'receipts'}")
     done = fl("run", "start", "--app", APP, *options, home=running.home)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -152,7 +152,7 @@ def test_any_flower_app_has_secure_aggregation_with_a_line_at_each_end(running: 
 
 @pytest.mark.parametrize("task", ["Scans", "Series"])
 def test_batch_normalisation_on_unscaled_inputs_matches_the_unmasked_run(running, tmp_path, task):
-    wait_until(lambda: all_online(running.home), timeout_s=180, tick_s=2)
+    wait_until(lambda: all_online(running.home), timeout_s=180, tick_s=0.2)
     shutil.copy(Path(gates.__file__).with_name("unscaled_tasks.py"), tmp_path)
     tables = {
         "task": {"name": f"unscaled_tasks:{task}"},

@@ -1,9 +1,11 @@
 """A model's way from training to serving on a real federation, while processes are killed at each step of a release."""
 
 import contextlib
+import io
 import json
 import os
 import signal
+import ssl
 import subprocess
 import threading
 import tomllib
@@ -11,11 +13,12 @@ import tomllib
 import httpx
 import pytest
 
+from fl import cli
 from tests.support import artifacts
 from tests.support.up import FL, Up, fl, processes_of
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.federation
 
 RUN_FILE = '[run]\nrounds = 2\n[task]\nname = "digits"\nnetwork = "mlp"\n[round]\nmin_online = 2\n'
 SITES = ("site-1", "site-2")
@@ -23,11 +26,19 @@ ROW = [
     {"name": "age", "shape": [1], "datatype": "FP64", "data": [61.0]},
     {"name": "ward", "shape": [1], "datatype": "BYTES", "data": ["surgery"]},
 ]
+NO_AUTHORITIES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+"""By default, each HTTP client loads all certificate authorities, which takes longer than its request."""
 VICTIMS = {
     "server": lambda argv: "fl.serving" in argv and "site-1" in argv,
     "link": lambda argv: "edge.link" in argv and "site-1" in argv,
     "centre": lambda argv: " server gateway " in argv or "server.control_plane" in argv,
 }
+
+
+def output_of(*arguments, home):
+    """Run a command in this process, which is cheap enough for polling. Return its exit status and output."""
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        return cli.run([*arguments, "--home", str(home)]), output.getvalue()
 
 
 class Federation:
@@ -69,7 +80,8 @@ class Federation:
         home = self.home / "sites" / site
         address = tomllib.loads((home / "site.toml").read_text())["serving"]["address"]
         headers = {"Authorization": f"Bearer {(home / 'keys/serving.token').read_text().strip()}"}
-        with httpx.Client(base_url=f"http://{address}", headers=headers, trust_env=False, timeout=30) as client:
+        options = {"headers": headers, "verify": NO_AUTHORITIES, "trust_env": False, "timeout": 30}
+        with httpx.Client(base_url=f"http://{address}", **options) as client:
             yield client
 
     def answering(self, site):
@@ -84,8 +96,8 @@ class Federation:
 
     def state(self):
         """The newest version of ``risk`` at site-1, and its state."""
-        done = fl("site", "model", "status", "risk", "--json", home=self.home / "sites/site-1")
-        models = json.loads(done.stdout)["models"] if done.stdout else []
+        _, output = output_of("site", "model", "status", "risk", "--json", home=self.home / "sites/site-1")
+        models = json.loads(output)["models"] if output else []
         return (models[0]["latest"], models[0]["state"]) if models else (0, "")
 
     def pids(self, victim):
@@ -94,7 +106,8 @@ class Federation:
     def signal(self, victim, number):
         wait_until(lambda: self.pids(victim), timeout_s=60)
         for pid in self.pids(victim):
-            os.kill(pid, number)
+            with contextlib.suppress(ProcessLookupError):  # a fork ends with its client
+                os.kill(pid, number)
 
     @contextlib.contextmanager
     def slow_downloads(self):
@@ -155,7 +168,7 @@ def test_a_release_survives_a_kill_at_each_step(federation, victim):
     before = federation.answering("site-1")
     with federation.traffic() as answers:
         with federation.slow_downloads():
-            version = federation.release("--shadow", "10s", size_bytes=4_000_000)
+            version = federation.release("--shadow", "5s", size_bytes=4_000_000)
             wait_until(lambda: federation.state() == (version, "downloading"), timeout_s=90, tick_s=0.3)
             federation.signal(victim, signal.SIGKILL)
         wait_until(lambda: federation.state() in ((version, "shadow"), (version, "active")), timeout_s=180, tick_s=0.3)
@@ -165,10 +178,10 @@ def test_a_release_survives_a_kill_at_each_step(federation, victim):
         federation.wait_for(version)
 
     def is_complete():
-        done = fl("model", "status", "risk", "--json", home=federation.home)
-        return done.returncode == 0 and json.loads(done.stdout)[0]["releases"][0]["state"] == "completed"
+        status, output = output_of("model", "status", "risk", "--json", home=federation.home)
+        return status == 0 and json.loads(output)[0]["releases"][0]["state"] == "completed"
 
-    wait_until(is_complete, timeout_s=180, tick_s=1.0)
+    wait_until(is_complete, timeout_s=180, tick_s=0.3)
     assert set(answers) - {version} == ({before, 0} if victim == "server" else {before})
 
 
@@ -182,7 +195,7 @@ def test_a_site_rolls_a_bad_release_back_while_the_centre_is_unreachable(federat
         assert federation.state() == (bad, "rolled_back")
     finally:
         federation.signal("centre", signal.SIGCONT)
-    wait_until(lambda: "rolled back" in fl("model", "status", home=federation.home).stdout, timeout_s=120, tick_s=1.0)
+    wait_until(lambda: "rolled back" in output_of("model", "status", home=federation.home)[1], 120, tick_s=0.3)
     assert "release.site_failed" in federation.fl("audit", "list", "--json")
     federation.fl("model", "withdraw", "risk")
     federation.wait_for(good)

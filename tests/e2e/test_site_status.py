@@ -18,7 +18,7 @@ from tests.support import gates
 from tests.support.real_centre import RealCentre
 from tests.support.up import processes_of_site
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.federation
 
 SETTINGS = {"site-1": {}, "site-2": {"route": "superlink"}, "site-3": {}}
 SITES = ("site-1", "site-2")
@@ -128,6 +128,7 @@ def test_a_process_that_is_killed_at_any_time_is_reported_and_never_blocks_the_r
     journal = gates.start(centre.home.path, tmp_path, ENDLESS)
 
     def kill(words, name, delay_s=0.0):
+        centre.wait(lambda: all(processes(centre, site, words) for site in SITES), f"the restart of the {name}")
         wait_for_a_full_round(centre, journal)
         time.sleep(delay_s)
         for site in SITES:

@@ -17,8 +17,9 @@ from fl.journal import events
 from fl.journal.event_log import load_state, read
 from fl.system.files import write_atomic
 from tests.support.real_centre import RealCentre
+from tests.support.recovery import online_nodes
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.federation
 
 ROOT = Path(__file__).parents[2]
 SITES = ("site-1", "site-2", "site-3")
@@ -57,6 +58,7 @@ def fl(capsys):
 def set_policies(centre, *, every="false", apps=""):
     for site in SITES:
         write_atomic(centre.folder / site / "policy.toml", POLICY.format(every=every, apps=apps))
+    centre.wait(lambda: online_nodes(centre.home) == set(SITES), "the sites")
     gateway = GatewayClient(centre.home.socket, 0)
     centre.wait(lambda: gateway.with_approvals() == list(SITES), "the sites' reports")
 

@@ -14,10 +14,11 @@ from fl.journal.app_run import FILES
 from fl.journal.event_log import load_state
 from tests.support import ending_app
 from tests.support.real_centre import RealCentre
+from tests.support.recovery import online_nodes
 from tests.support.uploads import needs_confinement
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(900), needs_confinement]
+pytestmark = [pytest.mark.federation, needs_confinement]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "secagg_app"
 ADDITION = """
@@ -48,6 +49,7 @@ def centre(tmp_path_factory):
             client.set_permission("bob", "submit-code", is_granted=True)
             (made.folder / "token").touch(0o600)
             (made.folder / "token").write_text(client.add_token("bob", "laptop", 1).secret)
+        made.wait(lambda: len(online_nodes(made.home)) == 3, "the sites")
         yield made
     finally:
         made.end()

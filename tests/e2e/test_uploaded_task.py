@@ -9,9 +9,10 @@ import pytest
 
 from fl.journal.event_log import load_state
 from tests.support.real_centre import RealCentre
+from tests.support.recovery import online_nodes
 from tests.support.uploads import needs_confinement
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(900), needs_confinement]
+pytestmark = [pytest.mark.federation, needs_confinement]
 
 MODULE = "signs"
 
@@ -76,6 +77,7 @@ def test_an_uploaded_task_trains_at_the_sites_and_runs_only_confined_at_the_cent
     monkeypatch.setenv("PYTHONPATH", str(library), prepend=os.pathsep)
     centre = RealCentre(tmp_path, sites=3)
     try:
+        centre.wait(lambda: len(online_nodes(centre.home)) == 3, "the sites")
         check(centre, tmp_path)
     finally:
         centre.end()

@@ -37,6 +37,7 @@ class RealCentre:
         control: Keys of ``[control]``.
         pythons: The interpreters of the centre and of the sites, for separate environments.
         route: ``gateway.route``.
+        longest_backoff_s: The sites' longest delay between attempts to reconnect.
     """
 
     def __init__(
@@ -47,7 +48,9 @@ class RealCentre:
         control: dict[str, Any] | None = None,
         pythons: tuple[str, str] = (sys.executable, sys.executable),
         route: str = "direct",
+        longest_backoff_s: float = 1.0,
     ) -> None:
+        self._longest_backoff_s = longest_backoff_s
         self.home, self.folder, self.pythons = Home(folder / "server"), folder, pythons
         address = f"127.0.0.1:{ports.free_port()}"
         config = ServerConfig(
@@ -121,17 +124,19 @@ class RealCentre:
         """Kill processes by their command line, and return their number."""
         pids = self.pids(*words)
         for pid in pids:
-            os.kill(pid, signal.SIGKILL)
+            with contextlib.suppress(ProcessLookupError):  # a fork ends with its client
+                os.kill(pid, signal.SIGKILL)
         return len(pids)
 
     def wait(self, until: Any, what: str, *, timeout_s: float = READY_S) -> Any:
-        """Wait for a condition while supervising the sites."""
-        deadline = time.monotonic() + timeout_s
+        """Wait for a condition while supervising the sites. The longer a check takes, the less often it is made."""
+        deadline = (checked_at := time.monotonic()) + timeout_s
         while not (found := until()):
             self.sites.poll()
             assert self.up.poll() is None or "end" in what, self.log.read_text()[-4000:]
             assert time.monotonic() < deadline, f"{what} took too long: {self.log.read_text()[-4000:]}"
-            time.sleep(0.2)
+            time.sleep(min(1.0, 0.05 + 10 * (time.monotonic() - checked_at)))
+            checked_at = time.monotonic()
         return found
 
     def end(self) -> None:
@@ -139,7 +144,7 @@ class RealCentre:
         self.sites.close()
         if hasattr(self, "up"):
             self.up.terminate()
-            self.up.wait(30)
+            self.up.wait(READY_S)
 
     def start_site(self, name: str, *, python: str | None = None, **settings: Any) -> None:
         """Invite and start a site, optionally with another interpreter or more keys of ``site.toml``."""
@@ -152,6 +157,7 @@ class RealCentre:
             "id": name,
             "gateways": list(self.home.config().addresses),
             "threads": 1,
+            "longest_backoff_s": self._longest_backoff_s,
             "data_dir": str(site / "data"),
             **settings,
         }
