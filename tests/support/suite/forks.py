@@ -33,21 +33,23 @@ import time
 from pathlib import Path
 from typing import Any
 
-_TORCH = "torch torch._dynamo fl.tasks.*"
-_COMMANDS = "fl.commands.* server.commands.* edge.commands.* server.client.* server.local.* edge.site httpcore"
+_TORCH = "torch torch._dynamo fl.tasks.* fl.tasks.trainer.*"
+_COMMANDS = "fl.commands.* server.commands.* edge.commands.* server.client.* server.local.* edge.site edge.identity alembic httpcore"
 _ENGINE = "fl.workflows.* fl.aggregation.* fl.strategies.* fl.analyses.* fl.report.*"
-_RUNNER = "edge.runner.warm.* edge.runner.runner fl.flower.client_app fl.worker.* httpcore"
+_RUNNER = "edge.runner.warm.* edge.runner.runner fl.flower.client_app fl.flower.wire.bundles fl.worker.* httpcore"
+_UVICORN = "uvloop uvicorn.protocols.http.auto uvicorn.protocols.websockets.auto anyio._backends._asyncio httpcore"
+_SUPERLINK = "flwr.supercore.routers.runtime flwr.superlink.routers.control flwr.superlink.routers.fleet.router"
 PROGRAMS = {
     r"fl server gateway": "server.commands.* server.gateway.process server.gateway.*",
     r"fl (sim|demo|task|model|example) ": f"{_COMMANDS} {_ENGINE} {_TORCH} simulations.commands.* sklearn.datasets",
     r"fl (?!fleet)": f"{_COMMANDS} {_ENGINE} server.actions.* server.views.* sklearn.datasets",
-    r"edge\.link": "edge.link.process",
+    r"edge\.link": f"edge.link.process {_UVICORN}",
     r"edge\.runner(\.pod_agent| .*--preload torch)": f"{_RUNNER} edge.runner.pods.agent {_TORCH}",
     r"edge\.runner": _RUNNER,
-    r"server\.control_plane": f"server.control_plane.* server.api.* server.web.* httpcore {_ENGINE}",
-    r"server\.flower\.requeue": "fl.flower.wire.superlink",
-    r"flower-supernode": "flwr.supernode.cli",
-    r"flower-superexec": "flwr.supercore.cli",
+    r"server\.control_plane": f"server.control_plane.* server.api.* server.web.* alembic {_UVICORN} {_ENGINE}",
+    r"server\.flower\.requeue": f"fl.flower.wire.superlink {_SUPERLINK} {_UVICORN}",
+    r"flower-supernode": f"flwr.supernode.cli flwr.supercore.routers.runtime {_UVICORN}",
+    r"flower-superexec": "flwr.supercore.cli httpcore",
     r"flwr ": "flwr.cli.app",
     r"fork_server\.py serve fl": f"fl.flower.serverapp_process fl.flower.server_app httpcore {_ENGINE} {_TORCH}",
 }
