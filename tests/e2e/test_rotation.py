@@ -41,7 +41,7 @@ def test_no_message_is_dropped_while_certificates_are_renewed_and_the_ca_rotates
     with Group() as group, supervisor.start(group, home, say=print) as control:
         argv = [program("fl"), "site", "run", "--home", str(site), "--token", f"@{tmp_path / 'token'}"]
         group.start("site", argv, env=os.environ, log=tmp_path / "site.log")
-        centre = types.SimpleNamespace(group=group, control=control)
+        centre = types.SimpleNamespace(home=home.path, group=group, control=control)
         run = Echo(centre, tmp_path, rounds=1_000_000, nodes=1, **{"size-mib": 0.5, "timeout-s": 60.0})
         run.until(2)
         # With these limits a transfer is almost always in progress, and the run needs little CPU time.

@@ -10,14 +10,20 @@ from tests.support.waiting import wait_until
 APP = Path(__file__).with_name("echo_app")
 
 
+def submit(centre, config):
+    """Submit the app to SuperLink. Also create the run's directory, which its ServerApp would await for ten seconds."""
+    run_id = centre.control.start_run(fab.from_directory(APP), config)
+    (centre.home / "superlink" / "runs" / str(run_id)).mkdir(parents=True, exist_ok=True)
+    return run_id
+
+
 class Run:
     """A run of the app that sends an array to each node that is online, round after round."""
 
     def __init__(self, centre, **config):
         self.out = centre.home / f"rounds-{time.monotonic_ns()}.jsonl"
         self._read, self.nodes = 0, None
-        bundled = fab.from_directory(APP)
-        self.run_id = centre.control.start_run(bundled, {"out": str(self.out), **config})
+        self.run_id = submit(centre, {"out": str(self.out), **config})
 
     def rounds(self, count=1, timeout_s=180):
         """Wait for the next rounds to finish, and return their results."""

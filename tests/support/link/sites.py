@@ -8,10 +8,8 @@ import time
 
 from fl.errors import UnreachableError
 from fl.system.processes import Restart
-from server.flower import fab
+from tests.support.gateway.runs import submit
 from tests.support.up import processes_of_site
-
-APP = "tests/support/gateway/echo_app"
 
 
 class RunningSite:
@@ -55,7 +53,7 @@ class Echo:
 
     def __init__(self, centre, directory, **config):
         self.centre, self.out = centre, directory / f"rounds-{time.monotonic_ns()}"
-        self.run_id = centre.control.start_run(fab.from_directory(app()), {"out": str(self.out), **config})
+        self.run_id = submit(centre, {"out": str(self.out), **config})
 
     @property
     def rounds(self):
@@ -75,12 +73,6 @@ class Echo:
 
         wait(self.centre, is_finished, seconds)
         return self.centre.control.run(self.run_id)
-
-
-def app():
-    from pathlib import Path
-
-    return Path(__file__).parents[3] / APP
 
 
 def wait(centre, is_true, seconds=120):
