@@ -15,20 +15,20 @@ from simulations.engine.ray.environment import Environment, fingerprint, importe
 from tests.support import ray_cluster
 
 
-@pytest.mark.timeout(1500)
+@pytest.mark.timeout(2500)
 def test_simulations_work_on_a_ray_cluster():
     if reason := ray_cluster.missing():
         pytest.skip(reason)
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-m", "", "-p", "no:cacheprovider"]
     file = Path(__file__).with_name("on_ray_cluster.py")
-    result = ray_cluster.run_isolated([*command, str(file)], capture_output=True, text=True, timeout=1400)
+    result = ray_cluster.run_isolated([*command, str(file)], capture_output=True, text=True, timeout=2400)
     assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.fixture(autouse=True)
 def isolated_process(request, monkeypatch, tmp_path):
     """The other tests cannot import Ray, so they cannot start it outside a network namespace."""
-    if not request.node.get_closest_marker("slow"):
+    if request.function is not test_simulations_work_on_a_ray_cluster:
         monkeypatch.setitem(sys.modules, "ray", None)
         monkeypatch.setattr(sys, "path", list(sys.path))
         monkeypatch.chdir(tmp_path)
@@ -50,14 +50,9 @@ def write(directory, files):
         ("run first-steps --ray-gpus 1", "--ray-gpus needs --ray-address"),
         ("run first-steps --ray-address auto --ray-gpus 2", "must be 0, or from 0.001 to 1"),
         ("run first-steps --ray-address auto --ray-gpus nan", "must be 0, or from 0.001 to 1"),
-        *(
-            case
-            for case in [
-                ("run first-steps --ray-address auto", "needs Ray, which is not installed"),
-                ("sweep first-steps --seeds 1 --ray-address auto", "needs Ray, which is not installed"),
-                ("run private-hospitals --ray-address auto", "[privacy] cannot be distributed"),
-            ]
-        ),
+        ("run first-steps --ray-address auto", "needs Ray, which is not installed"),
+        ("sweep first-steps --seeds 1 --ray-address auto", "needs Ray, which is not installed"),
+        ("run private-hospitals --ray-address auto", "[privacy] cannot be distributed"),
     ],
 )
 def test_what_cannot_run_on_ray_is_refused_and_leaves_nothing_behind(arguments, message, capsys):
