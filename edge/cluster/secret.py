@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import urllib3
-from kubernetes import client, config
+from kubernetes import config
 from kubernetes.client.exceptions import ApiException
 
+from edge.cluster._api import ApiServer, path_of
 from fl.errors import RefusedError, StorageError, UnreachableError
 
 CALL_S = 10.0
@@ -50,23 +51,14 @@ class ClusterSecret:
     def __init__(self, name: str, namespace: str | None = None) -> None:
         self.name = name
         self.namespace = namespace or own_namespace()
-        settings = client.Configuration()
-        loader: Any = config
         try:
-            loader.load_incluster_config(settings)
-        except config.ConfigException:
-            try:
-                loader.load_kube_config(os.environ.get("KUBECONFIG"), client_configuration=settings)
-            except (config.ConfigException, OSError) as err:
-                raise UnreachableError(
-                    f"no cluster is configured for the Secret: {err}", hint="set KUBECONFIG"
-                ) from err
-        self._api: Any = client.CoreV1Api(client.ApiClient(settings))
+            self._api = ApiServer(CALL_S, retries=True)
+        except (config.ConfigException, OSError) as err:
+            raise UnreachableError(f"no cluster is configured for the Secret: {err}", hint="set KUBECONFIG") from err
 
     def read(self) -> dict[str, bytes]:
         """Return the Secret's files by name."""
-        found = self._call(self._api.read_namespaced_secret, self.name, self.namespace)
-        return {name: base64.b64decode(value) for name, value in (found.data or {}).items()}
+        return {name: base64.b64decode(value) for name, value in (self._call("GET").get("data") or {}).items()}
 
     def write(self, files: Mapping[str, bytes]) -> None:
         """Replace the Secret's contents, removing keys that are not in ``files``.
@@ -76,14 +68,13 @@ class ClusterSecret:
         """
         if (size_bytes := sum(map(len, files.values()))) > MAX_BYTES:
             raise StorageError(f"the site's identity is {size_bytes} bytes, more than a Secret holds")
-        old = self._call(self._api.read_namespaced_secret, self.name, self.namespace).data or {}
-        data: dict[str, str | None] = dict.fromkeys(old)
+        data: dict[str, str | None] = dict.fromkeys(self.read())
         data |= {name: base64.b64encode(content).decode() for name, content in files.items()}
-        self._call(self._api.patch_namespaced_secret, self.name, self.namespace, {"data": data})
+        self._call("PATCH", {"data": data})
 
-    def _call(self, method: Any, *arguments: Any) -> Any:
+    def _call(self, method: str, body: Mapping[str, Any] | None = None) -> dict[str, Any]:
         try:
-            return method(*arguments, _request_timeout=CALL_S)
+            return self._api.request(method, path_of(self.namespace, "secrets", self.name), body)
         except urllib3.exceptions.HTTPError as err:
             raise UnreachableError(f"the cluster's API server does not answer: {str(err)[:300]}") from err
         except ApiException as err:

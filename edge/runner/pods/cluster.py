@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import urllib3
-from kubernetes import client, config
+from kubernetes import config
 from kubernetes.client.exceptions import ApiException
 
+from edge.cluster._api import ApiServer, path_of
 from edge.runner.pods.spec import Owner
 from fl.errors import BusyError, FLError, RefusedError, UnreachableError
 
@@ -42,21 +42,11 @@ class Cluster:
     def __init__(self, namespace: str, tick: Callable[[], None] = lambda: None) -> None:
         self.namespace = namespace
         self.tick = tick
-        settings = client.Configuration()
-        loader: Any = config
         try:
-            loader.load_incluster_config(settings)
-        except config.ConfigException:
-            try:
-                loader.load_kube_config(os.environ.get("KUBECONFIG"), client_configuration=settings)
-            except (config.ConfigException, OSError) as err:
-                hint = "run in a pod with a service account, or set KUBECONFIG"
-                raise UnreachableError(f"no cluster to run pods in: {err}", hint=hint) from err
-        settings.retries = False
-        # Typed as Any, because the client's model classes drop fields that they do not define.
-        self._api: Any = client.ApiClient(settings)
-        self._core: Any = client.CoreV1Api(self._api)
-        self._authorization: Any = client.AuthorizationV1Api(self._api)
+            self._api = ApiServer(CALL_S, retries=False)
+        except (config.ConfigException, OSError) as err:
+            hint = "run in a pod with a service account, or set KUBECONFIG"
+            raise UnreachableError(f"no cluster to run pods in: {err}", hint=hint) from err
 
     def create_pod(self, pod: Mapping[str, Any]) -> dict[str, Any]:
         """Create a pod.
@@ -64,7 +54,7 @@ class Cluster:
         Raises:
             BusyError: If the namespace's quota is exhausted.
         """
-        return self._object(lambda: self._core.create_namespaced_pod(self.namespace, dict(pod), **_RAW))
+        return self._object("POST", path_of(self.namespace, "pods"), pod)
 
     def create_secret(self, secret: Mapping[str, Any]) -> None:
         """Create a Secret.
@@ -72,38 +62,35 @@ class Cluster:
         Raises:
             BusyError: If the namespace's quota is exhausted.
         """
-        self._object(lambda: self._core.create_namespaced_secret(self.namespace, dict(secret), **_RAW))
+        self._object("POST", path_of(self.namespace, "secrets"), secret)
 
     def pod(self, name: str) -> dict[str, Any] | None:
         """Return a pod, or ``None`` if it does not exist."""
         try:
-            return self._object(lambda: self._core.read_namespaced_pod(name, self.namespace, **_RAW))
+            return self._object("GET", path_of(self.namespace, "pods", name))
         except _MissingError:
             return None
 
     def pods(self, selector: str) -> list[dict[str, Any]]:
         """List the pods that match a label selector."""
-        answer = self._object(lambda: self._core.list_namespaced_pod(self.namespace, label_selector=selector, **_RAW))
+        answer = self._object("GET", path_of(self.namespace, "pods"), labelSelector=selector)
         return list(answer.get("items") or ())
 
     def delete_pod(self, name: str, *, grace_s: int | None = None) -> None:
         """Delete a pod, if it exists."""
-        options = {} if grace_s is None else {"grace_period_seconds": grace_s}
         with contextlib.suppress(_MissingError):
-            self._object(lambda: self._core.delete_namespaced_pod(name, self.namespace, **options, **_RAW))
+            self._object("DELETE", path_of(self.namespace, "pods", name), gracePeriodSeconds=grace_s)
 
     def owner(self, account: str) -> Owner:
         """Return a ServiceAccount as an owner for pods."""
-        found = self._object(lambda: self._core.read_namespaced_service_account(account, self.namespace, **_RAW))
+        found = self._object("GET", path_of(self.namespace, "serviceaccounts", account))
         return Owner("ServiceAccount", account, found["metadata"]["uid"])
 
     def warnings(self, pod: str) -> list[str]:
         """Return a pod's warning events, oldest first, or an empty list if they cannot be read."""
         selector = f"involvedObject.name={pod},type=Warning"
         try:
-            answer = self._object(
-                lambda: self._core.list_namespaced_event(self.namespace, field_selector=selector, **_RAW)
-            )
+            answer = self._object("GET", path_of(self.namespace, "events"), fieldSelector=selector)
         except FLError:
             return []
         return [
@@ -114,7 +101,7 @@ class Cluster:
         """Return the allocatable resources of each matching node, or ``None`` without permission to list nodes."""
         labels = ",".join(f"{name}={value}" for name, value in selector.items())
         try:
-            answer = self._object(lambda: self._core.list_node(label_selector=labels, **_RAW), retry_for_s=0)
+            answer = self._object("GET", "/api/v1/nodes", labelSelector=labels, retry_for_s=0)
         except RefusedError:
             return None
         return [dict(node["status"].get("allocatable") or {}) for node in answer.get("items") or ()]
@@ -134,29 +121,34 @@ class Cluster:
             "kind": "SelfSubjectAccessReview",
             "spec": {"resourceAttributes": attributes},
         }
-        answer = self._object(lambda: self._authorization.create_self_subject_access_review(review, **_RAW))
+        answer = self._object("POST", "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", review)
         return bool(answer.get("status", {}).get("allowed"))
 
     def close(self) -> None:
         """Close the connections."""
         self._api.close()
 
-    def _object(self, call: Callable[[], Any], *, retry_for_s: float = RETRY_FOR_S) -> dict[str, Any]:
+    def _object(
+        self,
+        method: str,
+        path: str,
+        body: Mapping[str, Any] | None = None,
+        *,
+        retry_for_s: float = RETRY_FOR_S,
+        **query: Any,
+    ) -> dict[str, Any]:
         deadline = time.monotonic() + retry_for_s
         delay_s = 0.1
         while True:
             try:
                 with _translate_errors():
-                    return dict(json.loads(call().data))
+                    return self._api.request(method, path, body, **query)
             except _TransientError as err:
                 if time.monotonic() > deadline:
                     raise UnreachableError(f"the cluster's API server does not answer: {err}") from err
             self.tick()
             time.sleep(delay_s)
             delay_s = min(2 * delay_s, 2.0)
-
-
-_RAW: dict[str, Any] = {"_preload_content": False, "_request_timeout": CALL_S}
 
 
 class _TransientError(Exception):
