@@ -1,24 +1,52 @@
 """Fixtures that start the test cluster for this directory and remove it afterwards.
 
 ``FEDFLEET_KEEP_CLUSTER=1`` reuses a running cluster and leaves it up. ``FEDFLEET_KEEP_IMAGES=1`` reuses the last built
-images, even if the sources have changed. With both, the federation tests and the single-pod tests can run in
-parallel.
+images, even if the sources have changed. Parallel workers need both.
 """
 
 import os
+from pathlib import Path
 
 import pytest
+from xdist.scheduler import LoadScopeScheduling
 
 from tests.support.cluster.built import load_images
 from tests.support.cluster.centre import Centre
 from tests.support.cluster.kube import Kube, script
 from tests.support.cluster.sites import SITES, Fleet
 
+GROUPS = {
+    "charts": ("test_centre", "test_sign_in", "test_serving", "test_restore", "test_sites"),
+    "fleet": ("test_fleet",),
+    "pods": ("test_pods", "test_gpus", "test_apis"),
+}
+"""The files of each worker, in order. The first group shares one federation, of which its last test removes a site."""
+GROUP_OF = {file: group for group, files in GROUPS.items() for file in files}
+
+
+class ByGroup(LoadScopeScheduling):
+    """Replaces xdist's ``loadgroup``, whose marker has no effect with pytest 9.2 and xdist 3.8."""
+
+    def _split_scope(self, nodeid):
+        file = nodeid.partition("::")[0]
+        return GROUP_OF.get(Path(file).stem, file)
+
+
+def pytest_xdist_make_scheduler(config, log):
+    return ByGroup(config, log) if config.option.dist == "loadgroup" else None
+
+
+def pytest_collection_modifyitems(items):
+    own = {index: item for index, item in enumerate(items) if item.path.parent == Path(__file__).parent}
+    ordered = sorted(own.values(), key=lambda item: list(GROUP_OF).index(item.path.stem))
+    for index, item in zip(own, ordered, strict=True):
+        items[index] = item
+
 
 @pytest.fixture(scope="session")
 def kube():
     if os.geteuid() != 0:
-        pytest.skip("the test cluster needs root: control groups, network namespaces, mounts")
+        pytest.fail("the test cluster needs root: control groups, network namespaces, mounts")
     script("up.sh")
     try:
         yield Kube()

@@ -3,6 +3,7 @@
 import os
 import shutil
 import threading
+import time
 
 import pytest
 import yaml
@@ -11,7 +12,7 @@ from server.client import Client
 from tests.support.cluster.centre import HOME, USER
 from tests.support.cluster.kube import OUTER, ROOT, STATE
 from tests.support.cluster.sites import by_digest, helm
-from tests.support.postgres import PostgresServer, programs
+from tests.support.postgres import PostgresServer
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
@@ -95,8 +96,6 @@ stringData: {{url: "{postgres.database()}"}}
 
 @pytest.fixture
 def wide(kube, server_image, tmp_path):
-    if programs() is None:
-        pytest.skip("no PostgreSQL is installed: apt-get install postgresql")
     postgres = PostgresServer(OUTER)
     made = Wide(kube, tmp_path, server_image, postgres)
     try:
@@ -125,10 +124,11 @@ def test_api_pods_scale_survive_replacement_and_see_each_others_changes(wide):
     gone = wide.ready()[0]
     wide.kube.delete("Pod", gone, NAMESPACE)
     asked = 0
-    while gone in wide.ready() or len(wide.ready()) < 2:
+    while gone in (ready := wide.ready()) or len(ready) < 2:
         with connect() as client:
             client.me()
         asked += 1
+        time.sleep(0.1)
     assert asked > 3
     # The API pods keep serving while the centre's pod is down.
     wide.kube.patch("Deployment", "fl-server", {"spec": {"replicas": 0}}, NAMESPACE, version="apps/v1")

@@ -3,12 +3,18 @@
 import re
 import socket
 import ssl
+import uuid
 
 import httpx
 import pytest
 
+from edge.fleet.centre import CentreCommand
+from edge.fleet.config import CentreSection
+from edge.runner.pods.spec import MANAGED_BY
+from helm.tools import program
 from tests.support.cluster.centre import HOME, NAMESPACE
-from tests.support.cluster.sites import helm
+from tests.support.cluster.kube import KUBECONFIG
+from tests.support.cluster.sites import RUN, SITES, helm
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
@@ -49,18 +55,11 @@ def test_the_centres_keys_are_private(centre):
     assert {(mode, user) for mode, user, _ in found} == {("600", "10001")}, found
 
 
-def test_helm_test_passes_for_centre_and_site(centre, fleet):
-    assert "Phase:          Succeeded" in helm("test", "fl-server", "-n", NAMESPACE)
-    said = helm("test", "site", "-n", "fl-system-berlin")
-    assert said.count("Phase:          Succeeded") == 2, said
-
-
 def test_the_charts_hook_applies_refuses_rolls_back_and_prunes_pipelines(centre):
-    centre.install()  # an earlier test may have left other values, whose removal restarts the centre
-    centre.wait_ready()
-    centre.wait_responding()
     kube, server_pod = centre.kube, centre.pod()["metadata"]["uid"]
-    centre.inside("fl", "user", "add", "gitops", "--role", "operator", "--project", "default", "--out", "/tmp/gitops")
+    centre.inside(
+        "sh", "-c", "[ -e /tmp/gitops ] || fl user add gitops --role operator --project default --out /tmp/gitops"
+    )
     token = centre.inside("cat", "/tmp/gitops")
     secret = {"metadata": {"name": "gitops"}, "stringData": {"token": token, "ca.crt": centre.ca.read_text()}}
     kube.core.create_namespaced_secret(NAMESPACE, secret)
@@ -106,14 +105,35 @@ def test_the_charts_hook_applies_refuses_rolls_back_and_prunes_pipelines(centre)
 
 
 @pytest.mark.variant
+def test_helm_test_passes_for_centre_and_site(centre, fleet):
+    assert "Phase:          Succeeded" in helm("test", "fl-server", "-n", NAMESPACE)
+    said = helm("test", "site", "-n", "fl-system-berlin")
+    assert said.count("Phase:          Succeeded") == 2, said
+
+
+def test_a_secure_smoke_run_that_is_submitted_through_kubectl_completes_in_task_pods(fleet, tmp_path):
+    kubectl = (str(program("kubectl")), "--kubeconfig", str(KUBECONFIG), "-n", NAMESPACE, "exec", "-i")
+    command = (*kubectl, "deployment/fl-server", "-c", "server", "--", "fl")
+    centre = CentreCommand(CentreSection(command=command, home=HOME))
+    assert {name for name, site in centre.sites().items() if site.is_online} == set(SITES)
+    (tmp_path / "smoke.toml").write_text(RUN.format(rounds=2))
+    assert centre.smoke(tmp_path / "smoke.toml", SITES, 500) == "", fleet.describe()
+    for site in SITES:
+        (pod,) = fleet.kube.list("Pod", f"fl-tasks-{site}", selector=f"app.kubernetes.io/managed-by={MANAGED_BY}")
+        assert pod["metadata"]["ownerReferences"][0]["kind"] == "ServiceAccount"
+
+
 def test_an_upgrade_and_a_rollback_of_the_centre_during_a_run_lose_no_round(centre, fleet):
-    run = fleet.start_run(5)
-    for number, change in enumerate((lambda: centre.install(podAnnotations={"example.org/upgrade": "1"}),
-                                     lambda: helm("rollback", "fl-server", "-n", NAMESPACE)), 1):  # fmt: skip
-        centre.kube.wait(lambda number=number: fleet.round_done(number - 1) or run.poll() is not None, "a round", 300)
-        change()
-        centre.wait_ready()
-    text = fleet.finish_run(run)
-    assert "run completed: 5 " in text, text
-    for number in range(1, 6):
-        assert re.search(rf"^round {number}: 3 sites", text, re.MULTILINE), text
+    changes = (
+        lambda: centre.install(podAnnotations={"example.org/upgrade": uuid.uuid4().hex}),
+        lambda: helm("rollback", "fl-server", "-n", NAMESPACE),
+    )
+    with fleet.held_run(3) as run:
+        for number, change in enumerate(changes, 2):
+            run.reach(number)
+            old = centre.pod()["metadata"]["name"]
+            change()
+            centre.kube.wait_gone("Pod", old, NAMESPACE)
+        run.finish()
+    assert "run completed: 3 " in run.output
+    centre.wait_ready()

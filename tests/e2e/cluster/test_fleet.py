@@ -1,145 +1,287 @@
-"""``fl fleet`` over SSH against a real cluster: first installation, bad releases and rollbacks."""
+"""One fleet over SSH on a real cluster, behind Squid and HAProxy, from its installation to its removal.
 
+The operator installs it by the tutorial, and later upgrades it to the example's fleet file and bundle.
+"""
+
+import datetime
 import json
-import os
 import re
-import shlex
-import signal
-import subprocess
+import time
+import uuid
 
+import psutil
 import pytest
 
-from tests.support.cluster.built import VERSION
-from tests.support.cluster.sites import RUN, helm
-from tests.support.cluster.ssh_hosts import NAMES, HostFleet
+from edge.policy import SAFE_POLICY
+from edge.runner.pods.spec import MANAGED_BY
+from fl.privacy import ledger
+from tests.support import proxies
+from tests.support.cluster.held_run import HeldRun, app_digest
+from tests.support.cluster.hospitals import CENTRE, LOGIN, SITES, Hospitals, documented, example_files
+from tests.support.cluster.sites import helm
 from tests.support.fleet import hosts
 
-pytestmark = [
-    pytest.mark.cluster,
-    pytest.mark.timeout(900),
-    pytest.mark.skipif(bool(hosts.missing()), reason=hosts.missing()),
-]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500)]
 
-SMOKE = """
+CERTIFICATE_S = 120
+REGRESSION = """
 [run]
-name = "smoke"
-rounds = 1
+dataset = "sepsis"
+
 [task]
-name = "digits"
-[round]
-min_online = 1
+name = "glm"
+target = "sepsis"
+classes = ["no", "yes"]
+columns = ["age", "crp"]
+
+[secagg]
 """
 
 
 @pytest.fixture(scope="module")
-def fleet(kube, centre, task_image, tmp_path_factory):
-    """Hosts and a fleet file, and nothing in the cluster yet."""
-    made = HostFleet(kube, centre, tmp_path_factory.mktemp("fleet"), VERSION, task_image)
-    try:
-        made.open()
+def hospitals(kube, task_image, site_image, tmp_path_factory):
+    with Hospitals(kube, tmp_path_factory.mktemp("operator"), CERTIFICATE_S) as made:
         yield made
-    finally:
-        made.close()
 
 
-def history(name):
-    """Return the status and origin of each revision of a site's release, oldest first."""
-    found = json.loads(helm("history", "fl-site", "-n", f"fl-system-{name}", "-o", "json"))
-    return [(entry["status"], entry["description"].split()[0]) for entry in found]
+@pytest.fixture(scope="module")
+def installation(hospitals):
+    """The output of the tutorial's rollout."""
+    waiting = set()
+
+    def check_that_helm_does_not_wait(output):
+        for site in set(re.findall(r"(\w+) is waiting for approval", output)) - waiting:
+            waiting.add(site)
+            assert statuses(hospitals, site) == ["deployed"]
+
+    hospitals.run("fl fleet doctor fleet.yaml")
+    hospitals.run("fl fleet plan fleet.yaml", status=2)
+    output = hospitals.apply(watch=check_that_helm_does_not_wait)
+    assert waiting == set(SITES)
+    return output
 
 
-def run_with_all(fleet, centre, rounds):
-    """Start a run with secure aggregation on the fleet's sites."""
-    file = fleet.folder / "run.toml"
-    file.write_text(RUN.format(rounds=rounds).replace('"berlin", "lyon", "turin"', ", ".join(f'"{n}"' for n in NAMES)))
-    return centre.start_run(file, fleet.folder / "run.log")
+@pytest.fixture(scope="module")
+def long_certificates(hospitals, installation):
+    """Certificates that outlast a failed release."""
+    hospitals.lengthen_certificates()
+    while (left_s := min(certificates_left_s(hospitals).values())) <= CERTIFICATE_S:
+        assert left_s > 0
+        time.sleep(10)
 
 
-def finished(fleet, centre, run, rounds):
-    try:
-        run.wait(400)
-    finally:
-        run.kill()
-    text = (fleet.folder / "run.log").read_text()
-    assert f"run completed: {rounds} " in text, f"{text}\n{centre.tell()}\n{fleet.kube.describe(*fleet.namespaces)}"
+@pytest.fixture(scope="module")
+def upgrade(hospitals, long_certificates):
+    """The upgrade to the example during a run. Returns the outputs of both, and Berlin's earlier egress log."""
+    kube, files = hospitals.kube, example_files()
+    policy = files["policy.toml"].replace("[privacy]\n", '[analyses]\nallow = ["glm"]\n\n[privacy]\n', 1)
+    policy = policy.replace("allow = []", f'allow = ["{app_digest()}"]')
+    old = {site: hospitals.ready_pod(site) for site in SITES}
+    for site, pod in old.items():  # as the owners, because the fleet never replaces a policy
+        kube.patch("ConfigMap", "fl-site-policy", {"data": {"policy.toml": policy}}, f"fl-hospital-{site}")
+        # A change to the pod makes the kubelet update its volumes now.
+        kube.patch("Pod", pod, {"metadata": {"annotations": {"example.org/policy": "2"}}}, f"fl-hospital-{site}")
+    hospitals.use(files | {"policy.toml": policy})
+    kube.wait(lambda: all(policy_of(hospitals, site) == policy for site in SITES), "the new policies")
+    log = egress_log(hospitals)
+
+    # Each wave waits for one round to close, and replaces its site's pod in the next.
+    with HeldRun(hospitals, files["secure.toml"], 2 * len(SITES) + 1, hospitals.folder) as run:
+
+        def release_rounds(output):
+            for number in re.findall(r"waiting for round (\d+) of", output):
+                run.gate.allow(int(number))
+            for site in [site for site, pod in old.items() if not kube.get("Pod", pod, f"fl-hospital-{site}")]:
+                del old[site]
+                run.gate.allow(run.gate.allowed + 1)
+
+        rollout = hospitals.apply(watch=release_rounds)
+        assert not old, rollout
+        assert "run completed" not in run.output
+        run.finish()
+    return {"rollout": rollout, "run": run.output, "log": log}
 
 
-def test_hosts_have_no_internet(fleet):
-    for host in fleet.hosts.values():
+def statuses(hospitals, site):
+    """Return the status of each revision of a site's release, oldest first."""
+    labels = [
+        it["metadata"]["labels"] for it in hospitals.kube.list("Secret", f"fl-hospital-{site}", selector="owner=helm")
+    ]
+    return [it["status"] for it in sorted(labels, key=lambda it: int(it["version"]))]
+
+
+def assert_rolled_back(site):
+    last = json.loads(helm("history", "fl-site", "-n", f"fl-hospital-{site}", "-o", "json"))[-1]
+    assert (last["status"], last["description"].split()[0]) == ("deployed", "Rollback"), last
+
+
+def certificates_left_s(hospitals):
+    return {
+        entry["site"]: datetime.datetime.fromisoformat(entry["certificate_expires"]).timestamp() - time.time()
+        for entry in json.loads(hospitals.run("fl site list --json"))
+    }
+
+
+def policy_of(hospitals, site):
+    file = "/var/lib/fedfleet/site/policy.toml"
+    return hospitals.kube.run(f"fl-hospital-{site}", hospitals.ready_pod(site), "cat", file, container="site")
+
+
+def egress_log(hospitals):
+    return json.loads(hospitals.as_owner("berlin", "log", "--json"))
+
+
+def task_pod(hospitals, site):
+    (pod,) = hospitals.kube.pods(f"fl-hospital-tasks-{site}", f"app.kubernetes.io/managed-by={MANAGED_BY}")
+    return pod
+
+
+def visible_data(hospitals, pod):
+    return hospitals.kube.run(
+        pod["metadata"]["namespace"], pod["metadata"]["name"], "find", "/data", "-type", "f"
+    ).split()
+
+
+def test_hosts_have_no_internet(hospitals):
+    for host in hospitals.hosts:
         assert host.file("/etc/resolv.conf").read_text() == ""
         assert "default" not in hosts.run("ip", "-n", host.netns, "route").stdout
 
 
-def test_a_fleet_file_becomes_a_federation_once_its_sites_are_approved(fleet, centre):
-    (fleet.folder / "smoke.toml").write_text(SMOKE)
-    fleet.write(smoke="smoke.toml")
-    rollout, log = fleet.start("apply", "fleet.yaml"), fleet.folder / "fleet.log"
-    for name in NAMES:
-        asks = re.compile(rf"{name} is waiting for approval: keys \S+, confirmed by the site: (.*)\n")
-        found = fleet.kube.wait(
-            lambda asks=asks: asks.search(log.read_text()) or rollout.poll() is not None, f"{name} asks", 400
-        )
-        assert found is not True, log.read_text() + fleet.worker_log() + fleet.kube.describe(*fleet.namespaces)
-        assert [status for status, _ in history(name)] == ["deployed"]  # Helm neither waits nor rolls back
-        hosts.run(*shlex.split(found[1]), input="")
-    status, said = rollout.wait(300), log.read_text()
-    assert status == 0, said + fleet.kube.describe(*fleet.namespaces)
-    for name in NAMES:
-        assert [status for status, _ in history(name)] == ["deployed"]
-        assert fleet.kube.get("Secret", "fl-site-join", f"fl-system-{name}") is None
-    # The smoke test used only the canary, before the other sites were installed.
-    assert "smoke run smoke.toml with oslo" in said
-    finished(fleet, centre, run_with_all(fleet, centre, 2), 2)
-    assert fleet.fl("plan", "fleet.yaml")[0] == 0
+def test_the_doctor_names_the_issuer_of_a_tls_inspecting_proxy(hospitals):
+    with hospitals.proxy(login=LOGIN, inspect=True) as inspecting:
+        hospitals.write_fleet_file(lyon_proxy=inspecting)
+        try:
+            output = hospitals.run("fl fleet doctor fleet.yaml --site lyon || echo failed")
+        finally:
+            hospitals.write_fleet_file()
+    assert proxies.INSPECTION_CA in " ".join(output.split()), output
+    assert "TLS inspection" in output
+    assert output.endswith("failed\n")
 
 
-@pytest.mark.variant
-def test_a_missing_image_stops_at_the_canary_and_is_rolled_back(fleet):
-    fleet.write(release_s=20, image={"digest": f"sha256:{0:064}", "pullPolicy": "Never"})
-    status, said = fleet.fl("apply", "fleet.yaml")
-    assert status == 1, said
-    assert [status for status, _ in history("oslo")][-1] == "deployed", history("oslo")
-    assert history("oslo")[-1][1] == "Rollback"
-    assert [len(history(name)) for name in NAMES[1:]] == [1, 1]
-    pod = fleet.kube.wait(lambda: fleet.kube.pods("fl-system-oslo", "app.kubernetes.io/component=site"), "its pod")[0]
-    assert f"{0:064}" not in json.dumps(pod)
+def test_sites_whose_only_way_out_is_a_proxy_are_rolled_out_and_enrol(hospitals, installation):
+    assert "smoke run run.toml with berlin\n" in installation
+    for site in SITES:
+        assert statuses(hospitals, site) == ["deployed"]
+        assert hospitals.kube.get("Secret", "fl-site-join", f"fl-hospital-{site}") is None
+    assert hospitals.run("fl fleet plan fleet.yaml").count("up to date") == len(SITES)
+    assert CENTRE in hospitals.balancer.server_names()  # its only route
+    assert {request.user for request in hospitals.lyon_proxy.requests() if request.status == 200} == {"lyon"}
+    password = LOGIN.partition(":")[2]
+    assert password not in installation + hospitals.describe() + json.dumps(hospitals.kube.list("ConfigMap"))
 
 
-@pytest.mark.variant
-def test_a_helm_that_is_killed_in_the_middle_is_recovered(fleet):
-    fleet.write(podAnnotations={"example.org/release": "2"})
-    rollout = fleet.start("apply", "fleet.yaml")
-    found = fleet.kube.wait(lambda: helm_of("oslo") or rollout.poll() is not None, "Helm at work at the canary", 120)
-    assert found is not True, (fleet.folder / "fleet.log").read_text()
-    fleet.kube.wait(lambda: history("oslo")[-1][0] == "pending-upgrade", "a release in progress", 60)
-    for pid in found:
-        os.kill(pid, signal.SIGKILL)
-    assert rollout.wait(300) == 1, (fleet.folder / "fleet.log").read_text()
-    assert history("oslo")[-1] == ("deployed", "Rollback"), history("oslo")
+def test_the_tutorial_ends_with_secure_rounds_in_task_pods(hospitals, installation):
+    output = hospitals.run(documented("fl run start secure.toml"))
+    assert "round 2: 3 sites" in output
+    assert "run completed: 2 of 2 rounds" in output
+    for site in SITES:
+        assert hospitals.kube.pods(f"fl-hospital-tasks-{site}", f"app.kubernetes.io/managed-by={MANAGED_BY}")
 
 
-@pytest.mark.variant
-def test_an_upgrade_of_all_sites_during_a_run_loses_no_round(fleet, centre):
-    run = run_with_all(fleet, centre, 8)
-    log = fleet.folder / "run.log"
-    fleet.kube.wait(lambda: "round 1:" in log.read_text() or run.poll() is not None, "the first round", 200)
-    fleet.write(podAnnotations={"example.org/release": "3"})
-    rollout, said = fleet.start("apply", "fleet.yaml"), fleet.folder / "fleet.log"
-    fleet.kube.wait(lambda: "wave others" in said.read_text() or rollout.poll() is not None, "the canary", 300)
-    assert run.poll() is None, "the run finished before the canary was upgraded"
-    assert rollout.wait(300) == 0, said.read_text() + fleet.worker_log()
-    finished(fleet, centre, run, 8)
-    assert [history(name)[-1][0] for name in NAMES] == ["deployed"] * 3
+def test_one_command_brings_back_an_expired_site_with_its_keys_and_privacy_ledger(hospitals, installation):
+    private = (hospitals.folder / "secure.toml").read_text().replace("weight_cap = 400", "[privacy]\nepsilon = 4.0")
+    (hospitals.folder / "private.toml").write_text(private)
+    hospitals.run("fl run start private.toml")
+    ledger_file = hospitals.state_file("lyon", f"secagg/{ledger.FILE}")
+    # Only the TLS key is replaced. The roster names the identity key, and SuperLink the node key.
+    kept = [ledger_file, *(hospitals.state_file("lyon", name) for name in ("keys/node.key", "secagg/identity.key"))]
+    before = [path.read_bytes() for path in kept]
+    assert all(before)
+
+    hospitals.lyon_proxy.stop()
+    try:
+        hospitals.lengthen_certificates()
+        left_s = certificates_left_s(hospitals)["lyon"]
+        assert left_s <= CERTIFICATE_S
+        time.sleep(max(left_s + 1, 0))
+        assert certificates_left_s(hospitals)["lyon"] < 0
+    finally:
+        hospitals.lyon_proxy.start()
+    hospitals.apply("--site", "lyon")
+
+    assert certificates_left_s(hospitals)["lyon"] > 0
+    after = [path.read_bytes() for path in kept]
+    assert after[1:] == before[1:]
+    assert after[0].startswith(before[0])
+    # The rollout's smoke test has no noise, which the ledger records without a charge.
+    assert all("unprotected" in json.loads(line) for line in after[0].removeprefix(before[0]).splitlines())
+    assert "round 2: 3 sites" in hospitals.run("fl run start private.toml")
+    assert ledger_file.read_bytes().startswith(after[0])
+    assert ledger_file.stat().st_size > len(after[0])
 
 
-def test_a_fleet_that_is_removed_leaves_nothing_in_the_cluster(fleet):
-    status, said = fleet.fl("remove", "fleet.yaml", "--yes")
-    assert status == 0, said
-    for namespace in fleet.namespaces:
-        fleet.kube.wait_gone("Namespace", namespace)
+def test_a_missing_image_stops_at_the_canary_and_is_rolled_back(hospitals, long_certificates):
+    others = [statuses(hospitals, site) for site in SITES[1:]]
+    hospitals.write_fleet_file(release_s=45, image={"digest": f"sha256:{0:064}", "pullPolicy": "Never"})
+    hospitals.apply(status=1)
+    assert_rolled_back("berlin")
+    assert [statuses(hospitals, site) for site in SITES[1:]] == others
+    assert f"{0:064}" not in json.dumps(hospitals.kube.get("Pod", hospitals.ready_pod("berlin"), "fl-hospital-berlin"))
 
 
-def helm_of(name):
-    """Processes of Helm that upgrade a site."""
-    found = subprocess.run(["pgrep", "-x", "helm", "-a"], capture_output=True, text=True, check=False).stdout
-    return [int(line.split()[0]) for line in found.splitlines() if f"fl-system-{name}" in line and "upgrade" in line]
+def test_a_helm_that_is_killed_in_the_middle_is_recovered(hospitals, long_certificates):
+    killed = []
+
+    def kill_helm(_):
+        if not killed and statuses(hospitals, "berlin")[-1] == "pending-upgrade":
+            at_host = psutil.Process(hospitals.hosts[0].process.pid).children(recursive=True)
+            killed.extend(process for process in at_host if process.name() == "helm")
+            killed[0].kill()
+
+    hospitals.write_fleet_file(podAnnotations={"example.org/release": uuid.uuid4().hex})
+    hospitals.apply(status=1, watch=kill_helm)
+    assert killed
+    assert_rolled_back("berlin")
+
+
+def test_an_upgrade_of_all_sites_during_a_run_loses_no_round(hospitals, upgrade):
+    assert "wave canary: waiting for round 1 " in upgrade["rollout"]
+    assert "run completed: 7 " in upgrade["run"]
+    assert [statuses(hospitals, site)[-1] for site in SITES] == ["deployed"] * 3
+
+
+def test_the_example_ends_with_secure_rounds_in_task_pods_that_mount_one_dataset(hospitals, upgrade):
+    for site in SITES:
+        pod = task_pod(hospitals, site)
+        assert pod["spec"]["containers"][0]["image"].startswith("registry.example.org/fl-site-torch")
+        assert visible_data(hospitals, pod) == ["/data/records/sepsis/patients.csv"]
+
+    text = (hospitals.folder / "secure.toml").read_text().replace('dataset = "sepsis"', 'dataset = "sepsis-icu"')
+    (hospitals.folder / "icu.toml").write_text(text.replace("rounds = 2", "rounds = 1"))
+    assert "run completed: 1 of 1 round" in hospitals.run("fl run start icu.toml")
+    assert visible_data(hospitals, task_pod(hospitals, "berlin")) == ["/data/records/icu/patients.csv"]
+    assert "sepsis-icu" in hospitals.as_owner("berlin", "dataset", "list")
+
+
+def test_a_regression_is_fitted_from_masked_sums_in_task_pods(hospitals, upgrade):
+    (hospitals.folder / "glm.toml").write_text(REGRESSION)
+    output = hospitals.run("fl run start glm.toml")
+    assert "run completed" in output
+    assert "odds ratio" in output
+    assert "rows used 1,200" in " ".join(output.split())
+
+
+def test_the_egress_log_and_the_policy_survive_an_upgrade_and_a_restart(hospitals, upgrade):
+    kube, namespace = hospitals.kube, "fl-hospital-berlin"
+    log = egress_log(hospitals)
+    assert '"sepsis"' in json.dumps(upgrade["log"])
+    assert log[: len(upgrade["log"])] == upgrade["log"]
+    assert policy_of(hospitals, "berlin") == (hospitals.folder / "policy.toml").read_text()
+    kube.wait(lambda: "egress-head.json" in kube.get("Secret", "fl-site-identity", namespace)["data"], "the log's head")
+
+    kube.delete("ConfigMap", "fl-site-policy", namespace)
+    kube.delete("Pod", hospitals.ready_pod("berlin"), namespace)
+    assert egress_log(hospitals) == log
+    assert policy_of(hospitals, "berlin") == SAFE_POLICY
+
+    assert "run completed: 2 of 2 rounds" in hospitals.run("fl run start secure.toml")
+    assert len(egress_log(hospitals)) > len(log)
+    hospitals.as_owner("berlin", "log", "--verify")
+
+
+def test_a_fleet_that_is_removed_leaves_nothing_in_the_cluster(hospitals, installation):
+    hospitals.run("fl fleet remove fleet.yaml --yes")
+    for namespace in hospitals.namespaces:
+        hospitals.kube.wait_gone("Namespace", namespace)

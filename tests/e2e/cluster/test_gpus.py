@@ -15,7 +15,7 @@ from edge.runner.pods.devices import DeviceWatch
 from edge.runner.pods.spec import Owner, PodParameters
 from fl.config import load
 from tests.support.charts import NEWEST, manifests, of_kind, tools
-from tests.support.cluster.kube import KUBECONFIG
+from tests.support.cluster.kube import KUBECONFIG, UNSCHEDULABLE
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
@@ -101,7 +101,8 @@ def test_the_runner_sees_gpus_with_the_permission_from_its_chart(cluster, tmp_pa
 def task(kube, name, count):
     """A task's pod that asks for so many GPUs."""
     config = load(PodConfig, {"image": "localhost/pause:1", "namespace": NAMESPACE, "requests": {"cpu": "10m"},
-                              "limits": {"memory": "64Mi", "nvidia.com/gpu": str(count)}})  # fmt: skip
+                              "limits": {"memory": "64Mi", "nvidia.com/gpu": str(count)},
+                              "tolerations": [UNSCHEDULABLE]})  # fmt: skip
     wanted = PodParameters(name=name, site="clinic", digest="a" * 64, address="x:1", home="/home", life_s=600)
     uid = kube.get("ServiceAccount", "clinic", NAMESPACE)["metadata"]["uid"]
     kube.apply(text_of(spec.pod(config, wanted, Owner("ServiceAccount", "clinic", uid))))

@@ -3,12 +3,17 @@
 import re
 import time
 
+import numpy as np
 import pytest
 import tomli_w
 
 from edge.runner.pods.spec import SITE
+from fl.flower import records
 from fl.privacy.ledger import FILE, Ledger
-from tests.support.cluster.kube import KUBECONFIG, OUTER
+from fl.protocol.operations import Train
+from server.flower import fab as bundle
+from server.flower.runs import PYPROJECT
+from tests.support.cluster.kube import KUBECONFIG, OUTER, UNSCHEDULABLE
 from tests.support.cluster.rights import RIGHTS, SYSTEM, TASKS
 from tests.support.runner import Site
 from tests.support.supernode import app_of
@@ -71,12 +76,12 @@ def train(message, context):
 """
 SPENDS_BUDGET = """
 import os, pathlib
-from fl.privacy.ledger import FILE, Ledger, Payment
+from fl.privacy.ledger import FILE, Charge, Ledger
 @app.train()
 def train(message, context):
-    due = Payment(run="digits", round=1, rho=0.1, answers=9, terms="", question="the same")
-    told = Ledger(pathlib.Path("DIRECTORY") / FILE).pay(due, os.urandom(24 << 20))
-    return reply(message, told=told[:16].hex(), pod=os.uname().nodename)
+    due = Charge(run="digits", round=1, rho=0.1, answers=9, terms="", question="the same")
+    told = Ledger(pathlib.Path("DIRECTORY") / FILE).charge(due, os.urandom(24 << 20))
+    return reply(message, size_bytes=len(told))
 """
 
 
@@ -103,8 +108,11 @@ def rights(kube, tmp_path_factory):
 
 
 @pytest.fixture
-def make_site(kube, rights, task_image, tmp_path, monkeypatch):
-    """Create sites whose runner is a local process with the service account's permissions."""
+def make_site(kube, rights, site_image, tmp_path, monkeypatch):
+    """Create sites whose runner is a local process with the service account's permissions.
+
+    Their task pods have the image without torch by default, whose import would be most of a pod's CPU time.
+    """
     monkeypatch.setenv("KUBECONFIG", str(rights))
     monkeypatch.setenv("FEDFLEET_POD_IP", OUTER)
     made = []
@@ -114,10 +122,9 @@ def make_site(kube, rights, task_image, tmp_path, monkeypatch):
         home.mkdir()
         file = home / "pods.toml"
         file.write_text(tomli_w.dumps({
-            "image": task_image, "namespace": TASKS, "owner": "fl-task", "service_account": "fl-task", "idle_s": 30,
+            "image": site_image, "namespace": TASKS, "owner": "fl-task", "service_account": "fl-task", "idle_s": 30,
             "requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"memory": "1Gi"},
-            # Tests running in parallel may drain the node briefly.
-            "tolerations": [{"key": "node.kubernetes.io/unschedulable", "operator": "Exists"}], **pods,
+            "tolerations": [UNSCHEDULABLE], **pods,
         }))  # fmt: skip
         site = Site(home, start=False, id=id, pods=str(file), **(task or {}))
         made.append(site)
@@ -177,8 +184,9 @@ def test_an_idle_pod_exits(make_site, kube):
 
 
 @pytest.mark.variant
-def test_a_warm_pod_is_replaced_by_one_with_the_recommended_requests(make_site, kube):
-    site, fab = make_site(auto_size=True, requests={"cpu": "100m", "memory": "1Gi"}, idle_s=300), app_of(ECHO)
+def test_a_warm_pod_is_replaced_by_one_with_the_recommended_requests(make_site, kube, task_image):
+    site = make_site(image=task_image, auto_size=True, requests={"cpu": "100m", "memory": "1Gi"}, idle_s=300)
+    fab = app_of(ECHO)
 
     def train():
         site.deliver(fab)
@@ -268,7 +276,7 @@ def test_a_task_that_overfills_its_volume_fails_without_a_retry(make_site):
 
 @pytest.mark.variant
 def test_a_task_that_takes_too_long_is_stopped_in_its_pod(make_site):
-    site = make_site(task={"time_s": 40})
+    site = make_site(task={"time_s": 20})
     site.deliver(app_of(SLEEP))
     assert re.fullmatch(r"the app ran longer than the [0-9.]+ s that the site allows", reason_of(site.node.take(180)))
 
@@ -357,16 +365,42 @@ def test_the_secure_aggregation_key_is_sent_to_the_pod_and_the_ledger_is_returne
 
 
 @pytest.mark.variant
-def test_a_large_private_result_is_charged_once_and_replayed_by_another_pod(make_site):
+def test_a_large_private_result_is_charged_once_and_replayed_by_another_pod(make_site, kube, task_image):
+    """The result has 18 MB, more than the pod's in-memory volume for keys and ledgers."""
+    site = make_site(image=task_image, limits={"memory": "3Gi"}, idle_s=300)
+    (site.home / "secagg").mkdir()
+    hidden = 60_000
+    terms = {"epsilon": 4.0, "delta": 1e-5, "answers": 9, "mode": "local", "clip": 1.0, "limits": {}}
+    request = Train().request(round=1, attempt=1, seed=1, privacy={"run": "digits", "terms": terms})
+    job = records.Job(request=request, task={"name": "digits", "network": "mlp", "hidden": hidden}, training={})
+    shapes = {"1.weight": (hidden, 64), "1.bias": (hidden,), "3.weight": (10, hidden), "3.bias": (10,)}
+    model = records.pack({name: np.zeros(shape, np.float32) for name, shape in shapes.items()})
+    fab = bundle.from_files({"pyproject.toml": PYPROJECT.encode()})
+
+    def train():
+        site.deliver(fab, records.encode_job(job, model))
+        message = site.node.take(240)
+        assert not message.has_error(), message.error
+        reply = records.decode_reply("probe", request, message.content)
+        assert reply.failure is None, site.log.read_text()
+        return np.concatenate([array.ravel() for array in reply.arrays.values()])
+
+    first, pod = train(), task_pod(kube)["metadata"]["name"]
+    assert first.nbytes > 16 << 20
+    assert np.count_nonzero(first) > first.size / 2  # noise, because the gradient of this model is almost all zero
+    kube.delete("Pod", pod, TASKS)
+    kube.wait_gone("Pod", pod, TASKS)
+    for _ in range(2):
+        np.testing.assert_array_equal(train(), first)
+    assert Ledger(site.home / "secagg" / FILE).read().runs["digits"].answers == 1
+
+
+def test_an_app_can_charge_a_result_that_is_larger_than_the_volume_of_the_ledger(make_site):
     site = make_site()
     secagg = site.home / "secagg"
     secagg.mkdir()
-    answers = []
-    for app in ("one", "another", "another"):
-        site.deliver(app_of(SPENDS_BUDGET.replace("DIRECTORY", str(secagg)) + f"# {app}\n"))
-        answers.append(answer_of(site.node.take(180)))
-    assert len({answer["pod"] for answer in answers}) == 2
-    assert len({answer["told"] for answer in answers}) == 1
+    site.deliver(app_of(SPENDS_BUDGET.replace("DIRECTORY", str(secagg))))
+    assert answer_of(site.node.take(180)) == {"size_bytes": 24 << 20}
     assert Ledger(secagg / FILE).read().runs["digits"].answers == 1
 
 
@@ -392,7 +426,7 @@ def test_a_cluster_without_rbac_is_refused(make_site, monkeypatch):
     monkeypatch.setenv("KUBECONFIG", str(KUBECONFIG))
     site = make_site(start=False)
     with pytest.raises(AssertionError, match="the runner did not start"):
-        site.start(within_s=15)
+        site.start(within_s=1)
     site.process.wait(120)  # a busy machine may need longer to reach the check
     assert "its RBAC is off, so permissions are not enforced" in site.log.read_text()
     assert "hint: microk8s enable rbac" in site.log.read_text()

@@ -8,7 +8,7 @@ import pytest
 
 from fl.system.processes import program
 from tests.support.cluster.centre import BACKUP_VOLUME, HOME, NAMESPACE
-from tests.support.cluster.sites import RUN, SITES
+from tests.support.cluster.sites import SITES
 from tests.support.recovery import MAKE_RENEWALS_DUE
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500)]
@@ -78,8 +78,8 @@ def test_a_lost_volume_is_restored_and_the_run_resumes_without_work_at_the_sites
     def wait(condition, what):
         return centre.kube.wait(condition, what, 400, [NAMESPACE, *fleet.namespaces])
 
-    def rounds_done():
-        return (get(centre, f"runs/{name}") or {"row": {"rounds_done": 0}})["row"]["rounds_done"]
+    def row_of(run):
+        return (get(centre, f"runs/{run.name}") or {}).get("row", {})
 
     def expiries():
         return [centre.api(f"/api/v1/sites/{site}").json()["row"]["certificate_ends_s"] for site in SITES]
@@ -87,35 +87,34 @@ def test_a_lost_volume_is_restored_and_the_run_resumes_without_work_at_the_sites
     backups = enable_backups(centre)
     assert len(list(backups.glob("fedfleet-*.backup"))) == 1
     wait(lambda: get(centre, "me"), "the control plane")
-    (tmp_path / "run.toml").write_text(RUN.format(rounds=100_000).replace('"cluster"', '"restored"'))
-    subprocess.run([program("fl"), "run", "start", tmp_path / "run.toml", "--detach", *centre.asked], check=True)
-    name = centre.inside("sh", "-c", f"cd {HOME}/runs && ls -d *-restored").strip()
     enrol_from_this_machine(centre, RETIRED, tmp_path)
-    wait(rounds_done, "the first round")
-    run_the_cron_job(centre.kube)
+    with fleet.held_run(4) as run:
+        run.reach(2)
+        run_the_cron_job(centre.kube)
 
-    backed_up_expiries, at_least = expiries(), rounds_done()
-    centre.inside("python", "-c", MAKE_RENEWALS_DUE, HOME)
-    centre.api(f"/api/v1/sites/{RETIRED}/revoke", "POST", json={}).raise_for_status()
-    wait(lambda: expiries() != backed_up_expiries and rounds_done() > at_least + 1, "a renewal and more rounds")
-    renewed = {site for site, old, new in zip(SITES, backed_up_expiries, expiries(), strict=True) if old != new}
-    pods = {site: fleet.pod(site)["metadata"]["uid"] for site in SITES}
+        run.reach(3)
+        backed_up_expiries = expiries()
+        centre.inside("python", "-c", MAKE_RENEWALS_DUE, HOME)
+        centre.api(f"/api/v1/sites/{RETIRED}/revoke", "POST", json={}).raise_for_status()
+        wait(lambda: expiries() != backed_up_expiries, "a renewal")
+        renewed = {site for site, old, new in zip(SITES, backed_up_expiries, expiries(), strict=True) if old != new}
+        pods = {site: fleet.pod(site)["metadata"]["uid"] for site in SITES}
 
-    lose_the_volume(centre)
-    centre.install(*WAIT, backup={**BACKUP, "restore": "latest"})
-    pending = json.loads(centre.inside("fl", "server", "show", "--json"))["unconfirmed_restore"]
-    assert pending["sites"].keys() >= {*SITES, RETIRED}
-    assert sites_of(centre)[RETIRED]["state"] == "quarantined"
-    (backed_up,) = (run["rounds"] for run in pending["runs"] if run["name"] == name)
-    assert 1 <= backed_up <= at_least + 1
+        run.reach(4)
+        lose_the_volume(centre)
+        run.gate.allow(4)
+        centre.install(*WAIT, backup={**BACKUP, "restore": "latest"})
+        pending = json.loads(centre.inside("fl", "server", "show", "--json"))["unconfirmed_restore"]
+        assert pending["sites"].keys() >= {*SITES, RETIRED}
+        assert sites_of(centre)[RETIRED]["state"] == "quarantined"
+        assert [entry["rounds"] for entry in pending["runs"] if entry["name"] == run.name] == [1]
 
-    centre.inside("fl", "server", "confirm", "--yes", "--revoke", RETIRED)
-    wait(lambda: rounds_done() >= backed_up + 2, "two rounds after the restore")
+        centre.inside("fl", "server", "confirm", "--yes", "--revoke", RETIRED)
+        wait(lambda: row_of(run).get("state") in ("completed", "failed"), "the end of the run")
+        assert (row_of(run)["state"], row_of(run)["rounds_done"]) == ("completed", 4), fleet.describe()
     for site in renewed:
         assert "renewed" in [event["what"] for event in get(centre, f"sites/{site}")["events"]]
     assert {site: fleet.pod(site)["metadata"]["uid"] for site in SITES} == pods
-    centre.api(f"/api/v1/runs/{name}/stop", "POST").raise_for_status()
-    wait(lambda: get(centre, f"runs/{name}")["row"]["state"] == "stopped", "the end of the run")
 
     # backup.restore is still set, but a new pod keeps the state.
     old = centre.pod()["metadata"]["name"]

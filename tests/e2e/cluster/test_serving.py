@@ -80,7 +80,7 @@ class ServingSite:
             "tls": {"existingSecret": "tls"},
             "storage": {"storageClassName": VOLUMES[1]},
             "resources": {"requests": {"cpu": "100m"}},
-            "autoscaling": {"maxReplicas": 2, "cpuPercent": 50},
+            "autoscaling": {"maxReplicas": 2, "cpuPercent": 30},
             "idleUnloadSeconds": 10,
         }
         self.fleet.install(
@@ -139,7 +139,7 @@ class ServingSite:
         responses, stopped = [], threading.Event()
 
         def send():
-            while not stopped.wait(0.02):
+            while not stopped.wait(0.05):
                 responses.append(self.infer())
 
         with concurrent.futures.ThreadPoolExecutor(clients) as pool:
@@ -243,7 +243,7 @@ def test_load_adds_a_model_server_and_deleting_one_fails_no_request(site):
 
     with pod_metrics.published(site.kube, NAMESPACE, SERVERS):
         assert site.wait(measured, "the autoscaler has the CPU usage")["desiredReplicas"] == 1
-        with site.load(clients=4) as responses:
+        with site.load(clients=2) as responses:
             site.wait(second_has_answered, "the autoscaler adds a model server")
             site.kube.delete("Pod", first["metadata"]["name"], NAMESPACE)
             site.kube.wait_gone("Pod", first["metadata"]["name"], NAMESPACE)

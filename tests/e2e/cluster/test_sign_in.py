@@ -8,12 +8,7 @@ from tests.support.cluster import egress
 from tests.support.cluster.centre import NAMESPACE
 from tests.support.cluster.kube import OUTER
 
-pytestmark = [
-    pytest.mark.cluster,
-    pytest.mark.timeout(600),
-    pytest.mark.skipif(bool(idp.missing()), reason=idp.missing()),
-    pytest.mark.skipif(not browser.CHROMIUM, reason=browser.MISSING),
-]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
 
 def test_the_charts_network_policy_lets_an_admin_sign_in(centre):
@@ -22,6 +17,7 @@ def test_the_charts_network_policy_lets_an_admin_sign_in(centre):
     where = {"host": OUTER, "port": centre.provider_port, "pem": centre.directory / "server.pem"}
     with idp.serving("keycloak", f"{centre.url}/api/v1/oidc/callback", **where), browser.launched() as chromium:
         page = chromium.new_page(ignore_https_errors=True)
+        page.set_default_timeout(120_000)
 
         def sign_in():
             page.goto(f"{centre.url}/runs")

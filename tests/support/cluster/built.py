@@ -11,6 +11,7 @@ import io
 import json
 import os
 import py_compile
+import re
 import shutil
 import sys
 import tarfile
@@ -18,6 +19,7 @@ import tempfile
 import tomllib
 from pathlib import Path
 
+from images import wheels
 from tests.support.cluster.kube import CACHE, ROOT, script
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -44,18 +46,27 @@ def make(name):
     """An image's archive and digest, in ``TESTED``."""
     TESTED.mkdir(parents=True, exist_ok=True)
     noted = TESTED / f"{name}.recipe"
-    if not noted.exists() or noted.read_text() != recipe():
+    if not noted.exists() or noted.read_text() != recipe(name):
         script("images/build.sh", name, BASE="own", UNPACKED="1")
-        noted.write_text(recipe())
+        noted.write_text(recipe(name))
     (TESTED / f"{name}.digest").write_text(_add_layer(BUILT / f"{name}.tar", _sources(), TESTED / f"{name}.tar"))
 
 
-def recipe():
-    """Return a digest of the images' inputs, excluding our sources and entry points."""
-    project = {key: value for key, value in PROJECT.items() if key != "entry-points"}
-    files = [ROOT / name for name in ("Containerfile", ".dockerignore", "constraints.txt")]
+def recipe(name):
+    """Return a digest of a built image's inputs, excluding our sources and the packages that it does not contain."""
+    installed = {
+        _normalised(part["name"]) for part in json.loads((BUILT / f"{name}.sbom.json").read_text())["components"]
+    }
+    pins = [pin for pin in (ROOT / "constraints.txt").read_text().splitlines() if _normalised(pin) in installed]
+    required = wheels.select_requirements(PROJECT, name, wheels.select_extras(PROJECT, name, ""))
+    files = [ROOT / "Containerfile", ROOT / ".dockerignore"]
     files += sorted(path for path in (ROOT / "images").iterdir() if path.is_file())
-    return hashlib.sha256(json.dumps([project, *(file.read_text() for file in files)]).encode()).hexdigest()
+    inputs = [VERSION, PROJECT["scripts"], required, pins, *(file.read_text() for file in files)]
+    return hashlib.sha256(json.dumps(inputs).encode()).hexdigest()
+
+
+def _normalised(requirement):
+    return re.sub(r"[-_.]+", "-", requirement.partition("==")[0]).lower()
 
 
 @functools.cache

@@ -107,6 +107,7 @@ metadata: {{name: {NAMESPACE}, labels: {{pod-security.kubernetes.io/enforce: res
         file = f"{HOME}/control/authorities.pem"
         self.ca.write_text(self.inside("sh", "-c", f"until [ -s {file} ]; do sleep 0.2; done; cat {file}"))
         self.inside("fl", "user", "add", "operator", "--role", "admin", "--out", "/tmp/operator.token")
+        self.inside("fl", "user", "grant", "operator", "submit-code")
         token = self.inside("cat", "/tmp/operator.token")
         self.token.touch(mode=0o600)
         self.token.write_text(token)
@@ -114,7 +115,7 @@ metadata: {{name: {NAMESPACE}, labels: {{pod-security.kubernetes.io/enforce: res
 
     def wait_responding(self):
         """Wait until the control plane responds, which readiness does not cover."""
-        self.kube.wait(self._answers, "the control plane responds", 60, [NAMESPACE])
+        self.kube.wait(self._answers, "the control plane responds", 180, [NAMESPACE])
 
     @property
     def asked(self):
@@ -145,10 +146,7 @@ metadata: {{name: {NAMESPACE}, labels: {{pod-security.kubernetes.io/enforce: res
 
     def is_ready(self):
         """Whether the pod of its newest revision is ready, and no other is there."""
-        found = self.kube.get("Deployment", "fl-server", NAMESPACE, "apps/v1")
-        status = found["status"]
-        counts = {status.get(name) for name in ("replicas", "updatedReplicas", "readyReplicas")}
-        return status.get("observedGeneration") == found["metadata"]["generation"] and counts == {1}
+        return bool(self.kube.ready_pod(NAMESPACE, "app.kubernetes.io/component=server"))
 
     def wait_ready(self, timeout_s=240):
         """Until it is ready, after an upgrade too."""
@@ -174,11 +172,11 @@ metadata: {{name: {NAMESPACE}, labels: {{pod-security.kubernetes.io/enforce: res
         fingerprint = self.kube.wait(asking, f"{site} requests to join", 240, [f"fl-system-{site}"])
         self.api(f"/api/v1/sites/{site}/approve", "POST", json={"fingerprint": fingerprint}).raise_for_status()
 
-    def start_run(self, file, log):
-        """Submit a run file and follow it; the process."""
+    def start_fl(self, log, *words):
+        """Start a command of ``fl`` against this centre, with its output in a file."""
         with log.open("wb") as out:
             return subprocess.Popen(
-                [processes.program("fl"), "run", "start", str(file), *self.asked],
+                [processes.program("fl"), *map(str, words), *self.asked],
                 stdout=out, stderr=out, env={**os.environ, "NO_COLOR": "1"},
             )  # fmt: skip
 

@@ -19,6 +19,13 @@ fi
 # The pods' network namespaces had names, which outlive them; one that is mounted is somebody else's.
 for name in /run/netns/cni-*; do [ ! -e "$name" ] || mountpoint -q "$name" || rm -f "$name"; done
 ! ip link show "$LINK" >/dev/null 2>&1 || ip link delete "$LINK"
+# The SSH hosts of a test that was killed before its teardown.
+if [ -e "$STATE/hosts" ] && read -r net bridge forwards folder <"$STATE/hosts"; then
+    for name in "/run/netns/$net"-*; do [ ! -e "$name" ] || ip netns delete "${name##*/}"; done
+    ! ip link show "$bridge" >/dev/null 2>&1 || ip link delete "$bridge"
+    ! mountpoint -q "$folder" || umount -l "$folder"
+    sysctl -qw "net.ipv4.ip_forward=$forwards"
+fi
 
 for controller in /sys/fs/cgroup/*/; do
     group=$controller/$CGROUP

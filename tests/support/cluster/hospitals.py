@@ -1,24 +1,25 @@
-"""An operator who follows the fleet tutorial or example, with three hospitals whose only way out is a proxy.
+"""An operator who follows the fleet tutorial and example, with three hospitals whose only way out is a proxy.
 
 The centre runs on this machine, on loopback, behind HAProxy, which routes by SNI. Only Squid can resolve its name or
 reach it. The commands and files are read from the documentation. Only these differ:
 
 * addresses, ports and directories, because the three hosts share the test cluster and its file system;
 * ``distro: existing``, without GPUs, because K3s and MicroK8s cannot run here; their bundle files are placeholders;
-* resource requirements and soak times, which must fit two cores.
+* resource requirements and soak times, which must fit two cores, and no maintenance windows.
 """
 
 import contextlib
-import json
 import os
 import re
 import shlex
 import shutil
 import subprocess
 
+import psutil
 import yaml
 
-from fl.system import ports
+from fl.system import ports, processes
+from fl.system.files import write_atomic
 from helm.tools import program
 from tests.support import pages
 from tests.support.cluster.built import TESTED
@@ -62,26 +63,28 @@ class Hospitals:
     Args:
         kube: The cluster.
         folder: The operator's working and home directory.
-        files: The documented files, by name.
-        certificate_s: Lifetime of the sites' certificates.
-        values: More chart values for every site.
+        certificate_s: Lifetime of the sites' certificates, until ``lengthen_certificates``.
     """
 
-    def __init__(self, kube, folder, files, certificate_s=86_400, values=None):
-        self.values = values or {}
-        self.kube, self.folder, self._files, self._certificate_s = kube, folder, files, certificate_s
+    sites = SITES
+
+    def __init__(self, kube, folder, certificate_s):
+        self.kube, self.folder, self._certificate_s = kube, folder, certificate_s
         self.namespaces = [f"fl-{kind}-{site}" for site in SITES for kind in ("hospital", "hospital-tasks")]
+        self._settings = folder / ".fedfleet/server/server.toml"
         self._volumes = STATE / "volumes/hospitals"
         path = os.pathsep.join([str(ROOT / ".venv/bin"), str(program().parent), os.environ["PATH"]])
         self._env = {**os.environ, "HOME": str(folder), "PATH": path, "NO_COLOR": "1", "COLUMNS": "200"}
 
     def __enter__(self):
         with contextlib.ExitStack() as stack:
+            self._remove()  # after an interrupted run in a cluster that was kept
             stack.callback(self._remove)
             self._start_centre(stack)
             self._prepare_hosts(stack)
-            self._build_bundle()
-            self.write_fleet_file()
+            self.use(tutorial_files())
+            log = self.folder / "centre.log"
+            wait_until(lambda: "sites reach it" in log.read_text(), 300, "the centre is not ready")
             self._stack = stack.pop_all()
         return self
 
@@ -90,10 +93,17 @@ class Hospitals:
 
     def start(self, script, log):
         """Start shell commands in the operator's directory, with their output in a file there."""
+        argv = ["sh", "-ec", script]
+        if re.fullmatch(r"fl [\w ./-]+", script.strip()):  # without a shell, it can start from the fork server
+            argv = [processes.program("fl"), *script.split()[1:]]
         with (self.folder / log).open("wb") as out:
             return subprocess.Popen(
-                ["sh", "-ec", script], cwd=self.folder, env=self._env, stdin=subprocess.DEVNULL, stdout=out, stderr=out
+                argv, cwd=self.folder, env=self._env, stdin=subprocess.DEVNULL, stdout=out, stderr=out
             )
+
+    def start_fl(self, log, *words):
+        """Start a command of ``fl`` there."""
+        return self.start(shlex.join(["exec", "fl", *map(str, words)]), log)
 
     def run(self, script, status=0):
         """Run shell commands, check their exit status, and return their output."""
@@ -106,61 +116,61 @@ class Hospitals:
         assert process.returncode == status, f"{script}\n{output}\n{self.describe()}"
         return output
 
-    def apply(self, *options):
-        """Run ``fl fleet apply`` and every approval command that it prints. Return its output."""
-        process = self.start(shlex.join(["exec", "fl", "fleet", "apply", "fleet.yaml", *options]), "apply.log")
+    def apply(self, *options, status=0, watch=lambda output: None):
+        """Run ``fl fleet apply`` and every approval command that it prints. Return its output.
+
+        ``watch`` is called repeatedly with the output so far. The rollout never outlives this call, because it holds
+        the fleet's lock.
+        """
+        process = self.start_fl("apply.log", "fleet", "apply", "fleet.yaml", *options)
         log, approved = self.folder / "apply.log", set()
 
         def has_ended():
-            for command in set(APPROVAL.findall(log.read_text())) - approved:
+            watch(output := log.read_text())
+            for command in set(APPROVAL.findall(output)) - approved:
                 self.run(command)
                 approved.add(command)
             return process.poll() is not None
 
         try:
-            self.kube.wait(has_ended, "the end of the rollout", 700, self.namespaces)
+            self.kube.wait(has_ended, "the end of the rollout", 1000, self.namespaces)
         finally:
             process.terminate()
             process.wait(30)
-        assert process.returncode == 0, f"{log.read_text()}\n{self.describe()}"
+        assert process.returncode == status, f"{log.read_text()}\n{self.describe()}"
         return log.read_text()
-
-    def site(self, name):
-        """Return a site's entry in ``fl site list``."""
-        return next(entry for entry in json.loads(self.run("fl site list --json")) if entry["site"] == name)
 
     def state_file(self, site, name):
         """Return the path of a file in a site's state directory, on its persistent volume."""
         return self._volumes / site / "state/site" / name
 
-    def pod(self, site):
-        """Return the name of a site's own pod once it is ready, or ``None``."""
-        for pod in self.kube.pods(f"fl-hospital-{site}", "app.kubernetes.io/component=site"):
-            if any(one["type"] == "Ready" and one["status"] == "True" for one in pod["status"].get("conditions", [])):
-                return pod["metadata"]["name"]
-        return None
+    def ready_pod(self, site):
+        """Wait until a site's own pod is ready, and return its name."""
+        namespace, selector = f"fl-hospital-{site}", "app.kubernetes.io/component=site"
+        pod = self.kube.wait(lambda: self.kube.ready_pod(namespace, selector), f"{site} is ready", 240, [namespace])
+        return pod["metadata"]["name"]
 
     def as_owner(self, site, *words):
         """Run ``fl site …`` in a site's pod, as its owner does with kubectl exec, and return the output."""
         command = ["fl", "site", *words, "--home", "/var/lib/fedfleet/site"]
-        return self.kube.run(f"fl-hospital-{site}", self.pod(site), *command, container="site")
+        return self.kube.run(f"fl-hospital-{site}", self.ready_pod(site), *command, container="site")
 
     def describe(self):
         """Return diagnostics for a failure message."""
         return f"{(self.folder / 'centre.log').read_text()[-2000:]}\n{self.kube.describe(*self.namespaces)}"
 
-    def write_fleet_file(self, lyon_proxy=None):
-        """Write the documented fleet file with this machine's addresses, optionally with another proxy for Lyon."""
+    def write_fleet_file(self, lyon_proxy=None, release_s=300, **values):
+        """Write the documented fleet file with this machine's addresses, and with more chart values for every site."""
         fleet = yaml.safe_load(self._files["fleet.yaml"])
         fleet.pop("centre", None)
         fleet["gateway"] = {"addresses": [self.address], "proxy": self.shared_proxy.url}
-        fleet["defaults"] |= {"distro": "existing", "kubernetes": {"kubeconfig": AT_HOST}}
+        fleet["defaults"] |= {"distro": "existing", "kubernetes": {"kubeconfig": AT_HOST}, "release_s": release_s}
         fleet["defaults"]["needs"] = {"disk_free_mib": 1024}
-        fleet["rollout"]["soak_s"] = 2
+        fleet["rollout"]["soak_s"] = 1
         resources = {"requests": {"cpu": "50m", "memory": "256Mi"}, "limits": {"memory": "1500Mi"}}
         for site, host in zip(fleet["sites"], self.hosts, strict=True):
             name = site["id"]
-            for key in ("distro", "gpu", "ssh"):
+            for key in ("distro", "gpu", "ssh", "window"):
                 site.pop(key, None)
             site |= {"host": host.address, "namespace": f"fl-hospital-{name}"}
             site["data"] = [
@@ -168,10 +178,15 @@ class Hospitals:
             ]
             site["values"] = {
                 "site": {"threads": 1},
+                "policy": {"initial": "safe"},  # as in a preset; the fleet's ConfigMap takes precedence
                 "resources": resources,
                 "storage": {"storageClassName": STORAGE_CLASS},
-                "tasks": {"namespace": {"name": f"fl-hospital-tasks-{name}"}, "resources": resources},
-            } | self.values
+                "tasks": {
+                    "namespace": {"name": f"fl-hospital-tasks-{name}"},
+                    "resources": resources,
+                    "idleSeconds": 900,
+                },
+            } | values
             if name == "lyon":
                 site["proxy"] = {"url": (lyon_proxy or self.lyon_proxy).url, "credentials_file": "lyon.proxy"}
         (self.folder / "fleet.yaml").write_text(yaml.safe_dump(fleet))
@@ -188,10 +203,25 @@ class Hospitals:
         self.lyon_proxy = stack.enter_context(self.proxy(login=LOGIN))
         (self.folder / "centre.log").touch()
         init = documented("fl server init").strip().replace(f"{CENTRE}:8443", self.address)
-        self.run(f"{init} --listen {listen} --certificate-days {self._certificate_s / 86_400}")
-        centre = self.start("exec fl server up", "centre.log")
-        stack.callback(centre.wait, 60)
-        stack.callback(centre.terminate)
+        self.run(f"{init} --listen {listen}")
+        with self._settings.open("a") as file:  # parallel tests may use the default port
+            file.write(f'\n[control]\nlisten = "127.0.0.1:{ports.free_port()}"\n')
+        self._set_certificate_days(self._certificate_s / 86_400)  # the gateway's own certificate keeps its week
+        self._centre = self.start("exec fl server up", "centre.log")
+        stack.callback(self._centre.wait, 60)
+        stack.callback(self._centre.terminate)
+
+    def _set_certificate_days(self, days):
+        file = self._settings
+        write_atomic(file, re.sub(r"(?m)^certificate_days = .*", f"certificate_days = {days}", file.read_text()))
+
+    def lengthen_certificates(self):
+        """Issue certificates for a week from now on. The gateway reads the setting when its supervisor restarts it."""
+        if self._certificate_s:
+            self._certificate_s = None
+            self._set_certificate_days(7.0)
+            (gateway,) = (it for it in psutil.Process(self._centre.pid).children() if "gateway" in it.cmdline())
+            gateway.kill()
 
     def _prepare_hosts(self, stack):
         for namespace in self.namespaces:
@@ -214,7 +244,7 @@ class Hospitals:
             data, state = self._volumes / name / "data", self._volumes / name / "state"
             host.inside(documented("install -d -m 755").replace("/srv/fl/data", str(data)))
             shutil.copytree(host.file(str(data)), data)
-            for dataset in yaml.safe_load(self._files["fleet.yaml"])["defaults"]["datasets"][1:]:
+            for dataset in yaml.safe_load(example_files()["fleet.yaml"])["defaults"]["datasets"][1:]:
                 shutil.copytree(data / "sepsis", data / dataset["sub_path"])
             state.mkdir()
             os.chown(state, USER, USER)
@@ -231,7 +261,11 @@ spec:
   hostPath: {{path: {state}}}
 """)
 
-    def _build_bundle(self):
+    def use(self, files):
+        """Write the tutorial's or the example's files, and build their bundle."""
+        self._files = files
+        for name in ("files", "bundle"):
+            shutil.rmtree(self.folder / name, ignore_errors=True)
         for name, text in self._files.items():
             (self.folder / name).write_text(text)
         self.run(documented("helm package"))
@@ -245,7 +279,7 @@ spec:
             elif not name.startswith("fl-site-"):
                 path.write_text(f"placeholder for {name}\n")
         self.run(documented("fl fleet bundle build"))
-        wait_until(lambda: "sites reach it" in (self.folder / "centre.log").read_text(), 120, "the centre is not ready")
+        self.write_fleet_file()
 
     def _remove(self):
         for namespace in self.namespaces:

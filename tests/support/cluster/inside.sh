@@ -9,6 +9,7 @@ ip link set eth0 up
 ip route add default via "$OUTER"
 sysctl -qw net.ipv4.ip_forward=1 net.bridge.bridge-nf-call-iptables=1
 cd "$STATE"
+export GOGC=400 # fewer garbage collections in the daemons
 
 run() { # name, command…
     local name=$1
@@ -25,7 +26,8 @@ run apiserver "$KUBERNETES/kube-apiserver" --etcd-servers=http://127.0.0.1:2379 
     --service-account-key-file=pki/accounts.pub --service-account-signing-key-file=pki/accounts.key \
     --service-account-issuer=https://kubernetes.default.svc --api-audiences=https://kubernetes.default.svc \
     --authorization-mode=Node,RBAC --kubelet-client-certificate=pki/admin.crt --kubelet-client-key=pki/admin.key \
-    --kubelet-preferred-address-types=InternalIP --allow-privileged --enable-admission-plugins=NodeRestriction
+    --kubelet-preferred-address-types=InternalIP --allow-privileged --enable-admission-plugins=NodeRestriction \
+    --enable-priority-and-fairness=false
 for _ in $(seq 240); do
     curl -sf --max-time 2 --cacert pki/ca.crt --cert pki/admin.crt --key pki/admin.key https://127.0.0.1:6443/readyz \
         >/dev/null && break
@@ -34,7 +36,7 @@ done
 run controller-manager "$KUBERNETES/kube-controller-manager" --kubeconfig=pki/controller-manager.kubeconfig \
     --service-account-private-key-file=pki/accounts.key --root-ca-file=pki/ca.crt --use-service-account-credentials \
     --cluster-signing-cert-file=pki/ca.crt --cluster-signing-key-file=pki/ca.key --bind-address=127.0.0.1 \
-    --leader-elect=false --concurrent-gc-syncs=4
+    --leader-elect=false --concurrent-gc-syncs=4 --horizontal-pod-autoscaler-sync-period=5s
 run scheduler "$KUBERNETES/kube-scheduler" --kubeconfig=pki/scheduler.kubeconfig --leader-elect=false \
     --bind-address=127.0.0.1
 run kubelet "$KUBERNETES/kubelet" --config=kubelet.yaml --kubeconfig=pki/kubelet.kubeconfig \

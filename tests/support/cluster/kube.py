@@ -21,6 +21,8 @@ OUTER = "10.232.0.1"
 """This machine's address on the link to the node, at which pods reach local processes."""
 INNER = "10.232.0.2"
 """The node's."""
+UNSCHEDULABLE = {"key": "node.kubernetes.io/unschedulable", "operator": "Exists"}
+"""A toleration for tests of scheduling, because the other worker drains the node briefly."""
 
 
 class Kube:
@@ -84,6 +86,19 @@ class Kube:
             if not pod["metadata"].get("deletionTimestamp")
         ]
 
+    def ready_pod(self, namespace, selector):
+        """Return the ready pod of a Deployment's newest revision; ``None`` while any other pod of it exists."""
+        (deployment,) = self.list("Deployment", namespace, "apps/v1", selector)
+        status = deployment["status"]
+        counts = {status.get(name) for name in ("replicas", "updatedReplicas", "readyReplicas")}
+        if status.get("observedGeneration") != deployment["metadata"]["generation"] or counts != {1}:
+            return None
+        pods = self.list("Pod", namespace, selector=selector)  # the Deployment's status lags behind a deletion
+        if len(pods) != 1 or pods[0]["metadata"].get("deletionTimestamp"):
+            return None
+        conditions = {one["type"]: one["status"] for one in pods[0]["status"].get("conditions", [])}
+        return pods[0] if conditions.get("Ready") == "True" else None
+
     def logs(self, namespace, pod, container=None, lines=60):
         """The last lines that a pod printed."""
         try:
@@ -123,11 +138,11 @@ class Kube:
 
     def wait(self, condition, what, timeout_s=180, namespaces=()):
         """Wait for a true value and return it. On timeout, fail with diagnostics for the namespaces."""
-        deadline = time.monotonic() + timeout_s
+        deadline, pause_s = time.monotonic() + timeout_s, 0.2
         while not (found := condition()):
             if time.monotonic() > deadline:
                 raise AssertionError(f"{what}: not within {timeout_s} s\n{self.describe(*namespaces)}")
-            time.sleep(0.3)
+            time.sleep(pause_s := min(1.5 * pause_s, 1.0))
         return found
 
     def wait_gone(self, kind, name, namespace=None, timeout_s=180):

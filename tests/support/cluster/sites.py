@@ -5,6 +5,7 @@ import subprocess
 import yaml
 
 from helm.tools import program
+from tests.support.cluster.held_run import HeldRun
 from tests.support.cluster.kube import KUBECONFIG, ROOT
 
 SITES = ("berlin", "lyon", "turin")
@@ -72,7 +73,7 @@ class Fleet:
                 "namespace": {"name": f"fl-tasks-{site}"},
                 "image": by_digest(self.task_image),
                 "resources": {"requests": {"cpu": "50m", "memory": "256Mi"}, "limits": {"memory": "1500Mi"}},
-                "idleSeconds": 300,
+                "idleSeconds": 900,
             },
             "resources": {"requests": {"cpu": "50m", "memory": "200Mi"}, "limits": {"memory": "1Gi"}},
             **more,
@@ -113,36 +114,22 @@ class Fleet:
         return found[0] if found else None
 
     def is_ready(self, site):
-        pod = self.pod(site)
-        conditions = (pod or {}).get("status", {}).get("conditions", [])
-        return any(one["type"] == "Ready" and one["status"] == "True" for one in conditions)
+        """Whether the pod of the site's newest revision is ready, and no other is there."""
+        return bool(self.kube.ready_pod(f"fl-system-{site}", "app.kubernetes.io/component=site"))
 
     def wait_ready(self, *sites, timeout_s=240):
         for site in sites:
             self.kube.wait(lambda site=site: self.is_ready(site), f"{site} is ready", timeout_s, self.namespaces)
 
-    def start_run(self, rounds):
-        file = self.directory / "run.toml"
-        file.write_text(RUN.format(rounds=rounds))
-        return self.centre.start_run(file, self.directory / "run.log")
+    def start_fl(self, log, *words):
+        return self.centre.start_fl(log, *words)
 
-    def finish_run(self, process, timeout_s=500):
-        """Wait for a run's end; what it printed."""
-        try:
-            status = process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
-            status = "no end"
-        text = (self.directory / "run.log").read_text()
-        assert status == 0, f"{text}\n{self.centre.tell()}\n{self.tell()}"
-        return text
+    def held_run(self, rounds):
+        """Return a secure run that waits in each round."""
+        return HeldRun(self, RUN.format(rounds=rounds), rounds, self.directory)
 
-    def round_done(self, number):
-        return f"round {number + 1}:" in (self.directory / "run.log").read_text()
-
-    def tell(self):
-        return self.kube.describe(*self.namespaces)
+    def describe(self):
+        return f"{self.centre.tell()}\n{self.kube.describe(*self.namespaces)}"
 
     def close(self):
         for site in self.sites:

@@ -27,7 +27,9 @@ def cluster_hosts(folder, count, *reachable):
     with contextlib.ExitStack() as stack:
         stack.callback(hosts.run, "sysctl", "-qw", f"net.ipv4.ip_forward={forwards}")
         hosts.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
+        stack.callback((STATE / "hosts").unlink, missing_ok=True)
         net = stack.enter_context(hosts.Net(folder))
+        (STATE / "hosts").write_text(f"{net.name} {net.bridge} {forwards} {net.folder}\n")  # for down.sh
         for host in net.add(count):
             for name, path in (("kubectl", program("kubectl")), ("ctr", shutil.which("ctr"))):
                 shutil.copy(path, host.root / "usr/local/bin" / name)
@@ -46,7 +48,7 @@ def cluster_hosts(folder, count, *reachable):
 
 
 class HostFleet:
-    """Air-gapped hosts, their bundle and their fleet file. Each site has a namespace of the one cluster.
+    """Air-gapped hosts with a bundle and a fleet file, for a benchmark. Each site has a namespace of the one cluster.
 
     Args:
         kube: The cluster.
@@ -87,10 +89,10 @@ class HostFleet:
         (self.folder / "bundle.yaml").write_text(yaml.safe_dump(source))
         bundle.build(self.folder / "bundle.yaml", self.folder / "bundle")
 
-    def write(self, *, release_s=180, smoke=None, **values):
-        """The fleet file; further values for the chart are the canary's and everybody's."""
+    def write(self):
+        """Write the fleet file."""
         kubectl = [str(program("kubectl")), "--kubeconfig", str(KUBECONFIG), "-n", NAMESPACE, "exec", "-i"]
-        defaults = {"distro": "existing", "kubernetes": {"kubeconfig": AT_HOST}, "release_s": release_s}
+        defaults = {"distro": "existing", "kubernetes": {"kubeconfig": AT_HOST}, "release_s": 180}
         rollout = {"soak_s": 3, "gate_s": 120, "waves": [{"name": "canary", "select": {"ring": "canary"}}]}
         sites = []
         for number, (name, host) in enumerate(self.hosts.items()):
@@ -106,8 +108,8 @@ class HostFleet:
                 "resources": {"requests": {"cpu": "50m", "memory": "200Mi"}, "limits": {"memory": "1Gi"}},
             }
             labels = {"ring": "canary"} if number == 0 else {}
-            namespace, merged = f"fl-system-{name}", {**chart, **values}
-            sites.append({"id": name, "host": host.address, "namespace": namespace, "labels": labels, "values": merged})
+            namespace = f"fl-system-{name}"
+            sites.append({"id": name, "host": host.address, "namespace": namespace, "labels": labels, "values": chart})
         ssh = {"user": "fleet", "key_file": str(self.key), "known_hosts": "known_hosts"}
         document = {
             "fleet": {"name": "cluster"},
@@ -115,7 +117,7 @@ class HostFleet:
             "centre": {"command": [*kubectl, "deployment/fl-server", "-c", "server", "--", "fl"], "home": HOME},
             "release": {"version": self.version, "bundle": "bundle"},
             "defaults": defaults | {"ssh": ssh},
-            "rollout": rollout | ({"smoke": smoke} if smoke else {}),
+            "rollout": rollout,
             "sites": sites,
         }
         (self.folder / "fleet.yaml").write_text(yaml.safe_dump(document))
