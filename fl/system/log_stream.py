@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import os
 import queue
 import re
@@ -242,9 +243,12 @@ def _write_all(stream: TextIO, text: str) -> None:
             select.select([], [fd], [])
 
 
+_backup_of = functools.lru_cache(log_rotation.backup_of)  # building the path takes longer than the system call
+
+
 def _backup_id(log: Path) -> tuple[int, int] | None:
     try:
-        status = log_rotation.backup_of(log).stat()
+        status = _backup_of(log).stat()
     except OSError:
         return None
     return status.st_ino, status.st_mtime_ns
@@ -268,6 +272,8 @@ def _read_new_lines(entry: _Followed) -> list[str]:
 def _read(path: Path, entry: _Followed) -> bytes:
     """Read from the entry's offset, and advance it. A truncated file is read from the start."""
     try:
+        if path.stat().st_size == entry.offset:
+            return b""
         with path.open("rb") as file:
             if file.seek(0, os.SEEK_END) < entry.offset:
                 entry.offset, entry.rest = 0, b""

@@ -261,11 +261,11 @@ class LocalFederation:
             flower_nodes.unregister_unknown(registrar.registry, self.control)
             registrar.apply()  # otherwise sites that enrolled early would wait for the gateway's next sync
         supervisor.start_control_plane(self._group, self.server)
-        self._progress("waiting for the sites", 2, 4)
+        self._progress("waiting for the control plane", 2, 4)  # first, because polling the sites slows SuperLink
+        self.control_plane_url = supervisor.wait_for_control_plane(self._group, self.server, say=self._say)
+        self._progress("waiting for the sites", 3, 4)
         self._wait(lambda: self._all_online(names), "bringing all sites online", tick_s=0.3)
         step("all sites are online")
-        self._progress("waiting for the control plane", 3, 4)
-        self.control_plane_url = supervisor.wait_for_control_plane(self._group, self.server, say=self._say)
         task = self.config.data.task if self.config.data else None
         self._facts = write_facts(home, self.control.address, self.server, task=task, sites=self.sites)
         if self.config.serve_keys:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from fl.errors import FLError, InputError
 from fl.flower.gateway_client import SOCKET_ENV_VAR as GATEWAY_SOCKET
-from fl.flower.wire.control import Control
+from fl.flower.wire.control import Control, FlowerRun
 from fl.journal import run_log
 from fl.system import fork_server, log_records, portable, ports, processes, state_directory
 from fl.system.processes import Group, Restart, python
@@ -160,6 +160,7 @@ class ExecutorWatch:
         self._group, self._control = group, control
         self._checked_at = 0.0
         self._pending: dict[int, float] = {}
+        self._runs: list[FlowerRun] = []
 
     def look(self) -> list[str]:
         """Check the executor, at most every few seconds. Call this regularly; it returns a message after a kill."""
@@ -168,7 +169,7 @@ class ExecutorWatch:
             return []
         self._checked_at = now
         try:
-            pending = {run.run_id for run in self._control.runs() if run.status == "pending"}
+            pending = {run.run_id for run in self._list_recent_runs() if run.status == "pending"}
         except FLError:
             return []  # SuperLink is restarting
         since = max(now if not child.is_running else child.started_at, 0.0)
@@ -180,3 +181,15 @@ class ExecutorWatch:
             os.kill(child.process.pid, signal.SIGKILL)
         self._pending.clear()
         return [f"{superlink.EXECUTOR} has not started a pending run for {STUCK_AFTER_S:g} s: restarting it"]
+
+    def _list_recent_runs(self) -> list[FlowerRun]:
+        """List the runs back to the oldest one that was unfinished at the last check; all if there is a new run.
+
+        SuperLink cleans up every finished run that it lists, each time, so a complete list is expensive.
+        """
+        count = max((number for number, run in enumerate(self._runs, 1) if not run.is_finished), default=1)
+        runs = self._control.runs(at_most=count)
+        if {run.run_id for run in runs} != {run.run_id for run in self._runs[:count]}:
+            runs = self._control.runs()
+        self._runs = runs
+        return runs

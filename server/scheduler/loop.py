@@ -38,7 +38,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Literal
 
-from sqlalchemy import select
+from sqlalchemy import exists, select
 from sqlalchemy.orm import Session
 
 from fl.errors import BusyError, FLError, InputError, JournalError, StorageError, UnreachableError
@@ -61,7 +61,7 @@ from server.scheduler.suspended_runs import SuspendedRuns
 from server.scheduler.traces import Traces
 from server.scheduler.transitions import Transitions
 from server.store import Store
-from server.store.tables import Run
+from server.store.tables import Run, Use
 
 log = logging.getLogger(__name__)
 
@@ -76,6 +76,12 @@ FIRST_DELAY_S, LONGEST_DELAY_S = 1.0, 60.0
 # Building a statement takes longer than executing it, and every tick needs these.
 _ACTIVE_RUNS = select(Run).where(Run.state.in_(ACTIVE)).order_by(Run.number)
 _QUEUED_RUNS = select(Run).where(Run.state == "queued")
+_HAS_WORK = select(
+    exists().where(Run.state.in_(ACTIVE)),
+    exists().where(Run.state == "queued"),
+    exists().where(Run.wait != ""),
+    exists().where(Use.to_s.is_(None)),
+)
 
 
 @dataclasses.dataclass(slots=True)
@@ -188,7 +194,8 @@ class Controller:
         self._rollouts.tick()  # first, because rollouts do not need SuperLink
         self._audit_watch.poll()
         with self.store.read() as session:
-            active = session.scalars(_ACTIVE_RUNS).all()
+            has_active, has_queued, has_suspended, has_open_uses = session.execute(_HAS_WORK).one()
+            active = session.scalars(_ACTIVE_RUNS).all() if has_active else []
         for number in self._watched.keys() - {run.number for run in active}:
             del self._watched[number]
         unreachable: UnreachableError | None = None
@@ -205,11 +212,15 @@ class Controller:
             except UnreachableError as err:
                 self._submissions.disconnect()
                 unreachable = err
-        self.transitions.tidy_uses()
-        self._suspended.poll()
+        if active or has_open_uses:
+            self.transitions.tidy_uses()
+        may_start = has_queued or any(run.state != "running" for run in active)
+        if may_start or has_suspended:
+            self._suspended.poll()
         if unreachable:
             raise unreachable
-        self._start_next()
+        if may_start:
+            self._start_next()
 
     # ---- one run ----
 

@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 from sqlalchemy import select
-from sqlalchemy.orm import Session, aliased
+from sqlalchemy.orm import Session
 
 from server.home import Home
 from server.store import Store, releases
@@ -39,6 +39,16 @@ KEPT_RELEASES = 2
 ACTOR = Actor(who="fl", via="controller")
 
 _Sites = list[tuple[Site, Served]]
+
+_NEWER = Rollout.__table__.alias().c
+_SUPERSEDING = select(_NEWER.id).where(
+    _NEWER.project == Rollout.project,
+    _NEWER.alias == Rollout.alias,
+    _NEWER.number > Rollout.number,
+    _NEWER.state.not_in(releases.ENDED),
+)
+_NEWEST = select(Rollout).where(Rollout.state.not_in(releases.ENDED), ~_SUPERSEDING.exists())
+"""Each alias's newest release that has not been halted or withdrawn."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -84,7 +94,8 @@ class Rollouts:
             is_starting: Whether the centre has just started. Sites are still reconnecting, so none counts as offline.
         """
         with self._store.read() as session:
-            due = [row.id for row in _newest(session) if _decide(session, row, self._now(), is_starting)]
+            newest = session.scalars(_NEWEST).all()
+            due = [row.id for row in newest if _decide(session, row, self._now(), is_starting)]
         for release_id in due:
             with self._store.write() as session:  # decide again, because an operator or a site may have been faster
                 row, now_s = session.get_one(Rollout, release_id), self._now()
@@ -113,18 +124,6 @@ class Rollouts:
                         path.unlink()
                 except OSError as err:
                     log.warning("cannot delete the artifact %s: %s", path, err.strerror)
-
-
-def _newest(session: Session) -> list[Rollout]:
-    """Return each alias's newest release that has not been halted or withdrawn."""
-    newer = aliased(Rollout)
-    superseded = select(newer.id).where(
-        newer.project == Rollout.project,
-        newer.alias == Rollout.alias,
-        newer.number > Rollout.number,
-        newer.state.not_in(releases.ENDED),
-    )
-    return list(session.scalars(select(Rollout).where(Rollout.state.not_in(releases.ENDED), ~superseded.exists())))
 
 
 def _decide(session: Session, release: Rollout, now_s: float, is_starting: bool) -> _Step | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping
 
-from sqlalchemy import func, select
+from sqlalchemy import bindparam, func, select
 from sqlalchemy.orm import Session
 
 from fl.aggregation import cohort
@@ -13,16 +13,20 @@ from fl.config import load
 from fl.runfile import RoundConfig
 from server.store.tables import Round, Run, Site
 
+_NEWEST_ROUNDS = (
+    select(Round.run, func.max(Round.number).label("number"))
+    .where(Round.run.in_(bindparam("runs", expanding=True)))
+    .group_by(Round.run)
+    .subquery()
+)
+_COHORT_SIZES = select(Round.run, Round.cohort).join(
+    _NEWEST_ROUNDS, (_NEWEST_ROUNDS.c.run == Round.run) & (_NEWEST_ROUNDS.c.number == Round.number)
+)
+
 
 def cohort_sizes(session: Session, runs: Collection[int]) -> Mapping[int, int]:
     """Return the cohort size of each run's latest round. Runs without a round are omitted."""
-    newest = select(Round.run, func.max(Round.number).label("number")).where(Round.run.in_(runs)).group_by(Round.run)
-    newest_round = newest.subquery()
-    rows = session.execute(
-        select(Round.run, Round.cohort).join(
-            newest_round, (newest_round.c.run == Round.run) & (newest_round.c.number == Round.number)
-        )
-    )
+    rows = session.execute(_COHORT_SIZES, {"runs": list(runs)})
     return {run: max(1, count) for run, count in rows}
 
 

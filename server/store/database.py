@@ -60,6 +60,8 @@ class Store:
         self.place = SqliteFile(place) if isinstance(place, Path) else place
         self._thread_state = threading.local()
         self.engine = self.place.engine()
+        self._reader = self.engine.execution_options(**options(self.place, writes=False))
+        self._writer = self.engine.execution_options(**options(self.place, writes=True))
         if directories is None:
             directories = [self.place.path.parent] if isinstance(self.place, SqliteFile) else []
         with ExitStack() as on_error:
@@ -111,7 +113,7 @@ class Store:
             yield outer
             outer.flush()
             return
-        engine = self.engine.execution_options(**options(self.place, writes=writes))
+        engine = self._writer if writes else self._reader
         try:
             with translated_errors(self.place), Session(engine, expire_on_commit=False) as session, session.begin():
                 self._thread_state.session = session if writes else None

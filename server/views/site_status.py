@@ -27,6 +27,8 @@ POLL_INTERVAL_S = 0.5
 BATCH_SIZE = 250
 """Sites per transaction; bounded because the transaction blocks other writers."""
 
+_ANY_STALE = select(Site.number).where(Site.holds_until_s <= bindparam("now_s")).order_by(Site.holds_until_s).limit(1)
+
 
 def refresh_forever(store: Store, ended: threading.Event, changed: Callable[[str], None] = lambda site: None) -> None:
     """Refresh stale entries until ``ended`` is set.
@@ -54,10 +56,10 @@ def refresh_stale(store: Store, now_s: float) -> list[str] | None:
     Raises:
         StorageError: If the store cannot be written.
     """
-    due = select(Site).where(Site.holds_until_s <= now_s).order_by(Site.holds_until_s).limit(BATCH_SIZE)
     with store.read() as session:
-        if session.scalar(due.with_only_columns(Site.number).limit(1)) is None:
+        if session.scalar(_ANY_STALE, {"now_s": now_s}) is None:
             return None
+    due = select(Site).where(Site.holds_until_s <= now_s).order_by(Site.holds_until_s).limit(BATCH_SIZE)
     deltas, changed, values = Count[str](), [], []
     with store.write() as session:
         for facts, _ in facts_of(session, session.scalars(due).all()):

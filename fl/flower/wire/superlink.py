@@ -14,7 +14,8 @@ from flwr.superlink.cli.flower_superlink import flower_superlink
 from starlette.middleware import Middleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-LONG_POLL_S = 1.0
+LONG_POLL_S = 5.0
+"""Well below the executor's timeout of 30 s, and within the time that SuperLink gets to shut down."""
 START_RUN, ACQUIRE_TASK = "/v1/control/start-run", "/v1/runtime/acquire-task"
 
 

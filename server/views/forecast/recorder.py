@@ -7,7 +7,7 @@ import logging
 import threading
 import time
 
-from sqlalchemy import func, select, update
+from sqlalchemy import bindparam, func, select, update
 from sqlalchemy.orm import Session
 
 from fl.errors import FLError
@@ -29,6 +29,15 @@ MAX_DELAY_S = 300.0
 REFRESH_S = 300.0
 """How often the rest of a run is forecast again, if it depends on training windows or budgets."""
 RECENT_USES = 200
+
+_NEWEST_USE = select(func.max(Use.number))
+_RECENT_RUNS = select(Use.run).where(Use.number > bindparam("after"), Use.from_s > bindparam("since_s"))
+_WITHOUT_FORECAST = (
+    select(Run)
+    .where(Run.number.in_(_RECENT_RUNS), Run.forecast.is_(None), Run.kind == "run", Run.category == "training")
+    .order_by(Run.number)
+)
+_FORECASTS = select(Run.number, Run.forecast).where(Run.state.in_(("running", "queued")), Run.forecast.is_not(None))
 
 
 class ForecastRecorder:
@@ -96,16 +105,13 @@ class ForecastRecorder:
 
 
 def _started(session: Session, now_s: float) -> list[int]:
-    newest = session.scalar(select(func.max(Use.number))) or 0
-    recent = select(Use.run).where(Use.number > newest - RECENT_USES, Use.from_s > now_s - MAX_DELAY_S)
-    query = select(Run).where(Run.number.in_(recent), Run.forecast.is_(None), Run.kind == "run")
-    runs = session.scalars(query.where(Run.category == "training").order_by(Run.number)).all()
+    newest = session.scalar(_NEWEST_USE) or 0
+    runs = session.scalars(_WITHOUT_FORECAST, {"after": newest - RECENT_USES, "since_s": now_s - MAX_DELAY_S}).all()
     return [run.number for run in runs if started_s(session, run) > now_s - MAX_DELAY_S]
 
 
 def _stale(session: Session, now_s: float) -> list[int]:
-    query = select(Run.number, Run.forecast).where(Run.state.in_(("running", "queued")), Run.forecast.is_not(None))
-    found = ((number, parse_stored(text)) for number, text in session.execute(query))
+    found = ((number, parse_stored(text)) for number, text in session.execute(_FORECASTS))
     return [
         number for number, it in found if it and it.depends_on_calendar and abs(now_s - it.refreshed_s) >= REFRESH_S
     ]
