@@ -88,14 +88,13 @@ def attend(pipe: Connection, sites: SecureSimulator) -> None:
         pipe.send((sites.time.now_s, answer))
 
 
-def life(directory: Path, sites: SecureSimulator, credentials: Credentials, *, step: int = 0) -> int:
-    """Run one server process, killed before its n-th durable step if one is given; return its exit code."""
+def life(directory: Path, sites: SecureSimulator, credentials: Credentials, *, step: int) -> int:
+    """Run one server process, killed before its n-th durable step; return its exit code."""
     ours, its = multiprocessing.Pipe()
 
     def serve() -> None:
         ours.close()
-        if step:
-            kill_at(step)
+        kill_at(step)
         run_securely(directory, RemoteSites(its), CONFIG, credentials)  # type: ignore[arg-type]
 
     child = in_child(serve)
@@ -131,7 +130,7 @@ def killed_and_resumed(tmp_path: Path, step: int) -> bool:
     going_on = {path.name for path in directory.rglob("secagg-*.events")} if directory.exists() else set()
     again = SecureSimulator(sites.sites, sites.secure, sites.time)
     again.replies_seen = sites.replies_seen
-    assert life(directory, again, credentials) == 0, f"{where}, the run could not be resumed"
+    run_securely(directory, again, CONFIG, credentials)  # this process has none of the killed server's state
     state = load_state(directory)
     assert state.status == "completed", where
     attempts = [len(entry.opened) for entry in state.rounds.values()]
@@ -145,17 +144,6 @@ def killed_and_resumed(tmp_path: Path, step: int) -> bool:
     return True
 
 
-STRIDE = 29
-
-
-def test_killed_at_durable_steps_the_run_ends_and_no_site_reveals_twice(tmp_path: Path) -> None:
-    step = STRIDE
-    while killed_and_resumed(tmp_path, step):
-        step += STRIDE
-    assert step > 100, "the steps that can be killed are not counted"
-
-
-@pytest.mark.timeout(400)
 def test_killed_at_every_durable_step_the_run_ends_and_no_site_reveals_twice(tmp_path: Path) -> None:
     step = 1
     while killed_and_resumed(tmp_path, step):

@@ -68,28 +68,17 @@ def killed_and_resumed(directory: Path, step: int, undisturbed: bytes) -> bool:
     if child.exitcode == 0:
         return False
     assert child.exitcode == -signal.SIGKILL, f"step {step}: the server ended by itself"
-    again = in_child(lambda: serve(directory, CONFIG, federation(3)))
-    again.join(60)
-    assert again.exitcode == 0, f"killed before step {step}, the run could not be resumed"
-    assert load_state(directory).status == "completed"
+    serve(directory, CONFIG, federation(3))  # this process has none of the child's state
+    assert load_state(directory).status == "completed", f"killed before step {step}, the run could not be resumed"
     assert model_of(directory) == undisturbed, f"killed before step {step}, the model differs"
     assert not list(directory.rglob("*.part"))
     return True
 
 
-@pytest.mark.parametrize(
-    "stride",
-    [
-        pytest.param(17, id="some"),
-        pytest.param(1, id="every one", marks=pytest.mark.timeout(600)),
-    ],
-)
-def test_killed_at_durable_steps_the_resumed_run_ends_with_the_same_model(
-    tmp_path: Path, undisturbed: bytes, stride: int
-) -> None:
-    step = stride
+def test_killed_at_durable_steps_the_resumed_run_ends_with_the_same_model(tmp_path: Path, undisturbed: bytes) -> None:
+    step = 1
     while killed_and_resumed(tmp_path / str(step), step, undisturbed):
-        step += stride
+        step += 1
     assert step > 100, "the steps that can be killed are not counted"
 
 

@@ -147,13 +147,13 @@ def test_statistics_and_class_counts_wait_for_training_windows(tmp_path, hospita
 
 @pytest.mark.parametrize("secure", [False, True])
 def test_killed_at_each_durable_step_the_run_has_the_same_scale(tmp_path, hospitals, secure):
-    config, sites, credentials = measuring(tmp_path, RUN, hospitals[1], secure=secure)
-    serve(tmp_path / "run", config, sites, credentials)
+    tables = RUN | {"evaluation": {"sites_every": 0}} if secure else RUN  # its sums would come after every kill
+    run(tmp_path, tables, hospitals[1], secure=secure)
     for step in itertools.count(1):
         directory = tmp_path / str(step) / "run"
+        config, sites, credentials = measuring(directory.parent, tables, hospitals[1], secure=secure)
         Journal.create(directory, config.to_dict()).close()
-        sites.amend({})
-        child = in_child(lambda step=step, at=directory: (kill_at(step), serve(at, config, sites, credentials)))
+        child = in_child(lambda: (kill_at(step), serve(directory, config, sites, credentials)))  # noqa: B023
         child.join()
         assert child.exitcode == -9
         has_begun = bool(load_state(directory).rounds)
