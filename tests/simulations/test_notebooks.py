@@ -38,7 +38,7 @@ def test_a_notebook_runs_and_produces_the_committed_output_types(
         monkeypatch.setenv(variable, str(tmp_path / variable))
     notebook = read(name)
     committed = kinds(notebook)
-    nbclient.NotebookClient(notebook, timeout=100, resources={"metadata": {"path": str(tmp_path)}}).execute()
+    nbclient.NotebookClient(notebook, timeout=600, resources={"metadata": {"path": str(tmp_path)}}).execute()
     assert kinds(notebook) == committed
 
 

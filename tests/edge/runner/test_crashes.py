@@ -80,7 +80,7 @@ def test_the_traceback_of_a_crash_is_in_the_sites_log(site):
 
 @pytest.fixture(scope="module")
 def narrow(tmp_path_factory):
-    """A site with narrow limits."""
+    """A site with narrow limits. Its tests start it cold, because a fork's preloaded modules count as memory."""
     from tests.support.runner import sites
 
     with sites(tmp_path_factory.mktemp("narrow")) as make:
@@ -99,12 +99,14 @@ def narrow(tmp_path_factory):
         ("while True: pass", "the app used the 2 s of processor time that the site allows"),
     ],
 )
+@pytest.mark.cold
 def test_a_task_over_a_limit_is_killed_and_the_limit_is_named(narrow, how, said):
     narrow.deliver(failing(how))
     assert said in error_of(narrow.node.take(SOON_S)).reason
     assert narrow.ask(app_of(FINE)).content["answer"]["fine"]
 
 
+@pytest.mark.cold
 def test_an_endless_import_is_killed_too(narrow, tmp_path):
     mark = tmp_path / "runs"
     narrow.deliver(app_of(f"import os, time\nopen({str(mark)!r}, 'w').write(str(os.getpid()))\ntime.sleep(60)"))

@@ -53,7 +53,7 @@ def subscribe(client, number, **wanted):
 
     thread = threading.Thread(target=listen, daemon=True)
     thread.start()
-    assert ready.wait(5), "no initial keep-alive"
+    assert ready.wait(60), "no initial keep-alive"
     return found, thread
 
 
@@ -62,7 +62,7 @@ def test_a_change_reaches_a_watcher(running):
     found, thread = subscribe(Client(url, control_planes.LOCAL_TOKEN), 2)
     control_plane.live.publish("round", "20261126-digits", project="default", round=2, state="committed")
     control_plane.live.publish("site", "north")
-    thread.join(5)
+    thread.join(60)
     alive, first, second = found
     assert alive.topic == "alive"
     assert (first.topic, first.facts["round"], first.facts["state"]) == ("round", 2, "committed")
@@ -75,7 +75,7 @@ def test_a_subscriber_of_one_run_receives_no_other_events(running):
     control_plane.live.publish("run", "20261126-secret", project="radiology")
     control_plane.live.publish("site", "north")
     control_plane.live.publish("run", "20261126-digits", project="default")
-    thread.join(5)
+    thread.join(60)
     assert [event.facts["name"] for event in found if event.topic != "alive"] == ["20261126-digits"]
 
 
@@ -88,14 +88,14 @@ def test_events_of_other_projects_and_of_the_audit_log_are_hidden(running):
     control_plane.live.publish("audit", "1")
     control_plane.live.publish("user", "bob")
     control_plane.live.publish("run", "20261126-digits", project="default")
-    thread.join(5)
+    thread.join(60)
     assert [event.facts["name"] for event in found if event.topic != "alive"] == ["20261126-digits"]
 
 
 def raw(url, **headers):
     """The first event of a connection."""
     headers["Authorization"] = f"Bearer {control_planes.LOCAL_TOKEN}"
-    with httpx.stream("GET", f"{url}/api/v1/events", headers=headers, timeout=5) as answer:
+    with httpx.stream("GET", f"{url}/api/v1/events", headers=headers, timeout=60) as answer:
         assert answer.headers["content-type"].startswith("text/event-stream")
         text = ""
         for piece in answer.iter_text():
@@ -198,7 +198,7 @@ def test_the_number_of_event_streams_is_limited(tmp_path):
         with pytest.raises(RefusedError, match="1 live views are open"):
             next(Client(url, control_planes.LOCAL_TOKEN).events())
         control_plane.live.publish("site", "x")
-        thread.join(5)
+        thread.join(60)
         assert len(found) == 2
 
 

@@ -271,7 +271,22 @@ def test_revocation_ends_a_long_poll_and_refuses_later_calls(running):
         assert honest.heartbeat()
 
 
+def test_a_slow_upload_is_spooled_first(running, run, monkeypatch):
+    """Otherwise its signature would expire, and it would occupy a connection to SuperLink meanwhile."""
+    from server.gateway import uploads
+
+    monkeypatch.setattr(uploads, "READ_AHEAD_BYTES", 1000)
+    monkeypatch.setattr(uploads, "SPOOL_THRESHOLD_S", 0.0)
+    with player(running, running.pair[0]) as site:
+        site.activate()
+        mail = site.wait_for_mail()
+        site.answer(mail)
+        (came,) = run.rounds()
+    assert (came["missing"], came["failed"]) == (0, {})
+
+
 def test_a_site_that_is_revoked_while_it_uploads_is_stopped_there(running, run):
+    """The last test that uses the run, which then waits three minutes for the rest of the reply."""
     name = running.pair[0]
     with player(running, name) as site:
         site.activate()
@@ -352,20 +367,6 @@ def test_an_hour_of_clock_skew_is_reported(running):
         late = datetime.datetime.now(datetime.UTC) - datetime.timedelta(hours=1)
         with pytest.raises(Refused, match=r"created 36.. s ago by the centre's clock; check both clocks"):
             site.activate(signature=site.site.signature(at=late))
-
-
-def test_a_slow_upload_is_spooled_first(running, run, monkeypatch):
-    """Otherwise its signature would expire, and it would occupy a connection to SuperLink meanwhile."""
-    from server.gateway import uploads
-
-    monkeypatch.setattr(uploads, "READ_AHEAD_BYTES", 1000)
-    monkeypatch.setattr(uploads, "SPOOL_THRESHOLD_S", 0.0)
-    with player(running, running.pair[0]) as site:
-        site.activate()
-        mail = site.wait_for_mail()
-        site.answer(mail)
-        (came,) = run.rounds()
-    assert (came["missing"], came["failed"]) == (0, {})
 
 
 def test_a_new_certificate_of_the_gateway_is_used_without_a_restart(running):

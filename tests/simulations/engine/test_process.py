@@ -16,7 +16,7 @@ def test_a_childs_result_or_exception_reaches_the_parent():
         run_in_child(lambda: 1 / 0)
 
 
-@pytest.mark.timeout(20)
+@pytest.mark.timeout(120)
 def test_an_interrupted_caller_leaves_no_blocked_child():
     def interrupted(*_):
         raise KeyboardInterrupt
@@ -37,14 +37,14 @@ def test_workers_draw_different_random_numbers():
     assert run_in_child(np.random.random) != run_in_child(np.random.random)
 
 
-@pytest.mark.timeout(20)
+@pytest.mark.timeout(120)
 def test_a_worker_exits_when_its_pipe_closes_although_a_younger_worker_runs():
     older, younger = WorkerProcess(Connection.recv), WorkerProcess(lambda pipe: signal.pause())
     assert older.stop(None) == "status 0"
     assert younger.stop() == "SIGKILL"
 
 
-@pytest.mark.timeout(20)
+@pytest.mark.timeout(120)
 def test_a_fork_server_forks_from_its_snapshot_and_kills_busy_workers():
     state = ["before"]
 

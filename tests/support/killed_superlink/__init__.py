@@ -12,7 +12,7 @@ VARIABLE = "FEDFLEET_TEST_DEATH"
 
 def environment(wish: Path) -> dict[str, str]:
     """Return SuperLink's environment variables. ``wish`` is the trigger file that names the kill point."""
-    return {"PYTHONPATH": f"{HERE}:{HERE.parents[2]}", VARIABLE: str(wish)}
+    return {"PYTHONPATH": f"{HERE}:{HERE.parents[2]}", VARIABLE: str(wish), "SITECUSTOMIZE_AFTER_FORK": "1"}
 
 
 def die_after(wish: Path, step: str, call: int = 1) -> None:

@@ -2,9 +2,11 @@
 
 import functools
 import importlib.util
+import itertools
 import os
 import signal
 import sys
+import threading
 from pathlib import Path
 
 WISH = os.environ.get("FEDFLEET_TEST_DEATH", "")
@@ -15,6 +17,19 @@ STEPS = {
     # Between two transactions of one call: replies are claimed, and not yet deleted.
     "flwr.server.superlink.linkstate.sql_linkstate": {"SqlLinkState.get_message_res": "claim_replies"},
 }
+
+calls = itertools.count(1)
+handover = threading.Condition()
+is_handing_over = False
+"""Whether a reply has been claimed, and the ServerApp has not yet shown that it received it."""
+
+
+def track_handover(step):
+    global is_handing_over
+    if step in ("claim_replies", "runtime.pull_object", "runtime.confirm_message_received"):
+        with handover:
+            is_handing_over = step == "claim_replies"
+            handover.notify_all()
 
 
 def had_effect(answer):
@@ -29,6 +44,8 @@ def watched(function, step):
     @functools.wraps(function)
     def call(*args, **kwargs):
         answer = function(*args, **kwargs)
+        if step != "claim_replies" or answer:
+            track_handover(step)
         if had_effect(answer):
             die_if_triggered(step)
         return answer
@@ -39,16 +56,26 @@ def watched(function, step):
 def die_if_triggered(step):
     wish = Path(WISH)
     try:
-        wanted, left = wish.read_text().split()
+        wanted, number = wish.read_text().split()
     except (FileNotFoundError, ValueError):
         return
     if wanted != step:
         return
-    if int(left) > 1:
-        wish.write_text(f"{wanted} {int(left) - 1}")
+    if next(calls) < int(number):
         return
-    wish.unlink()
-    os.kill(os.getpid(), signal.SIGKILL)
+    with handover:
+        # Calls of the site overlap with those of the ServerApp. A crash during a handover would also be one at
+        # runtime.pull_messages, which loses the reply and is a case of its own.
+        handover.wait_for(lambda: not (is_handing_over and step.startswith("fleet.")), timeout=20)
+        wish.unlink()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def watch(module):
+    for path, step in STEPS[module.__name__].items():
+        owner, _, function = path.rpartition(".")
+        holder = getattr(module, owner) if owner else module
+        setattr(holder, function, watched(getattr(holder, function), step))
 
 
 class Finder:
@@ -66,14 +93,13 @@ class Finder:
 
         def exec_module(module):
             run(module)
-            for path, step in STEPS[name].items():
-                owner, _, function = path.rpartition(".")
-                holder = getattr(module, owner) if owner else module
-                setattr(holder, function, watched(getattr(holder, function), step))
+            watch(module)
 
         spec.loader.exec_module = exec_module
         return spec
 
 
 if WISH and any("flower-superlink" in word for word in sys.orig_argv):
+    for loaded in STEPS.keys() & sys.modules.keys():  # in a fork
+        watch(sys.modules[loaded])
     sys.meta_path.insert(0, Finder())

@@ -83,9 +83,9 @@ def test_late_replies_are_omitted_and_can_be_pulled_afterwards(make_app, workers
 def test_an_expired_message_gets_flowers_error_and_the_run_continues(make_app, workers):
     app = make_app(
         """
-        slow = RecordDict({"for": MetricRecord({"seconds": 0.6})})
+        slow = RecordDict({"for": MetricRecord({"seconds": 2.0})})
         nodes = grid.get_node_ids()
-        messages = [*ask(content=slow, ttl=0.3, nodes=nodes[:1]), *ask(content=slow, nodes=nodes[1:])]
+        messages = [*ask(content=slow, ttl=1.0, nodes=nodes[:1]), *ask(content=slow, nodes=nodes[1:])]
         first, second = grid.send_and_receive(messages)
         assert second.has_content()
         assert first.error.code == 3 and first.metadata.reply_to_message_id
@@ -104,8 +104,8 @@ def test_a_message_that_expires_in_the_queue_is_never_delivered(make_app):
         """
         slow = RecordDict({"for": MetricRecord({"seconds": 0.3})})
         nodes = grid.get_node_ids()
-        ids = grid.push_messages([*ask(content=slow, nodes=nodes[:1]), *ask(content=slow, ttl=0.1, nodes=nodes[1:])])
-        time.sleep(0.2)
+        ids = grid.push_messages([*ask(content=slow, nodes=nodes[:1]), *ask(content=slow, ttl=1.0, nodes=nodes[1:])])
+        time.sleep(1.1)
         first, second = grid.pull_messages(ids)
         assert first.has_content() and second.error.code == 3
         """,
