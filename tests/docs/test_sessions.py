@@ -3,7 +3,6 @@
 import contextlib
 import datetime
 import http.server
-import importlib.util
 import json
 import os
 import re
@@ -352,14 +351,15 @@ def test_strategies_compare_as_the_page_says(session):
 
 @pytest.mark.federation
 @pytest.mark.timeout(900)
-def test_tabular_training_analytics_and_the_model_registry_work_as_the_pages_say(session):
+def test_tabular_training_analytics_and_the_model_registry_work_as_the_pages_say(session, monkeypatch):
     write_ward(session)
     session.copy("tabular")
     session.follow(TABLES)
     (run,) = (session.directory / ".fedfleet/runs").iterdir()
     session.names |= {"20261126-121541-digits": run.name, " 12 ": " 1 ", " run.toml": " examples/tabular/run.toml"}
-    mlflow = [] if importlib.util.find_spec("mlflow") else ["fl run export 20261126-121541-digits --to mlflow"]
-    session.follow(REPORTS[0], without=["fl report", *mlflow])
+    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", (session.directory / "mlruns").as_uri())
+    session.follow(REPORTS[0], without=["fl report"])
     gate = next(text for _, name, text in pages.blocks(QUESTIONS[1]) if name == "gate.toml")
     (session.directory / "gate.toml").write_text(gate)
     session.prepare("fl model promote 1 production")

@@ -170,7 +170,7 @@ def test_mlflow_names_are_sanitised_and_a_failed_export_keeps_the_previous_one(t
     assert there.metrics == {"F1 _macro_/centre": 0.0, "F1 _macro_/centre 2": 1.0}
     assert len(there.params) == 150
 
-    refused = dataclasses.replace(run, scalars=[trackers.Scalar(1, 1.0, "loss", "no number")])
+    refused = dataclasses.replace(run, scalars=[trackers.Scalar(1, -1.0, "loss", 0.5)])  # a negative timestamp
     with pytest.raises(StorageError):
         trackers.to_mlflow([refused], "odd names", tracking_uri=uri)
     [left] = client.search_runs([client.get_experiment_by_name("odd names").experiment_id])
