@@ -12,7 +12,7 @@ from typing import Any, Literal
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import DesiredState
 from edge.fleet.waves import waves_of
-from fl.config import load, to_dict
+from fl.config import load
 from fl.errors import BusyError, ConfigError, InputError
 from fl.system.files import Lock, write_atomic
 
@@ -142,6 +142,10 @@ def now() -> str:
     return datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
 
 
+def _fields(state: Any) -> dict[str, Any]:
+    return {name: value for name in state.__slots__ if (value := getattr(state, name)) is not None}
+
+
 class Store:
     """One fleet's state directory: its lock, current rollout and history.
 
@@ -195,8 +199,8 @@ class Store:
 
     def save(self, rollout: RolloutState) -> None:
         """Save the rollout atomically."""
-        values = to_dict(rollout)
-        write_atomic(self.directory / "rollout.json", json.dumps(values, indent=1) + "\n", mode=0o600)
+        # This runs after each step of each site. Without indentation, json uses its much faster C encoder.
+        write_atomic(self.directory / "rollout.json", json.dumps(rollout, default=_fields) + "\n", mode=0o600)
 
     def conclude(self, rollout: RolloutState) -> None:
         """Add a rollout that has ended to the history."""
