@@ -26,7 +26,7 @@ def python(peer):
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (interpreter.exists() and stamp.exists() and stamp.read_text() == wanted):
             subprocess.run([sys.executable, "-m", "venv", "--clear", "--without-pip", cache / peer], check=True)
-            install = [sys.executable, "-m", "pip", "--python", interpreter, "install", "--quiet"]
+            install = [sys.executable, "-m", "pip", "--python", interpreter, "install", "--quiet", "--no-compile"]
             subprocess.run([*install, *REQUIREMENTS[peer]], check=True, timeout=900, stdout=sys.stderr.fileno())
             stamp.write_text(wanted)
     return interpreter

@@ -84,7 +84,7 @@ def narrow(tmp_path_factory):
     from tests.support.runner import sites
 
     with sites(tmp_path_factory.mktemp("narrow")) as make:
-        yield make(memory_mib=300, time_s=6, cpu_s=2)
+        yield make(memory_mib=300, time_s=6)
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,6 @@ def narrow(tmp_path_factory):
         ),
         ("bytearray(2**36)", "MemoryError"),
         ("time.sleep(60)", "the app ran longer than the 6 s that the site allows"),
-        ("while True: pass", "the app used the 2 s of processor time that the site allows"),
     ],
 )
 @pytest.mark.cold
@@ -104,6 +103,12 @@ def test_a_task_over_a_limit_is_killed_and_the_limit_is_named(narrow, how, said)
     narrow.deliver(failing(how))
     assert said in error_of(narrow.node.take(SOON_S)).reason
     assert narrow.ask(app_of(FINE)).content["answer"]["fine"]
+
+
+def test_a_task_over_its_processor_time_is_killed(make_site):
+    site = make_site(cpu_s=2)  # on a busy machine, a short limit of wall time would be reached first
+    assert "used the 2 s of processor time" in error_of(site.ask(failing("while True: pass"))).reason
+    assert site.ask(app_of(FINE)).content["answer"]["fine"]
 
 
 @pytest.mark.cold
