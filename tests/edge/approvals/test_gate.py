@@ -6,6 +6,7 @@ import time
 import pytest
 
 from edge.approvals import decisions, keep_for_review, pending, store
+from edge.approvals.gate import is_signed, scope_of
 from edge.policy import Policy
 from fl.config import to_dict
 from fl.errors import NotNowError, RefusedError, StorageError
@@ -228,3 +229,22 @@ def test_a_malformed_request_is_refused_and_not_stored(home, request_):
         ask(home, request_)
     assert not isinstance(caught.value, NotNowError)
     assert store.entries(home) == []
+
+
+def test_the_protection_has_one_encoding_because_approvals_are_stored_under_its_digest():
+    assert scope_of(a_request(), "heart").protection == '{"delta": 0.0, "masked": false, "protects": "record"}'
+
+
+def test_repeated_requests_update_the_time_of_a_study_only_after_an_interval(home):
+    start_s, interval_s = int(time.time()), store.TOUCH_INTERVAL_S
+    for after_s, stored_s in ((0, 0), (interval_s, 0), (interval_s + 1, interval_s + 1)):
+        approval = ask(home, a_request(), gaps=(), now_s=start_s + after_s)
+        assert store.find(home, approval.id).last_s == start_s + stored_s
+
+
+def test_a_task_that_is_not_a_table_is_unsigned_and_refused(home):
+    request = a_request()
+    request = dataclasses.replace(request, job=dataclasses.replace(request.job, task=["tabular"]))
+    assert not is_signed(request, ["a key"])
+    with raises_error(RefusedError, "refused"):
+        ask(home, request)

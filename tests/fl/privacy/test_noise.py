@@ -155,3 +155,27 @@ def test_keystream_bytes_bounds_the_keystream_that_is_read():
     encode(np.zeros(10**5), grid_of(10**5), counted)
     assert max(read) <= 128 << 10
     assert 0.9 * keystream_bytes(10**5) < sum(read) < keystream_bytes(10**5)
+
+
+def draw_with(sigma, *words):
+    """One sample from a stream that returns these numbers, one for each read."""
+    remaining = iter(words)
+
+    def stream(out):
+        out[:] = next(remaining).to_bytes(len(out), "little")
+
+    return int(DiscreteGaussian.of(sigma).draw(1, stream)[0])
+
+
+def test_a_candidate_is_accepted_with_its_exact_relative_likelihood():
+    """The rejections are too rare for the χ² test to see. At this σ, a bucket has two integers."""
+    bucket, second_and_tested = int(stats.norm.cdf(3) * 2**64), 0xC0000001
+    first = draw_with(128.0, bucket, 0)
+    likelihood = stats.norm.pdf(first + 1, scale=128) / stats.norm.pdf(first, scale=128)
+    limit = int((likelihood - 0.75) / 0.25 * 2**64)
+    assert draw_with(128.0, bucket, second_and_tested, limit - 2**24) == first + 1
+    assert draw_with(128.0, bucket, second_and_tested, limit + 2**24, bucket, 0) == first
+
+
+def test_the_extreme_random_numbers_give_13_sigma():
+    assert (draw_with(8.0, 0, 0, 0), draw_with(8.0, 2**64 - 1, 2**64 - 1, 0)) == (-104, 104)

@@ -9,7 +9,7 @@ import pytest
 from edge.policy import Policy
 from fl.cli import main
 from fl.errors import ConfigError, RefusedError
-from fl.privacy.cost import Cost
+from fl.privacy.cost import Cost, rho_of
 from fl.privacy.ledger import FILE, BudgetSpentError, Charge
 from fl.privacy.policy import PrivacyPolicy
 from fl.secagg.policy import SitePolicy
@@ -94,3 +94,10 @@ def test_a_plan_states_the_noise(tmp_path, capsys):
     assert said["noise_over_centre"] == pytest.approx((10 / 6) ** 0.5, rel=0.01)
     assert said["noise_ratio"] == pytest.approx(11.9 * said["parameters"] ** 0.5 / 1150, rel=0.01)
     assert said["metric_errors"]["accuracy"] == pytest.approx(0.058, abs=0.001)
+
+
+def test_a_run_may_cost_exactly_epsilon_per_run():
+    limited, rho = PrivacyPolicy(epsilon_per_run=2.0), rho_of(2.0, 1e-5)
+    limited.check(Cost(rho=rho, answers=1, delta=1e-5), "local")
+    with raises_error(RefusedError, key="privacy.epsilon_per_run"):
+        limited.check(Cost(rho=rho * 1.000001, answers=1, delta=1e-5), "local")

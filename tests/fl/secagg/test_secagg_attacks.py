@@ -23,6 +23,7 @@ from fl.secagg.messages import (
     Survivors,
 )
 from fl.secagg.profiles import AES_SUITE
+from fl.secagg.replay import replay
 from fl.secagg.roster import Entry, roster_hash, sign_roster
 from fl.secagg.session import session_model_id
 from fl.secagg.shamir import SHARE_BYTES
@@ -676,3 +677,16 @@ def test_site_names_of_different_length_cannot_be_confused() -> None:
     assert enc("ab", "c") != enc("a", "bc")
     assert site_names(2) == ["site-0000", "site-0001"]
     assert random_source("a")(4) == random_source("a")(4)
+
+
+def test_a_request_to_mask_without_a_model_is_refused() -> None:
+    federation = at("mask")
+    victim = federation.names[0]
+    with raises_error(errors.ModelMismatchError, "model_missing"):
+        federation.sites[victim].handle(federation.server.request_for(victim), model=None)
+
+
+@pytest.mark.parametrize("fields", [(), ("other", "a", "b"), ("reply", "a"), ("reply", "a", "b", "c")])
+def test_a_stored_session_with_a_malformed_event_is_not_resumed(fields: tuple[str, ...]) -> None:
+    with pytest.raises(errors.MessageError):
+        replay(Federation(3).server, enc(enc(*fields)), None)

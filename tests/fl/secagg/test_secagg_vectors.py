@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import threading
 from pathlib import Path
 
 import numpy as np
@@ -328,3 +329,18 @@ def test_many_shares_lie_on_a_polynomial_that_has_every_random_number_in_it(thre
         points = list(shares)[-held:]
         factors = dict(zip(points, shamir.lagrange_at_zero(points), strict=True))
         assert (shamir.combine({x: shares[x] for x in points}, factors) == differences[0]) == (held == threshold)
+
+
+@pytest.mark.parametrize(("size_mib", "threads", "is_parallel"), [(2, 2, True), (2, 1, False), (1, 2, False)])
+def test_only_a_long_vector_is_masked_in_threads_and_only_if_allowed(
+    size_mib: int, threads: int, is_parallel: bool
+) -> None:
+    used = set()
+
+    class Watched(Stream):
+        def context(self, *position):
+            used.add(threading.current_thread())
+            return super().context(*position)
+
+    add_streams(np.zeros(size_mib << 18, np.uint32), [Watched(bytes(32), "vector")], [], threads=threads)
+    assert (used != {threading.current_thread()}) == is_parallel

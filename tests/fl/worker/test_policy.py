@@ -215,3 +215,14 @@ def test_a_site_refuses_a_private_request_of_a_method_that_keeps_state(tmp_path,
     site = Worker(TASK, training, Site("a", num_partitions=40), SecureSite(tmp_path, {}))
     reply = site.answer(request_for("Train", model, is_private=True), model)
     assert "ditto does not support differential privacy" in reply.failure.reason
+
+
+def test_a_site_without_enough_budget_refuses_a_secure_round_at_its_first_stage(tmp_path, model):
+    terms = {"run": "run", "terms": to_dict(PrivacySection(epsilon=1.0, mode="local").terms(1))}
+    unmasked, masked = (
+        answer(tmp_path, request, model, "[privacy]\nepsilon = 0.001\n").failure
+        for stage in ("", "advertise")
+        for request in [operations.Train().request(round=1, attempt=1, seed=1, cohort=3, stage=stage, privacy=terms)]
+    )
+    assert unmasked is not None
+    assert masked == unmasked

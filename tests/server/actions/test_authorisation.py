@@ -167,3 +167,13 @@ def test_a_warm_start_resumes_after_its_initial_checkpoint_was_deleted(actions):
     actions.runs.resume(EVE, name)
     with raises_error(ConfigError, "no_such_file", key="run.initial_model"):
         submit(actions, run={"initial_model": model})
+
+
+def test_not_even_an_admin_may_name_the_secret_seed_of_an_app(actions):
+    seed = actions.home.runs / "app" / "replay" / "seed"
+    seed.parent.mkdir(parents=True)
+    seed.write_bytes(b"secret")
+    with raises_error(ConfigError, "no_such_file", key="task.centre"):
+        submit(actions, ADMIN, task={**TABULAR, "centre": str(seed)})
+    with raises_error(ConfigError, "no_such_file", key="run.initial_model"):
+        submit(actions, ADMIN, run={"initial_model": str(seed)})

@@ -6,6 +6,8 @@ import numpy as np
 import pytest
 
 from fl.errors import ConfigError
+from fl.runfile import RunConfig
+from server.gates import _preflight
 from server.gates.verdicts import describe_failures, judge
 from server.settings.gate import Gate
 
@@ -84,3 +86,20 @@ def test_a_vote_is_not_unanimous_without_an_offline_site(more, holds):
 def test_an_invalid_or_useless_min_sites_is_refused(table, value):
     with pytest.raises(ConfigError, match="min_sites"):
         Gate.from_dict({table: {"loss": {"at_most": 1}}, "min_sites": value})
+
+
+@pytest.mark.parametrize(
+    ("table", "examples", "count"),
+    [
+        ("sites", 400, 1),
+        ("sites", 10**6, 0),
+        ("sites", None, 0),
+        ("centre", 400, 0),
+        ("against", 400, 0),
+        ("worst_site", 10**6, 1),
+    ],
+)
+def test_a_private_gate_without_a_baseline_warns_only_of_thresholds_that_it_cannot_judge(table, examples, count):
+    config = RunConfig.from_dict({"task": {"name": "digits"}, "privacy": {"epsilon": 1.0, "mode": "local"}})
+    gate = Gate.from_dict({table: {"accuracy": {"at_least": 0.8}}})
+    assert len(list(_preflight.warnings(gate, config, sites=3, examples=examples, compares=False))) == count
