@@ -3,10 +3,13 @@
 import subprocess
 import sys
 
+import pytest
+
 from server.flower import requeue
 from tests.support.superlink_state import SuperLink
 
 
+@pytest.mark.cold  # a fork does not really execute the program
 def test_the_command_requeues_and_then_executes_the_program(tmp_path, capfd):
     superlink = SuperLink(tmp_path / "state.db")
     superlink.send()
