@@ -32,6 +32,7 @@ from fl.link.files import DIGEST
 from server.gateway import replies
 from server.gateway.counters import Counters
 from server.gateway.files import Files
+from server.gateway.leases import SIGNATURE_REUSE_S
 from server.gateway.mailboxes import Connection, DirectMessage, Mailbox, Run
 from server.gateway.nodes import MAX_DELIVERIES, Node, Nodes
 from server.settings.gateway import MIB, GatewayConfig
@@ -477,4 +478,7 @@ class Router:
             return now - self._started_at >= lost_after_s
         if node.is_quarantined or node.is_deactivated:
             return True
+        if node.online_until > now and now - node.signed_at < SIGNATURE_REUSE_S:
+            # ``Leases`` takes a lost node offline first. A run would otherwise select it for each further attempt.
+            return False
         return node.mailbox.stream is None and not node.calls and now - node.contact_at >= lost_after_s

@@ -4,6 +4,7 @@ import asyncio
 import json
 import socket
 import threading
+import time
 
 import grpc
 import pytest
@@ -11,7 +12,7 @@ import pytest
 from fl.flower.wire import fleet, messages
 from fl.link import link_pb2 as link
 from fl.system.portable import socket_name
-from server.gateway import nodes, router
+from server.gateway import leases, nodes, router
 from tests.support.gateway.direct import DirectCentre, delivered, digest_of, id_of, reply_to, settled
 from tests.support.waiting import wait_until
 
@@ -239,6 +240,20 @@ def test_messages_fail_when_their_site_is_lost_but_not_while_its_stream_is_open(
         }
         busy.send(reply_to(kept))
         assert app.outcome() == reply_to(kept)
+
+
+def test_a_lost_site_is_offline_before_its_message_fails_so_that_the_next_attempt_waits(tmp_path, monkeypatch):
+    monkeypatch.setattr(router, "TICK_S", 0.05)
+    monkeypatch.setattr(leases, "TICK_S", 3.0)
+    with DirectCentre(tmp_path, lost_after_s=1.0) as centre:
+        lost, app = centre.link(), centre.serverapp()
+        delivered(app, lost)
+        node = centre.gateway.gateway.nodes.by_id(lost.node_id)
+        node.signed_at = time.monotonic()  # as after a heartbeat at SuperLink
+        node.online_until = node.renew_at = node.signed_at + 600
+        lost.close()
+        assert app.outcome().code == messages.NODE_UNAVAILABLE
+        assert node.online_until < time.monotonic()
 
 
 @pytest.mark.parametrize("first", ["site", "serverapp"])
