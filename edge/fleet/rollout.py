@@ -251,15 +251,18 @@ class Rollout:
             return
         began = time.monotonic()
         first = self._open_rounds()
-        open_now = first
+        open_now, is_announced = first, False
+        # A query starts two programs at the centre, so a slow centre is asked less often.
+        pause_s = min(POLL_S, max(1.0, time.monotonic() - began))
         while any(run in open_now and open_now[run] == number for run, number in first.items()):
             run, number = next(iter(open_now.items()))
-            if open_now == first and time.monotonic() - began < POLL_S:
+            if not is_announced:
+                is_announced = True
                 self._say(f"wave {wave.name}: waiting for round {number} of {run} to close")
             if time.monotonic() - began > self.fleet.rollout.round_wait_s:
                 raise Paused(f"round {number} of {run} is still open; fl fleet resume --force does not wait for it")
             self._pause_if_asked()
-            time.sleep(min(POLL_S, 1.0))
+            time.sleep(pause_s)
             open_now = self._open_rounds()
 
     def _open_rounds(self) -> Mapping[str, int]:
@@ -277,6 +280,7 @@ class Rollout:
         watch = gate.HealthGate(sites, soak_s=soak_s, gate_s=rollout.gate_s, at_s=time.monotonic())
         pause_s = min(POLL_S, max(soak_s / 10, 0.2))
         while sites:
+            polled_at = time.monotonic()
             self._poll_health(wave, watch)
             self._record_approval_status(watch, sites)
             is_over = watch.is_over(time.monotonic())
@@ -287,7 +291,9 @@ class Rollout:
             if is_over:
                 break
             self._pause_if_asked()
-            time.sleep(pause_s)
+            # A check runs kubectl and Helm on each host, which must not take the CPU from pods that are starting.
+            rest_s = 2 * (time.monotonic() - polled_at) if watch.waiting or watch.awaiting_approval else 0.0
+            time.sleep(min(POLL_S, max(pause_s, rest_s)))
         for name, error in watch.lost.items():
             if name in watch.waiting:
                 self._set(name, "deferred", f"unreachable since its upgrade: {error}")

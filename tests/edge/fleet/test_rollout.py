@@ -215,6 +215,14 @@ def test_an_upgrade_waits_for_the_open_round(fleet):
     assert centre.asked >= 4
 
 
+def test_the_wait_for_a_round_is_announced_once_however_slow_the_centre_is(fleet, monkeypatch):
+    monkeypatch.setattr(machine, "POLL_S", 0.0)  # so that each query takes longer than the polling interval
+    session, centre, said = fleet(), Centre(rounds=[{"run": 4}, {"run": 4}, {}]), []
+    state = begin(session.fleet, session.wanted, force=False)
+    Rollout(session.fleet, session.wanted, state, session.store, FakeHosts(session), centre, say=said.append).run()
+    assert sum("round 4" in line for line in said) == 1
+
+
 def test_an_upgrade_starts_once_the_next_round_has_opened(fleet):
     session = fleet()
     centre = Centre(rounds=[{"run": 4}, {"run": 4}, {"run": 5}, {"run": 5}, {"run": 6}])
