@@ -144,10 +144,12 @@ def _status(pid: int) -> dict[str, int]:
 
 
 def _oom_kills() -> int:
-    """Return the number of OOM kills in this cgroup."""
+    """Return the number of OOM kills in this cgroup (v1 or v2). A container sees its own at the mount point."""
     try:
-        (group,) = (line[3:] for line in Path("/proc/self/cgroup").read_text().splitlines() if line.startswith("0::"))
-        for events_file in (f"/sys/fs/cgroup{group}/memory.events", "/sys/fs/cgroup/memory.events"):
+        groups = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
+        controller, name = ("memory", "memory.oom_control") if "memory" in groups else ("", "memory.events")
+        mount = f"/sys/fs/cgroup/{controller}"
+        for events_file in (f"{mount}{groups.get(controller, '')}/{name}", f"{mount}/{name}"):
             if os.path.exists(events_file):
                 events = dict(line.split() for line in Path(events_file).read_text().splitlines())
                 return int(events.get("oom_kill", 0))
