@@ -100,7 +100,7 @@ class Agent:
             for name, path in (("bundle", bundle), ("secagg", secagg_input), ("received", message_file)):
                 self._runner.fetch(number, name, path)
             before = secagg_files.unpack(secagg_input, secagg)
-            if "paid" in order:  # a runner of an earlier release: keep the private answer off the in-memory volume
+            if state is None:  # a ledger then stores its answer itself, and the in-memory volume is too small for it
                 state_directory.mkdir(mode=0o700, exist_ok=True)
                 (secagg / ANSWERS).symlink_to(state_directory.absolute())
             try:
