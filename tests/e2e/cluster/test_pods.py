@@ -368,10 +368,12 @@ def test_the_secure_aggregation_key_is_sent_to_the_pod_and_the_ledger_is_returne
 def test_a_large_private_result_is_charged_once_and_replayed_by_another_pod(make_site, kube, task_image):
     """The result has 18 MB, more than the pod's in-memory volume for keys and ledgers."""
     site = make_site(image=task_image, limits={"memory": "3Gi"}, idle_s=300)
-    (site.home / "secagg").mkdir()
+    (secagg := site.home / "secagg").mkdir()
+    (secagg / "identity.key").write_text("private")
+    site.node._node_config |= {"secagg-dir": str(secagg), "num-partitions": 20}
     hidden = 60_000
     terms = {"epsilon": 4.0, "delta": 1e-5, "answers": 9, "mode": "local", "clip": 1.0, "limits": {}}
-    request = Train().request(round=1, attempt=1, seed=1, privacy={"run": "digits", "terms": terms})
+    request = Train().request(round=1, attempt=1, seed=1, cohort=3, privacy={"run": "digits", "terms": terms})
     job = records.Job(request=request, task={"name": "digits", "network": "mlp", "hidden": hidden}, training={})
     shapes = {"1.weight": (hidden, 64), "1.bias": (hidden,), "3.weight": (10, hidden), "3.bias": (10,)}
     model = records.pack({name: np.zeros(shape, np.float32) for name, shape in shapes.items()})
@@ -392,7 +394,7 @@ def test_a_large_private_result_is_charged_once_and_replayed_by_another_pod(make
     kube.wait_gone("Pod", pod, TASKS)
     for _ in range(2):
         np.testing.assert_array_equal(train(), first)
-    assert Ledger(site.home / "secagg" / FILE).read().runs["digits"].answers == 1
+    assert Ledger(secagg / FILE).read().runs["digits"].answers == 1
 
 
 def test_an_app_can_charge_a_result_that_is_larger_than_the_volume_of_the_ledger(make_site):

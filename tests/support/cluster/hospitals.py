@@ -9,11 +9,12 @@ reach it. The commands and files are read from the documentation. Only these dif
 """
 
 import contextlib
+import dataclasses
 import os
 import re
-import shlex
 import shutil
 import subprocess
+import sys
 
 import psutil
 import yaml
@@ -28,6 +29,7 @@ from tests.support.cluster.kube import INNER, OUTER, ROOT, STATE
 from tests.support.cluster.ssh_hosts import AT_HOST, cluster_hosts
 from tests.support.fleet.made import image_archive
 from tests.support.proxies import HAProxy, Squid
+from tests.support.suite import forks
 from tests.support.waiting import wait_until
 
 TUTORIAL = "docs/tutorials/roll-out-a-fleet.md"
@@ -36,6 +38,15 @@ CENTRE = "fl.example.org"
 LOGIN = "lyon:p#ss/w?rd%41"
 STORAGE_CLASS = "hospitals"
 APPROVAL = re.compile(r"is waiting for approval: keys \S+, confirmed by the site: (.*)\n")
+FLEET = """
+import sys
+sys.path[0] = {root!r}
+from tests.support.suite import forks
+forks.install(forks.Servers(**{servers!r}))
+from fl.cli import main
+sys.exit(main())
+"""
+"""``fl`` for a rollout, whose many queries to the centre then start from a fork server."""
 
 
 def tutorial_files():
@@ -93,17 +104,22 @@ class Hospitals:
 
     def start(self, script, log):
         """Start shell commands in the operator's directory, with their output in a file there."""
-        argv = ["sh", "-ec", script]
-        if re.fullmatch(r"fl [\w ./-]+", script.strip()):  # without a shell, it can start from the fork server
-            argv = [processes.program("fl"), *script.split()[1:]]
+        if re.fullmatch(r"fl [\w ./-]+", script.strip()):
+            return self.start_fl(log, *script.split()[1:])
+        return self._start(["sh", "-ec", script], log)
+
+    def _start(self, argv, log):
         with (self.folder / log).open("wb") as out:
             return subprocess.Popen(
                 argv, cwd=self.folder, env=self._env, stdin=subprocess.DEVNULL, stdout=out, stderr=out
             )
 
     def start_fl(self, log, *words):
-        """Start a command of ``fl`` there."""
-        return self.start(shlex.join(["exec", "fl", *map(str, words)]), log)
+        """Start a command of ``fl`` there. Without a shell, it can use the fork servers."""
+        if words[0] != "fleet":
+            return self._start([processes.program("fl"), *words], log)
+        servers = dataclasses.asdict(forks.Popen.servers)
+        return self._start([sys.executable, "-c", FLEET.format(root=str(ROOT), servers=servers), *words], log)
 
     def run(self, script, status=0):
         """Run shell commands, check their exit status, and return their output."""

@@ -66,7 +66,13 @@ class Fleet:
     def values(self, site, **more):
         number = self.sites.index(site)
         return {
-            "site": {"id": site, "partitionId": number, "numPartitions": len(self.sites), "threads": 1},
+            "site": {
+                "id": site,
+                "partitionId": number,
+                "numPartitions": len(self.sites),
+                "threads": 1,
+                "longestBackoffSeconds": 5,
+            },
             "gateway": {"addresses": [self.centre.gateway]},
             "image": by_digest(self.site_image),
             "tasks": {
