@@ -51,7 +51,7 @@ test-cluster: $(INSTALLED)  ## run the tests on a real Kubernetes; needs root on
 	@bash .ci/cluster
 
 times:  ## run every test, and record its wall and CPU time in tests/times.tsv
-	RECORD_TIMES=1 HYPOTHESIS_PROFILE=fedfleet bash .ci/run install suite cluster
+	RECORD_TIMES=1 HYPOTHESIS_PROFILE=fedfleet bash .ci/run install e2e cluster suite
 
 mutants: $(INSTALLED)  ## check that the tests catch random faults: make mutants SEED=2 COUNT=30
 	$(BIN)/python -m tests.support.mutation $(if $(SEED),--seed $(SEED)) $(if $(COUNT),--count $(COUNT))

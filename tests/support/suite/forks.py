@@ -34,7 +34,10 @@ from pathlib import Path
 from typing import Any
 
 _TORCH = "torch torch._dynamo fl.tasks.* fl.tasks.trainer.*"
-_COMMANDS = "fl.commands.* server.commands.* edge.commands.* server.client.* server.local.* edge.site edge.identity alembic httpcore"
+_COMMANDS = (
+    "fl.commands.* server.commands.* edge.commands.* server.client.* server.local.* edge.site edge.identity "
+    "alembic httpcore"
+)
 _ENGINE = "fl.workflows.* fl.aggregation.* fl.strategies.* fl.analyses.* fl.report.*"
 _RUNNER = "edge.runner.warm.* edge.runner.runner fl.flower.client_app fl.flower.wire.bundles fl.worker.* httpcore"
 _UVICORN = "uvloop uvicorn.protocols.http.auto uvicorn.protocols.websockets.auto anyio._backends._asyncio httpcore"
@@ -57,6 +60,8 @@ PROGRAMS = {
 
 _READ_ON_IMPORT = re.compile(r"PYTHON(?!UNBUFFERED)|GRPC_|LD_|LC_|LANG$|TZ$|CUDA_|FLWR_LOG_LEVEL|\w+_NUM_THREADS")
 """Environment variables that a fork cannot change. Each combination of their values has its own server."""
+_LATE_HOOK = "SITECUSTOMIZE_AFTER_FORK"
+"""Set if the ``sitecustomize`` on ``PYTHONPATH`` also works after the imports. Any other needs a cold start."""
 _ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 _LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE, resource.RLIMIT_AS, resource.RLIMIT_CORE)
 _PR_SET_MM, _PR_SET_MM_MAP = 35, 14
@@ -179,7 +184,8 @@ def _with_interpreter(argv: list[str], env: dict[str, str]) -> list[str]:
 def _connect(servers: Servers, python: str, modules: str, env: dict[str, str]) -> socket.socket | None:
     """Connect to a server, which is started if needed. Returns ``None`` if it cannot run, as in an old release."""
     fixed = {name: value for name, value in sorted(env.items()) if _READ_ON_IMPORT.match(name)}
-    if any(os.path.exists(f"{folder}/sitecustomize.py") for folder in env.get("PYTHONPATH", "").split(os.pathsep)):
+    hooks = [f"{folder}/sitecustomize.py" for folder in env.get("PYTHONPATH", "").split(os.pathsep)]
+    if any(map(os.path.exists, hooks)) and _LATE_HOOK not in env:
         return None
     fixed.pop("PYTHONPATH", None)
     path = Path(servers.directory, hashlib.sha256(repr((python, modules, fixed)).encode()).hexdigest()[:16])
@@ -250,8 +256,14 @@ def _reset_interpreter(argv: list[str]) -> None:
     sys.path[:0] = [os.path.abspath(folder) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder]
     if argv[1] != "-P":
         sys.path.insert(0, os.getcwd() if argv[1] == "-m" else os.path.dirname(argv[1]))
+    if _LATE_HOOK in os.environ:
+        sys.orig_argv = argv
+        sys.modules.pop("sitecustomize", None)
+        __import__("sitecustomize")
     if tempfile := sys.modules.get("tempfile"):
         vars(tempfile)["tempdir"] = None
+    if store := sys.modules.get("flwr.supercore.credential_store.file_credential_store"):
+        vars(store)["CREDENTIAL_FILE_PATH"] = store.get_flwr_home() / store.CREDENTIAL_FILE_PATH.name
     if console := sys.modules.get("fl.console"):
         for stream in (console.out, console.err):
             stream.__init__(stderr=stream.stderr, highlight=stream._highlight, emoji=stream._emoji)
