@@ -106,7 +106,6 @@ def wide(kube, server_image, tmp_path):
         postgres.end()
 
 
-@pytest.mark.variant
 def test_api_pods_scale_survive_replacement_and_see_each_others_changes(wide):
     wide.install(2)
     wide.wait_ready(2)  # the Deployment sets no replica count; the autoscaler adds the second pod

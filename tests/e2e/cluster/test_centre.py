@@ -104,7 +104,6 @@ def test_the_charts_hook_applies_refuses_rolls_back_and_prunes_pipelines(centre)
         kube.delete("Secret", "gitops", NAMESPACE)
 
 
-@pytest.mark.variant
 def test_helm_test_passes_for_centre_and_site(centre, fleet):
     assert "Phase:          Succeeded" in helm("test", "fl-server", "-n", NAMESPACE)
     said = helm("test", "site", "-n", "fl-system-berlin")

@@ -175,7 +175,6 @@ def test_a_task_runs_in_a_pod_and_the_next_of_its_app_in_the_same(make_site, kub
     kube.wait(lambda: kube.get("Pod", first["host"], TASKS) is None, "removal of the former app's pod", 60, [TASKS])
 
 
-@pytest.mark.variant
 def test_an_idle_pod_exits(make_site, kube):
     site = make_site(idle_s=1)
     site.deliver(app_of(ECHO))
@@ -183,7 +182,6 @@ def test_an_idle_pod_exits(make_site, kube):
     kube.wait(lambda: not kube.list("Pod", TASKS), "removal of the idle pod", 60, [TASKS])
 
 
-@pytest.mark.variant
 def test_a_warm_pod_is_replaced_by_one_with_the_recommended_requests(make_site, kube, task_image):
     site = make_site(image=task_image, auto_size=True, requests={"cpu": "100m", "memory": "1Gi"}, idle_s=300)
     fab = app_of(ECHO)
@@ -209,7 +207,6 @@ def test_a_task_whose_pod_is_deleted_is_retried(make_site, kube):
     assert "its pod was deleted" in site.log.read_text()
 
 
-@pytest.mark.variant
 def test_a_task_that_loses_its_pod_repeatedly_fails_with_a_reason(make_site, kube):
     site = make_site(retries=1)
     site.deliver(app_of(SLEEP))
@@ -223,14 +220,12 @@ def test_a_task_that_loses_its_pod_repeatedly_fails_with_a_reason(make_site, kub
     assert reason_of(site.node.take(120)) == "its pod was lost 2 times; the last time, its pod was deleted"
 
 
-@pytest.mark.variant
 def test_a_missing_image_fails_the_task_with_a_reason(make_site):
     site = make_site(image="localhost/no-such:1", pull_within_s=1, image_pull_policy="Never")
     site.deliver(app_of(ECHO))
     assert reason_of(site.node.take(120)).startswith("the image cannot be pulled (ErrImageNeverPull)")
 
 
-@pytest.mark.variant
 def test_an_unschedulable_pod_fails_the_task_with_a_reason(make_site):
     site = make_site(requests={"cpu": "64"}, start_within_s=10)
     site.deliver(app_of(ECHO))
@@ -239,7 +234,6 @@ def test_an_unschedulable_pod_fails_the_task_with_a_reason(make_site):
     site.wait_said("0/1 nodes are available: 1 Insufficient cpu")
 
 
-@pytest.mark.variant
 def test_a_gpu_that_another_holds_is_waited_for(make_site, kube):
     """The GPU is faked as a node resource, as a device plugin would report it."""
     kube.core.patch_node_status("n1", {"status": {"capacity": {"nvidia.com/gpu": "1"}}})
@@ -257,7 +251,6 @@ def test_a_gpu_that_another_holds_is_waited_for(make_site, kube):
     assert waiting["status"]["phase"] == "Pending"
 
 
-@pytest.mark.variant
 def test_a_task_that_exceeds_its_memory_limit_fails_with_a_reason(make_site):
     site = make_site(limits={"memory": "400Mi"}, requests={"cpu": "100m", "memory": "100Mi"})
     site.deliver(app_of(GREEDY))
@@ -266,7 +259,6 @@ def test_a_task_that_exceeds_its_memory_limit_fails_with_a_reason(make_site):
     assert re.search("exceeded the site's memory limit|memory ran out", reason)
 
 
-@pytest.mark.variant
 def test_a_task_that_overfills_its_volume_fails_without_a_retry(make_site):
     site = make_site(scratch_mib=64)
     site.deliver(app_of(WRITER))
@@ -274,14 +266,12 @@ def test_a_task_that_overfills_its_volume_fails_without_a_retry(make_site):
     assert "retrying the task" not in site.log.read_text()
 
 
-@pytest.mark.variant
 def test_a_task_that_takes_too_long_is_stopped_in_its_pod(make_site):
     site = make_site(task={"time_s": 20})
     site.deliver(app_of(SLEEP))
     assert re.fullmatch(r"the app ran longer than the [0-9.]+ s that the site allows", reason_of(site.node.take(180)))
 
 
-@pytest.mark.variant
 def test_an_exhausted_quota_is_waited_for_and_then_reported(make_site, kube):
     kube.apply(f"""
 apiVersion: v1
@@ -304,7 +294,6 @@ spec: {{hard: {{pods: "0"}}}}
         kube.delete("ResourceQuota", "none", TASKS)
 
 
-@pytest.mark.variant
 def test_a_killed_runner_replies_after_its_restart_and_leaves_no_pod(make_site, kube):
     site = make_site()
     site.deliver(app_of(SLEEP))
@@ -318,7 +307,6 @@ def test_a_killed_runner_replies_after_its_restart_and_leaves_no_pod(make_site, 
     assert answer_of(site.ask(app_of(ECHO)))
 
 
-@pytest.mark.variant
 def test_a_pod_without_its_runner_ends_by_itself(make_site, kube):
     site = make_site()
     site.deliver(app_of(ECHO))
@@ -332,7 +320,6 @@ def test_a_pod_without_its_runner_ends_by_itself(make_site, kube):
     kube.wait(lambda: kube.get("Pod", pod, TASKS) is None, "removal of the leftovers", 60, [TASKS])
 
 
-@pytest.mark.variant
 def test_pods_and_their_secrets_are_deleted_with_their_owner(make_site, kube):
     site = make_site()
     site.deliver(app_of(ECHO))
@@ -347,7 +334,6 @@ def test_pods_and_their_secrets_are_deleted_with_their_owner(make_site, kube):
     kube.wait(lambda: kube.get("ServiceAccount", "fl-task", TASKS), "the account again")
 
 
-@pytest.mark.variant
 def test_the_secure_aggregation_key_is_sent_to_the_pod_and_the_ledger_is_returned(make_site):
     site = make_site()
     secagg = site.home / "secagg"
@@ -364,7 +350,6 @@ def test_the_secure_aggregation_key_is_sent_to_the_pod_and_the_ledger_is_returne
     assert answer_of(site.ask(app_of(SECAGG.replace("DIRECTORY", str(secagg)))))["key"] == "changed"
 
 
-@pytest.mark.variant
 def test_a_large_private_result_is_charged_once_and_replayed_by_another_pod(make_site, kube, task_image):
     """The result has 18 MB, more than the pod's in-memory volume for keys and ledgers."""
     site = make_site(image=task_image, limits={"memory": "3Gi"}, idle_s=300)
@@ -423,7 +408,6 @@ def test_the_runner_has_only_the_permissions_that_it_needs(kube, rights):
     assert cluster_of.may("create", "pods", namespace=TASKS)
 
 
-@pytest.mark.variant
 def test_a_cluster_without_rbac_is_refused(make_site, monkeypatch):
     monkeypatch.setenv("KUBECONFIG", str(KUBECONFIG))
     site = make_site(start=False)

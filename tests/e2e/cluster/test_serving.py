@@ -272,7 +272,6 @@ def test_a_bad_release_is_rolled_back_while_the_link_is_cut(site):
     assert (site.reported()["active"], site.reported()["latest"]) == (1, 2)
 
 
-@pytest.mark.variant
 def test_no_request_fails_while_the_sites_pod_and_the_model_servers_are_replaced(site):
     old = {pod["metadata"]["name"] for pod in site.kube.pods(NAMESPACE)}
     restart = {"spec": {"template": {"metadata": {"annotations": {"example.org/restart": "1"}}}}}
