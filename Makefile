@@ -64,7 +64,7 @@ lint: $(INSTALLED)  ## run ruff, the import contracts, mypy --strict and codespe
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
 	$(BIN)/mypy
-	$(BIN)/mypy tests/support/suite
+	$(BIN)/mypy -p tests.support.suite -p tests.support.mutation
 	$(BIN)/codespell fl server edge simulations docs benchmarks examples README.md ARCHITECTURE.md CONTRIBUTING.md CHANGELOG.md SECURITY.md
 
 format: $(INSTALLED)  ## format the code and apply ruff's fixes

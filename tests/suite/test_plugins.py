@@ -112,6 +112,11 @@ def test_a_failure_counts_if_the_deadline_prevents_its_retry(project):
     assert (status, ran) == (1, ["test_broken"]), output
 
 
+def test_a_skipped_guarantee_fails_where_guarantees_are_required(project):
+    files = {"test_a.py": "@pytest.mark.guarantee\n@pytest.mark.skipif(True, reason='no tool')\ndef test_a(): ..."}
+    assert [project(files, *options)[0] for options in ((), ("--require-guarantees",))] == [0, 1]
+
+
 def test_a_process_that_a_test_leaves_behind_is_ended(project, tmp_path):
     source = "def test_a(): pathlib.Path('pid').write_text(str(subprocess.Popen(['sleep', '600']).pid))"
     assert project({"test_a.py": source})[0] == 0

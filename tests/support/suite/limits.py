@@ -24,6 +24,7 @@ _fixtures_with_processes: set[tuple[Path, str]] = set()
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--deadline", type=float, default=math.inf, help="Unix time after which no test runs")
+    parser.addoption("--require-guarantees", action="store_true", help="fail if a guarantee is skipped")
     parser.addoption("--retry", action="store_true", help="retry a failed test of real processes, except a guarantee")
 
 
@@ -74,14 +75,14 @@ def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
 @pytest.hookimpl(wrapper=True, trylast=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
     report = yield
+    is_guarantee = bool(item.get_closest_marker("guarantee"))
     if not report.passed and time() >= item.config.option.deadline:
-        report.not_run = True
-        # A test that has failed once must not pass because its retry came too late.
-        if getattr(item, "execution_count", 1) > 1:
-            report.outcome, report.longrepr = "failed", f"it failed, and {_LATE} before its retry ended"
-        else:
-            report.outcome, report.longrepr = "skipped", (__file__, 0, _LATE)
-        report.is_guarantee = bool(item.get_closest_marker("guarantee"))
+        report.outcome, report.longrepr = "skipped", (__file__, 0, _LATE)
+        report.not_run, report.is_guarantee = True, is_guarantee
+    elif report.skipped and is_guarantee and item.config.option.require_guarantees:
+        report.not_run = report.is_guarantee = True
+    if report.skipped and getattr(item, "execution_count", 1) > 1:
+        report.outcome, report.longrepr = "failed", f"it failed, and its retry was skipped: {report.longrepr}"
     return report
 
 
