@@ -7,7 +7,7 @@ set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 # shellcheck source-path=SCRIPTDIR source=settings.sh
 . "$here/settings.sh"
-python=${PYTHON:-$here/../../../.venv/bin/python}
+python=$here/../../../.venv/bin/python
 
 [ "$(id -u)" -eq 0 ] || { say "root is needed"; exit 2; }
 kube() { curl -sS --max-time 20 --cacert "$STATE/pki/ca.crt" --cert "$STATE/pki/admin.crt" --key "$STATE/pki/admin.key" \

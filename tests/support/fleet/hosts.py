@@ -194,7 +194,8 @@ class Net:
     """Some hosts on a bridge of their own."""
 
     def __init__(self, folder):
-        number = os.getpid() % 200
+        numbers = ((os.getpid() + step) % 200 for step in range(200))
+        number = next(it for it in numbers if not os.path.exists(f"/sys/class/net/fl{it}br"))
         self.name, self.prefix, self.folder = f"fl{number}", f"10.233.{number + 20}", folder / "hosts"
         self.bridge = f"{self.name}br"
         self.key = folder / "key"

@@ -93,7 +93,7 @@ def context() -> str:
 def install(servers: Servers) -> None:
     """Make ``subprocess`` use these servers."""
     Popen.servers = servers
-    subprocess.Popen = Popen  # type: ignore[misc,assignment]
+    subprocess.Popen = Popen  # type: ignore[misc]
 
 
 class Popen(_ColdPopen):  # type: ignore[misc]
