@@ -35,16 +35,16 @@ def quick_files(recorded: timings.Timings, seconds: float = QUICK_S) -> set[str]
             cost_s[file] = sum(max(timing.cpu_s, _WAITING * timing.wall_s) for timing in plain)
             count[file] = len(plain) - 1
     best_first = sorted(cost_s, key=lambda file: (cost_s[file] / count[file], file))
-    by_directory: dict[str, str] = {}
+    by_directory = {os.path.dirname(SECURE_FEDERATION): SECURE_FEDERATION}
     for file in sorted(best_first, key=lambda file: max(cost_s[file], _LONG_FILE_S)):
         by_directory.setdefault(os.path.dirname(file), file)
     chosen = set(by_directory.values())
-    seconds -= sum(cost_s[file] for file in chosen)
+    seconds -= sum(cost_s.get(file, 0) for file in chosen)
     for file in best_first:
         if file not in chosen and cost_s[file] <= seconds:
             chosen.add(file)
             seconds -= cost_s[file]
-    return chosen | {SECURE_FEDERATION}
+    return chosen
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
