@@ -202,6 +202,9 @@ def test_a_paused_app_continues_where_it_was(federation, tmp_path):
 
 
 def test_a_full_disk_interrupts_a_run_without_changing_its_model(federation, tmp_path):
+    def cancelled(site):
+        return (federation.home / "sites" / site / "site.log").read_text().count("train task was cancelled")
+
     run = Run(federation, tmp_path, "strategy", ["aggregating", "sending"], rounds=3)
     replay, small = run.journal / "replay", ["mount", "-t", "tmpfs", "-o", "size=1m,mode=700", "none"]
     try:
@@ -212,13 +215,15 @@ def test_a_full_disk_interrupts_a_run_without_changing_its_model(federation, tmp
             shutil.copytree(saved, replay, dirs_exist_ok=True)
             run.kill("serverapp")  # so that it opens its files on the small file system
         with run.at_gate(2), contextlib.suppress(OSError), (replay / "ballast").open("wb", buffering=0) as file:
-            sessions = load_state(run.journal).sessions
+            sessions, before = load_state(run.journal).sessions, {site: cancelled(site) for site in SITES}
             while file.write(b"\0" * 4096):
                 pass
         wait_until(lambda: load_state(run.journal).sessions > sessions, timeout_s=120)
         (replay / "ballast").unlink()
         run.check_model()
-        assert [run.trained(site) for site in SITES] == [[1, 2, 3]] * 3
+        for site in SITES:  # the first reply ends the ServerApp, which cancels the unfinished task of a slower site
+            repeats = range(cancelled(site) - before[site] + 1)
+            assert run.trained(site) in [[1, 2, *[2] * count, 3] for count in repeats]
     finally:
         subprocess.run(["umount", "--lazy", replay], capture_output=True)
         for gate in run.held:
