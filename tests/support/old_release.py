@@ -1,6 +1,7 @@
 """Run a released commit of fedfleet from the repository's history, with the current environment's dependencies."""
 
 import io
+import os
 import subprocess
 import sysconfig
 import tarfile
@@ -12,6 +13,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 COMMIT = "47a502a"
+PIDFD_OPEN = "import ctypes, os; os.pidfd_open = lambda pid, call=ctypes.CDLL(None).syscall: call(434, pid, 0)\n"
+"""The release's runner needs this function, which conda-forge's Python 3.11 lacks."""
 
 
 def install(folder):
@@ -28,6 +31,8 @@ def install(folder):
                 (packages / member.name).parent.mkdir(parents=True, exist_ok=True)
                 (packages / member.name).write_bytes(files.extractfile(member).read())
     (packages / "dependencies.pth").write_text(f"{sysconfig.get_path('purelib')}\n")
+    if not hasattr(os, "pidfd_open"):
+        (packages / "pidfd_open.pth").write_text(PIDFD_OPEN)
 
     project = tomllib.loads((packages / "pyproject.toml").read_text())["project"]
     metadata = packages / f"fedfleet-{project['version']}.dist-info"
