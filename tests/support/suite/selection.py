@@ -17,7 +17,7 @@ from tests.support.suite import timings
 from tests.support.suite.guarantees import is_guarantee
 
 SECURE_FEDERATION = "tests/e2e/test_quick_federation.py"
-QUICK_S = 110.0
+QUICK_S = 90.0
 """The recorded seconds that fit in ``make test``, beside its federation and the compilation of bytecode."""
 _LONG_FILE_S = 3.0
 _WAITING = 0.25
