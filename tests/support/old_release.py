@@ -1,7 +1,6 @@
 """Run a released commit of fedfleet from the repository's history, with the current environment's dependencies."""
 
 import io
-import os
 import subprocess
 import sysconfig
 import tarfile
@@ -13,8 +12,11 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 COMMIT = "47a502a"
-PIDFD_OPEN = "import ctypes, os; os.pidfd_open = lambda pid, call=ctypes.CDLL(None).syscall: call(434, pid, 0)\n"
-"""The release's runner needs this function, which conda-forge's Python 3.11 lacks."""
+FOR_CONDA = """\
+import ctypes, os; vars(os).setdefault("pidfd_open", lambda pid, call=ctypes.CDLL(None).syscall: call(434, pid, 0))
+import os; vars(os).setdefault("RWF_NOWAIT", 0)
+"""
+"""Adds the two names that the release needs and conda-forge's Python 3.11 lacks."""
 
 
 def install(folder):
@@ -31,8 +33,7 @@ def install(folder):
                 (packages / member.name).parent.mkdir(parents=True, exist_ok=True)
                 (packages / member.name).write_bytes(files.extractfile(member).read())
     (packages / "dependencies.pth").write_text(f"{sysconfig.get_path('purelib')}\n")
-    if not hasattr(os, "pidfd_open"):
-        (packages / "pidfd_open.pth").write_text(PIDFD_OPEN)
+    (packages / "for_conda.pth").write_text(FOR_CONDA)
 
     project = tomllib.loads((packages / "pyproject.toml").read_text())["project"]
     metadata = packages / f"fedfleet-{project['version']}.dist-info"
