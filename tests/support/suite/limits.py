@@ -6,6 +6,7 @@ The summary has a line for each test that was retried and each file that did not
 from __future__ import annotations
 
 import math
+import socket
 from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
@@ -33,6 +34,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
+    # A worker of pytest-rerunfailures 16.7 writes twice before it reads, so Nagle's algorithm adds 40 ms to each test.
+    if connection := getattr(getattr(session.config, "failures_db", None), "sock", None):
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     for item in session.items if session.config.option.retry else ():
         if not item.get_closest_marker("guarantee"):
             item.add_marker(pytest.mark.flaky(reruns=1, condition=lambda _, item=item: _uses_processes(item)))
