@@ -17,9 +17,9 @@ from edge.home import Home
 from edge.policy import VERSION, VERSION_2_KEYS, Policy, current
 from edge.usage import Usage
 from fl.config import DOCUMENTED_KEYS, time_windows, to_dict
+from fl.config._task_specs import ANALYSIS_KINDS, CUSTOM
 from fl.console import human_bytes, human_seconds
 from fl.errors import FLError
-from fl.queries.analysis_policy import DISCLOSES, GBDT
 from fl.system.text import counted
 
 Row = tuple[str, str]
@@ -83,8 +83,9 @@ def gaps(policy: Policy, offered: Mapping[str, Dataset]) -> list[Gap]:
         found.append(Gap("privacy.epsilon", "runs can spend any ε in total; set privacy.epsilon"))
     if policy.serving.models and not policy.serving.keys:
         found.append(Gap("serving.keys", "every release is refused, because no signer is trusted; set serving.keys"))
-    if GBDT in policy.analysis_limits.allowed:
-        found.append(Gap("analyses.allow", f"with {GBDT} in analyses.allow, the centre receives {DISCLOSES[GBDT]}"))
+    for kind, spec in ANALYSIS_KINDS.items():
+        if spec.needs_opt_in and kind in policy.analysis_limits.allowed:
+            found.append(Gap("analyses.allow", f"with {kind} in analyses.allow, the centre receives {spec.discloses}"))
     if policy.version < VERSION:
         return found
     if policy.analysis_limits.allowed and not (
@@ -221,8 +222,9 @@ def _analysis_rows(policy: Policy) -> list[Row]:
     allowed = ", ".join(limits.allowed) + "; others if approved" * has_approvals
     bounds = [f"at most {limits.terms_per_row:g} terms per row"] if limits.terms_per_row else []
     if limits.sums:
-        sums, for_trees = limits.sums["glm"], limits.sums[GBDT]
-        bounds.append(f"at most {counted(sums, 'sum')} per fit" + f" ({GBDT}: {for_trees})" * (for_trees != sums))
+        usual = limits.sums[CUSTOM]
+        others = "".join(f" ({kind}: {sums})" for kind, sums in limits.sums.items() if sums != usual)
+        bounds.append(f"at most {counted(usual, 'sum')} per fit{others}")
     bounds += [f"time steps of at least {table.min_time_step:g}"] if table.min_time_step else []
     bounds += [f"trees of depth at most {table.max_depth}"] if table.max_depth else []
     people = counted(table.min_cell, "person", "people")

@@ -89,7 +89,7 @@ def changes(policy: Policy, *, has_data: bool) -> list[str]:
         (True, f"counts below {data.min_cell} are suppressed; data.min_cell sets the threshold"),
         (
             policy.analyses.allow is None and before.allowed,
-            "analyses (glm, cox, kaplan_meier, custom) are refused unless analyses.allow lists them",
+            f"analyses ({', '.join(before.allowed)}) are refused unless analyses.allow lists them",
         ),
         (
             after.allowed and after.terms_per_row != before.terms_per_row,

@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from fl.config import check_range, unknown
+from fl.config._task_specs import ANALYSIS_KINDS
+from fl.config._task_specs import CUSTOM as CUSTOM
 from fl.errors import ConfigError
 from fl.protocol.operations import RunQuery, computes, operation_of
 from fl.queries.base import KIND
@@ -17,20 +19,12 @@ if TYPE_CHECKING:
     from fl.queries.policy import DataPolicy
     from fl.secagg.policy import SitePolicy
 
-CUSTOM, GBDT = "custom", "gbdt"
-
-DISCLOSES: Mapping[str, str] = {
-    "glm": "sums of products of the columns, which contain a person's record if nobody else is in their category",
-    "cox": "sums of products of the columns over risk sets, which can single out a person in a rare category",
-    "kaplan_meier": "the numbers of events and censorings in every group and interval, which are often 1",
-    GBDT: "histograms of every tree node, in which many rows are alone in a cell, and so their outcomes",
-    CUSTOM: "whatever sums its code computes",
-}
+DISCLOSES: Mapping[str, str] = {kind: spec.discloses for kind, spec in ANALYSIS_KINDS.items()}
 """For each kind of analysis, what the centre receives; see ``docs/analyses-disclosure.md``."""
 
 KINDS = tuple(DISCLOSES)
 DEFAULT_TERMS_PER_ROW = 0.33
-DEFAULT_SUMS, DEFAULT_GBDT_SUMS, MAX_SUMS = 200, 1000, 10_000
+MAX_SUMS = 10_000
 
 GENERAL_QUERIES = (
     "statistics",
@@ -50,8 +44,8 @@ class AnalysisPolicy:
     """The ``[analyses]`` table: which analyses the site answers, and their limits."""
 
     allow: tuple[str, ...] | None = None
-    """The kinds that need no approval: `glm`, `cox`, `kaplan_meier`, `gbdt` and `custom`. Unset: none in version 2, or
-    with a minimum count, a daily query limit or required secure aggregation; otherwise all but `gbdt`."""
+    """The kinds that need no approval: names of built-in analyses, such as `glm`, and `custom`. Unset: none in version
+    2, or with a minimum count, a daily query limit or required secure aggregation; otherwise all but `gbdt`."""
 
     max_terms_per_row: float | None = None
     """Maximum number of coefficients for each row that a fit uses at this site. Unset: 0.33 in version 2, otherwise no
@@ -86,8 +80,8 @@ class AnalysisPolicy:
         """Resolve the unset keys, whose defaults depend on the rest of the policy."""
         is_strict, counts_queries = version >= 2, data.questions_per_day is not None
         is_restrictive = is_strict or counts_queries or data.has_limits or secagg.required
-        by_default = () if is_restrictive else tuple(kind for kind in KINDS if kind != GBDT)
-        sums = {kind: self.max_sums or (DEFAULT_GBDT_SUMS if kind == GBDT else DEFAULT_SUMS) for kind in KINDS}
+        by_default = () if is_restrictive else tuple(kind for kind in KINDS if not ANALYSIS_KINDS[kind].needs_opt_in)
+        sums = {kind: self.max_sums or spec.max_sums for kind, spec in ANALYSIS_KINDS.items()}
         return AnalysisLimits(
             allowed=by_default if self.allow is None else self.allow,
             terms_per_row=self.max_terms_per_row or (DEFAULT_TERMS_PER_ROW if is_strict else None),

@@ -1,0 +1,184 @@
+"""The properties of each built-in task and analysis. Other modules ask for a property, and never compare a name.
+
+The declarations are plain data in a low layer, because run files and policies are validated without importing the
+tasks, their table readers or torch.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any, Literal
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class TaskSpec:
+    """The properties of a task. The defaults describe a custom one.
+
+    Attributes:
+        path: The class, as ``module:Class``.
+        outcome: The type of the target. Where there are two, ``task.classes`` selects classes; with ``family``,
+            ``task.family`` selects two classes or a number.
+        class_count: The number of classes if ``task.classes`` is unset; ``None`` if the run file does not show it.
+        lists_classes_from_path: Without ``task.classes``, the classes are the folders of ``task.path``.
+        metrics: The only metrics that apply, if those of classification and regression do not.
+        has_model: The result predicts, so that it can be evaluated and registered.
+        model_options: The options that change only the model, not the test set; see ``fl.tasks.comparison``. None is a
+            path, because the centre authorises paths only in ``[task]``.
+        keeps_incomplete_rows: The choice of columns does not decide which rows of a table are used.
+        identity_has_options: Under differential privacy, the options are part of an example's identity.
+        standardises: Columns are scaled with ``task.scale``, and a regression's loss is the mean squared error in
+            units of ``task.target_std``. ``[data]`` can compute both.
+        model_size: Selects the step size and clipping norm in ``fl.runfile.privacy_defaults``.
+        other_sizes: Each other size, with the option and the values that select it.
+    """
+
+    path: str = ""
+    outcome: Literal["classes", "classes_or_number", "classes_or_text", "family", "time"] | None = None
+    class_count: int | None = None
+    lists_classes_from_path: bool = False
+    metrics: tuple[str, ...] | None = None
+    has_model: bool = True
+    model_options: tuple[str, ...] = ()
+    keeps_incomplete_rows: bool = False
+    identity_has_options: bool = True
+    standardises: bool = False
+    model_size: str = "mlp"
+    other_sizes: tuple[tuple[str, str, tuple[object, ...]], ...] = ()
+
+    @property
+    def has_split_categories(self) -> bool:
+        """Whether ``task.split_categories`` makes the test set independent of the model's categories."""
+        return "split_categories" in self.model_options
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class AnalysisSpec(TaskSpec):
+    """The properties of a task that is fitted from sums.
+
+    Attributes:
+        discloses: What the centre receives; see ``docs/analyses-disclosure.md``.
+        needs_opt_in: No policy allows it by default, and ``fl site policy check`` reports one that lists it.
+        max_sums: The default of ``analyses.max_sums``.
+        why_not_private: Why it refuses ``[privacy]``; empty if it implements ``Analysis.private_query``.
+        private_hint: The hint of that error.
+        holds_out: It has a test set by default.
+        is_logistic: A target without other classes is read as 0 or 1.
+        has_intervals: Its estimates have confidence intervals, unless they are penalised.
+        statistic: The heading of the test statistic of coefficients that have no ratio.
+    """
+
+    discloses: str
+    needs_opt_in: bool = False
+    max_sums: int = 200
+    why_not_private: str = "nothing bounds one record's influence on its sums"
+    private_hint: str = "leave the table out"
+    holds_out: bool = False
+    is_logistic: bool = False
+    has_intervals: bool = True
+    statistic: str = "statistic"
+
+
+ANALYSES: Mapping[str, AnalysisSpec] = {
+    "glm": AnalysisSpec(
+        path="fl.analyses.glm:GLM",
+        outcome="family",
+        model_options=("ridge", "robust"),
+        discloses="sums of products of the columns, which contain a person's record if nobody else is in their "
+        "category",
+        why_not_private="clipping and noise would invalidate its confidence intervals and p-values",
+        private_hint='for a private linear model without intervals, use the task "tabular" with hidden = []',
+        is_logistic=True,
+        statistic="t",
+    ),
+    "cox": AnalysisSpec(
+        path="fl.analyses.cox:Cox",
+        outcome="time",
+        metrics=("c_index",),
+        model_options=("ridge", "robust"),
+        discloses="sums of products of the columns over risk sets, which can single out a person in a rare category",
+        why_not_private="its partial likelihood is not a sum over records, so clipping cannot bound one record's "
+        "influence",
+        private_hint='leave the table out, or use the task "kaplan_meier"',
+    ),
+    "kaplan_meier": AnalysisSpec(
+        path="fl.analyses.kaplan_meier:KaplanMeier",
+        outcome="time",
+        metrics=(),
+        has_model=False,
+        discloses="the numbers of events and censorings in every group and interval, which are often 1",
+        why_not_private="",
+    ),
+    "gbdt": AnalysisSpec(
+        path="fl.analyses.gbdt.task:BoostedTrees",
+        outcome="classes_or_number",
+        model_options=("trees", "depth", "learning_rate", "bins", "bins_per_sum", "min_leaf", "l2", "growth"),
+        keeps_incomplete_rows=True,
+        discloses="histograms of every tree node, in which many rows are alone in a cell, and so their outcomes",
+        needs_opt_in=True,
+        max_sums=1000,
+        why_not_private="its splits need exact histograms, and trees with private splits are no better than a linear "
+        "model",
+        private_hint='leave the table out, or use the task "tabular"',
+        holds_out=True,
+        is_logistic=True,
+        has_intervals=False,
+    ),
+}
+
+_STATISTICS = ("scale", "shares", "target_mean", "target_std")
+
+TASKS: Mapping[str, TaskSpec] = {
+    **dict(sorted(ANALYSES.items())),
+    "digits": TaskSpec(
+        path="fl.tasks.builtin.digits:Digits",
+        outcome="classes",
+        class_count=10,
+        model_options=("network", "hidden", "normalisation", "centred"),
+        identity_has_options=False,
+        other_sizes=(("linear", "network", ("linear",)), ("large", "network", ("cnn", None))),
+    ),
+    "images": TaskSpec(
+        path="fl.tasks.builtin.images:Images",
+        outcome="classes",
+        lists_classes_from_path=True,
+        model_options=("width", "normalisation", "size", "channels", "window", "ground"),
+        model_size="large",
+    ),
+    "tabular": TaskSpec(
+        path="fl.tasks.builtin.tabular:Tabular",
+        outcome="classes_or_number",
+        model_options=("hidden", "normalisation", "missing", "split_categories", *_STATISTICS),
+        keeps_incomplete_rows=True,
+        standardises=True,
+        other_sizes=(("linear", "hidden", ([], ())),),
+    ),
+    "text": TaskSpec(
+        path="fl.tasks.builtin.text:Text",
+        outcome="classes_or_text",
+        class_count=0,
+        model_options=("rank", "alpha", "lora_factors", "target_modules", "dtype"),
+        model_size="large",
+    ),
+}
+
+CUSTOM = "custom"
+
+ANALYSIS_KINDS: Mapping[str, AnalysisSpec] = {
+    **ANALYSES,
+    CUSTOM: AnalysisSpec(
+        discloses="whatever sums its code computes",
+        why_not_private="nothing bounds one record's influence on a custom analysis's sums",
+    ),
+}
+"""The values of ``analyses.allow`` in an owner's policy."""
+
+
+def spec_of(task: Mapping[str, Any]) -> TaskSpec:
+    """Return the properties of the task that a ``[task]`` table names. The table need not be valid."""
+    return TASKS.get(str(task.get("name"))) or TaskSpec()
+
+
+def analysis_spec(name: str) -> AnalysisSpec:
+    """Return the properties of a built-in analysis, or for any other name those of a custom one."""
+    return ANALYSES.get(name, ANALYSIS_KINDS[CUSTOM])
