@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import ClassVar, Literal
+from typing import Annotated, ClassVar, Literal
 
 from fl.config import check_range
+from fl.config._bounds import NonNegative, NonNegativeInt, Positive, PositiveInt, PositiveShare, Range, check_bounds
 from fl.errors import ConfigError
 from fl.tasks.personalisation.config import PersonalisationConfig
 from fl.tasks.trainer.batches import num_batches
@@ -21,19 +22,19 @@ class TrainingConfig:
 
     TABLE: ClassVar[str] = "training"
 
-    epochs: int = 1
+    epochs: PositiveInt = 1
     """Local epochs per round."""
 
-    batch_size: int = 32
+    batch_size: PositiveInt = 32
     """Examples per optimiser step. If memory runs out, gradients are accumulated over smaller micro-batches."""
 
-    learning_rate: float = 0.05
+    learning_rate: Positive = 0.05
     """Learning rate of the local optimiser."""
 
-    momentum: float = 0.9
+    momentum: Annotated[float, Range(at_least=0, below=1)] = 0.9
     """Momentum of ``sgd``; the other optimisers ignore it."""
 
-    weight_decay: float = 0.0
+    weight_decay: NonNegative = 0.0
     """Weight decay per step, as a multiple of the learning rate."""
 
     optimiser: Literal["sgd", "adam", "adamw"] = "sgd"
@@ -46,17 +47,17 @@ class TrainingConfig:
     """Precision of the forward pass. ``auto`` trains in bfloat16 on a GPU that supports it natively, unless the task
     uses ``BCELoss``, and otherwise in float32; it always evaluates in float32."""
 
-    cpu_threads: int = 1
+    cpu_threads: PositiveInt = 1
     """Number of threads for training on a CPU.
 
     It is fixed, not derived from the number of cores, because the thread count changes the order of summation and
     therefore the last bits of the result.
     """
 
-    proximal_mu: float = 0.0
+    proximal_mu: NonNegative = 0.0
     """Weight of FedProx's proximal term (Li et al. 2020); set by the strategy ``fedprox``."""
 
-    max_batches: int | None = None
+    max_batches: PositiveInt | None = None
     """Maximum number of batches per epoch. Unset: an epoch covers every example."""
 
     # The following keys are omitted when unset. A site of the first release rejects unknown keys, and can therefore
@@ -69,19 +70,19 @@ class TrainingConfig:
     ``decay_factor`` every ``decay_rounds`` rounds.
     """
 
-    warmup_rounds: int | None = None
+    warmup_rounds: NonNegativeInt | None = None
     """Number of rounds of linear learning rate warm-up; the schedule starts after them."""
 
-    final_learning_rate: float | None = None
+    final_learning_rate: NonNegative | None = None
     """The learning rate that ``cosine`` and ``linear`` would reach one round after the last. Unset: 0."""
 
-    decay_factor: float | None = None
+    decay_factor: PositiveShare | None = None
     """The factor by which ``step`` multiplies the learning rate. Unset: 0.1."""
 
-    decay_rounds: int | None = None
+    decay_rounds: PositiveInt | None = None
     """The interval between two decays of ``step``, in rounds. Unset: a third of the run."""
 
-    max_gradient_norm: float | None = None
+    max_gradient_norm: Positive | None = None
     """Clip each step's gradient to this L2 norm over all parameters."""
 
     class_weights: Literal["balanced"] | tuple[float, ...] | None = None
@@ -99,19 +100,7 @@ class TrainingConfig:
     """Internal: the copy of ``[personalisation]`` that sites receive."""
 
     def __post_init__(self) -> None:
-        check_range("training.epochs", self.epochs, at_least=1)
-        check_range("training.batch_size", self.batch_size, at_least=1)
-        check_range("training.learning_rate", self.learning_rate, above=0)
-        check_range("training.momentum", self.momentum, at_least=0, below=1)
-        check_range("training.weight_decay", self.weight_decay, at_least=0)
-        check_range("training.cpu_threads", self.cpu_threads, at_least=1)
-        check_range("training.proximal_mu", self.proximal_mu, at_least=0)
-        check_range("training.max_batches", self.max_batches, at_least=1)
-        check_range("training.warmup_rounds", self.warmup_rounds, at_least=0)
-        check_range("training.final_learning_rate", self.final_learning_rate, at_least=0)
-        check_range("training.decay_factor", self.decay_factor, above=0, at_most=1)
-        check_range("training.decay_rounds", self.decay_rounds, at_least=1)
-        check_range("training.max_gradient_norm", self.max_gradient_norm, above=0)
+        check_bounds(self, "training.")
         self._check_schedule()
         if isinstance(self.class_weights, tuple):
             for weight in self.class_weights:
