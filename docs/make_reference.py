@@ -10,7 +10,6 @@ import ast
 import dataclasses
 import inspect
 import json
-import math
 import re
 import sys
 import textwrap
@@ -35,6 +34,7 @@ from fl import console, errors
 from fl.cli import build
 from fl.commands.help import documented_names
 from fl.config import DOCUMENTED_KEYS, field_docs, names, toml
+from fl.config._bounds import field_ranges
 from fl.errors import FLError
 from fl.journal.events import KINDS
 from fl.report.prices import Prices
@@ -313,8 +313,8 @@ def _key_rows(cls: type) -> Iterator[tuple[str, str, str, str, str]]:
 
 
 def _ranges(cls: type) -> dict[str, str]:
-    """Return each key's range, from the ``check_range`` and ``check_share_or_count`` calls in ``__post_init__``."""
-    found: dict[str, str] = {}
+    """Return each key's range, from its type or from a ``check_range`` call in ``__post_init__``."""
+    found = {DOCUMENTED_KEYS.get(name, name): str(allowed) for name, allowed in field_ranges(cls).items()}
     for base in reversed(cls.__mro__):
         if "__post_init__" not in vars(base):
             continue
@@ -325,9 +325,7 @@ def _ranges(cls: type) -> dict[str, str]:
                 continue
             name = call.args[0].value if isinstance(call.args[0], ast.Constant) else ""
             key = str(name).rpartition(".")[2]
-            if call.func.id == "check_share_or_count":
-                found[key] = "a fraction above 0 and at most 1.0, or a count of at least 1"
-            elif call.func.id == "check_range":
+            if call.func.id == "check_range":
                 bounds = (f"{_words(word.arg)} {_bound(word.value, names)}" for word in call.keywords)
                 found[key] = ", ".join(bounds) or "finite"
     return found
@@ -339,8 +337,6 @@ def _bound(node: ast.expr, names: Mapping[str, Any]) -> str:
         return f"`{node.attr}`"
     if isinstance(node, ast.Name):
         return str(names[node.id])
-    if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mult):
-        return str(math.prod(float(_bound(part, names)) for part in (node.left, node.right))).removesuffix(".0")
     return ast.unparse(node)
 
 

@@ -36,9 +36,10 @@ import math
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Literal
+from typing import Annotated, Literal
 
 from fl.config import check_range, check_site_name, load, read_toml
+from fl.config._bounds import NonNegative, NonNegativeInt, Positive, PositiveInt, Range, check_bounds
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError
 from fl.system import state_directory
@@ -67,7 +68,7 @@ class ServingSettings:
     tls_key: Path | None = None
     """The private key of `tls_cert`."""
 
-    idle_unload_s: float | None = None
+    idle_unload_s: NonNegative | None = None
     """Time without requests after which a model is unloaded; 0 never unloads, and unset uses the server's default."""
 
     models_dir: Path | None = None
@@ -91,7 +92,7 @@ class ServingSettings:
                 code="conflict",
                 key="serving.tls_key",
             )
-        check_range("idle_unload_s", self.idle_unload_s, at_least=0)
+        check_bounds(self)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,7 +118,7 @@ class SiteFile:
     partition_id: int = 0
     """Without `data_dir`: index of this site's partition of the task's shared dataset, starting at 0."""
 
-    num_partitions: int = 1
+    num_partitions: PositiveInt = 1
     """Without `data_dir`: number of partitions of the shared dataset."""
 
     node_config: Mapping[str, bool | int | float | str] = dataclasses.field(default_factory=dict)
@@ -133,35 +134,35 @@ class SiteFile:
     """How messages reach this site: `direct`, in one stream from the gateway, or through `superlink` and the site's
     SuperNode, which is slower. The direct route is used only if the centre allows it too."""
 
-    outbox_mib: int = 4096
+    outbox_mib: PositiveInt = 4096
     """Maximum disk space for replies that are waiting to be uploaded."""
 
-    app_state_mib: int = 4096
+    app_state_mib: PositiveInt = 4096
     """Maximum disk space for the `context.state` and the last replies of Flower apps, which a resumed run needs."""
 
-    longest_backoff_s: float = 30.0
+    longest_backoff_s: Annotated[float, Range(at_least=0.1, at_most=600)] = 30.0
     """Maximum delay between attempts to connect to the gateway. Jitter scales each delay by 0.5 to 1."""
 
-    threads: int | None = None
+    threads: PositiveInt | None = None
     """Number of compute threads per process; unset uses the libraries' defaults."""
 
-    memory_mib: int | None = None
+    memory_mib: Annotated[int | None, Range(at_least=64)] = None
     """Memory limit of one task execution; unset means no limit."""
 
-    time_s: float | None = None
+    time_s: Positive | None = None
     """Wall-clock time limit of one task execution; unset means no limit."""
 
-    cpu_s: int | None = None
+    cpu_s: Annotated[int | None, Range(above=0)] = None
     """CPU time limit of one task execution; unset means no limit."""
 
-    warm_apps: int = 3
+    warm_apps: NonNegativeInt = 3
     """Number of apps that stay imported between messages; 0 imports the app for each message, as Flower does."""
 
     wheelhouse: Path | None = None
     """Directory of wheels from which an admitted app's missing requirements are installed, separately for each app.
     With task pods, it must be in one of the `mounts` of `pods.toml`. Unset installs nothing."""
 
-    wheelhouse_mib: int = 4096
+    wheelhouse_mib: PositiveInt = 4096
     """Maximum disk space for the packages installed from `wheelhouse`, for all apps together."""
 
     pods: Path | None = None
@@ -178,19 +179,10 @@ class SiteFile:
 
     def __post_init__(self) -> None:
         check_site_name(self.id)
-        check_range("num_partitions", self.num_partitions, at_least=1)
+        check_bounds(self)
         check_range("partition_id", self.partition_id, at_least=0, below=self.num_partitions)
         for key, value in self.node_config.items():
             _check_node_config(key, value)
-        check_range("outbox_mib", self.outbox_mib, at_least=1)
-        check_range("app_state_mib", self.app_state_mib, at_least=1)
-        check_range("longest_backoff_s", self.longest_backoff_s, at_least=0.1, at_most=600)
-        check_range("threads", self.threads, at_least=1)
-        check_range("memory_mib", self.memory_mib, at_least=64)
-        check_range("time_s", self.time_s, above=0)
-        check_range("cpu_s", self.cpu_s, above=0)
-        check_range("warm_apps", self.warm_apps, at_least=0)
-        check_range("wheelhouse_mib", self.wheelhouse_mib, at_least=1)
         if not self.gateways:
             raise ConfigError(
                 "gateways is empty", hint='gateways = ["gateway.example.org:443"]', code="empty", key="gateways"

@@ -10,10 +10,11 @@ import logging
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 from edge.fleet.site_config import Site, check_name, labels_text, split_address
-from fl.config import check_range, check_share_or_count, load, unknown
+from fl.config import load, unknown
+from fl.config._bounds import NonNegative, Positive, PositiveShare, Range, Share, ShareOrCount, check_bounds
 from fl.errors import ConfigError
 
 log = logging.getLogger(__name__)
@@ -57,7 +58,7 @@ class CentreSection:
     home: str | None = None
     """The centre's state directory, passed to that command as ``--home``. Unset: the command's default."""
 
-    timeout_s: float = 60.0
+    timeout_s: Annotated[float, Range(above=0, at_most=3600)] = 60.0
     """Timeout for one request to the centre."""
 
     room: str | None = None
@@ -81,7 +82,7 @@ class CentreSection:
                 "centre.control_plane and centre.token_file must be set together",
                 hint="fl user token NAME > centre.token",
             )
-        check_range("centre.timeout_s", self.timeout_s, above=0, at_most=3600)
+        check_bounds(self, "centre.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,31 +113,29 @@ class WaveConfig:
     select: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """Labels that a site must have. Empty: every site matches."""
 
-    share: float = 1.0
+    share: PositiveShare = 1.0
     """Maximum size of the wave as a fraction of the fleet. Matching sites are taken in file order."""
 
-    parallel: int = 20
+    parallel: Annotated[int, Range(at_least=1, at_most=200)] = 20
     """Number of sites to work on at once."""
 
     def __post_init__(self) -> None:
         check_name("rollout.waves.name", self.name)
-        check_range("rollout.waves.share", self.share, above=0, at_most=1)
-        check_range("rollout.waves.parallel", self.parallel, at_least=1, at_most=200)
+        check_bounds(self, "rollout.waves.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class AbortConfig:
     """The ``rollout.abort`` key: thresholds at which a rollout stops."""
 
-    failed: int | float = 0.1
+    failed: ShareOrCount = 0.1
     """Stop when this many sites have failed: a fraction of the wave (``0.1``) or a count (``3``)."""
 
-    unhealthy: int | float = 1
+    unhealthy: ShareOrCount = 1
     """Stop when this many sites fail the health gate: a fraction of the wave or a count."""
 
     def __post_init__(self) -> None:
-        check_share_or_count("rollout.abort.failed", self.failed)
-        check_share_or_count("rollout.abort.unhealthy", self.unhealthy)
+        check_bounds(self, "rollout.abort.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -146,13 +145,13 @@ class RolloutSection:
     waves: tuple[WaveConfig, ...] = (WaveConfig(name="canary", share=0.05), WaveConfig(name="rest"))
     """The waves, in order. Sites that no wave selects form an extra wave at the end."""
 
-    soak_s: float = 300.0
+    soak_s: NonNegative = 300.0
     """Soak time: how long a wave must stay healthy, with no pod restart, before the next wave starts."""
 
-    gate_s: float = 600.0
+    gate_s: Positive = 600.0
     """How long a site may take to become healthy after its upgrade."""
 
-    max_unreachable: float = 0.05
+    max_unreachable: Share = 0.05
     """Fraction of the fleet (at least one site) that may be unreachable before the rollout pauses."""
 
     abort: AbortConfig = dataclasses.field(default_factory=AbortConfig)
@@ -161,7 +160,7 @@ class RolloutSection:
     freeze_rounds: bool = True
     """Upgrade only while no round is open at the centre."""
 
-    round_wait_s: float = 3600.0
+    round_wait_s: NonNegative = 3600.0
     """How long to wait for an open round to close before the rollout pauses."""
 
     rollback: Literal["none", "site", "wave", "all"] = "wave"
@@ -171,15 +170,11 @@ class RolloutSection:
     smoke: Path | None = None
     """Run file for a smoke test: real training on the first wave's sites only. Unset: no smoke test."""
 
-    smoke_s: float = 900.0
+    smoke_s: Positive = 900.0
     """Timeout for the smoke test."""
 
     def __post_init__(self) -> None:
-        check_range("rollout.soak_s", self.soak_s, at_least=0)
-        check_range("rollout.gate_s", self.gate_s, above=0)
-        check_range("rollout.max_unreachable", self.max_unreachable, at_least=0, at_most=1)
-        check_range("rollout.round_wait_s", self.round_wait_s, at_least=0)
-        check_range("rollout.smoke_s", self.smoke_s, above=0)
+        check_bounds(self, "rollout.")
         names = [wave.name for wave in self.waves]
         for name in names:
             if names.count(name) > 1:

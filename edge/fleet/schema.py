@@ -16,10 +16,12 @@ from typing import Any
 from edge.fleet.config import Fleet
 from edge.fleet.site_config import Site
 from fl.config import DOCUMENTED_KEYS, field_docs
+from fl.config._bounds import field_ranges
 from fl.system.files import write_atomic
 
 FILE = Path(__file__).parent / "fleet.schema.json"
 PLAIN: Mapping[Any, str] = {int: "integer", float: "number", str: "string", bool: "boolean", Path: "string"}
+_KEYWORDS = {"at_least": "minimum", "above": "exclusiveMinimum", "at_most": "maximum", "below": "exclusiveMaximum"}
 
 
 def schema() -> dict[str, Any]:
@@ -46,6 +48,8 @@ def _object(cls: type) -> dict[str, Any]:
     properties, required = {}, []
     for field in dataclasses.fields(cls):
         value = _value(hints[field.name])
+        if allowed := field_ranges(cls).get(field.name):
+            value |= {_KEYWORDS[name]: limit for name, limit in allowed.limits.items()}
         properties[field.name] = {**value, "description": " ".join(docs[field.name].split())}
         if key := DOCUMENTED_KEYS.get(field.name):
             properties |= {key: properties[field.name], field.name: {**value, "deprecated": True}}

@@ -7,7 +7,8 @@ import ipaddress
 from collections.abc import Mapping
 from typing import Any
 
-from fl.config import check_range, names
+from fl.config import names
+from fl.config._bounds import PositiveInt, check_bounds
 from fl.errors import ConfigError
 
 IMAGE_VALUE = "serving.image"
@@ -29,11 +30,11 @@ class ServingConfig:
     client_cidrs: tuple[str, ...] = ()
     """Address ranges that may send requests. Clients outside the cluster also need ``values.serving.service.type``."""
 
-    max_replicas: int = 4
+    max_replicas: PositiveInt = 4
     """The autoscaler's maximum number of pods."""
 
     def __post_init__(self) -> None:
-        check_range("serving.max_replicas", self.max_replicas, at_least=1)
+        check_bounds(self, "serving.")
         for namespace in self.client_namespaces:
             names.KUBERNETES.check(namespace, key="serving.client_namespaces")
         for cidr in self.client_cidrs:

@@ -7,14 +7,15 @@ import ipaddress
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 from edge.fleet import gpu
 from edge.fleet.dataset_config import DatasetConfig
 from edge.fleet.proxy_config import ProxyConfig
 from edge.fleet.serving_config import ServingConfig
 from edge.runner.pods.config import check_app_images
-from fl.config import check_range, check_site_name, names, time_windows
+from fl.config import check_site_name, names, time_windows
+from fl.config._bounds import NonNegative, NonNegativeInt, Port, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
 
 Distro = Literal["k3s", "microk8s", "existing"]
@@ -83,7 +84,7 @@ class SshConfig:
     user: str | None = None
     """User to log in as. Unset: the SSH default."""
 
-    port: int = 22
+    port: Port = 22
     """Port of its sshd."""
 
     key_file: Path | None = None
@@ -95,12 +96,11 @@ class SshConfig:
     jump: str | None = None
     """Jump host as ``user@host:port``, as for SSH's ``ProxyJump``."""
 
-    connect_timeout_s: float = 15.0
+    connect_timeout_s: Annotated[float, Range(at_least=1, at_most=300)] = 15.0
     """Timeout for establishing a connection."""
 
     def __post_init__(self) -> None:
-        check_range("ssh.port", self.port, at_least=1, at_most=65535)
-        check_range("ssh.connect_timeout_s", self.connect_timeout_s, at_least=1, at_most=300)
+        check_bounds(self, "ssh.")
         for key, value, forbidden in (
             ("user", self.user, UNSAFE_SSH_WORD),
             ("jump", self.jump, UNSAFE_SSH_WORD),
@@ -174,13 +174,13 @@ class KubernetesConfig:
 class GpuConfig:
     """The ``gpu`` key of a site."""
 
-    count: int = 0
+    count: Annotated[int, Range(at_least=0, at_most=64)] = 0
     """Number of GPUs in the host. 0 skips GPU setup."""
 
     sharing: Literal["none", "time-slicing"] = "none"
     """Whether pods share a GPU by time slicing, which gives no memory isolation."""
 
-    replicas: int = 1
+    replicas: Annotated[int, Range(at_least=1, at_most=48)] = 1
     """With time slicing: how many pods share one GPU."""
 
     min_driver: str = ""
@@ -203,18 +203,16 @@ class GpuConfig:
     """Kubernetes resource name, if it is not the vendor's default: ``nvidia.com/mig-1g.10gb``,
     ``gpu.intel.com/xe``."""
 
-    per_task: int | None = None
+    per_task: PositiveInt | None = None
     """GPUs per task pod. Unset: one, because the built-in tasks use one GPU."""
 
     def __post_init__(self) -> None:
-        check_range("gpu.count", self.count, at_least=0, at_most=64)
-        check_range("gpu.replicas", self.replicas, at_least=1, at_most=48)
+        check_bounds(self, "gpu.")
         if (self.sharing == "time-slicing") != (self.replicas > 1):
             raise ConfigError(
                 f"gpu.sharing is {self.sharing} and gpu.replicas {self.replicas}: they contradict each other",
                 hint="time-slicing needs more than one replica; none needs exactly one",
             )
-        check_range("gpu.per_task", self.per_task, at_least=1)
         if self.sharing != "none" and self.vendor != "nvidia":
             raise ConfigError(f"gpu.sharing is {self.sharing}, which only NVIDIA's device plugin supports")
         if self.resource and "/" not in self.resource:
@@ -268,19 +266,17 @@ class MountConfig:
 class NeedsConfig:
     """The ``needs`` key of a site: host requirements that ``fl fleet doctor`` checks."""
 
-    memory_mib: int = 2048
+    memory_mib: PositiveInt = 2048
     """Memory that the site's pods need."""
 
-    disk_free_mib: int = 10_240
+    disk_free_mib: NonNegativeInt = 10_240
     """Free disk space needed for images and the outbox."""
 
-    disk_mib_per_s: float = 20.0
+    disk_mib_per_s: NonNegative = 20.0
     """Minimum synchronous write speed of the disk."""
 
     def __post_init__(self) -> None:
-        check_range("needs.memory_mib", self.memory_mib, at_least=1)
-        check_range("needs.disk_free_mib", self.disk_free_mib, at_least=0)
-        check_range("needs.disk_mib_per_s", self.disk_mib_per_s, at_least=0)
+        check_bounds(self, "needs.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -344,7 +340,7 @@ class Site:
     release_name: str = "fl-site"
     """Name of the Helm release."""
 
-    release_s: float = 300.0
+    release_s: Annotated[float, Range(at_least=10, at_most=3600)] = 300.0
     """How long the pods of a new release may take to become ready before Helm rolls back."""
 
     policy: Path | None = None
@@ -361,7 +357,7 @@ class Site:
             time_windows.parse(self.window)
         if self.distro == "existing" and not self.kubernetes.kubeconfig:
             raise ConfigError(f"site {self.id} has an existing cluster, but no kubernetes.kubeconfig")
-        check_range("release_s", self.release_s, at_least=10, at_most=3600)
+        check_bounds(self)
         check_name("namespace", self.namespace)
         check_name("release_name", self.release_name)
         check_app_images("app_images", self.app_images)

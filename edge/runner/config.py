@@ -6,9 +6,10 @@ import argparse
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Annotated
 
 from edge.home import Home, SiteFile
-from fl.config import check_range
+from fl.config._bounds import Positive, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
 from fl.system.processes import python
 
@@ -20,19 +21,17 @@ MESSAGE_LIFE_S = 12 * 3600.0
 class Limits:
     """Resource limits of one task execution, including its child processes."""
 
-    memory_mib: int | None = None
+    memory_mib: Annotated[int | None, Range(at_least=64)] = None
     """Resident memory, including pages shared with the fork server (about 300 MiB with torch); no limit by default."""
 
-    time_s: float = MESSAGE_LIFE_S
+    time_s: Positive = MESSAGE_LIFE_S
     """Wall-clock time from start to reply; defaults to Flower's message TTL."""
 
-    cpu_s: int | None = None
+    cpu_s: PositiveInt | None = None
     """CPU time of each process; no limit by default."""
 
     def __post_init__(self) -> None:
-        check_range("memory-mib", self.memory_mib, at_least=64)
-        check_range("time-s", self.time_s, above=0)
-        check_range("cpu-s", self.cpu_s, at_least=1)
+        check_bounds(self, separator="-")
 
     @classmethod
     def of(cls, site: SiteFile) -> Limits:

@@ -29,7 +29,7 @@ from fl.analyses.rows import Rows
 from fl.analyses.steps import Fit, FitOptions, Step, Total
 from fl.analyses.time_to_event import TimeToEvent
 from fl.arrays import F64, Arrays
-from fl.config import check_range
+from fl.config._bounds import NonNegative, check_bounds
 from fl.errors import ConfigError, RunError, TaskError
 from fl.system.text import counted
 
@@ -53,7 +53,7 @@ class Cox(TimeToEvent):
 
     kind: ClassVar[str] = "cox"
 
-    ridge: float = 0.0
+    ridge: NonNegative = 0.0
     """The penalty ``ridge * sum(b**2) / 2`` on the standardised coefficients. There are no intervals or tests then."""
 
     robust: bool = False
@@ -71,7 +71,7 @@ class Cox(TimeToEvent):
             )
         if not self.columns:
             raise ConfigError("task.columns is empty", hint='name the covariates, or use name = "kaplan_meier"')
-        check_range("task.ridge", self.ridge, at_least=0)
+        check_bounds(self, "task.")
         if self.ridge and self.robust:
             raise ConfigError("task.robust is set, but a fit with task.ridge has no standard errors", hint="unset one")
         super().__post_init__()

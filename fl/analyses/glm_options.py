@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from typing import Literal
+from typing import Annotated, Literal
 
 from fl.analyses.base import Analysis
 from fl.analyses.design import Design
 from fl.analyses.rows import TableSource
-from fl.config import check_range
+from fl.config._bounds import Range, check_bounds
 from fl.errors import ConfigError
 
 
@@ -35,7 +35,7 @@ class GLMOptions(Analysis):
     site_effects: bool = False
     """Give each site its own intercept. The intercepts stay at the sites, so the fit has no model that predicts."""
 
-    ridge: float = 0.0
+    ridge: Annotated[float, Range(at_least=0, at_most=1e15)] = 0.0
     """Add ``ridge / 2`` times the sum of the squared standardised slopes to half the deviance.
 
     Penalised estimates have no standard errors, intervals or p-values.
@@ -45,7 +45,7 @@ class GLMOptions(Analysis):
     """Use sandwich standard errors (HC0), clustered by ``group`` if that is set. It costs one more sum."""
 
     def __post_init__(self) -> None:
-        check_range("task.ridge", self.ridge, at_least=0, at_most=1e15)
+        check_bounds(self, "task.")
         if self.family == "binomial":
             object.__setattr__(self, "classes", tuple(self.classes) or (0, 1))
             if len(self.classes) != 2:

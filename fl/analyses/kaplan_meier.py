@@ -22,7 +22,7 @@ from fl.analyses.survival_curve import count_at_risk, estimate_curve
 from fl.analyses.time_grid import TimeGrid
 from fl.analyses.time_to_event import TimeToEvent
 from fl.arrays import F64, I64, Arrays
-from fl.config import check_range
+from fl.config._bounds import PositiveInt, check_bounds
 from fl.data import tables
 from fl.errors import ConfigError, RunError, TaskError
 from fl.privacy.noise import MAX_NORM
@@ -232,13 +232,13 @@ class NoisedSurvival(Noised):
     released number of records, and in no cell.
     """
 
-    cells: int
+    cells: PositiveInt
     """The size of the task's grid."""
 
     kind: ClassVar[str] = "noised survival"
 
     def __post_init__(self) -> None:
-        check_range("cells", self.cells, at_least=1)
+        check_bounds(self)
 
     @property
     def size(self) -> int:

@@ -18,7 +18,7 @@ from fl.analyses.codec import BITS, Field, Integers
 from fl.analyses.row_cache import RowCache
 from fl.analyses.steps import Step, Total
 from fl.arrays import I64, Arrays, vector_of
-from fl.config import check_range
+from fl.config._bounds import PositiveInt, check_bounds
 from fl.errors import ConfigError, TaskError
 from fl.protocol.operations import ANALYSIS
 from fl.queries.base import HEAD, Query
@@ -43,7 +43,7 @@ class AnalysisQuery(Query):
 
     fit: str
     """Identifies the fit. It stays the same when the run is resumed."""
-    number: int
+    number: PositiveInt
     """The position of the sum in the fit, from 1."""
     step: str
     arguments: dict[str, Any] = dataclasses.field(default_factory=dict)
@@ -54,7 +54,7 @@ class AnalysisQuery(Query):
     kind: ClassVar[str] = ANALYSIS
 
     def __post_init__(self) -> None:
-        check_range("analysis.number", self.number, at_least=1)
+        check_bounds(self, "analysis.")
         if not HEAD + PREFIX.size <= self.length <= MAX_LENGTH:
             raise ConfigError(
                 f"a sum of the analysis has {self.length:,} numbers, and the limit is {MAX_LENGTH:,}",

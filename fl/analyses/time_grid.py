@@ -12,6 +12,7 @@ import numpy as np
 
 from fl.arrays import F64, I64
 from fl.config import check_range
+from fl.config._bounds import Positive, check_bounds
 from fl.errors import ConfigError
 from fl.system.text import counted
 
@@ -40,12 +41,12 @@ def _merge_ties(time_N: F64) -> F64:
 class TimeGrid:
     """The times 0, ``step``, ... ``until`` for each of a number of groups."""
 
-    step: float
+    step: Positive
     until: float
     groups: int
 
     def __post_init__(self) -> None:
-        check_range("task.step", self.step, above=0)
+        check_bounds(self, "task.")
         check_range("task.until", self.until, at_least=self.step)
         if self.groups > MAX_GROUPS:
             raise ConfigError(

@@ -10,9 +10,10 @@ import dataclasses
 import datetime
 import functools
 import json
-from typing import Any, ClassVar
+from typing import Annotated, Any, ClassVar
 
-from fl.config import check_range, load
+from fl.config import load
+from fl.config._bounds import NonNegativeInt, Range, Share, check_bounds
 from fl.errors import ConfigError
 
 DEFAULT_FRACTION = 0.2
@@ -30,7 +31,7 @@ class Holdout:
 
     TABLE: ClassVar[str] = "holdout"
 
-    fraction: float | None = None
+    fraction: Share | None = None
     """Fraction of the examples in the test set, chosen by a hash of their identity. 0 trains on all examples."""
 
     column: str | None = None
@@ -48,24 +49,22 @@ class Holdout:
     folder: str | None = None
     """The name of the folder that is the test set. The only other folder in a site's directory is the training set."""
 
-    folds: int | None = None
+    folds: Annotated[int | None, Range(at_least=2, at_most=MAX_FOLDS)] = None
     """Number of folds for cross-validation. They divide the examples outside the test set, which is then not used."""
 
-    fold: int | None = None
+    fold: NonNegativeInt | None = None
     """With ``folds``: the fold to evaluate on, from 0; the other folds are trained on. Unset: 0."""
 
     def __post_init__(self) -> None:
         chosen = [key for key in ("fraction", "column", "file", "folder") if getattr(self, key) is not None]
         if len(chosen) > 1 and not (self.fraction == 1 and self.entry and len(chosen) == 2):  # see ``all_examples``
             raise ConfigError(f"holdout.{chosen[0]} and holdout.{chosen[1]} are mutually exclusive")
-        check_range("holdout.fraction", self.fraction, at_least=0, at_most=1)
+        check_bounds(self, "holdout.")
         self._check_column()
         for key in ("column", "file", "folder"):
             _check_name(key, getattr(self, key))
-        check_range("holdout.folds", self.folds, at_least=2, at_most=MAX_FOLDS)
         if self.folds is None and self.fold is not None:
             raise ConfigError("holdout.fold requires holdout.folds", hint="folds = 5")
-        check_range("holdout.fold", self.fold, at_least=0)
         if self.folds is not None:
             if (self.fold or 0) >= self.folds:
                 raise ConfigError(f"holdout.fold is {self.fold}, but the folds are numbered 0 to {self.folds - 1}")

@@ -26,6 +26,7 @@ import numpy.typing as npt
 from fl import seeding
 from fl.arrays import I64
 from fl.config import check_range, unknown
+from fl.config._bounds import NonNegative, Positive, PositiveInt, check_bounds
 from fl.data.groups import Groups
 from fl.errors import ConfigError
 from fl.system.text import counted
@@ -42,25 +43,22 @@ class SplitConfig:
     kind: Kind = "iid"
     """``iid``, or a non-IID partition: ``dirichlet`` or ``label`` (label skew), or ``quantity`` (unequal sizes)."""
 
-    alpha: float = 0.5
+    alpha: Positive = 0.5
     """Concentration parameter of ``dirichlet``: 0.1 gives each site few labels, 100 is close to ``iid``."""
 
-    labels_per_site: int = 2
+    labels_per_site: PositiveInt = 2
     """Number of labels per site, for ``label``."""
 
-    exponent: float = 1.0
+    exponent: NonNegative = 1.0
     """Exponent of the power law of ``quantity``; 0 gives sites of equal size."""
 
-    minimum: int = 1
+    minimum: PositiveInt = 1
     """Minimum number of examples per site."""
 
     def __post_init__(self) -> None:
         if self.kind not in get_args(Kind):
             raise unknown("split", self.kind, get_args(Kind))
-        check_range("split.alpha", self.alpha, above=0)
-        check_range("split.labels_per_site", self.labels_per_site, at_least=1)
-        check_range("split.exponent", self.exponent, at_least=0)
-        check_range("split.minimum", self.minimum, at_least=1)
+        check_bounds(self, "split.")
 
     def split(
         self,

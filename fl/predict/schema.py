@@ -6,9 +6,10 @@ import dataclasses
 import datetime
 import math
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
-from fl.config import check_range, load
+from fl.config import load
+from fl.config._bounds import Range, check_bounds
 from fl.data.images.pixels import Window
 from fl.data.tables import Reader
 from fl.errors import ConfigError
@@ -41,11 +42,11 @@ class Settings:
     ground: Literal["black", "white"] = "black"
     frames: Literal["first", "middle", "all"] | None = None
     exclude: tuple[str, ...] | None = None
-    max_tokens: int = 128
+    max_tokens: Annotated[int, Range(at_least=1, at_most=1 << 20)] = 128
     truncation_side: Literal["left", "right"] = "right"
 
     def __post_init__(self) -> None:
-        check_range("manifest.parser.max_tokens", self.max_tokens, at_least=1, at_most=1 << 20)
+        check_bounds(self, "manifest.parser.")
         if len(self.separator) != 1:
             raise ConfigError("manifest.parser.separator must be one character")
         if isinstance(self.window, tuple) and (len(self.window) != 2 or not self.window[0] < self.window[1]):

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from typing import Annotated
 
 from fl.config import check_range
+from fl.config._bounds import NonNegativeInt, Positive, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
 from fl.privacy.terms import Mode, Terms, Unit
 
@@ -14,10 +16,10 @@ from fl.privacy.terms import Mode, Terms, Unit
 class PrivacySection:
     """The ``[privacy]`` table; a run file that has it trains with differential privacy."""
 
-    epsilon: float
+    epsilon: Annotated[float, Range(above=0, at_most=50)]
     """The privacy budget ε of the whole run: 1 is strong, 8 is weak."""
 
-    delta: float = 1e-5
+    delta: Annotated[float, Range(above=0, at_most=1e-3)] = 1e-5
     """The δ of the (ε, δ) guarantee; choose it below 1 / (number of records)."""
 
     protects: Unit = "record"
@@ -28,16 +30,16 @@ class PrivacySection:
     """Who adds the noise. ``distributed``: the sites together, under the masks of ``[secagg]``. ``local``: each site
     adds all of it, which needs no trust but more records. ``central``: the server, in simulations only."""
 
-    clip: float = 0.5
+    clip: Positive = 0.5
     """The L2 norm to which each record's gradient, or each site's update, is clipped. The result is divided by it.
 
     Without ``[strategy]`` and ``training.learning_rate``, the default is 1 for a linear model and 4 for any other.
     """
 
-    max_dropouts: int = 1
+    max_dropouts: NonNegativeInt = 1
     """How many sites may drop out between the key exchange and the sum; each one increases the noise."""
 
-    spare_rounds: int = 3
+    spare_rounds: Annotated[int, Range(at_least=0, at_most=100_000)] = 3
     """How many failed attempts at a round the budget allows to be repeated."""
 
     metric_limits: dict[str, float] = dataclasses.field(default_factory=lambda: {"loss": 5.0, "accuracy": 1.0})
@@ -46,24 +48,18 @@ class PrivacySection:
     For tabular regression the default is the loss only.
     """
 
-    rounds_each: int | None = None
+    rounds_each: PositiveInt | None = None
     """Maximum number of rounds in which a record, patient or site takes part; all rounds if unset."""
 
-    question_epsilon: float | None = None
+    question_epsilon: Annotated[float | None, Range(above=0, at_most=50)] = None
     """The additional ε of one ``fl data describe`` or ``fl model evaluate``; if unset, 1 or a smaller ``epsilon``."""
 
     def __post_init__(self) -> None:
-        check_range("privacy.epsilon", self.epsilon, above=0, at_most=50)
-        check_range("privacy.delta", self.delta, above=0, at_most=1e-3)
-        check_range("privacy.clip", self.clip, above=0)
-        check_range("privacy.max_dropouts", self.max_dropouts, at_least=0)
-        check_range("privacy.spare_rounds", self.spare_rounds, at_least=0, at_most=100_000)
+        check_bounds(self, "privacy.")
         for name, limit in self.metric_limits.items():
             if isinstance(limit, bool) or not isinstance(limit, (int, float)):
                 raise ConfigError(f"privacy.metric_limits.{name} is {limit!r}, must be a number")
             check_range(f"privacy.metric_limits.{name}", limit, above=0)
-        check_range("privacy.rounds_each", self.rounds_each, at_least=1)
-        check_range("privacy.query_epsilon", self.question_epsilon, above=0, at_most=50)
 
     def terms(self, rounds: int) -> Terms:
         """Return the terms of a training run with this many rounds."""

@@ -6,9 +6,10 @@ import dataclasses
 import functools
 import hashlib
 import json
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 from fl.config import check_range, to_dict
+from fl.config._bounds import NonNegativeInt, Range, check_bounds
 from fl.errors import ConfigError
 from fl.metrics.risk_scores import MAX_BINS, divisors
 from fl.privacy.cost import Cost, epsilon_of
@@ -25,32 +26,32 @@ Mode = Literal["distributed", "local", "central"]
 class Terms:
     """The parameters of a private run. Each site derives its noise and its cost from them itself."""
 
-    epsilon: float
+    epsilon: Annotated[float, Range(above=0, at_most=50)]
     """ε of the whole run."""
 
-    delta: float
+    delta: Annotated[float, Range(above=0, at_most=1e-3)]
     """δ of the whole run."""
 
-    answers: int
+    answers: Annotated[int, Range(at_least=1, at_most=200_000)]
     """Maximum number of answers that depend on one record: its rounds plus the spare rounds."""
 
     mode: Mode
     """``distributed``: the sites' noise is sufficient in sum; ``local``: each site's noise is sufficient alone. Sites
     refuse ``central``."""
 
-    clip: float
+    clip: Annotated[float, Range(at_least=1e-6, at_most=1e6)]
     """The L2 norm to which each record's gradient is clipped."""
 
     limits: dict[str, Any]
     """The clipping limit of each reported metric."""
 
-    max_dropouts: int = 1
+    max_dropouts: NonNegativeInt = 1
     """How many sites may drop out after the key exchange."""
 
     protects: Unit = "record"
     """The privacy unit."""
 
-    turns: int | None = None
+    turns: Annotated[int | None, Range(at_least=2, at_most=100_000)] = None
     """The number of partitions of the records or sites, of which each round uses one; unset if it uses all."""
 
     # The following keys are omitted when unset. An earlier release rejects unknown keys, so it refuses a run that uses
@@ -59,17 +60,11 @@ class Terms:
     class_weights: tuple[float, ...] | None = None
     """The weight of each class. A record's clipped gradient is multiplied by its weight over the largest weight."""
 
-    score_bins: int | None = None
+    score_bins: Annotated[int | None, Range(at_least=2, at_most=MAX_BINS)] = None
     """The number of bins per class in the histogram of evaluation scores; see ``fl.metrics.risk_scores``."""
 
     def __post_init__(self) -> None:
-        check_range("privacy.epsilon", self.epsilon, above=0, at_most=50)
-        check_range("privacy.delta", self.delta, above=0, at_most=1e-3)
-        check_range("privacy.answers", self.answers, at_least=1, at_most=200_000)
-        check_range("privacy.clip", self.clip, at_least=1e-6, at_most=1e6)
-        check_range("privacy.max_dropouts", self.max_dropouts, at_least=0)
-        check_range("privacy.turns", self.turns, at_least=2, at_most=100_000)
-        check_range("privacy.score_bins", self.score_bins, at_least=2, at_most=MAX_BINS)
+        check_bounds(self, "privacy.")
         if self.class_weights is not None:
             for weight in self.class_weights:
                 check_range("training.class_weights", weight, at_least=0)

@@ -11,7 +11,8 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from fl.config import check_range, load, to_dict
+from fl.config import load, to_dict
+from fl.config._bounds import NonNegative, Positive, check_bounds
 from fl.errors import ConfigError
 from fl.privacy.section import PrivacySection
 from fl.privacy.terms import UNITS, Terms, Unit
@@ -25,14 +26,13 @@ class MinimumProtection:
 
     masked: bool = False
     """Whether results leave a site only as part of a secure sum."""
-    epsilon: float | None = None
+    epsilon: Positive | None = None
     """The largest ε of one run; ``None`` without differential privacy."""
-    delta: float = 0.0
+    delta: NonNegative = 0.0
     protects: Unit = "record"
 
     def __post_init__(self) -> None:
-        check_range("epsilon", self.epsilon, above=0)
-        check_range("delta", self.delta, at_least=0)
+        check_bounds(self)
 
     @classmethod
     def decode(cls, text: str) -> MinimumProtection:

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 import numpy as np
 
 from fl.arrays import F64, I64
 from fl.config import check_range
+from fl.config._bounds import Finite, Range, check_bounds
 
 PER_OCTAVE = 24
 GROWTH = 2 ** (1 / PER_OCTAVE)
@@ -29,11 +30,11 @@ class LogGrid:
     """
 
     low: int = -16
-    high: int = 31
+    high: Annotated[int, Range(at_most=1023)] = 31
 
     def __post_init__(self) -> None:
         check_range("grid.low", self.low, at_least=-1074, below=self.high)
-        check_range("grid.high", self.high, at_most=1023)
+        check_bounds(self, "grid.")
 
     @property
     def size(self) -> int:
@@ -69,15 +70,14 @@ class LinearGrid:
     Bucket centres are round decimal numbers, so that years, counts and rounded measurements are represented exactly.
     """
 
-    centre: float
-    exponent: int
+    centre: Finite
+    exponent: Annotated[int, Range(at_least=-323, at_most=308)]
 
     side: ClassVar[int] = 1200
     size: ClassVar[int] = 2 * side + 1
 
     def __post_init__(self) -> None:
-        check_range("grid.centre", self.centre)
-        check_range("grid.exponent", self.exponent, at_least=-323, at_most=308)
+        check_bounds(self, "grid.")
 
     @classmethod
     def around(cls, mean: float, deviation: float) -> LinearGrid:

@@ -12,12 +12,13 @@ import abc
 import dataclasses
 import math
 from collections.abc import Mapping
-from typing import Any, ClassVar
+from typing import Annotated, Any, ClassVar
 
 import numpy as np
 
 from fl.arrays import F32, F64, I64, Arrays, vector_of
 from fl.config import check_range, load, unknown
+from fl.config._bounds import Range, check_bounds
 from fl.errors import ConfigError, TaskError
 from fl.metrics import risk_scores
 from fl.privacy.noise import MAX_NORM
@@ -81,7 +82,7 @@ class NoisedEvaluation(Noised):
     metrics: tuple[str, ...]
     limits: tuple[float, ...]
     """The clipping limit of each metric."""
-    score_bins: int | None = None
+    score_bins: Annotated[int | None, Range(at_least=2, at_most=risk_scores.MAX_BINS)] = None
     """The bins per class of a score histogram that follows the metrics, for the AUROC; unset: there is none."""
 
     kind: ClassVar[str] = "noised evaluation"
@@ -94,7 +95,7 @@ class NoisedEvaluation(Noised):
             )
         for limit in self.limits:
             check_range("privacy.metric_limits", limit, above=0)
-        check_range("score_bins", self.score_bins, at_least=2, at_most=risk_scores.MAX_BINS)
+        check_bounds(self)
 
     @property
     def size(self) -> int:

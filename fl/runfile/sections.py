@@ -6,6 +6,16 @@ import dataclasses
 from typing import Annotated, Any, Literal, TypeAlias
 
 from fl.config import check_range, check_share_or_count, check_site_name, names, unknown
+from fl.config._bounds import (
+    NonNegative,
+    NonNegativeInt,
+    Positive,
+    PositiveInt,
+    Range,
+    Share,
+    ShareOrCount,
+    check_bounds,
+)
 from fl.errors import ConfigError
 from fl.protocol.study import check_study
 from fl.secagg.profiles import AES_SUITE, SUITES, profile_named
@@ -21,10 +31,10 @@ class RunSection:
     name: str = "run"
     """Display name of the run: up to 128 letters, digits, ``-``, ``_`` and ``.``."""
 
-    rounds: int = 10
+    rounds: Annotated[int, Range(at_least=1, at_most=100_000)] = 10
     """Number of training rounds. With ``[privacy]`` the default is 100."""
 
-    seed: int = 1
+    seed: NonNegativeInt = 1
     """The seed from which every random choice of the run is derived."""
 
     initial_model: ModelPath | None = None
@@ -46,8 +56,7 @@ class RunSection:
     the strategy or the personalisation method needs it. It cannot be combined with ``[privacy]``."""
 
     def __post_init__(self) -> None:
-        check_range("run.rounds", self.rounds, at_least=1, at_most=100_000)
-        check_range("run.seed", self.seed, at_least=0)
+        check_bounds(self, "run.")
         names.RUN.check(self.name, key="run.name")
         check_study(self.dataset, self.purpose)
 
@@ -56,46 +65,46 @@ class RunSection:
 class RoundConfig:
     """The ``[round]`` table: cohort selection, quorum and deadlines."""
 
-    cohort: int | float = 1.0
+    cohort: ShareOrCount = 1.0
     """Target number of updates per round: a fraction of the online sites (``0.5``) or a count (``20``)."""
 
-    min_online: int = 2
+    min_online: PositiveInt = 2
     """Minimum number of online sites before a round opens."""
 
-    over_selection: float = 0.0
+    over_selection: Annotated[float, Range(at_least=0, at_most=10)] = 0.0
     """Extra sites to select, as a fraction of the cohort. The round closes when the target number of updates has
     arrived, so it does not wait for stragglers."""
 
-    quorum: int | float = 0.5
+    quorum: ShareOrCount = 0.5
     """Minimum number of updates per round: a fraction of the target number, or a count. An attempt that has fewer at
     its deadline is abandoned."""
 
-    linger_s: float | None = None
+    linger_s: NonNegative | None = None
     """Seconds to wait for stragglers once the quorum is reached. Unset: until the deadline."""
 
     deadline_s: float | Literal["auto"] = "auto"
     """Timeout of one attempt, in seconds. ``"auto"`` derives it from the duration of earlier rounds."""
 
-    deadline_min_s: float = 120.0
+    deadline_min_s: Positive = 120.0
     """Lower bound of the ``"auto"`` deadline, in seconds. It allows for a site's restart, which takes a minute."""
 
     deadline_max_s: float = 3600.0
     """Upper bound of the ``"auto"`` deadline, in seconds; also the deadline until a round has been timed."""
 
-    deadline_factor: float = 3.0
+    deadline_factor: Annotated[float, Range(at_least=1)] = 3.0
     """The ``"auto"`` deadline is this factor times the slowest survivor's time (median of the last five rounds)."""
 
-    attempts: int = 3
+    attempts: Annotated[int, Range(at_least=1, at_most=100)] = 3
     """Maximum attempts per round before the run fails. Received updates are kept from one attempt to the next."""
 
-    wait_s: float = 300.0
+    wait_s: NonNegative = 300.0
     """Seconds to wait for enough online sites before the run fails. A non-default value also limits the wait for the
     sites' training windows, which is otherwise at most 8 days."""
 
-    rejoin_s: float = 60.0
+    rejoin_s: NonNegative = 60.0
     """Seconds to wait, when a round opens, for sites that replied in the previous round and are now offline."""
 
-    open_for_s: float | None = None
+    open_for_s: Annotated[float | None, Range(above=0, at_most=8 * 86_400)] = None
     """Seconds for which a round stays open for sites whose training window starts later; each is asked when its window
     opens. ``86400`` includes every nightly window. Unset: rounds continue without these sites. Incompatible with
     ``[secagg]``, which needs all sites at the same time."""
@@ -119,20 +128,10 @@ class RoundConfig:
     """Ids of the sites that may take part. Empty: all online sites."""
 
     def __post_init__(self) -> None:
-        check_share_or_count("round.cohort", self.cohort)
-        check_share_or_count("round.quorum", self.quorum)
-        check_range("round.min_online", self.min_online, at_least=1)
-        check_range("round.over_selection", self.over_selection, at_least=0, at_most=10)
-        check_range("round.linger_s", self.linger_s, at_least=0)
+        check_bounds(self, "round.")
         if self.deadline_s != "auto":
             check_range("round.deadline_s", self.deadline_s, above=0)
-        check_range("round.deadline_min_s", self.deadline_min_s, above=0)
         check_range("round.deadline_max_s", self.deadline_max_s, at_least=self.deadline_min_s)
-        check_range("round.deadline_factor", self.deadline_factor, at_least=1)
-        check_range("round.attempts", self.attempts, at_least=1, at_most=100)
-        check_range("round.wait_s", self.wait_s, at_least=0)
-        check_range("round.rejoin_s", self.rejoin_s, at_least=0)
-        check_range("round.open_for_s", self.open_for_s, above=0, at_most=8 * 86_400)
         for site in self.sites:
             check_site_name(site)
 
@@ -141,13 +140,13 @@ class RoundConfig:
 class EvaluationConfig:
     """The ``[evaluation]`` table: where and how often the model is evaluated, including after the last round."""
 
-    sites_every: int = 1
+    sites_every: NonNegativeInt = 1
     """Interval of federated evaluation at the sites, in rounds; 0 disables it."""
 
-    cohort: int | float = 1.0
+    cohort: ShareOrCount = 1.0
     """Sites sampled for each evaluation: a fraction of the online sites (``0.5``) or a count (``20``)."""
 
-    centre_every: int = 0
+    centre_every: NonNegativeInt = 0
     """Interval of centralised evaluation on held-out data, in rounds; 0 disables it. Needs torch at the centre."""
 
     metrics: tuple[str, ...] | None = None
@@ -171,9 +170,7 @@ class EvaluationConfig:
     releases did. Unset: the method of ``run.initial_model`` if there is one, otherwise ``hash``."""
 
     def __post_init__(self) -> None:
-        check_range("evaluation.sites_every", self.sites_every, at_least=0)
-        check_share_or_count("evaluation.cohort", self.cohort)
-        check_range("evaluation.centre_every", self.centre_every, at_least=0)
+        check_bounds(self, "evaluation.")
         for name, direction in (self.directions or {}).items():
             if direction not in ("lower", "higher"):
                 raise ConfigError(f'evaluation.directions.{name} is {direction!r}, must be "lower" or "higher"')
@@ -193,7 +190,7 @@ class SecAggSection:
     suite: str = AES_SUITE
     """Cipher suite; the one with ChaCha20 is for processors without AES instructions."""
 
-    clip: float = _Default(1.0)
+    clip: Annotated[float, Range(above=0, at_most=1e30)] = _Default(1.0)
     """Maximum absolute change of a parameter at one site in one round. Larger values are clipped, with a warning.
 
     Unless the key is written, this is the range of the first round, and a tensor's range grows with its updates.
@@ -202,19 +199,19 @@ class SecAggSection:
     clip_grows: bool | None = None
     """Set by fedfleet in a stored configuration, to record that the run file did not write ``clip``."""
 
-    l2_clip: float = 0.0
+    l2_clip: NonNegative = 0.0
     """Bound on the L2 norm of one site's update, applied before ``clip``; 0 disables it."""
 
-    weight_cap: int = 10_000
+    weight_cap: Annotated[int, Range(at_least=0, at_most=2**31)] = 10_000
     """Number of examples at which a site's weight is capped; below it, weights are proportional. 0: equal weights."""
 
     metrics: tuple[str, ...] = ("loss", "accuracy")
     """Metrics whose mean over all sites is revealed. An individual site's values are never revealed."""
 
-    max_dropout_fraction: float = 1.0
+    max_dropout_fraction: Share = 1.0
     """Maximum fraction of sites that may drop out between the key exchange and the sum."""
 
-    stage_deadline_s: float = 120.0
+    stage_deadline_s: Positive = 120.0
     """Timeout, in seconds, of each protocol stage that does not include training."""
 
     def __post_init__(self) -> None:
@@ -224,11 +221,7 @@ class SecAggSection:
         profile_named(self.profile)
         if self.suite not in SUITES:
             raise unknown("secagg.suite", self.suite, SUITES)
-        check_range("secagg.clip", self.clip, above=0, at_most=1e30)
-        check_range("secagg.l2_clip", self.l2_clip, at_least=0)
-        check_range("secagg.weight_cap", self.weight_cap, at_least=0, at_most=2**31)
-        check_range("secagg.max_dropout_fraction", self.max_dropout_fraction, at_least=0, at_most=1)
-        check_range("secagg.stage_deadline_s", self.stage_deadline_s, above=0)
+        check_bounds(self, "secagg.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -238,14 +231,14 @@ class JournalConfig:
     keep_updates: bool = False
     """Keep each site's update after its round was committed."""
 
-    keep_models: int = 2
+    keep_models: PositiveInt = 2
     """Number of most recent model checkpoints to keep. One is enough to resume."""
 
     keep_best: bool | None = None
     """Also keep the model of the best round, as ``evaluation.best_by`` selects it."""
 
     def __post_init__(self) -> None:
-        check_range("journal.keep_models", self.keep_models, at_least=1)
+        check_bounds(self, "journal.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -262,16 +255,15 @@ class DataSection:
     classes: Literal["listed", "found"] = "listed"
     """Which of ``task.classes`` get an output: all ``listed``, or those ``found`` at one site or more."""
 
-    min_count: int = 10
+    min_count: PositiveInt = 10
     """Minimum number of rows, over all sites, for a category value to be ``found``. Rarer values count as "other"."""
 
-    cohort: int | float = 1.0
+    cohort: ShareOrCount = 1.0
     """Number of sites to query: a fraction of the online sites (``0.5``) or a count (``200``). ``round.quorum`` of them
     must reply."""
 
     def __post_init__(self) -> None:
-        check_range("data.min_count", self.min_count, at_least=1)
-        check_share_or_count("data.cohort", self.cohort)
+        check_bounds(self, "data.")
 
     @property
     def needs_query(self) -> bool:
@@ -283,20 +275,18 @@ class DataSection:
 class AnalysisSection:
     """The ``[analysis]`` table: settings of the tasks that are fitted from sums, such as ``glm``."""
 
-    confidence: float = 0.95
+    confidence: Annotated[float, Range(at_least=0.5, at_most=0.999999)] = 0.95
     """The level of confidence intervals and bands."""
 
-    min_cell: int = 5
+    min_cell: PositiveInt = 5
     """The centre publishes no result that rests on a non-zero total count below this; 1 disables the check."""
 
-    quorum: int | float = 1.0
+    quorum: ShareOrCount = 1.0
     """The sites that must take part: a fraction of those that are asked, or a count. By default all, so that a site's
     problem does not silently change the study population."""
 
     def __post_init__(self) -> None:
-        check_range("analysis.confidence", self.confidence, at_least=0.5, at_most=0.999999)
-        check_range("analysis.min_cell", self.min_cell, at_least=1)
-        check_share_or_count("analysis.quorum", self.quorum)
+        check_bounds(self, "analysis.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

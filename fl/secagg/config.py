@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from typing import Literal
+from typing import Annotated, Literal
 
 from fl.config import check_range, load, to_dict
+from fl.config._bounds import NonNegative, Range, Share, check_bounds
 from fl.errors import ConfigError
 from fl.privacy.terms import Terms
 from fl.secagg.encoding import PROTOCOL, H
@@ -33,10 +34,10 @@ class RoundConfig:
     run_id: str
     """The run's id."""
 
-    round: int
+    round: Annotated[int, Range(at_least=1, below=2**40)]
     """The round, from 1."""
 
-    attempt: int
+    attempt: Annotated[int, Range(at_least=1, below=2**20)]
     """The attempt at this round, from 1."""
 
     aggregator: str
@@ -57,19 +58,19 @@ class RoundConfig:
     n_max: int
     """Sites invited; bounds the largest quantised value."""
 
-    n_min: int = MIN_SITES
+    n_min: Annotated[int, Range(at_least=MIN_SITES)] = MIN_SITES
     """Fewest sites that must advertise keys."""
 
     metrics: tuple[str, ...] = ()
     """Names of the metrics in the side vector."""
 
-    weight_cap: int = 0
+    weight_cap: Annotated[int, Range(at_least=0, at_most=2**31)] = 0
     """The number of examples at which a site has full weight; 0 gives every site the same weight."""
 
-    l2_clip: float = 0.0
+    l2_clip: NonNegative = 0.0
     """Bound on the L2 norm of a whole update, applied before ``clips``; 0 disables it."""
 
-    max_dropout_fraction: float = 1.0
+    max_dropout_fraction: Share = 1.0
     """A cap on dropouts after keys were advertised, as a fraction of the sites."""
 
     privacy: Literal["none", "site", "record", "patient"] = "none"
@@ -95,13 +96,8 @@ class RoundConfig:
     """The positions of the tensors in the wide encoding, in order. Sites before 0.3.0 refuse this key."""
 
     def __post_init__(self) -> None:
-        check_range("round", self.round, at_least=1, below=2**40)
-        check_range("attempt", self.attempt, at_least=1, below=2**20)
-        check_range("n_min", self.n_min, at_least=MIN_SITES)
+        check_bounds(self)
         check_range("n_max", self.n_max, at_least=self.n_min)
-        check_range("weight_cap", self.weight_cap, at_least=0, at_most=2**31)
-        check_range("l2_clip", self.l2_clip, at_least=0)
-        check_range("max_dropout_fraction", self.max_dropout_fraction, at_least=0, at_most=1)
         if self.suite not in SUITES:
             raise ConfigError(f"suite is {self.suite[:80]!r}, must be one of {', '.join(SUITES)}")
         for name in ("aggregator", "roster", "schema"):

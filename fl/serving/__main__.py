@@ -8,12 +8,11 @@ import gc
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import get_args
 
-from fl.config import field_docs
+from fl.config import field_docs, type_hints
 from fl.errors import FLError
 from fl.serving.settings import Settings
-
-_TYPES = {"Path": Path, "str": str, "int": int, "float": float}
 
 
 def parse_arguments(argv: Sequence[str]) -> Settings:
@@ -26,14 +25,14 @@ def parse_arguments(argv: Sequence[str]) -> Settings:
         allow_abbrev=False,
     )
     for field in dataclasses.fields(Settings):
-        option, kind = f"--{field.name.replace('_', '-')}", str(field.type).removesuffix(" | None")
+        option, hint = f"--{field.name.replace('_', '-')}", type_hints(Settings)[field.name]
         doc = docs.get(field.name, "").replace("``", "")
         if field.name == "file":
             parser.add_argument("file", nargs="?", type=Path, help=doc)
-        elif kind == "bool":
+        elif hint is bool:
             parser.add_argument(option, action="store_true", help=doc)
         else:
-            parser.add_argument(option, type=_TYPES[kind], default=field.default, help=doc)
+            parser.add_argument(option, type=(get_args(hint) or [hint])[0], default=field.default, help=doc)
     return Settings(**vars(parser.parse_args(argv)))
 
 

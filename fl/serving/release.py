@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import re
+from typing import Annotated
 
-from fl.config import check_range, names
+from fl.config import names
+from fl.config._bounds import Positive, Range, Share, check_bounds
 from fl.errors import ConfigError
 
 FORMAT = 1
@@ -23,20 +25,17 @@ HEX_256 = re.compile(r"[0-9a-f]{64}")
 class Limits:
     """When a site rolls a release back by itself."""
 
-    window: int = 200
+    window: Annotated[int, Range(at_least=1, at_most=MAX_WINDOW)] = 200
     """Number of recent requests that the limits apply to."""
-    max_error_rate: float = 0.01
+    max_error_rate: Share = 0.01
     """Share of requests with a server error or a non-finite output."""
-    max_p95_ms: float | None = None
+    max_p95_ms: Positive | None = None
     """The 95th percentile of the latency."""
-    max_disagreement: float | None = None
+    max_disagreement: Share | None = None
     """Share of rows for which the release, in shadow mode, predicts otherwise than the active version."""
 
     def __post_init__(self) -> None:
-        check_range("limits.window", self.window, at_least=1, at_most=MAX_WINDOW)
-        check_range("limits.max_error_rate", self.max_error_rate, at_least=0, at_most=1)
-        check_range("limits.max_p95_ms", self.max_p95_ms, above=0)
-        check_range("limits.max_disagreement", self.max_disagreement, at_least=0, at_most=1)
+        check_bounds(self, "limits.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,20 +56,18 @@ class Release:
     format: int = FORMAT
     project: str = DEFAULT_PROJECT
     alias: str
-    number: int
+    number: Annotated[int, Range(at_least=1, at_most=MAX_NUMBER)]
     digest: str
-    size_bytes: int
-    shadow_s: float = 0.0
+    size_bytes: Annotated[int, Range(at_least=1, at_most=MAX_MODEL_BYTES)]
+    shadow_s: Annotated[float, Range(at_least=0, at_most=MAX_SHADOW_S)] = 0.0
     limits: Limits = dataclasses.field(default_factory=Limits)
 
     def __post_init__(self) -> None:
         names.PROJECT.check(self.project, key="project")
         names.MODEL.check(self.alias, key="alias")
-        check_range("number", self.number, at_least=1, at_most=MAX_NUMBER)
+        check_bounds(self)
         if not HEX_256.fullmatch(self.digest):
             raise ConfigError(f"digest is {self.digest[:80]!r}, must be a SHA-256 in lower-case hexadecimal")
-        check_range("size_bytes", self.size_bytes, at_least=1, at_most=MAX_MODEL_BYTES)
-        check_range("shadow_s", self.shadow_s, at_least=0, at_most=MAX_SHADOW_S)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 from pathlib import Path
+from typing import Annotated
 
-from fl.config import check_range, names
+from fl.config import names
+from fl.config._bounds import NonNegative, Positive, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
 
 
@@ -21,11 +23,11 @@ class Settings:
     """A site's model directory, instead of a file."""
     host: str = "127.0.0.1"
     """The address to listen on."""
-    port: int = 8080
+    port: Annotated[int, Range(at_least=0, at_most=65535)] = 8080
     """The port of the inference API; 0 selects a free one."""
     status_host: str | None = None
     """The address of the status port; by default ``host``."""
-    status_port: int | None = None
+    status_port: Annotated[int | None, Range(at_least=0, at_most=65535)] = None
     """A second port, without TLS, for health probes, metrics and the status document."""
     token_file: Path | None = None
     """A file with the bearer token that clients must send."""
@@ -37,21 +39,21 @@ class Settings:
     """Its private key, in PEM format."""
     allow_unauthenticated: bool = False
     """Listen on a network address without a token."""
-    threads: int = 1
+    threads: Annotated[int, Range(at_least=1, at_most=1024)] = 1
     """Threads per inference."""
-    idle_unload_s: float = 900.0
+    idle_unload_s: NonNegative = 900.0
     """Unload a model of the directory after this time without requests; 0 means never."""
-    max_body_mib: float = 16.0
+    max_body_mib: Annotated[float, Range(above=0, at_most=2048)] = 16.0
     """The largest request body."""
-    max_rows: int = 10_000
+    max_rows: PositiveInt = 10_000
     """The most rows in one request."""
-    max_queue: int = 64
+    max_queue: PositiveInt = 64
     """The most requests that wait for or undergo inference."""
-    max_connections: int = 256
+    max_connections: PositiveInt = 256
     """The most open connections per port."""
-    read_timeout_s: float = 30.0
+    read_timeout_s: Positive = 30.0
     """The time in which a client must send a request or read a response."""
-    drain_s: float = 0.0
+    drain_s: NonNegative = 0.0
     """How long to keep serving after SIGTERM, while load balancers remove the server."""
 
     def __post_init__(self) -> None:
@@ -63,16 +65,7 @@ class Settings:
             names.MODEL.check(self.name, key="--name")
         if (self.tls_cert is None) != (self.tls_key is None):
             raise ConfigError("--tls-cert and --tls-key must be given together")
-        check_range("--port", self.port, at_least=0, at_most=65535)
-        check_range("--status-port", self.status_port, at_least=0, at_most=65535)
-        check_range("--threads", self.threads, at_least=1, at_most=1024)
-        check_range("--idle-unload-s", self.idle_unload_s, at_least=0)
-        check_range("--max-body-mib", self.max_body_mib, above=0, at_most=2048)
-        check_range("--max-rows", self.max_rows, at_least=1)
-        check_range("--max-queue", self.max_queue, at_least=1)
-        check_range("--max-connections", self.max_connections, at_least=1)
-        check_range("--read-timeout-s", self.read_timeout_s, above=0)
-        check_range("--drain-s", self.drain_s, at_least=0)
+        check_bounds(self, "--", separator="-")
 
     @property
     def max_body_bytes(self) -> int:

@@ -15,7 +15,7 @@ from typing import ClassVar, Literal
 import numpy as np
 
 from fl.arrays import F32
-from fl.config import check_range
+from fl.config._bounds import NonNegative, check_bounds
 from fl.errors import RunError
 from fl.strategies.base import Rule, Scan, Strategy, Tiles, Update
 
@@ -84,11 +84,11 @@ class FedProx(FedAvg):
 
     name: ClassVar[str] = "fedprox"
 
-    proximal_mu: float = 0.01
+    proximal_mu: NonNegative = 0.01
     """μ, the weight of the proximal term. The paper tries 0.001 to 1; 0 is FedAvg."""
 
     def __post_init__(self) -> None:
-        check_range("strategy.proximal_mu", self.proximal_mu, at_least=0)
+        check_bounds(self, "strategy.")
 
     def site_options(self) -> Mapping[str, float]:
         """Return ``proximal_mu`` for the training loop."""

@@ -10,9 +10,9 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Sequence
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
-from fl.config import check_range
+from fl.config._bounds import Range, check_bounds
 from fl.strategies.base import Rule, Scan, Strategy, Update
 from fl.strategies.sorting import MiddleMean
 
@@ -40,11 +40,11 @@ class TrimmedMean(Strategy):
 
     name: ClassVar[str] = "trimmed_mean"
 
-    trimmed_fraction: float = 0.2
+    trimmed_fraction: Annotated[float, Range(above=0, below=0.5)] = 0.2
     """β, the fraction of the sites that is trimmed at each end; below 0.5."""
 
     def __post_init__(self) -> None:
-        check_range("strategy.trimmed_fraction", self.trimmed_fraction, above=0, below=0.5)
+        check_bounds(self, "strategy.")
 
     def minimum_updates(self) -> int:
         """Require enough updates to trim one at each end; with fewer, this would silently be a plain mean."""

@@ -21,7 +21,7 @@ from typing import ClassVar
 import numpy as np
 
 from fl.arrays import F32, F64
-from fl.config import check_range
+from fl.config._bounds import NonNegativeInt, Positive, PositiveInt, check_bounds
 from fl.strategies.averaging import WeightedSum, example_shares, shares
 from fl.strategies.base import Rule, Scan, Strategy, Tiles, Update
 
@@ -62,11 +62,11 @@ class Krum(Strategy):
 
     name: ClassVar[str] = "krum"
 
-    num_malicious_sites: int = 1
+    num_malicious_sites: NonNegativeInt = 1
     """f, the number of malicious sites to tolerate. A round needs ``2 f + 3`` updates."""
 
     def __post_init__(self) -> None:
-        check_range("strategy.num_malicious_sites", self.num_malicious_sites, at_least=0)
+        check_bounds(self, "strategy.")
 
     def minimum_updates(self) -> int:
         """Return ``2 f + 3``."""
@@ -94,12 +94,12 @@ class MultiKrum(Krum):
 
     name: ClassVar[str] = "multi_krum"
 
-    num_selected_sites: int | None = None
+    num_selected_sites: PositiveInt | None = None
     """m, the number of updates to average. Unset: ``n − f − 2`` of n updates."""
 
     def __post_init__(self) -> None:
         Krum.__post_init__(self)
-        check_range("strategy.num_selected_sites", self.num_selected_sites, at_least=1)
+        check_bounds(self, "strategy.")
 
     def minimum_updates(self) -> int:
         """Return ``2 f + 3`` or ``num_selected_sites``, whichever is larger."""
@@ -122,18 +122,17 @@ class GeometricMedian(Strategy):
 
     name: ClassVar[str] = "geometric_median"
 
-    max_iterations: int = 10
+    max_iterations: PositiveInt = 10
     """Maximum number of Weiszfeld iterations; the paper finds three enough in practice."""
 
-    smoothing: float = 1e-6
+    smoothing: Positive = 1e-6
     """ν, the lower bound on distances, which limits the weight of a very close update."""
 
     weighted: bool = False
     """Weight sites by ``num_examples``, as the paper does. Use it only if the reported counts can be trusted."""
 
     def __post_init__(self) -> None:
-        check_range("strategy.max_iterations", self.max_iterations, at_least=1)
-        check_range("strategy.smoothing", self.smoothing, above=0)
+        check_bounds(self, "strategy.")
 
     def rule(self, updates: Sequence[Update], scan: Scan) -> Rule:
         """Return the weighted sum with the weights of the last iteration."""

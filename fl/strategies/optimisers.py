@@ -18,12 +18,12 @@ import dataclasses
 import math
 from abc import abstractmethod
 from collections.abc import Mapping
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 import numpy as np
 
 from fl.arrays import F32
-from fl.config import check_range
+from fl.config._bounds import NonNegative, Positive, Range, check_bounds
 from fl.strategies.averaging import FedAvg
 
 
@@ -34,15 +34,14 @@ class FedAvgM(FedAvg):
     name: ClassVar[str] = "fedavgm"
     state_names: ClassVar[tuple[str, ...]] = ("momentum",)
 
-    server_learning_rate: float = 1.0
+    server_learning_rate: Positive = 1.0
     """η, the server learning rate."""
 
-    server_momentum: float = 0.9
+    server_momentum: Annotated[float, Range(at_least=0, below=1)] = 0.9
     """β, the server momentum factor."""
 
     def __post_init__(self) -> None:
-        check_range("strategy.server_learning_rate", self.server_learning_rate, above=0)
-        check_range("strategy.server_momentum", self.server_momentum, at_least=0, below=1)
+        check_bounds(self, "strategy.")
 
     def step(self, update_T: F32, model_T: F32, state: Mapping[str, F32], scratch_RT: F32, round: int) -> None:
         """Update the momentum, then the model."""
@@ -59,19 +58,17 @@ class AdaptiveStrategy(FedAvg):
 
     STEP_SCRATCH_ROWS: ClassVar[int] = 1
 
-    server_learning_rate: float = 0.1
+    server_learning_rate: Positive = 0.1
     """η, the server learning rate."""
 
-    tau: float = 0.001
+    tau: Positive = 0.001
     """τ, added to the square root of the second moment. The smaller it is, the more adaptive the step size."""
 
-    second_moment_start: float = 0.0
+    second_moment_start: NonNegative = 0.0
     """Initial value of v: 0 as in Flower, or at least the square of ``tau`` as in the paper."""
 
     def __post_init__(self) -> None:
-        check_range("strategy.server_learning_rate", self.server_learning_rate, above=0)
-        check_range("strategy.tau", self.tau, above=0)
-        check_range("strategy.second_moment_start", self.second_moment_start, at_least=0)
+        check_bounds(self, "strategy.")
 
     def initial_state(self, name: str) -> float:
         """Return ``second_moment_start`` for the second moment, 0 for the first."""
@@ -112,16 +109,15 @@ class _TwoMoments(AdaptiveStrategy):
 
     state_names: ClassVar[tuple[str, ...]] = ("first_moment", "second_moment")
 
-    beta_1: float = 0.9
+    beta_1: Annotated[float, Range(at_least=0, below=1)] = 0.9
     """β₁, the decay rate of the first moment."""
 
-    beta_2: float = 0.99
+    beta_2: Annotated[float, Range(at_least=0, below=1)] = 0.99
     """β₂, the decay rate of the second moment."""
 
     def __post_init__(self) -> None:
         AdaptiveStrategy.__post_init__(self)
-        check_range("strategy.beta_1", self.beta_1, at_least=0, below=1)
-        check_range("strategy.beta_2", self.beta_2, at_least=0, below=1)
+        check_bounds(self, "strategy.")
 
     def _update_moments(self, update_T: F32, state: Mapping[str, F32], scratch_T: F32) -> F32:
         first_T = state["first_moment"]

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 import numpy as np
 
 from fl.arrays import F32
-from fl.config import check_range
+from fl.config._bounds import Positive, Range, check_bounds
 from fl.strategies.averaging import FedAvg
 from fl.strategies.base import RoundResult
 from fl.updates.variables import Variable, Weighting
@@ -31,15 +31,14 @@ class Scaffold(FedAvg):
     site_weighting: ClassVar[Weighting] = "uniform"
     site_method: ClassVar[str] = "scaffold"
 
-    server_learning_rate: float = 1.0
+    server_learning_rate: Positive = 1.0
     """η, the server learning rate."""
 
-    control_clip: float | None = None
+    control_clip: Annotated[float | None, Range(above=0, at_most=1e30)] = None
     """Maximum change of an element of a site's control variate per round. Unset: ``secagg.clip``, or no limit."""
 
     def __post_init__(self) -> None:
-        check_range("strategy.server_learning_rate", self.server_learning_rate, above=0)
-        check_range("strategy.control_clip", self.control_clip, above=0, at_most=1e30)
+        check_bounds(self, "strategy.")
 
     def site_options(self) -> Mapping[str, float]:
         """Turn off the proximal term that ``round.work = "equal_time"`` would add."""

@@ -23,11 +23,12 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import tomli_w
 
 from fl.config import check_range
+from fl.config._bounds import Port, Range, check_bounds
 from fl.config.names import MODEL, PROJECT, SITE
 from fl.console import human_seconds
 from fl.errors import BusyError, ConfigError
@@ -71,13 +72,13 @@ class FederationConfig:
     home: Path
     """The federation's state directory; created if needed."""
 
-    sites: int = 3
+    sites: Annotated[int, Range(at_least=1, at_most=MAX_SITES)] = 3
     """Number of sites."""
 
     names: tuple[str, ...] = ()
     """The name of each site; by default ``site-1`` and so on."""
 
-    port: int | None = None
+    port: Port | None = None
     """Port of the gateway on 127.0.0.1. By default, a free port is chosen."""
 
     data: shards.ShardsConfig | None = None
@@ -100,10 +101,9 @@ class FederationConfig:
 
     def __post_init__(self) -> None:
         AnalysisPolicy(allow=self.analyses)
-        check_range("sites", self.sites, at_least=1, at_most=MAX_SITES)
+        check_bounds(self)
         if self.names and len(set(map(SITE.check, self.names))) != self.sites:
             raise ConfigError(f"names must have {self.sites} different entries, one per site")
-        check_range("port", self.port, at_least=1, at_most=65535)
         if not all(map(HEX_256.fullmatch, self.serve_keys)):
             raise ConfigError("serve_keys has an entry that is not 64 lower-case hexadecimal digits")
         check_range("the number of served models", len(self.serve_models), at_least=1, at_most=MAX_MODELS)

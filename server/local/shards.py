@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fl.config import check_range
+from fl.config._bounds import NonNegativeInt, check_bounds
 from fl.data.holdout import Holdout
 from fl.data.partitioning import SplitConfig
 from fl.errors import TaskError
@@ -39,7 +39,7 @@ class ShardsConfig:
     split: SplitConfig = dataclasses.field(default_factory=SplitConfig)
     """The partitioning scheme, IID or non-IID."""
 
-    seed: int = 1
+    seed: NonNegativeInt = 1
     """Seed of the partitioning."""
 
     site_column: str | None = None
@@ -49,7 +49,7 @@ class ShardsConfig:
     """The test set that runs will use. The shards keep its column, file or folder."""
 
     def __post_init__(self) -> None:
-        check_range("seed", self.seed, at_least=0)
+        check_bounds(self)
 
 
 def site_names(config: ShardsConfig) -> list[str]:

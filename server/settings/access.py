@@ -6,9 +6,10 @@ import dataclasses
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Literal, get_args
+from typing import Annotated, Any, Literal, get_args
 
-from fl.config import check_range, unknown
+from fl.config import unknown
+from fl.config._bounds import Positive, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
 from fl.system.files import read_secret
 
@@ -97,16 +98,16 @@ class AccessConfig:
     anonymous_view: bool = False
     """Allow read-only access without signing in. Changes always require authentication."""
 
-    session_hours: float = 12.0
+    session_hours: Annotated[float, Range(above=0, at_most=24 * 30)] = 12.0
     """Lifetime of a dashboard session, in hours."""
 
-    sign_ins_per_minute: float = 10.0
+    sign_ins_per_minute: Positive = 10.0
     """Maximum sign-in attempts and invalid tokens per minute from one IP address."""
 
-    writes_per_minute: float = 120.0
+    writes_per_minute: Positive = 120.0
     """Maximum write requests per minute from one user."""
 
-    viewers: int = 1000
+    viewers: PositiveInt = 1000
     """Maximum number of concurrent live views (server-sent event streams)."""
 
     metrics: Literal["token", "loopback", "anonymous"] = "token"
@@ -117,7 +118,4 @@ class AccessConfig:
     """File (mode 0600) with a token that grants access to ``/metrics`` only."""
 
     def __post_init__(self) -> None:
-        check_range("access.session_hours", self.session_hours, above=0, at_most=24 * 30)
-        check_range("access.sign_ins_per_minute", self.sign_ins_per_minute, above=0)
-        check_range("access.writes_per_minute", self.writes_per_minute, above=0)
-        check_range("access.viewers", self.viewers, at_least=1)
+        check_bounds(self, "access.")

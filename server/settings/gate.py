@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.config import check_share_or_count, load, to_dict
+from fl.config._bounds import ShareOrCount, check_bounds
 from fl.config.toml import read_toml
 from fl.errors import ConfigError
 from fl.metrics.thresholds import Bound, bounds_of
@@ -17,11 +18,11 @@ from fl.metrics.thresholds import Bound, bounds_of
 class Votes:
     """The ``[votes]`` table."""
 
-    at_least: int | float
+    at_least: ShareOrCount
     """Sites that must vote yes: a fraction of those selected (``0.75``) or a count (``3``)."""
 
     def __post_init__(self) -> None:
-        check_share_or_count("votes.at_least", self.at_least)
+        check_bounds(self, "votes.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

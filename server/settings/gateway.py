@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Literal
+from typing import Annotated, Literal
 
-from fl.config import check_range
+from fl.config._bounds import Positive, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
 
 MIB = 1024 * 1024
@@ -25,47 +25,38 @@ class GatewayConfig:
     """How messages reach the sites: ``direct``, from the ServerApp through the gateway, or through ``superlink`` and
     each site's SuperNode, which is slower. Sites of older releases always use the second."""
 
-    hold_s: float = 25.0
+    hold_s: Annotated[float, Range(at_least=1, at_most=28)] = 25.0
     """Maximum duration of a site's long poll, in seconds. It must stay below Flower's client timeout of 30 s."""
 
-    calls_per_s: float = 200.0
+    calls_per_s: Positive = 200.0
     """Sustained rate limit per site, in calls per second."""
 
-    calls_burst: int = 1000
+    calls_burst: PositiveInt = 1000
     """Number of calls that a site may make in a burst before ``calls_per_s`` applies."""
 
-    calls_at_once: int = 32
+    calls_at_once: Annotated[int, Range(at_least=4)] = 32
     """Maximum number of concurrent calls per site."""
 
-    object_mib: int = 1024
+    object_mib: PositiveInt = 1024
     """Maximum size of one Flower object that a site uploads, in MiB."""
 
-    reply_mib: int = 65536
+    reply_mib: PositiveInt = 65536
     """Maximum total size of a site's reply, or of one uploaded file, in MiB."""
 
-    polls_per_s: float = 5.0
+    polls_per_s: Positive = 5.0
     """Polls of SuperLink per second for all waiting sites. Used only while SuperLink's database cannot be read."""
 
-    busy_polls_per_s: float = 40.0
+    busy_polls_per_s: Positive = 40.0
     """Replaces ``polls_per_s`` for a minute after a message that no ServerApp announced to the gateway."""
 
-    heartbeats_per_s: float = 2.0
+    heartbeats_per_s: Positive = 2.0
     """Heartbeats per second sent to SuperLink for all sites together. With more sites, each lease gets longer."""
 
-    lost_after_s: float = 45.0
+    lost_after_s: Annotated[float, Range(at_least=1)] = 45.0
     """Seconds without a call after which a site counts as offline. A busy SuperNode calls every 21 to 27 s."""
 
     def __post_init__(self) -> None:
-        check_range("gateway.hold_s", self.hold_s, at_least=1, at_most=28)
-        check_range("gateway.calls_per_s", self.calls_per_s, above=0)
-        check_range("gateway.calls_burst", self.calls_burst, at_least=1)
-        check_range("gateway.max_concurrent_calls", self.calls_at_once, at_least=4)
-        check_range("gateway.object_mib", self.object_mib, at_least=1)
-        check_range("gateway.reply_mib", self.reply_mib, at_least=1)
-        check_range("gateway.polls_per_s", self.polls_per_s, above=0)
-        check_range("gateway.busy_polls_per_s", self.busy_polls_per_s, above=0)
-        check_range("gateway.heartbeats_per_s", self.heartbeats_per_s, above=0)
-        check_range("gateway.lost_after_s", self.lost_after_s, at_least=1)
+        check_bounds(self, "gateway.")
         if not self.listen:
             raise ConfigError("gateway.listen is empty", hint='listen = ["[::]:8443"]')
         for address in (*self.listen, *filter(None, [self.health])):

@@ -8,10 +8,10 @@ import dataclasses
 from email.errors import HeaderParseError
 from email.headerregistry import Address
 from pathlib import Path
-from typing import Literal, get_args
+from typing import Annotated, Literal, get_args
 from urllib.parse import urlsplit
 
-from fl.config import check_range
+from fl.config._bounds import Range, check_bounds
 from fl.errors import ConfigError
 from fl.system.files import read_secret
 
@@ -228,10 +228,10 @@ class NotifyConfig:
     about: tuple[Kind, ...] = DEFAULT_KINDS
     """The kinds of notification to send. Default: all except those about releases, models, pipelines and disks."""
 
-    run_waits_minutes: float = 60.0
+    run_waits_minutes: Annotated[float, Range(at_least=1)] = 60.0
     """Minutes that a run waits for sites before ``run.waits`` is sent. Waits for a training window do not count."""
 
-    site_away_minutes: float = 15.0
+    site_away_minutes: Annotated[float, Range(at_least=1)] = 15.0
     """Minutes that a site is offline before ``site.away`` is sent."""
 
     webhook: WebhookConfig | None = None
@@ -243,8 +243,7 @@ class NotifyConfig:
     def __post_init__(self) -> None:
         if (self.webhook is None) == (self.email is None):
             raise ConfigError("notify needs exactly one of webhook and email", hint="use a [[notify]] table for each")
-        check_range("notify.run_waits_minutes", self.run_waits_minutes, at_least=1)
-        check_range("notify.site_offline_minutes", self.site_away_minutes, at_least=1)
+        check_bounds(self, "notify.")
         if not self.about:
             raise ConfigError("notify.about is empty", hint=f"list any of {', '.join(KINDS)}, or omit it")
         if len(self.name) > 64 or not self.name.isprintable():

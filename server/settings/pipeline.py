@@ -11,9 +11,10 @@ import dataclasses
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Annotated, Any
 
 from fl.config import check_range, check_site_name, dotted, load, names, to_dict
+from fl.config._bounds import Range, check_bounds
 from fl.config.toml import MAX_DEPTH
 from fl.errors import ConfigError
 from fl.runfile import RunConfig
@@ -43,10 +44,10 @@ class ReleaseConfig:
     canary: dict[str, str] = dataclasses.field(default_factory=dict)
     """Labels of the sites that receive the release first."""
 
-    soak_s: float | None = None
+    soak_s: Annotated[float | None, Range(at_least=0, at_most=MAX_SHADOW_S)] = None
     """Seconds for which only the canary sites serve the release. Unset: 3600."""
 
-    shadow_s: float = 0.0
+    shadow_s: Annotated[float, Range(at_least=0, at_most=MAX_SHADOW_S)] = 0.0
     """Seconds for which each site runs the release in shadow mode before it switches."""
 
     limits: Limits = dataclasses.field(default_factory=Limits)
@@ -57,8 +58,7 @@ class ReleaseConfig:
             for site in self.sites:
                 check_site_name(site)
         _check_labels("release.canary", self.canary)
-        check_range("release.soak_s", self.soak_s, at_least=0, at_most=MAX_SHADOW_S)
-        check_range("release.shadow_s", self.shadow_s, at_least=0, at_most=MAX_SHADOW_S)
+        check_bounds(self, "release.")
         if self.soak_s is not None and not self.canary:
             raise ConfigError("release.soak_s applies to canary sites", hint='add canary = { region = "north" }')
         if self.limits.max_disagreement is not None and not self.shadow_s:
@@ -89,20 +89,20 @@ class PipelineConfig:
     time_zone: str = "UTC"
     """The IANA time zone of ``schedule``."""
 
-    starting_deadline_s: float | None = None
+    starting_deadline_s: Annotated[float | None, Range(at_least=10)] = None
     """Seconds after a scheduled time within which its execution may still start. Unset: no deadline."""
 
     suspend: bool = False
     """Whether the pipeline is suspended. ``fl pipeline resume`` cannot override ``true``."""
 
-    min_new_data: int | float | None = None
+    min_new_data: Annotated[int | float | None, Range(above=0, at_most=1_000_000_000_000)] = None
     """Skip the execution unless the sites' data grew by this much since the last training: a fraction (``0.05``) or a
     number of examples (``500``). It cannot be combined with ``[privacy]``."""
 
     sites: dict[str, str] = dataclasses.field(default_factory=dict)
     """Labels that a site must have to take part, resolved for each execution. Empty: all sites."""
 
-    priority: int = 0
+    priority: Annotated[int, Range(at_least=-1000, at_most=1000)] = 0
     """Queue priority of the pipeline's runs; higher values start first within the project."""
 
     warm_start: str | None = None
@@ -129,9 +129,7 @@ class PipelineConfig:
         check_time_zone(self.time_zone)
         if self.cron is None and self.starting_deadline_s is not None:
             raise ConfigError("starting_deadline_s applies to scheduled times", hint="add schedule, or remove the key")
-        check_range("starting_deadline_s", self.starting_deadline_s, at_least=10)
-        check_range("min_new_data", self.min_new_data, above=0, at_most=1_000_000_000_000)
-        check_range("priority", self.priority, at_least=-1000, at_most=1000)
+        check_bounds(self)
         _check_labels("sites", self.sites)
         if self.run is None:
             self._check_monitoring()

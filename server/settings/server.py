@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 from fl.config import check_range
+from fl.config._bounds import PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
 from fl.link.address import check_address
 from server.settings.gateway import GatewayConfig
@@ -21,19 +22,17 @@ class EnrolmentConfig:
     approval: Literal["automatic", "operator"] = "operator"
     """How a site with a valid join token is approved: ``automatic``, or by an ``operator`` who checks its keys."""
 
-    token_hours: float = 24.0
+    token_hours: Annotated[float, Range(above=0, at_most=720)] = 24.0
     """Hours within which a join token must first be used."""
 
-    certificate_days: float = 7.0
+    certificate_days: Annotated[float, Range(above=0, at_most=90)] = 7.0
     """Lifetime of site and gateway certificates, in days. They are renewed automatically after two thirds of it."""
 
-    roster_days: int = 365
+    roster_days: PositiveInt = 365
     """Validity of a roster, in days, if the roster signing key is at the centre."""
 
     def __post_init__(self) -> None:
-        check_range("enrolment.token_hours", self.token_hours, above=0, at_most=720)
-        check_range("enrolment.certificate_days", self.certificate_days, above=0, at_most=90)
-        check_range("enrolment.roster_days", self.roster_days, at_least=1)
+        check_bounds(self, "enrolment.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,14 +57,14 @@ class ControlConfig:
     insecure_http: bool = False
     """Serve plain HTTP. Use this only behind a TLS proxy on the same machine, because requests carry tokens."""
 
-    runs_at_once: int = 4
+    runs_at_once: Annotated[int, Range(at_least=1, at_most=256)] = 4
     """Maximum number of concurrent runs. Further runs wait in the queue."""
 
     weights: dict[str, float] = dataclasses.field(default_factory=dict)
     """Fair-share weight of each project in the run queue. Projects that are not listed have weight 1."""
 
     def __post_init__(self) -> None:
-        check_range("control.max_concurrent_runs", self.runs_at_once, at_least=1, at_most=256)
+        check_bounds(self, "control.")
         host, _, port = self.listen.rpartition(":")
         if not host or not port.isdigit() or int(port) > 65535:
             raise ConfigError(f"control.listen is {self.listen!r}, must be host:port", hint='listen = "127.0.0.1:8444"')
@@ -79,12 +78,12 @@ class ControlConfig:
 class AppsConfig:
     """The ``[apps]`` table: limits for the runs of Flower apps."""
 
-    replay_limit_gib: float = 4.0
+    replay_limit_gib: Annotated[float, Range(at_least=0, at_most=1_000_000)] = 4.0
     """Disk space for the recorded replies of one run, in GiB. A run that needs more continues, but cannot be resumed.
     A change applies to runs that are submitted afterwards."""
 
     def __post_init__(self) -> None:
-        check_range("apps.replay_limit_gib", self.replay_limit_gib, at_least=0, at_most=1_000_000)
+        check_bounds(self, "apps.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

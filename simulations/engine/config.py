@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import ClassVar, Literal
+from typing import Annotated, ClassVar, Literal
 
-from fl.config import check_range
+from fl.config._bounds import PositiveInt, Range, check_bounds
 
 Mode = Literal["auto", "sequential", "pool", "vectorised"]
 
@@ -20,16 +20,15 @@ class EngineConfig:
     """``sequential``: one site at a time; ``pool``: the same in several processes; ``vectorised``: several sites in
     one batched computation; ``auto``: the mode that is fastest in a short trial."""
 
-    workers: int | None = None
+    workers: Annotated[int | None, Range(at_least=1, at_most=1024)] = None
     """Number of processes, or of threads for native kernels. If unset: one process, or one per core or GPU, whichever
     is faster. It does not affect the result."""
 
-    width: int | None = None
+    width: PositiveInt | None = None
     """Number of sites that ``vectorised`` trains in one batched computation. If unset, the trial chooses it."""
 
     compile: bool | None = None
     """Whether ``vectorised`` compiles its computation. If unset, it does when the run is long enough to benefit."""
 
     def __post_init__(self) -> None:
-        check_range("engine.workers", self.workers, at_least=1, at_most=1024)
-        check_range("engine.width", self.width, at_least=1)
+        check_bounds(self, "engine.")

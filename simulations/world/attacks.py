@@ -19,6 +19,7 @@ import numpy as np
 from fl import seeding
 from fl.arrays import F32
 from fl.config import check_range, load, unknown
+from fl.config._bounds import NonNegative, NonNegativeInt, PositiveInt, PositiveShare, check_bounds
 from fl.errors import TaskError
 from fl.tasks.base import Site, Task
 
@@ -42,34 +43,29 @@ class HostileConfig:
     kind: Kind
     """The attack: ``label_flip``, ``backdoor``, ``sign_flip``, ``scale``, ``noise`` or ``free_rider``."""
 
-    share: float = 0.1
+    share: PositiveShare = 0.1
     """Share of the sites that run this attack."""
 
-    factor: float = 1.0
+    factor: NonNegative = 1.0
     """Multiplier of the update for ``sign_flip`` (after the flip), ``scale`` and ``backdoor``; the standard deviation
     for ``noise``."""
 
-    from_round: int = 1
+    from_round: PositiveInt = 1
     """The first round of the attack."""
 
-    source: int | None = None
+    source: NonNegativeInt | None = None
     """The label that ``label_flip`` changes. If unset, every label is changed to the next one."""
 
-    target: int = 0
+    target: NonNegativeInt = 0
     """The label that ``backdoor`` assigns to marked examples, and that ``label_flip`` substitutes for ``source``."""
 
-    marked_share: float = 0.5
+    marked_share: PositiveShare = 0.5
     """Share of an attacker's examples that ``backdoor`` marks with a trigger: bright pixels in a corner."""
 
     def __post_init__(self) -> None:
         if self.kind not in get_args(Kind):
             raise unknown("hostile.kind", self.kind, get_args(Kind))
-        check_range("hostile.share", self.share, above=0, at_most=1)
-        check_range("hostile.factor", self.factor, at_least=0)
-        check_range("hostile.from_round", self.from_round, at_least=1)
-        check_range("hostile.source", self.source, at_least=0)
-        check_range("hostile.target", self.target, at_least=0)
-        check_range("hostile.marked_share", self.marked_share, above=0, at_most=1)
+        check_bounds(self, "hostile.")
 
     @property
     def changes_update(self) -> bool:

@@ -12,10 +12,11 @@ import datetime
 import functools
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, ClassVar
+from typing import Annotated, Any, ClassVar
 
 from fl import seeding
 from fl.config import check_range, load, time_windows, unknown
+from fl.config._bounds import NonNegative, Positive, Range, check_bounds
 from fl.errors import ConfigError
 from fl.protocol.hours import Spans
 from simulations.world.clock import START_TIME_S
@@ -56,13 +57,13 @@ class DeviceConfig:
     name: str
     """Its name. A preset's name (``phone``, ``jetson``, ``workstation``, ``server``) supplies the omitted keys."""
 
-    share: float = 1.0
+    share: Positive = 1.0
     """Share of the sites with this device, relative to the other entries."""
 
-    samples_per_s: float = 1_000.0
+    samples_per_s: Positive = 1_000.0
     """Training throughput in examples per second."""
 
-    watts: float = 0.0
+    watts: NonNegative = 0.0
     """Power draw during training."""
 
     availability: str | tuple[float, ...] = "always"
@@ -73,14 +74,11 @@ class DeviceConfig:
     """Training windows, as in a site's policy: `Sat 01:00-05:00 Europe/Berlin`. If unset, work is always allowed.
     Outside the windows a site stays online but refuses work."""
 
-    utc_offset_h: float = 0.0
+    utc_offset_h: Annotated[float, Range(at_least=-14, at_most=14)] = 0.0
     """Its local time, as hours ahead of UTC; the run begins on a Monday at 00:00 UTC."""
 
     def __post_init__(self) -> None:
-        check_range("devices.share", self.share, above=0)
-        check_range("devices.samples_per_s", self.samples_per_s, above=0)
-        check_range("devices.watts", self.watts, at_least=0)
-        check_range("devices.utc_offset_h", self.utc_offset_h, at_least=-14, at_most=14)
+        check_bounds(self, "devices.")
         self.by_hour()
         for text in self.hours or ():
             time_windows.parse(text)
@@ -116,23 +114,20 @@ class LinkConfig:
     name: str
     """Its name. A preset's name (``fibre``, ``dsl``, ``lte``, ``satellite``) supplies the omitted keys."""
 
-    share: float = 1.0
+    share: Positive = 1.0
     """Share of the sites with this link, relative to the other entries."""
 
-    down_mbit_s: float = 100.0
+    down_mbit_s: Positive = 100.0
     """Download bandwidth in Mbit/s."""
 
-    up_mbit_s: float = 20.0
+    up_mbit_s: Positive = 20.0
     """Upload bandwidth in Mbit/s."""
 
-    latency_ms: float = 20.0
+    latency_ms: NonNegative = 20.0
     """One-way latency."""
 
     def __post_init__(self) -> None:
-        check_range("links.share", self.share, above=0)
-        check_range("links.down_mbit_s", self.down_mbit_s, above=0)
-        check_range("links.up_mbit_s", self.up_mbit_s, above=0)
-        check_range("links.latency_ms", self.latency_ms, at_least=0)
+        check_bounds(self, "links.")
 
     @classmethod
     def from_dict(cls, table: Mapping[str, Any]) -> LinkConfig:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 from fl import seeding
-from fl.config import check_range
+from fl.config._bounds import Range, Share, check_bounds
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -15,27 +15,23 @@ class FaultConfig:
 
     TABLE: ClassVar[str] = "faults"
 
-    dropout: float = 0.0
+    dropout: Share = 0.0
     """Probability that a selected site never replies."""
 
-    crash: float = 0.0
+    crash: Share = 0.0
     """Probability that a site's training fails and it replies with an error."""
 
-    straggler_share: float = 0.0
+    straggler_share: Share = 0.0
     """Share of the sites that are stragglers in every round."""
 
-    straggler_factor: float = 5.0
+    straggler_factor: Annotated[float, Range(at_least=1)] = 5.0
     """Factor by which a straggler's training takes longer."""
 
-    jitter: float = 0.0
+    jitter: Share = 0.0
     """Variation of the training time between rounds: 0.2 means up to 20 % shorter or longer."""
 
     def __post_init__(self) -> None:
-        check_range("faults.dropout", self.dropout, at_least=0, at_most=1)
-        check_range("faults.crash", self.crash, at_least=0, at_most=1)
-        check_range("faults.straggler_share", self.straggler_share, at_least=0, at_most=1)
-        check_range("faults.straggler_factor", self.straggler_factor, at_least=1)
-        check_range("faults.jitter", self.jitter, at_least=0, at_most=1)
+        check_bounds(self, "faults.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -12,14 +12,15 @@ import dataclasses
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Annotated, Any, ClassVar, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
 from fl import seeding
 from fl.arrays import I64
-from fl.config import as_typed, check_range, unknown
+from fl.config import as_typed, unknown
+from fl.config._bounds import NonNegativeInt, Positive, PositiveInt, Range, check_bounds
 from fl.data.column_mapping import SiteTask
 from fl.data.groups import Groups
 from fl.data.holdout import holdout_of
@@ -41,13 +42,13 @@ class PopulationConfig:
 
     TABLE: ClassVar[str] = "population"
 
-    sites: int = 10
+    sites: Annotated[int, Range(at_least=1, at_most=100_000_000)] = 10
     """Number of sites, named ``site-01`` and so on."""
 
-    examples: int | None = None
+    examples: PositiveInt | None = None
     """Number of examples that each site samples from the task's dataset. If unset, ``[split]`` partitions it."""
 
-    label_alpha: float | None = None
+    label_alpha: Positive | None = None
     """With ``examples``: Dirichlet concentration of each site's label distribution, for non-IID data. If unset, labels
     have the same frequencies as in the dataset."""
 
@@ -70,14 +71,11 @@ class PopulationConfig:
     pooled: bool | None = None
     """Merge the sites' training sets into one site, as ``fl sim baselines`` does. It needs ``round.min_online = 1``."""
 
-    seed: int | None = None
+    seed: NonNegativeInt | None = None
     """Seed for assigning examples, devices, links and attacks to sites. Defaults to the seed in ``[run]``."""
 
     def __post_init__(self) -> None:
-        check_range("population.sites", self.sites, at_least=1, at_most=100_000_000)
-        check_range("population.examples", self.examples, at_least=1)
-        check_range("population.label_alpha", self.label_alpha, above=0)
-        check_range("population.seed", self.seed, at_least=0)
+        check_bounds(self, "population.")
         if self.label_alpha is not None and self.examples is None:
             raise ConfigError(
                 "population.label_alpha requires population.examples",

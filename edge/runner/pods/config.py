@@ -6,10 +6,11 @@ import dataclasses
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 from edge.devices import is_gpu
 from fl.config import check_range, load, read_toml
+from fl.config._bounds import NonNegative, NonNegativeInt, Port, Positive, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
 
 DEFAULT_IDLE_S = 60.0
@@ -40,20 +41,20 @@ class PodConfig:
     host: str = ""
     """Address at which pods reach the runner; empty uses the environment variable `FEDFLEET_POD_IP`."""
 
-    port: int = 9443
+    port: Port = 9443
     """Port at which pods reach the runner over TLS."""
 
-    idle_s: float | None = None
+    idle_s: NonNegative | None = None
     """How long a pod waits for the next task of the same app and dataset. Defaults to 60 without a GPU, and to 0
     with one, so that the GPU is held only while a task runs."""
 
-    start_within_s: float = 600.0
+    start_within_s: Positive = 600.0
     """Maximum wait for a pod to start, including scheduling, a free GPU and the image pull."""
 
-    pull_within_s: float = 120.0
+    pull_within_s: Positive = 120.0
     """Maximum time for which the image pull may keep failing."""
 
-    retries: int = 2
+    retries: NonNegativeInt = 2
     """Number of retries after a pod is lost through eviction, preemption, a drain or a node failure."""
 
     image_pull_policy: Literal["IfNotPresent", "Always", "Never"] = "IfNotPresent"
@@ -97,19 +98,19 @@ class PodConfig:
     """Mount path of each volume: name = path. `data_dir` in `site.toml` and each named dataset must be in one of
     these paths. A task on a named dataset mounts only that dataset."""
 
-    scratch_mib: int = 2048
+    scratch_mib: Annotated[int, Range(at_least=16)] = 2048
     """Scratch space on the node's disk, including the downloaded model and the update."""
 
-    shared_memory_mib: int = 256
+    shared_memory_mib: PositiveInt = 256
     """Size of `/dev/shm`, which data loaders with workers need; counts towards the pod's memory."""
 
-    user: int = 10001
+    user: PositiveInt = 10001
     """User id of the pod; must not be root."""
 
-    group: int | None = None
+    group: NonNegativeInt | None = None
     """Primary group id of the pod; defaults to `user`."""
 
-    fs_group: int | None = None
+    fs_group: PositiveInt | None = None
     """Group id that owns the pod's volumes (`fsGroup`); defaults to `user`."""
 
     assigned_ids: bool = False
@@ -138,16 +139,7 @@ class PodConfig:
             value = getattr(self, key)
             if not _NAME.fullmatch(value) and (value or key == "namespace"):
                 raise ConfigError(f"{key} is {value!r}, must be a valid Kubernetes name")
-        check_range("port", self.port, at_least=1, at_most=65535)
-        check_range("idle_s", self.idle_s, at_least=0)
-        check_range("start_within_s", self.start_within_s, above=0)
-        check_range("pull_within_s", self.pull_within_s, above=0)
-        check_range("retries", self.retries, at_least=0)
-        check_range("scratch_mib", self.scratch_mib, at_least=16)
-        check_range("shared_memory_mib", self.shared_memory_mib, at_least=1)
-        check_range("user", self.user, at_least=1)
-        check_range("group", self.group, at_least=0)
-        check_range("fs_group", self.fs_group, at_least=1)
+        check_bounds(self)
         for group in self.groups:
             check_range("groups", group, at_least=1)
         names = [volume.get("name") for volume in self.volumes]

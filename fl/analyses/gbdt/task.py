@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -25,7 +25,7 @@ from fl.analyses.query import MAX_LENGTH, PREFIX
 from fl.analyses.rows import Rows, TableSource
 from fl.analyses.steps import Fit, FitOptions, Step, Total
 from fl.arrays import F64, I64, Arrays
-from fl.config import check_range
+from fl.config._bounds import NonNegative, PositiveInt, PositiveShare, Range, check_bounds
 from fl.errors import ConfigError, RunError, TaskError
 from fl.queries.base import HEAD
 from fl.system.text import counted
@@ -55,28 +55,28 @@ class BoostedTrees(Analysis):
     classes: tuple[str | int | float | bool, ...] = ()
     """The target's two values; the second is the event. Without them, the task is a regression with squared error."""
 
-    trees: int = 100
+    trees: Annotated[int, Range(at_least=1, at_most=MAX_TREES)] = 100
     """The number of trees, at most 1,000."""
 
-    depth: int = 6
+    depth: Annotated[int, Range(at_least=1, at_most=MAX_DEPTH)] = 6
     """The largest number of splits from a tree's root to a leaf, at most 10. Each level doubles the size of a sum."""
 
-    learning_rate: float = 0.15
+    learning_rate: PositiveShare = 0.15
     """The factor by which each tree's leaf values are shrunk, above 0 and at most 1."""
 
-    bins: int = 256
+    bins: Annotated[int, Range(at_least=2, at_most=MAX_BINS)] = 256
     """The largest number of quantile bins of a numeric column, 2 to 256."""
 
-    bins_per_sum: int = 16
+    bins_per_sum: Annotated[int, Range(at_least=2, at_most=MAX_BINS)] = 16
     """The number of bins, 2 to 256, into which each sum merges a numeric column's bins, at edges that vary at random.
 
     Fewer bins regularise the model and make the sums smaller. With at least ``bins``, every node tries every edge.
     """
 
-    min_leaf: int = 20
+    min_leaf: PositiveInt = 20
     """The smallest number of rows in a leaf, over all sites. ``analysis.min_cell`` applies if it is larger."""
 
-    l2: float = 2.0
+    l2: NonNegative = 2.0
     """The L2 penalty on leaf values, which is added to a leaf's sum of Hessians."""
 
     growth: Literal["pipelined", "sequential"] = "pipelined"
@@ -92,13 +92,7 @@ class BoostedTrees(Analysis):
                 f"task.classes names {len(self.classes)} classes, but gbdt supports two",
                 hint="merge classes with task.value_map, or use the task tabular",
             )
-        check_range("task.trees", self.trees, at_least=1, at_most=MAX_TREES)
-        check_range("task.depth", self.depth, at_least=1, at_most=MAX_DEPTH)
-        check_range("task.learning_rate", self.learning_rate, above=0, at_most=1)
-        check_range("task.bins", self.bins, at_least=2, at_most=MAX_BINS)
-        check_range("task.bins_per_sum", self.bins_per_sum, at_least=2, at_most=MAX_BINS)
-        check_range("task.min_leaf", self.min_leaf, at_least=1)
-        check_range("task.l2", self.l2, at_least=0)
+        check_bounds(self, "task.")
         self._check_size(1 << 15, ConfigError)
 
     def source(self) -> TableSource:  # noqa: D102

@@ -7,12 +7,12 @@ import dataclasses
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import numpy as np
 
 from fl.arrays import F64
-from fl.config import check_range
+from fl.config._bounds import Range, check_bounds
 from fl.data import column_mapping, data_warnings
 from fl.data.access import DataAccess, check_inside
 from fl.data.column_mapping import OwnColumn, SiteTask
@@ -53,13 +53,13 @@ class Reader:
     missing_target: Literal["refuse", "skip"] | None = None
     censored: Censored | None = None
     totals_row: Literal["skip", "keep"] | None = None
-    year_cutoff: int | None = None
+    year_cutoff: Annotated[int | None, Range(at_least=1000, at_most=9900)] = None
     access: DataAccess = dataclasses.field(default_factory=DataAccess)
     """The owner's restrictions."""
 
     def __post_init__(self) -> None:
         column_mapping.check_settings(self.header, self.missing_values, self.value_map)
-        check_range("task.year_cutoff", self.year_cutoff, at_least=1000, at_most=9900)
+        check_bounds(self, "task.")
         recodable = [name for name in self.columns if name not in self.verbatim]
         for key, table in (("missing_values", self.missing_values), ("value_map", self.value_map)):
             for column in table if isinstance(table, Mapping) else ():

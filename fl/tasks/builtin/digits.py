@@ -17,7 +17,7 @@ import numpy as np
 
 from fl import seeding
 from fl.arrays import F32, I64
-from fl.config import check_range
+from fl.config._bounds import PositiveInt, check_bounds
 from fl.data.access import check_inside
 from fl.errors import ConfigError, TaskError
 from fl.system.extras import require
@@ -45,7 +45,7 @@ class Digits(Task):
     network: Literal["cnn", "mlp", "linear"] = "cnn"
     """The architecture: two convolutions and a hidden layer (``cnn``), a hidden layer (``mlp``), or ``linear``."""
 
-    hidden: int = 64
+    hidden: PositiveInt = 64
     """Width of the hidden layer."""
 
     centred: bool = False
@@ -56,7 +56,7 @@ class Digits(Task):
     """``batch`` adds batch normalisation before each activation, as FedBN needs. Unset: no normalisation."""
 
     def __post_init__(self) -> None:
-        check_range("task.hidden", self.hidden, at_least=1)
+        check_bounds(self, "task.")
         if self.normalisation and self.network == "linear":
             raise ConfigError(
                 "task.normalisation is set, but a linear model has no hidden layer", hint='network = "mlp"'

@@ -10,13 +10,14 @@ import re
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import numpy as np
 import numpy.typing as npt
 
 from fl.arrays import F32, I64
-from fl.config import check_range, to_dict
+from fl.config import to_dict
+from fl.config._bounds import Range, check_bounds
 from fl.data import data_warnings, identities
 from fl.data.access import check_links
 from fl.data.holdout import holdout_of
@@ -63,13 +64,13 @@ class Images(Task):
     classes: tuple[str, ...] = ()
     """The folder names or labels, in the order of the model's outputs; by default those in ``path``, sorted."""
 
-    size: int = 32
+    size: Annotated[int, Range(at_least=8)] = 32
     """Height and width to which images are resized, in pixels."""
 
     channels: Literal[1, 3] = 3
     """1 for grey, 3 for colour."""
 
-    width: int = 32
+    width: Annotated[int, Range(at_least=8)] = 32
     """Channels of the first convolution; the second has twice and the third four times as many."""
 
     normalisation: Literal["batch"] | None = None
@@ -111,8 +112,7 @@ class Images(Task):
     """The table's column with the classes. Unset: ``label``, or a usual name."""
 
     def __post_init__(self) -> None:
-        check_range("task.size", self.size, at_least=8)
-        check_range("task.width", self.width, at_least=8)
+        check_bounds(self, "task.")
         if self.width % 8:
             raise ConfigError(f"task.width is {self.width}, must be a multiple of 8")
         if isinstance(self.window, tuple | list) and (len(self.window) != 2 or not self.window[0] < self.window[1]):

@@ -14,6 +14,7 @@ import numpy.typing as npt
 
 from fl.arrays import F64, I64
 from fl.config import check_range, to_dict, unknown
+from fl.config._bounds import Finite, Positive, check_bounds
 from fl.data import tables
 from fl.data.holdout import holdout_of
 from fl.data.tables import _yes_no, holdout_rows
@@ -115,10 +116,10 @@ class TabularData(TableOptions):
     missing: Literal["refuse", "mean"] = "refuse"
     """How to handle a missing feature value: ``refuse`` the table, or impute the column's ``mean``."""
 
-    target_mean: float = 0.0
+    target_mean: Finite = 0.0
     """For regression: the value subtracted from the target before training, in its unit; the same at all sites."""
 
-    target_std: float = 1.0
+    target_std: Positive = 1.0
     """For regression: the value by which the target is divided, in its unit; the same at all sites."""
 
     centre: Path | None = None
@@ -134,8 +135,7 @@ class TabularData(TableOptions):
         _check_options(self)
         for width in self.hidden:
             check_range("task.hidden", width, at_least=1)
-        check_range("task.target_std", self.target_std, above=0)
-        check_range("task.target_mean", self.target_mean)
+        check_bounds(self, "task.")
         self._reader()
 
     def used_columns(self) -> tuple[str, ...]:

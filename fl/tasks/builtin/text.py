@@ -7,13 +7,13 @@ import functools
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 import numpy as np
 import numpy.typing as npt
 
 from fl.arrays import I64
-from fl.config import check_range
+from fl.config._bounds import Positive, Range, check_bounds
 from fl.data import conversations, data_warnings, identities, tables
 from fl.data.access import is_inside
 from fl.data.conversations import Conversation, ConversationError, Message
@@ -74,13 +74,13 @@ class Text(Task):
     group: str | None = None
     """A column that identifies related rows, such as ``patient_id``; training and evaluation share no group."""
 
-    max_tokens: int = 128
+    max_tokens: Annotated[int, Range(at_least=4, at_most=1 << 20)] = 128
     """Maximum sequence length in tokens; longer texts are truncated."""
 
-    rank: int = 8
+    rank: Annotated[int, Range(at_least=1, at_most=1024)] = 8
     """The LoRA rank. The size of an update is proportional to it."""
 
-    alpha: float | None = None
+    alpha: Positive | None = None
     """The LoRA scaling parameter: an adapter's output is scaled by ``alpha / rank``. Unset: twice the rank."""
 
     lora_factors: Literal["B", "both"] | None = None
@@ -113,9 +113,7 @@ class Text(Task):
     """What to do with a row without a class: refuse the table (the default), or skip and count the row."""
 
     def __post_init__(self) -> None:
-        check_range("task.max_tokens", self.max_tokens, at_least=4, at_most=1 << 20)
-        check_range("task.rank", self.rank, at_least=1, at_most=1024)
-        check_range("task.alpha", self.alpha, above=0)
+        check_bounds(self, "task.")
         if len(self.classes) == 1:
             raise ConfigError(
                 f"task.classes names only {self.classes[0]}", hint="name two, or none for text generation"

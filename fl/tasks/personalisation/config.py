@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import ClassVar, Literal
 
-from fl.config import check_range
+from fl.config._bounds import NonNegative, Positive, PositiveInt, check_bounds
 from fl.errors import ConfigError
 
 MAX_PATTERNS, MAX_PATTERN_CHARS = 100, 200
@@ -33,14 +33,14 @@ class PersonalisationConfig:
     """For ``fedper``: the layers or tensors to keep local, as names or glob patterns of ``state_dict()`` keys, such as
     ``["head", "blocks.11.*"]``. Unset: the model's last layer with a trainable parameter."""
 
-    ditto_lambda: float | None = None
+    ditto_lambda: NonNegative | None = None
     """For ``ditto``: the weight λ of the term that pulls a site's model towards the global one. Unset: 0.1."""
 
-    epochs: int | None = None
+    epochs: PositiveInt | None = None
     """For ``ditto``: epochs of the personalised model per round. For ``finetune``: epochs in total. Unset:
     ``training.epochs``."""
 
-    learning_rate: float | None = None
+    learning_rate: Positive | None = None
     """For ``ditto`` and ``finetune``: the personalised model's learning rate. Unset: ``training.learning_rate``, which
     ``ditto`` takes from the schedule. It is required with ``[privacy]``."""
 
@@ -51,9 +51,7 @@ class PersonalisationConfig:
                     f"personalisation.{key} is set, but the method {self.method} does not use it",
                     hint=f'leave it out, or set method = "{methods[0]}"',
                 )
-        check_range("personalisation.ditto_lambda", self.ditto_lambda, at_least=0)
-        check_range("personalisation.epochs", self.epochs, at_least=1)
-        check_range("personalisation.learning_rate", self.learning_rate, above=0)
+        check_bounds(self, "personalisation.")
         if (patterns := self.local_layers) is not None and not (
             0 < len(patterns) <= MAX_PATTERNS and all(0 < len(pattern) <= MAX_PATTERN_CHARS for pattern in patterns)
         ):
