@@ -117,7 +117,7 @@ def _outbox(
 async def _outbox_answer(_: object, self: Any, body: bytes, contents: Mapping[str, bytes]) -> None:
     self.announce(body)
     for object_id, content in contents.items():
-        await self.take(announced(body).message_id, object_id, content)
+        await self.store_object(announced(body).message_id, object_id, content)
 
 
 async def _outbox_take(current: Callable[..., Any], self: Any, brought: Object) -> Any:

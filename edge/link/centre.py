@@ -127,7 +127,7 @@ class CentreClient:
                     data = file.read(self.limits.up.piece_bytes(PIECE_BYTES))
                     if not data and not piece.HasField("head"):
                         return
-                    await self.limits.up.take(len(data))
+                    await self.limits.up.acquire(len(data))
                     piece.data = data
                     self.limits.count(up=len(data))
                     yield piece
@@ -160,7 +160,7 @@ class CentreClient:
                     status, refusal, size = piece.head.status, piece.head.refusal, piece.head.size_bytes
                 data += piece.data
                 self.limits.count(down=len(piece.data))
-                await self.limits.down.take(len(piece.data))
+                await self.limits.down.acquire(len(piece.data))
             if not status and not refusal:
                 raise LostError("the centre's response was empty")
             if size and len(data) != size:

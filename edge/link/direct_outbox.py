@@ -227,7 +227,7 @@ class DirectOutbox:
                 return False
         # The objects in an envelope are small enough to ignore windows and budgets, as on the SuperLink route.
         size_bytes = frame.ByteSize()
-        await limits.up.take(size_bytes)
+        await limits.up.acquire(size_bytes)
         while self._stream is None:
             await self._stream_opened.wait()
         limits.count(up=size_bytes)

@@ -220,7 +220,7 @@ class Endpoint:
 
     async def _push_object(self, body: bytes) -> Response:
         try:
-            is_stored = await self._outbox.take(*fleet.pushed(body))
+            is_stored = await self._outbox.store_object(*fleet.pushed(body))
         except AbandonedError as err:
             return Response(403, _error_body(err.message))  # Flower's status for a finished run
         return Response(200, fleet.stored(is_stored))

@@ -153,7 +153,7 @@ class Exchange:
                 size_bytes = frame.message.ByteSize()
                 limits.count(down=size_bytes - sum(map(len, frame.message.files.values())))  # Files counts those
                 self.intake.accept(frame.message)
-                await limits.down.take(size_bytes)
+                await limits.down.acquire(size_bytes)
 
     def _settle(self, settlement: link.Settlement) -> None:
         self.replies.settle(settlement)

@@ -276,7 +276,7 @@ class Files:
                         limits.count(down=len(data))
                         received_bytes += len(data)  # the file lags behind by one chunk
                         self._note_progress(file.digest, received_bytes)
-                        await limits.down.take(len(data))
+                        await limits.down.acquire(len(data))
                         if limits.closed():
                             break
         except LostError:
@@ -381,7 +381,7 @@ class Files:
                     break
                 limits.count(up=len(data))
                 limits.remaining[path.name] = 0, file_request.size_bytes - file.tell()
-                await limits.up.take(len(data))
+                await limits.up.acquire(len(data))
                 yield DataPiece(data)
 
     def stop(self) -> None:

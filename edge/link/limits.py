@@ -50,7 +50,7 @@ class Bucket:
         self._tokens = 0.0
         self._at = time.monotonic()
 
-    async def take(self, size_bytes: int) -> None:
+    async def acquire(self, size_bytes: int) -> None:
         """Wait until ``size_bytes`` may be transferred. Callers are served in order of arrival."""
         rate = self._rate()
         if rate is None:

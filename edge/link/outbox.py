@@ -7,7 +7,7 @@ Receiving and uploading a reply run concurrently, each at its own speed::
                     └─► _upload:  push-messages ──► push-object, 4 at a time ──► the message object, last ──► sent
                                   └── repeated after a lost connection, or when SuperLink's session expires (180 s)
 
-* ``endpoint`` calls ``announce`` and ``take`` for the SuperNode. Data is written before it is acknowledged.
+* ``endpoint`` calls ``announce`` and ``store_object`` for the SuperNode. Data is written before it is acknowledged.
 * ``_upload``, one asyncio task per reply, sends the announcement first. SuperLink lists the missing objects, and only
   those are sent, each as soon as it is available. A lost connection therefore repeats no completed object.
 * A reply is either sent or abandoned, because its run has finished or 30 consecutive attempts made no progress. While
@@ -221,7 +221,7 @@ class Outbox:
         missing = [name for name in head.objects if name not in reply.received_objects]
         return fleet.request_objects(head.message_id, head.message_id, missing)
 
-    async def take(self, message_id: str, object_id: str, content: bytes) -> bool:
+    async def store_object(self, message_id: str, object_id: str, content: bytes) -> bool:
         """Store one object of a reply. Return ``False`` if no reply needs it.
 
         Raises:
@@ -243,7 +243,7 @@ class Outbox:
     async def answer(self, body: bytes, message_id: str, content: bytes) -> None:
         """Queue an error reply from the link itself, which consists of a single object."""
         self.announce(body)
-        await self.take(message_id, message_id, content)
+        await self.store_object(message_id, message_id, content)
 
     def stop(self) -> None:
         """Cancel all uploads. The replies stay on disk and are resumed after a restart."""

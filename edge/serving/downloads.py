@@ -126,7 +126,7 @@ async def _resume(centre: CentreClient, release: Release, file: PartialFile) -> 
                     mismatch = f"the centre sends {size} bytes, but the signed release has {release.size_bytes}"
                     break
                 await asyncio.to_thread(file.write, piece.data)
-                await limits.down.take(len(piece.data))
+                await limits.down.acquire(len(piece.data))
                 if received == release.size_bytes or _pause_reason(limits, release, file):
                     return
                 await _yield_to_runs(limits)

@@ -44,7 +44,7 @@ def test_the_rate_limit_holds_for_any_chunk_size(clock):
         nonlocal sent
         while sent < 5_000_000:
             piece = chance.randint(1, 200_000)
-            await bucket.take(piece)
+            await bucket.acquire(piece)
             sent += piece
 
     asyncio.run(send())
@@ -54,12 +54,12 @@ def test_the_rate_limit_holds_for_any_chunk_size(clock):
 def test_an_idle_bucket_accumulates_at_most_one_burst(clock):
     bucket = Bucket(lambda: 1000.0)
     clock.now += 3600
-    asyncio.run(bucket.take(1000))
+    asyncio.run(bucket.acquire(1000))
     assert clock.now - 3700.0 == pytest.approx(1 - limits.BURST_S)
 
 
 def test_without_a_rate_nothing_waits(clock):
-    asyncio.run(Bucket(lambda: None).take(10**12))
+    asyncio.run(Bucket(lambda: None).acquire(10**12))
     assert clock.now == 100.0
 
 

@@ -336,8 +336,8 @@ def test_a_download_is_throttled_and_gives_way_to_a_runs_transfer(it, monkeypatc
 
     async def scenario():
         bucket, taken = it.status.centre.limits.down, []
-        take = bucket.take
-        monkeypatch.setattr(bucket, "take", lambda size: (taken.append(size), take(size))[1])
+        acquire = bucket.acquire
+        monkeypatch.setattr(bucket, "acquire", lambda size: (taken.append(size), acquire(size))[1])
         it.status.centre.limits.count(up=1)
         _, file = it.release(size_bytes=4 * MIB)
         await it.reaches(2, "downloading")
