@@ -166,7 +166,7 @@ class Admission:
     async def throttle(self, site: str) -> None:
         """Count a frame of an admitted stream as a call, and wait until the site's rate limit allows it."""
         self._counters.add(site, 0, calls=1)
-        if delay_s := self._limits[site].take():
+        if delay_s := self._limits[site].count_frame():
             await asyncio.sleep(delay_s)
 
     async def while_admitted(self, der: bytes, pieces: AsyncIterator[T]) -> AsyncIterator[T]:

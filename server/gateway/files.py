@@ -71,7 +71,7 @@ class Files:
         self._growing: dict[Path, PartialFile] = {}
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
 
-    async def give(self, node: Node, ask: link.FileAsk) -> AsyncIterator[Piece]:
+    async def stream_download(self, node: Node, ask: link.FileAsk) -> AsyncIterator[Piece]:
         """Stream the file that a message names, starting at the requested offset.
 
         Raises:
@@ -124,7 +124,7 @@ class Files:
         size, is_whole = size_of(path)
         return link.FileState(offset=size, is_whole=is_whole, status=200)
 
-    async def take(self, node: Node, ask: link.FileAsk, pieces: AsyncIterator[bytes]) -> link.FileState:
+    async def receive_upload(self, node: Node, ask: link.FileAsk, pieces: AsyncIterator[bytes]) -> link.FileState:
         """Receive an upload, starting at the requested offset.
 
         Raises:

@@ -86,7 +86,7 @@ class Leases:
                 if is_online:
                     calls.append(self._take_offline(node))
             elif not node.has_left and node.renew_at <= now and self._bucket.delay_s() == 0:
-                self._bucket.take()
+                self._bucket.reserve()
                 calls.append(self._renew(node, is_online=is_online))
         await asyncio.gather(*calls)  # one after another, a slow SuperLink would let leases expire
 

@@ -18,7 +18,7 @@ class TokenBucket:
 
     Example:
         >>> bucket = TokenBucket(rate_per_s=2.0, burst=1.0, now=0.0)
-        >>> bucket.take(now=0.0), bucket.take(now=0.0), bucket.take(now=5.0)
+        >>> bucket.reserve(now=0.0), bucket.reserve(now=0.0), bucket.reserve(now=5.0)
         (0.0, 0.5, 0.0)
     """
 
@@ -38,7 +38,7 @@ class TokenBucket:
         self._at = now
         return max(0.0, 1.0 - self._level) / self.rate_per_s
 
-    def take(self, *, now: float | None = None) -> float:
+    def reserve(self, *, now: float | None = None) -> float:
         """Take a token, reserving a future one if the bucket is empty.
 
         Returns:
@@ -48,7 +48,7 @@ class TokenBucket:
         self._level -= 1.0
         return delay_s
 
-    def give(self) -> None:
+    def refund(self) -> None:
         """Return an unused token."""
         self._level += 1.0
 
@@ -76,16 +76,16 @@ class SiteLimits:
         """
         if self._at_once >= self._config.calls_at_once:
             raise RefusedError(f"this site has {self._at_once} calls open, which is the limit")
-        delay_s = self._calls.take()
+        delay_s = self._calls.reserve()
         if delay_s > LONGEST_DELAY_S:
-            self._calls.give()
+            self._calls.refund()
             raise RefusedError(f"this site makes more than {self._config.calls_per_s:g} calls per second")
         self._at_once += 1
         return delay_s
 
-    def take(self) -> float:
+    def count_frame(self) -> float:
         """Count a frame of an open stream, and return the seconds by which it must be delayed."""
-        return self._calls.take()
+        return self._calls.reserve()
 
     def leave(self) -> None:
         """End a call."""

@@ -142,7 +142,7 @@ class LongPolls:
             self._pending = self._undelivered()
         except StorageError as err:
             error = err.message
-            self._pending |= self._round_robin.take(self._waiting)
+            self._pending |= self._round_robin.pop_due(self._waiting)
         if error and error != self._last_error:
             log.warning("cannot check for pending messages; polling sites round-robin: %s", error)
         self._last_error = error
@@ -192,7 +192,7 @@ class RoundRobin:
         """Mark a node as busy: it received or answered a message, so another may follow without a notification."""
         self._busy_until[node_id] = time.monotonic() + BUSY_FOR_S
 
-    def take(self, waiting: Collection[int]) -> set[int]:
+    def pop_due(self, waiting: Collection[int]) -> set[int]:
         """Return the waiting nodes that are due to be polled now."""
         now, due = time.monotonic(), set[int]()
         self._busy_until = {node_id: end for node_id, end in self._busy_until.items() if end > now}
@@ -203,7 +203,7 @@ class RoundRobin:
             for node_id in sorted(group, key=self._last_poll_at):  # least recently polled first
                 if now - self._last_poll_at(node_id) < pause_s or bucket.delay_s() > 0:
                     break
-                bucket.take()
+                bucket.reserve()
                 self._polled_at[node_id] = now
                 due.add(node_id)
         return due

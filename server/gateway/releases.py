@@ -53,7 +53,9 @@ class ReleaseDelivery:
             reply.assignments.extend(map(assignments.encode, found))
         return reply
 
-    async def give(self, admitted: Admitted, node: Node, ask: link.FileAsk, files: Files) -> AsyncIterator[Piece]:
+    async def stream_download(
+        self, admitted: Admitted, node: Node, ask: link.FileAsk, files: Files
+    ) -> AsyncIterator[Piece]:
         """Stream the model of a release, starting at the requested offset.
 
         Raises:

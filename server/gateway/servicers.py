@@ -144,9 +144,9 @@ class LinkService(link_pb2_grpc.LinkServicer):
             try:
                 transfers = self._calls.files(node)
                 if request.message_id:
-                    pieces = transfers.give(node, request)
+                    pieces = transfers.stream_download(node, request)
                 else:
-                    pieces = self._releases.give(admitted, node, request, transfers)
+                    pieces = self._releases.stream_download(admitted, node, request, transfers)
                 async for piece in self._admission.while_admitted(certificate(context), pieces):
                     has_begun = True
                     yield piece
@@ -173,7 +173,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
             if first is None or not first.HasField("ask"):
                 await abort(context, grpc.StatusCode.INVALID_ARGUMENT, "the first chunk does not name a file")
             try:
-                return await self._calls.files(node).take(node, first.ask, _data(first, pieces))
+                return await self._calls.files(node).receive_upload(node, first.ask, _data(first, pieces))
             except RefusedError as err:
                 await self._refused(context, admitted, err)
                 return files.refused(err)

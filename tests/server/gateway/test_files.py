@@ -50,12 +50,12 @@ def upload(files, node, ask, content=CONTENT):
         for start in range(0, len(content), 1000):
             yield content[start : start + 1000]
 
-    return asyncio.run(files.take(node, ask, pieces()))
+    return asyncio.run(files.receive_upload(node, ask, pieces()))
 
 
 def get(files, node, ask):
     async def whole():
-        return b"".join([piece.data async for piece in files.give(node, ask)])
+        return b"".join([piece.data async for piece in files.stream_download(node, ask)])
 
     return asyncio.run(whole())
 

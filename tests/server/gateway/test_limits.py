@@ -7,13 +7,13 @@ from server.settings.gateway import GatewayConfig
 
 def test_a_bucket_gives_its_burst_at_once_and_then_its_rate():
     bucket = TokenBucket(rate_per_s=10.0, burst=3.0, now=0.0)
-    delays = [bucket.take(now=0.0) for _ in range(5)]
+    delays = [bucket.reserve(now=0.0) for _ in range(5)]
     assert delays == pytest.approx([0.0, 0.0, 0.0, 0.1, 0.2])
 
 
 def test_a_bucket_never_saves_more_than_its_burst():
     bucket = TokenBucket(rate_per_s=10.0, burst=2.0, now=0.0)
-    assert [bucket.take(now=1000.0) for _ in range(3)] == pytest.approx([0.0, 0.0, 0.1])
+    assert [bucket.reserve(now=1000.0) for _ in range(3)] == pytest.approx([0.0, 0.0, 0.1])
 
 
 def test_a_site_that_is_a_little_too_fast_waits_and_one_that_is_far_too_fast_is_refused():

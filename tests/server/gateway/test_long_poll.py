@@ -162,7 +162,7 @@ class Clock:
         """Return the nodes that are polled within a period, in order."""
         found = []
         for _ in range(round(seconds / CHECK_INTERVAL_S)):
-            found += self.turns.take(waiting)
+            found += self.turns.pop_due(waiting)
             self.now += CHECK_INTERVAL_S
         return found
 

@@ -60,7 +60,7 @@ class FileCentre(FleetCentre):
 
     async def GetFile(self, request, context):
         try:
-            async for piece in self.files.give(self.node, request):
+            async for piece in self.files.stream_download(self.node, request):
                 yield piece
         except RefusedError as err:
             yield link.FilePiece(state=files.refused(err))
@@ -80,7 +80,7 @@ class FileCentre(FleetCentre):
                 yield piece.data
 
         try:
-            state = await self.files.take(self.node, first.ask, data())
+            state = await self.files.receive_upload(self.node, first.ask, data())
         except RefusedError as err:
             return files.refused(err)
         self.order.append("file")
