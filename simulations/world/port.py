@@ -172,7 +172,7 @@ class SimulatedSites:
             if self._time:
                 self._time.advance(lands_s)
             is_silent = False
-            yield self._take()
+            yield self._pop_reply()
         if self._time and is_silent:
             self._time.advance(until_s)
 
@@ -192,7 +192,7 @@ class SimulatedSites:
         current = self._in_progress or self._waiting
         return min(current[0].lands_s if current else math.inf, self._late[0].lands_s if self._late else math.inf)
 
-    def _take(self) -> Reply:
+    def _pop_reply(self) -> Reply:
         """Return the next reply. A late reply that does not count is empty."""
         current = self._in_progress or self._waiting
         if self._late and (not current or self._late[0] < current[0]):

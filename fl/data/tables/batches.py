@@ -297,10 +297,12 @@ def _without_empty_rows(batch: Batch) -> Batch:
             return batch
     left = np.flatnonzero(~is_empty)
 
-    def take(columns: Mapping[str, Any]) -> dict[str, Any]:
+    def select_rows(columns: Mapping[str, Any]) -> dict[str, Any]:
         return {
             name: [values[index] for index in left] if isinstance(values, list) else values.take(left)
             for name, values in columns.items()
         }
 
-    return dataclasses.replace(batch, columns=take(batch.columns), kept=take(batch.kept), rows=batch.rows[left])
+    return dataclasses.replace(
+        batch, columns=select_rows(batch.columns), kept=select_rows(batch.kept), rows=batch.rows[left]
+    )

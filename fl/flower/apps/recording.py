@@ -111,7 +111,7 @@ class Recording:
         """Return the next entry that is not a list of nodes."""
         return next((entry for entry in self.remaining if entry.kind != "nodes"), None)
 
-    def take(self) -> tuple[Entry, bytes]:
+    def pop_entry(self) -> tuple[Entry, bytes]:
         """Return the next entry with its payload, and advance."""
         payload = self._log.payload(self.remaining[0])
         entry = self.remaining.popleft()

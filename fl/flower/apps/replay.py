@@ -105,7 +105,7 @@ class Replay(GridLayer):
         with self._turn():
             if remaining := self._recording.remaining:
                 if remaining[0].kind == "nodes" and self._node_calls >= remaining[0].header["repeats"]:
-                    self._take()
+                    self._pop_entry()
                 else:
                     self._poll("keeps asking for the nodes")
                 self._node_calls += 1
@@ -230,7 +230,7 @@ class Replay(GridLayer):
             if not self._await(_with(kind="start"), "starts a strategy"):
                 self._append("start")
             remaining = self._recording.remaining
-            return self._take()[1] if remaining and remaining[0].kind == "snapshot" else None
+            return self._pop_entry()[1] if remaining and remaining[0].kind == "snapshot" else None
 
     def wants_snapshot(self) -> bool:
         """See ``AppGrid``. No message may be in flight at either end of the calls that a snapshot replaces."""
@@ -269,8 +269,8 @@ class Replay(GridLayer):
         self._recording.append(kind, payload, **fields)
         self._note_progress()
 
-    def _take(self) -> tuple[Entry, bytes]:
-        entry, payload = self._recording.take()
+    def _pop_entry(self) -> tuple[Entry, bytes]:
+        entry, payload = self._recording.pop_entry()
         if entry.kind == "nodes":
             self._nodes = [bytes(node) for node in _split(entry, payload)]
         self._note_progress()
@@ -278,7 +278,7 @@ class Replay(GridLayer):
 
     def _take_call(self) -> tuple[Entry, bytes]:
         """Take the next entry that is not a list of nodes: an app may ask for those at intervals of time."""
-        while (taken := self._take())[0].kind == "nodes":
+        while (taken := self._pop_entry())[0].kind == "nodes":
             pass
         return taken
 

@@ -216,7 +216,7 @@ class DirectGrid(Grid):
                         return
                     self._changed.wait(min(left_s, self._idle_s()))
             for key in keys:
-                if (reply := self._take(key)) is not None:
+                if (reply := self._pop_reply(key)) is not None:
                     has_yielded = True
                     yield reply
             if has_yielded:
@@ -437,7 +437,7 @@ class DirectGrid(Grid):
         while self._unused_files:
             self._files.release(self._unused_files.pop())
 
-    def _take(self, key: str) -> Reply | None:
+    def _pop_reply(self, key: str) -> Reply | None:
         """Remove a ready reply and return it, unless its message is sent again or another thread took it."""
         with self._calls:
             with self._changed:

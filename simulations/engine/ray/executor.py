@@ -177,7 +177,7 @@ class RayExecutor:
         while waiting or unconsumed:
             self._submit(waiting, model.layout.size_bytes)
             if unconsumed and (unconsumed[0].is_done or unconsumed[0].deaths == ATTEMPTS):
-                yield from self._take(model.layout.size_bytes)
+                yield from self._consume_call(model.layout.size_bytes)
                 continue
             for status in self._actors.wait(list(self._running)):
                 self._complete(status)
@@ -225,7 +225,7 @@ class RayExecutor:
         for name, level, text in status.logs:
             logging.getLogger(name).log(level, "%s", text)
 
-    def _take(self, model_bytes: int) -> Iterator[Reply]:
+    def _consume_call(self, model_bytes: int) -> Iterator[Reply]:
         """Yield the replies of the first unconsumed call, unless they were lost with their node."""
         call = self._unconsumed[0]
         if call.actor is None:

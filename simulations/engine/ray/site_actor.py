@@ -115,7 +115,7 @@ class SiteActor(ActorBase):
         except FLError as err:
             return err
         finally:
-            self._logs.take()  # the trial's results are discarded
+            self._logs.drain()  # the trial's results are discarded
 
     def execute(
         self, broadcast: Broadcast, groups: Sequence[Sequence[Job]]
@@ -128,7 +128,7 @@ class SiteActor(ActorBase):
             return err, []
         began_s = time.perf_counter()
         replies = [PackedReply.of(reply) for group in groups for reply in executor.execute(group, model)]
-        return Status(time.perf_counter() - began_s, self._logs.take()), replies
+        return Status(time.perf_counter() - began_s, self._logs.drain()), replies
 
     def _model(self, broadcast: Broadcast) -> Model:
         """Return a private copy of the model, because torch warns about read-only memory."""
@@ -153,7 +153,7 @@ class SiteActor(ActorBase):
             _warm_up(state, job, model)
         except StatefulError:
             state.restore()  # ``Watched`` reports the change when the job causes it again
-        self._logs.take()
+        self._logs.drain()
         inner = executors.vectorised(plan.width, plan.is_compiled) if plan.is_vectorised else executors.sequential
         if not state.has_user_code:
             return inner
@@ -178,7 +178,7 @@ class _LogBuffer(logging.Handler):
         """Keep a formatted record, including its traceback."""
         self._records.append((record.name, record.levelno, self.format(record)))
 
-    def take(self) -> list[tuple[str, int, str]]:
+    def drain(self) -> list[tuple[str, int, str]]:
         """Return and forget the records."""
         records, self._records = self._records, []
         return records

@@ -80,9 +80,9 @@ class FirstConvolution:
         dy = mark_dynamic(pixels_last(dy).contiguous())
         dw, db = self._compiled[1](self._x, dy, mark_dynamic(self._code), self._shape)
         del self._x, self._code
-        parameters.take(self._weight, dw, number)
+        parameters.apply_gradient(self._weight, dw, number)
         if self._bias:
-            parameters.take(self._bias, db, number)
+            parameters.apply_gradient(self._bias, db, number)
         return None
 
 

@@ -52,9 +52,9 @@ class Conv2d:
             [wanted, True, self._bias is not None],
         )
         del self._x
-        parameters.take(self._weight, dw, number)
+        parameters.apply_gradient(self._weight, dw, number)
         if self._bias:
-            parameters.take(self._bias, db, number)
+            parameters.apply_gradient(self._bias, db, number)
         return _split_copies(dx, number) if wanted else None
 
 

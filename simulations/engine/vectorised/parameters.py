@@ -92,7 +92,7 @@ class Parameters:
             )
         return found
 
-    def take(self, name: str, gradient: Tensor, number: int) -> None:
+    def apply_gradient(self, name: str, gradient: Tensor, number: int) -> None:
         """Apply a gradient of the first ``number`` copies as a fused step, or store it for the optimiser."""
         if name in self.descending:
             value = self.value(name, number)

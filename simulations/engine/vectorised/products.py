@@ -204,9 +204,9 @@ def activate(
         found = BUILD.alloca_once(builder, VECTOR), BUILD.alloca_once(builder, INDEX_VECTOR)
         with builder.if_else(pools) as (four, single):
             with four:
-                above = larger((number(), numbers[0]), (number(right), numbers[1]))
-                under = larger((number(below), numbers[2]), (number(below, right), numbers[3]))
-                for value, to_here in zip(larger(above, under), found, strict=True):
+                upper = larger((number(), numbers[0]), (number(right), numbers[1]))
+                lower = larger((number(below), numbers[2]), (number(below, right), numbers[3]))
+                for value, to_here in zip(larger(upper, lower), found, strict=True):
                     builder.store(value, to_here)
             with single:
                 builder.store(number(), found[0])
