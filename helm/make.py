@@ -2,7 +2,7 @@
 
 The outputs are ``values.yaml`` (defaults with descriptions), ``values.schema.json`` (which Helm validates against) and
 the page in ``docs/reference``. Shared templates are copied from ``helm/common``, and monitoring files from
-``server/monitoring``.
+``server/monitoring``. The kinds of analysis come from ``fl.config._task_specs``.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from typing import Any
 
 import yaml
 
+from fl.config._task_specs import ANALYSIS_KINDS
+
 HELM = Path(__file__).resolve().parent
 ROOT = HELM.parent
 CHARTS = ("fl-server", "fl-site")
@@ -27,6 +29,7 @@ def schema(chart: str) -> dict[str, Any]:
     """Return a chart's JSON Schema, with shared parts inserted and unknown keys rejected at every level."""
     source = yaml.safe_load((HELM / chart / "values.schema.yaml").read_text(encoding="utf-8"))
     common = yaml.safe_load((HELM / "common" / "values.yaml").read_text(encoding="utf-8"))
+    common["analysisKind"] = {"type": "string", "enum": list(ANALYSIS_KINDS)}
     head = {"$schema": "http://json-schema.org/draft-07/schema#", "title": chart, "type": "object"}
     return head | _closed(source, common)
 

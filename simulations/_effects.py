@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from fl.config._task_specs import spec_of
 from fl.runfile import _effects, privacy_defaults
 from fl.runfile._effects import Context, Rule
 from fl.runfile._written import written_of
@@ -61,7 +62,11 @@ RULES = (
     # [population] and [split]
     Rule(
         "task.path",
-        lambda c: c.is_task() and c["population.data"] and not (c.is_task("images") and not c["task.classes"]),
+        lambda c: (
+            c.is_built_in
+            and c["population.data"]
+            and (c["task.classes"] or not spec_of(c["task"]).lists_classes_from_path)
+        ),
         "population.data replaces the task's dataset",
     ),
     Rule(

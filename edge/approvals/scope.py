@@ -9,6 +9,8 @@ import json
 from collections.abc import Mapping
 from typing import Any, Literal
 
+from fl.config._task_specs import spec_of
+
 ID_LENGTH = 12
 """Hexadecimal digits of a study's id. The id is only a name: requests are compared with the whole scope."""
 
@@ -84,7 +86,7 @@ def task_settings(task: Mapping[str, Any]) -> dict[str, Any]:
         return key in ("target_mean", "target_std") and _is_number(value)
 
     settings = {key: value for key, value in task.items() if not is_statistic(key, value)}
-    for entry in settings.pop("split_categories", ()) if task.get("name") == "tabular" else ():
+    for entry in settings.pop("split_categories", ()) if spec_of(task).has_split_categories else ():
         categories = settings["categories"] = dict(settings.get("categories", {}))
         for column, values in entry.items():
             merged = {_canonical(value): value for value in (*categories.get(column, ()), *values)}

@@ -21,8 +21,8 @@ class TaskSpec:
             ``task.family`` selects two classes or a number.
         class_count: The number of classes if ``task.classes`` is unset; ``None`` if the run file does not show it.
         lists_classes_from_path: Without ``task.classes``, the classes are the folders of ``task.path``.
-        metrics: The only metrics that apply, if those of classification and regression do not.
-        has_model: The result predicts, so that it can be evaluated and registered.
+        metrics: The only metrics that apply, if those of classification and regression do not. Empty if the result
+            does not predict.
         model_options: The options that change only the model, not the test set; see ``fl.tasks.comparison``. None is a
             path, because the centre authorises paths only in ``[task]``.
         keeps_incomplete_rows: The choice of columns does not decide which rows of a table are used.
@@ -30,7 +30,7 @@ class TaskSpec:
         standardises: Columns are scaled with ``task.scale``, and a regression's loss is the mean squared error in
             units of ``task.target_std``. ``[data]`` can compute both.
         model_size: Selects the step size and clipping norm in ``fl.runfile.privacy_defaults``.
-        other_sizes: Each other size, with the option and the values that select it.
+        other_sizes: Each other size, with the option and the values that select it; ``None`` is unset.
     """
 
     path: str = ""
@@ -38,13 +38,17 @@ class TaskSpec:
     class_count: int | None = None
     lists_classes_from_path: bool = False
     metrics: tuple[str, ...] | None = None
-    has_model: bool = True
     model_options: tuple[str, ...] = ()
     keeps_incomplete_rows: bool = False
     identity_has_options: bool = True
     standardises: bool = False
     model_size: str = "mlp"
     other_sizes: tuple[tuple[str, str, tuple[object, ...]], ...] = ()
+
+    @property
+    def has_model(self) -> bool:
+        """Whether the result predicts, so that it can be evaluated and registered."""
+        return self.metrics != ()
 
     @property
     def has_split_categories(self) -> bool:
@@ -105,7 +109,6 @@ ANALYSES: Mapping[str, AnalysisSpec] = {
         path="fl.analyses.kaplan_meier:KaplanMeier",
         outcome="time",
         metrics=(),
-        has_model=False,
         discloses="the numbers of events and censorings in every group and interval, which are often 1",
         why_not_private="",
     ),

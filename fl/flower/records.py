@@ -24,6 +24,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from fl.arrays import F32, Arrays, Layout
 from fl.config import load
+from fl.config._task_specs import spec_of
 from fl.errors import ConfigError, FLError
 from fl.protocol.port import CAPABILITIES, Failure, Reply, Request
 from fl.protocol.rounding import Rounding
@@ -89,7 +90,7 @@ def encode_job(
         state: The version of its state that the site must use, if the run has site state.
     """
     fields = dataclasses.asdict(job)
-    split_categories = fields["task"].pop(_SPLIT_CATEGORIES, None) if job.task.get("name") == "tabular" else None
+    split_categories = fields["task"].pop(_SPLIT_CATEGORIES, None) if spec_of(job.task).has_split_categories else None
     request = ConfigRecord({"job": json.dumps(fields), SPLIT: split})
     if split_categories:
         request[_SPLIT_CATEGORIES] = json.dumps(split_categories)

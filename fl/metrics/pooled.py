@@ -23,6 +23,7 @@ import numpy as np
 
 from fl.arrays import F64, I64
 from fl.config import unknown
+from fl.config._task_specs import ANALYSES, spec_of
 from fl.errors import ConfigError, TaskError
 from fl.metrics import diagnostic
 from fl.metrics.diagnostic import CURVE, MATRIX, TABLE_OF, Tables, mean
@@ -95,9 +96,9 @@ def defaults(task: Mapping[str, Any]) -> tuple[str, ...]:
         >>> defaults({"name": "glm", "family": "poisson"}), defaults({"name": "tabular"})
         (('poisson_deviance', 'rmse', 'r2'), ())
     """
-    if task.get("name") == "cox":
-        return ("c_index",)
-    if task.get("name") not in ("glm", "gbdt"):
+    if (own := spec_of(task).metrics) is not None:
+        return own
+    if task.get("name") not in ANALYSES:
         return ()
     if not _is_regression(task):
         return ("auroc",)
@@ -123,7 +124,7 @@ def check(names: Sequence[str], task: Mapping[str, Any]) -> None:
             raise ConfigError(f"evaluation.metrics names {name}, which is reported by default", hint="leave it out")
         if name in defaults(task):
             continue
-        if task.get("name") in ("cox", "kaplan_meier"):
+        if spec_of(task).metrics is not None:
             hint = f"available: {', '.join(defaults(task))}" if defaults(task) else "leave evaluation.metrics out"
             raise ConfigError(f"the metric {name} does not apply to the task {task['name']}", hint=hint)
         if name not in known:
@@ -161,14 +162,14 @@ def check_class_weights(weights: Sequence[float] | None, task: Mapping[str, Any]
 
 
 def _is_regression(task: Mapping[str, Any]) -> bool:
-    if task.get("name") == "glm":
+    if spec_of(task).outcome == "family":
         return str(task.get("family", "binomial")) != "binomial"
-    return task.get("name") in ("tabular", "gbdt") and not task.get("classes")
+    return spec_of(task).outcome == "classes_or_number" and not task.get("classes")
 
 
 def class_count(task: Mapping[str, Any]) -> int:
     """Return the number of classes of a ``[task]`` table; 0 if it has none, or does not list them."""
-    if task.get("name") == "glm":
+    if spec_of(task).outcome == "family":
         return 0 if _is_regression(task) else 2
     return len(names) if isinstance(names := task.get("classes"), (list, tuple)) else 0
 

@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from fl.arrays import I64, Arrays
+from fl.config._task_specs import TASKS
 from fl.config.toml import read_toml
 from fl.errors import TaskError
 from fl.metrics import pooled
@@ -64,7 +65,8 @@ class Vote(Query):
         own = set(training.metrics or ()).difference(pooled.of_classes(training.metrics or ()))
         if known:
             asked += pooled.with_tables([name for name in bounds if name in TABLE_OF and name not in own])
-        has_builtin_loss = type(task).loss.__module__ == "fl.tasks.builtin.tabular"
+        modules = [spec.path.partition(":")[0] for spec in TASKS.values() if spec.standardises]
+        has_builtin_loss = type(task).loss.__module__ in modules
         checks_unit = "loss" in bounds and not known and has_builtin_loss and getattr(task, "target_std", 1) != 1
         asked += ["r2"] * checks_unit
         found = evaluate_model(task, site, training, model, digest=self.model, asked=list(dict.fromkeys(asked)))

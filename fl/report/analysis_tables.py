@@ -14,6 +14,7 @@ from typing import Any, TypeGuard
 
 from rich.cells import cell_len, chop_cells
 
+from fl.config._task_specs import analysis_spec
 from fl.config.names import printable
 from fl.report import data, formatting, result
 from fl.system.text import counted
@@ -306,7 +307,7 @@ def side_by_side(results: Mapping[str, Row]) -> Table:
 
 def _coefficients(found: Row, rows: Sequence[Row]) -> Table:
     ratio, interval = found["ratio"], interval_heading(found)
-    statistic = "z" if ratio else "t" if found["analysis"] == "glm" else "statistic"
+    statistic = "z" if ratio else analysis_spec(found["analysis"]).statistic
     headings = [ratio, interval, "p", "coef", "SE", statistic] if ratio else ["coef", interval, "p", "SE", statistic]
     cells = []
     for row in rows:

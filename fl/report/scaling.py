@@ -7,21 +7,24 @@ from pathlib import Path
 from typing import Any
 
 from fl.arrays import ArrayFile
+from fl.config._task_specs import spec_of
 from fl.errors import FLError
 from fl.report.formatting import names
 from fl.system import state_directory
 from fl.workflows import standardisation
 
 
-def scaling_warning(config: Mapping[str, Any]) -> str | None:
+def scaling_warning(config: Mapping[str, Any], *, is_tabular: bool = False) -> str | None:
     """Return the warning for a run, or ``None`` if all sites scale and impute with the same statistics.
+
+    A custom task is checked only with ``is_tabular``, which says that it is derived from ``Tabular``.
 
     Example:
         >>> scaling_warning({"task": {"name": "tabular", "columns": ["age"], "scale": {"age": [54, 19]}}})
     """
     task = config.get("task", {})
     # A private run refuses such columns, and a statistics query trains nothing.
-    if task.get("name") != "tabular" or "privacy" in config or "measure" in config:
+    if not (is_tabular or spec_of(task).standardises) or "privacy" in config or "measure" in config:
         return None
     if config.get("data", {}).get("scale") == "all":
         return None

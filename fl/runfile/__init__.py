@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.config import check_range, load, read_toml, to_dict
+from fl.config._task_specs import analysis_spec, spec_of
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError
 from fl.metrics import pooled
@@ -96,7 +97,7 @@ class RunConfig(_written.RemembersKeys):
     """Global standardisation and category selection before round 1. Without the table, sites standardise locally."""
 
     analysis: AnalysisSection | None = None
-    """Settings of the tasks ``glm``, ``cox``, ``kaplan_meier`` and ``gbdt``. A custom analysis needs the table, even
+    """Settings of the tasks that are fitted from sums, such as ``glm``. A custom analysis needs the table, even
     if it is empty, so that the centre runs its workflow instead of training rounds."""
 
     measure: MeasureSection | None = None
@@ -116,7 +117,8 @@ class RunConfig(_written.RemembersKeys):
             object.__setattr__(self, "analysis", AnalysisSection())
         if self.analysis:
             analysis_rules.check({field.name: getattr(self, field.name) for field in dataclasses.fields(self)})
-            if not self.holdout and self.task["name"] != "gbdt":  # stored, so that queries use the same rows
+            if not self.holdout and not analysis_spec(self.task["name"]).holds_out:
+                # Stored, so that queries use the same rows.
                 object.__setattr__(self, "holdout", Holdout(fraction=0.0))
         if self.evaluation.metrics is None and not self.privacy and (defaults := pooled.defaults(self.task)):
             object.__setattr__(self, "evaluation", dataclasses.replace(self.evaluation, metrics=defaults))
@@ -256,7 +258,7 @@ class RunConfig(_written.RemembersKeys):
 
     def _check_data(self, data: DataSection) -> None:
         name = self.task["name"]
-        if name != "tabular" and ":" not in name:
+        if not spec_of(self.task).standardises and ":" not in name:
             raise ConfigError(f"[data] applies to columns, but the task {name} has none", hint="leave the table out")
         if self.privacy:
             raise ConfigError(

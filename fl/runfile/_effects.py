@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from fl.config import DOCUMENTED_KEYS
+from fl.config._task_specs import analysis_spec, spec_of
 from fl.metrics import _guess_warning, pooled
 from fl.runfile import RunConfig
 from fl.tasks._outline import Outline
@@ -34,9 +35,14 @@ class Context:
             return section
         return section.get(name) if isinstance(section, Mapping) else getattr(section, name, None)
 
-    def is_task(self, *names: str) -> bool:
-        """Whether the task is one of these, or without names any built-in one."""
-        return self["task.name"] in names if names else ":" not in self["task.name"]
+    @property
+    def is_built_in(self) -> bool:
+        """Whether the task is built in, so that the meaning of its options is known."""
+        return ":" not in self["task.name"]
+
+    def has_option(self, key: str) -> bool:
+        """Whether the task is a built-in one with this model option."""
+        return key in spec_of(self["task"]).model_options
 
     @property
     def takes_one_step(self) -> bool:
@@ -226,48 +232,48 @@ RULES = (
     Rule("data.classes", lambda c: c["data.classes"] == "found" and not c["task.classes"], "task.classes is empty"),
     Rule(
         "analysis.confidence",
-        lambda c: c.is_task("gbdt") or (c.is_task("glm", "cox") and c["task.ridge"]),
+        lambda c: not analysis_spec(c["task.name"]).has_intervals or (c.has_option("ridge") and c["task.ridge"]),
         "boosted trees and penalised estimates have no confidence intervals",
     ),
     # [task]
-    Rule("task.hidden", lambda c: c.is_task("digits") and c["task.network"] == "linear", "the network is linear"),
+    Rule("task.hidden", lambda c: c.has_option("network") and c["task.network"] == "linear", "the network is linear"),
     Rule(
         "task.centre",
-        lambda c: c.is_task() and not c["evaluation.centre_every"],
+        lambda c: c.is_built_in and not c["evaluation.centre_every"],
         "the centre does not evaluate",
         "set evaluation.centre_every",
     ),
     Rule(
         "task.target_mean task.target_std",
-        lambda c: c.is_task("tabular") and c["task.classes"],
+        lambda c: c.has_option("target_std") and c["task.classes"],
         "with task.classes, the task is not a regression",
     ),
     Rule(
         "task.shares",
-        lambda c: c.is_task("tabular") and c["task.missing"] != "mean",
+        lambda c: c.has_option("shares") and c["task.missing"] != "mean",
         "missing values are not imputed",
         'set task.missing = "mean"',
     ),
     Rule(
         "task.split_categories",
-        lambda c: c.is_task("tabular") and (c["task.group"] or c["privacy"]),
+        lambda c: c.has_option("split_categories") and (c["task.group"] or c["privacy"]),
         "with task.group or [privacy], a row's values do not decide its set",
     ),
     Rule(
         "task.year_cutoff",
-        lambda c: c.is_task() and not (c["task.dates"] or c["holdout.since"]),
+        lambda c: c.is_built_in and not (c["task.dates"] or c["holdout.since"]),
         "no column is read as a date",
         "list it in task.dates",
     ),
     Rule(
         "task.target task.missing_target task.missing_values",
-        lambda c: c.is_task("text") and not c["task.classes"],
+        lambda c: spec_of(c["task"]).outcome == "classes_or_text" and not c["task.classes"],
         "without task.classes, the task is text generation",
         "set task.classes",
     ),
     Rule(
         "task.bins_per_sum",
-        lambda c: c.is_task("gbdt") and c["task.bins_per_sum"] > (c["task.bins"] or 256),
+        lambda c: c.has_option("bins_per_sum") and c["task.bins_per_sum"] > (c["task.bins"] or 256),
         "task.bins is smaller",
     ),
 )

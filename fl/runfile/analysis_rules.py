@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from fl.config._task_specs import analysis_spec
 from fl.errors import ConfigError
 from fl.runfile.sections import AnalysisSection, RoundConfig
 from fl.secagg.parameters import MIN_SITES
@@ -43,22 +44,6 @@ _HINTS = {
     "[training]": "leave it out: the options of an analysis are in [task]",
 }
 
-_NOT_PRIVATE = {
-    "glm": (
-        "clipping and noise would invalidate its confidence intervals and p-values",
-        'for a private linear model without intervals, use the task "tabular" with hidden = []',
-    ),
-    "cox": (
-        "its partial likelihood is not a sum over records, so clipping cannot bound one record's influence",
-        'leave the table out, or use the task "kaplan_meier"',
-    ),
-    "gbdt": (
-        "its splits need exact histograms, and trees with private splits are no better than a linear model",
-        'leave the table out, or use the task "tabular"',
-    ),
-}
-_CUSTOM_NOT_PRIVATE = ("nothing bounds one record's influence on a custom analysis's sums", "leave the table out")
-
 _STORED_TABLES = frozenset({"run", "training", "round", "evaluation", "journal", "analysis"})
 
 
@@ -80,18 +65,17 @@ def check(sections: Mapping[str, Any]) -> None:
             code="conflict",
             key="analysis",
         )
-    if privacy and name != "kaplan_meier":
-        reason, hint = _NOT_PRIVATE.get(name, _CUSTOM_NOT_PRIVATE)
-        raise ConfigError(
-            f"the task {name} does not support [privacy]: {reason}", hint=hint, code="conflict", key="privacy"
-        )
+    spec = analysis_spec(name)
+    if privacy and spec.why_not_private:
+        message = f"the task {name} does not support [privacy]: {spec.why_not_private}"
+        raise ConfigError(message, hint=spec.private_hint, code="conflict", key="privacy")
     if privacy and (privacy.mode == "central" or privacy.protects == "site"):
         key = 'mode "central"' if privacy.mode == "central" else 'protects "site"'
         raise ConfigError(
             f"the task {name} does not support privacy.{key}: its sites add the noise, for each record or patient",
             hint="leave the key out",
         )
-    if name == "kaplan_meier" and (metrics or (holdout and not holdout.is_empty)):
+    if not spec.has_model and (metrics or (holdout and not holdout.is_empty)):
         key = "evaluation.metrics" if metrics else "[holdout]"
         raise ConfigError(
             f"{key} is set, but the task {name} has no model to evaluate", hint="leave it out", code="no_model"

@@ -11,6 +11,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from fl.config._task_specs import spec_of
 from fl.config.overrides import flattened
 from fl.tasks import registry
 
@@ -37,7 +38,7 @@ def resolve(tables: Mapping[str, Any]) -> Mapping[str, Any]:
     if not (isinstance(task, Mapping) and isinstance(privacy, Mapping)) or privacy.get("protects") == "site":
         return tables
     resolved = dict(tables)
-    if task.get("name") == "tabular" and not task.get("classes"):  # regression has no accuracy
+    if spec_of(task).standardises and not task.get("classes"):  # regression has no accuracy
         resolved["privacy"] = privacy = {"metric_limits": {"loss": 5.0}, **privacy}
     if "measure" in tables or "analysis" in tables or task.get("name") in registry.ANALYSES:
         return resolved
@@ -66,8 +67,5 @@ def _describe(resolved: Mapping[str, Any], written: Mapping[str, Any] | None) ->
 
 def _model_kind(task: Mapping[str, Any]) -> str:
     """Return the key of ``STEPS`` for a ``[task]`` table. The size of a custom task's model is unknown here."""
-    name = task.get("name")
-    network = task.get("network", "cnn") if name == "digits" else None
-    if network == "linear" or (name == "tabular" and task.get("hidden") in ([], ())):
-        return "linear"
-    return "large" if network == "cnn" or name in ("images", "text") else "mlp"
+    spec = spec_of(task)
+    return next((size for size, option, values in spec.other_sizes if task.get(option) in values), spec.model_size)

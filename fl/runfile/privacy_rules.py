@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from fl.config._task_specs import spec_of
 from fl.errors import ConfigError
 from fl.privacy.section import PrivacySection
 from fl.runfile.sections import EvaluationConfig, JournalConfig, MeasureSection, RoundConfig, SecAggSection
@@ -136,10 +137,11 @@ def check_classes(task: Mapping[str, Any], training: TrainingConfig, evaluation:
     Raises:
         ConfigError: If they do not fit.
     """
-    listed = task.get("classes", () if task["name"] == "text" else None)
-    if ":" in task["name"] or not (task["name"] == "digits" or isinstance(listed, (list, tuple))):
+    listed, weights = task.get("classes"), training.class_weights
+    if ":" in task["name"] or not isinstance(listed, list | tuple | None):
         return
-    classes, weights = 10 if listed is None else len(listed), training.class_weights
+    if (classes := spec_of(task).class_count if listed is None else len(listed)) is None:
+        return
     if evaluation.metrics and classes != 2:
         raise ConfigError(
             f"evaluation.metrics names auroc, which needs two classes with [privacy], but the task has {classes}",

@@ -1,7 +1,7 @@
 """Decides whether two ``[task]`` tables evaluate on the same examples, so that their models can be compared.
 
 A key is a *model option* if it changes only the model or its preprocessing. Every other key may change which examples
-a site holds out or what their labels are. The lists name the model options, so that a new key is refused by default.
+a site holds out or what their labels are. A task declares its model options, so that a new key is refused.
 """
 
 from __future__ import annotations
@@ -9,22 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from fl.config._task_specs import TASKS, spec_of
 from fl.data.identities import NON_READER_OPTIONS
 from fl.tasks import registry
 
-MODEL_OPTIONS: Mapping[str, frozenset[str]] = {
-    "tabular": frozenset(
-        {"hidden", "normalisation", "missing", "scale", "shares", "target_mean", "target_std", "split_categories"}
-    ),
-    "digits": frozenset({"network", "hidden", "normalisation", "centred"}),
-    "images": frozenset({"width", "normalisation", "size", "channels", "window", "ground"}),
-    "text": frozenset({"rank", "alpha", "lora_factors", "target_modules", "dtype"}),
-    "gbdt": frozenset({"trees", "depth", "learning_rate", "bins", "bins_per_sum", "min_leaf", "l2", "growth"}),
-    "glm": frozenset({"ridge", "robust"}),
-    "cox": frozenset({"ridge", "robust"}),
-    "kaplan_meier": frozenset(),
-}
-"""The model options of each built-in task. None is a path, because the centre authorises paths only in ``[task]``."""
+MODEL_OPTIONS: Mapping[str, frozenset[str]] = {name: frozenset(spec.model_options) for name, spec in TASKS.items()}
+"""The model options of each built-in task."""
 
 FEATURE_OPTIONS = frozenset({"columns", "categories", "dates", "yes_no"})
 """Model options of ``tabular`` and ``gbdt`` if ``group`` is set. Otherwise a row's features decide whether it is held
@@ -35,9 +25,9 @@ def model_options(task: Mapping[str, Any], *, is_private: bool = False) -> froze
     """Return the keys in which another model's ``[task]`` may differ. A custom task has none."""
     keys = MODEL_OPTIONS.get(task["name"], frozenset())
     if task.get("group"):
-        return keys | FEATURE_OPTIONS if task["name"] in ("tabular", "gbdt") else keys
+        return keys | FEATURE_OPTIONS if spec_of(task).keeps_incomplete_rows else keys
     # Under differential privacy, nearly every option is part of an example's identity; see ``identities.of_content``.
-    return keys & NON_READER_OPTIONS if is_private and task["name"] != "digits" else keys
+    return keys & NON_READER_OPTIONS if is_private and spec_of(task).identity_has_options else keys
 
 
 def differences(first: Mapping[str, Any], second: Mapping[str, Any]) -> list[str]:

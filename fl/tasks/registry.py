@@ -9,23 +9,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config import load, plugins, unknown
+from fl.config import _task_specs, load, plugins, unknown
 from fl.errors import ConfigError, TaskError
 from fl.tasks import _unsupported
 from fl.tasks.base import Task
 
-BUILT_IN = {
-    "cox": "fl.analyses.cox:Cox",
-    "gbdt": "fl.analyses.gbdt.task:BoostedTrees",
-    "glm": "fl.analyses.glm:GLM",
-    "kaplan_meier": "fl.analyses.kaplan_meier:KaplanMeier",
-    "digits": "fl.tasks.builtin.digits:Digits",
-    "images": "fl.tasks.builtin.images:Images",
-    "tabular": "fl.tasks.builtin.tabular:Tabular",
-    "text": "fl.tasks.builtin.text:Text",
-}
+BUILT_IN = {name: spec.path for name, spec in _task_specs.TASKS.items()}
 
-ANALYSES = ("glm", "cox", "kaplan_meier", "gbdt")
+ANALYSES = tuple(_task_specs.ANALYSES)
 """The built-in tasks that are fitted from sums; see ``fl.analyses``."""
 
 

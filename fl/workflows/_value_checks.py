@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 
+from fl.config._task_specs import spec_of
 from fl.errors import RunError
 from fl.journal.state import RunState
 from fl.protocol.operations import FetchBase, Initialise, Ping, operation_of
@@ -32,7 +33,7 @@ class ValueChecks:
         self._marker, name = _yes_no.UNDECIDED, config.task["name"]
         self._is_new = not (state.created and state.created.fedfleet.startswith(("0.1.", "0.2.")))
         self._question = "" if ":" in name else _yes_no.question_of_task(config.task)
-        self._has_times = name in ("cox", "kaplan_meier") and not config.privacy
+        self._has_times = spec_of(config.task).outcome == "time" and not config.privacy
         self._refusals: dict[str, str] = {}
         """By site. A site that has cached its data does not repeat its warning."""
         if self._is_new and self._question and config.privacy:

@@ -24,6 +24,7 @@ from fl.aggregation.exchange import Exchange
 from fl.aggregation.transport import list_reasons
 from fl.arrays import ArrayFile, vector_of
 from fl.config import load, share_or_count
+from fl.config._task_specs import spec_of
 from fl.data.holdout import holdout_of
 from fl.errors import FLError, RunError, TooFewSitesError
 from fl.journal import events
@@ -193,7 +194,7 @@ def _stable_split(
     exchange: Exchange, task: Mapping[str, Any], agreed: Mapping[str, Any], answers: Participation
 ) -> dict[str, Any]:
     """Return the override with which the split does not depend on the categories that were found."""
-    if task["name"] != "tabular" or task.get("group") or "categories" not in agreed:
+    if not spec_of(task).has_split_categories or task.get("group") or "categories" not in agreed:
         return {}
     wanted = comparison._split_categories(task)
     if wanted != agreed["categories"] and (outdated := answers._without_split_categories()):
@@ -319,7 +320,7 @@ class Analytics:
         """Compute the statistics of all columns."""
         if self._config.privacy:
             task = self._config.task
-            scale = dict(task.get("scale", {})) if task["name"] == "tabular" else {}
+            scale = dict(task.get("scale", {})) if spec_of(task).standardises else {}
             noised = NoisedStatistics(columns=self.agree_on_columns(answers), scale=scale)
             return self.run(SingleQuery(Step(noised)), answers).value
         query = Statistics(columns=self.agree_on_columns(answers))
@@ -414,7 +415,7 @@ class Analytics:
                 with ArrayFile(file) as opened:
                     is_computed = "target_std" in standardisation.of_model(opened)
                 # A custom loss need not be a squared error, and a private one is clipped in its own unit.
-                is_mse = task["name"] == "tabular" and not self._config.privacy
+                is_mse = spec_of(task).standardises and not self._config.privacy
                 model["loss_unit"] = {"target_std": task["target_std"], "is_computed": is_computed, "is_mse": is_mse}
         return models
 
@@ -429,7 +430,7 @@ class Analytics:
         splits = {json.dumps(comparison._split_categories(task), sort_keys=True) for task in tasks}
         if len(splits) == 1 and all(task.get("categories") == tasks[0].get("categories") for task in tasks):
             return ""
-        if self._config.task["name"] != "tabular" or self._config.privacy or len(splits) > 2:
+        if not spec_of(self._config.task).has_split_categories or self._config.privacy or len(splits) > 2:
             return 'train both with task.group, or with data.categories = "listed"'
         return _upgrade_hint(self._outdated) if self._outdated else ""
 

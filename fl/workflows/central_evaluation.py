@@ -13,6 +13,7 @@ from typing import Any
 
 from fl import disclosure
 from fl.arrays import Arrays
+from fl.config._task_specs import spec_of
 from fl.data import data_warnings
 from fl.errors import ConfigError, FLError, RunError
 from fl.metrics import pooled
@@ -72,7 +73,7 @@ class _CentralEvaluator:
 
     def amend(self, agreed: Mapping[str, Any]) -> None:
         """See ``fl.protocol.port.Amendable``."""
-        self._has_computed_unit = self._config.task["name"] == "tabular" and "target_std" in agreed
+        self._has_computed_unit = spec_of(self._config.task).standardises and "target_std" in agreed
         with self._guard():
             self._read(self._task.with_options(agreed))
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl.analyses import Analysis
 from fl.arrays import ArrayFile, Arrays
+from fl.config._task_specs import ANALYSES
 from fl.config.toml import read_toml
 from fl.errors import ConfigError, JournalError, TaskError
 from fl.journal import checkpoint
@@ -25,7 +26,8 @@ if TYPE_CHECKING:
     from fl.tasks.export_file import Exported
 
 
-NO_MODEL_HINT = "only cox, gbdt, and glm without task.site_effects have one"
+_WITH_MODEL = sorted(name for name, spec in ANALYSES.items() if spec.has_model)
+NO_MODEL_HINT = f"only {', '.join(_WITH_MODEL)} have one, and only without task.site_effects"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -66,7 +66,7 @@ properties:
       existingConfigMap: {type: string, default: fl-site-policy, description: "ConfigMap with `policy.toml` and, if signed, `policy.toml.sig` and `datasets.toml.sig`. It may be missing: then the initial policy applies, or everything is allowed if the site has none."}
       initial: {type: string, enum: ["", safe], default: "", description: "`safe`: a site that enrols for the first time gets the version 2 policy of `fl site policy template`, and keeps it in its identity Secret. It has no effect on an enrolled site, so an upgrade never changes a policy."}
       publicKey: {type: string, pattern: "^([0-9a-fA-F]{64})?$", default: "", description: "The owner's public key, 64 hexadecimal digits; if set, only a policy and datasets signed with it are accepted, and `initial` is ignored."}
-      analyses: {type: array, items: {type: string, enum: [glm, cox, kaplan_meier, gbdt, custom]}, default: [], description: "`analyses.allow` of the initial policy: the kinds of analysis that the site answers. Like `initial`, it has no effect on an enrolled site."}
+      analyses: {type: array, items: {common: analysisKind}, default: [], description: "`analyses.allow` of the initial policy: the kinds of analysis that the site answers. Like `initial`, it has no effect on an enrolled site."}
       serving:
         type: object
         description: The `[serving]` table of the initial policy. Like `initial`, it has no effect on an enrolled site, whose owner opts in through the ConfigMap.

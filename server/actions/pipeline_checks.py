@@ -11,6 +11,7 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from fl.config._task_specs import spec_of
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.report.formatting import names
@@ -121,8 +122,8 @@ def _check_supported(config: PipelineConfig, run: RunConfig, gate: Gate | None) 
 
 
 def _why_no_model(task: Mapping[str, Any]) -> str:
-    if task["name"] == "kaplan_meier":
-        return "the task kaplan_meier has no model"
+    if not spec_of(task).has_model:
+        return f"the task {task['name']} has no model"
     return "a fit with task.site_effects has no model" if task.get("site_effects") else ""
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from fl.config._task_specs import spec_of
 from fl.metrics.thresholds import _CORRECTED_LOSS, _loss_correction
 from fl.runfile import RunConfig
 
@@ -14,7 +15,7 @@ Evaluated = Mapping[str, Any]
 
 def may_be_computed(config: RunConfig) -> bool:
     """Whether the unit of a run's loss may come from training data: its own, or that of its initial model."""
-    if config.task["name"] != "tabular" or config.task.get("classes") or config.privacy:
+    if not spec_of(config.task).standardises or config.task.get("classes") or config.privacy:
         return False
     is_written = config.task.keys() & {"target_mean", "target_std"}
     return bool(config.run.initial_model or (config.data and config.data.scale == "all" and not is_written))

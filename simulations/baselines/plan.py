@@ -196,13 +196,12 @@ def _check_design(scenario: Scenario, task: Task, design: Design) -> None:
             'data.classes = "found" would give the arms different classes', hint="list only the classes that occur"
         )
     has_centre = design == "test set" and getattr(task, "centre", None)
-    if design == "leave-one-site-out" or has_centre:
-        tables = config.to_dict()
-        if isinstance(task, TabularData) and scaling_warning({**tables, "task": {**tables["task"], "name": "tabular"}}):
-            raise ConfigError(
-                f"{'task.centre' if has_centre else 'a held-out site'} would be standardised with its own test rows",
-                hint='set data.scale = "all", which uses the training rows of the training sites',
-            )
+    has_outside_test = design == "leave-one-site-out" or has_centre
+    if has_outside_test and isinstance(task, TabularData) and scaling_warning(config.to_dict(), is_tabular=True):
+        raise ConfigError(
+            f"{'task.centre' if has_centre else 'a held-out site'} would be standardised with its own test rows",
+            hint='set data.scale = "all", which uses the training rows of the training sites',
+        )
     if design == "leave-one-site-out" and (config.personalisation or _has_local_tensors(task)):
         raise ConfigError(
             "a held-out site does not train, so it has no personalised model to test",

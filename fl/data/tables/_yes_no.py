@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from fl.config._task_specs import analysis_spec
 from fl.data import data_warnings
 from fl.data.column_mapping import as_values, mapped_values
 from fl.data.tables import words
@@ -41,9 +42,10 @@ def question(column: str, rules: ColumnRules) -> str:
 def question_of_task(task: Mapping[str, Any]) -> str:
     """Return the first ``question`` about the ``[task]`` table of a built-in task."""
     yes_no, missing = (*task.get("yes_no", ()), task.get("event")), task.get("missing_values")
+    logistic_target = task.get("target") if analysis_spec(task["name"]).is_logistic else None
     for column in task.get("value_map") or ():
         listed = task.get("classes", ()) if column == task.get("target") else task.get("categories", {}).get(column, ())
-        is_logistic = task["name"] in ("glm", "gbdt") and column == task.get("target") and list(listed) in ([], [0, 1])
+        is_logistic = column == logistic_target and list(listed) in ([], [0, 1])
         if column in yes_no or is_logistic or are_truths(listed):
             recodings = _recodings(column, task["value_map"], missing)
             rules = ColumnRules(recodings=recodings, listed=listed or (0, 1) * is_logistic, is_yes_no=column in yes_no)

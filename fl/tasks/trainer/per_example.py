@@ -39,6 +39,7 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 
 from fl import disclosure
 from fl.arrays import F64, I64, Arrays
+from fl.config._task_specs import spec_of
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import risk_scores
@@ -159,7 +160,7 @@ def check_task(task: Task, table: Mapping[str, Any], protects: str, metrics: Col
 
 def _default_metric_names(task: Task, table: Mapping[str, Any]) -> Iterable[str]:
     """Return the names that ``record_metrics`` of ``Task`` or of a built-in task computes."""
-    if table["name"] == "text":  # for text generation, the outputs below would have the wrong shape
+    if spec_of(table).outcome == "classes_or_text":  # for generation, the outputs below would have the wrong shape
         return ["accuracy"]
     return task.record_metrics(torch.zeros(1, 2), torch.zeros(1, dtype=torch.int64))
 
