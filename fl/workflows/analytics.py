@@ -7,6 +7,7 @@ unless too few sites remain.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import hashlib
 import json
@@ -20,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from fl import seeding
 from fl.aggregation import cohort, data_checks, private
 from fl.aggregation.aggregator import LINGER_S, Aggregator, Sum
-from fl.aggregation.exchange import Exchange
+from fl.aggregation.exchange import Exchange, Window
 from fl.aggregation.transport import list_reasons
 from fl.arrays import ArrayFile, vector_of
 from fl.config import load, share_or_count
@@ -43,6 +44,7 @@ from fl.tasks import comparison
 from fl.tasks.frozen import IncompleteModelError, local_names
 from fl.tasks.survey import Column
 from fl.workflows import complete_model, standardisation
+from fl.workflows._retry import CohortPolicy
 from fl.workflows.queries import Describe, EvaluateModels, SingleQuery
 from fl.workflows.workflow import Result, Runner, Step, Workflow
 
@@ -110,24 +112,8 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
         needs_each = section.question == "vote" or config.round.linger_s is not None  # as gates with worst_site do
         selected = section.selected_sites if needs_each else ()
         exchange.await_sites("the query", returning=config.round.sites or section.count_sites or selected or ())
-    blocking_problem: dict[str, BlockingProblem] = {"readiness": "refused", "statistics": "unreadable"}
     asked = analytics.sample_cohort(exchange.online(), section.cohort or 1.0)
-    min_sites = max(
-        MIN_SITES if analytics.aggregator.masking else 1, config.round.min_online if section.wait_for_sites else 1
-    )
-    max_wait = exchange.training_window_timeout()
-    while True:
-        analytics.find_ready(answers := Participation(), blocking_problem.get(section.question), asked)
-        closed = [site for site, opens_s in exchange.closed().items() if site in answers.without and opens_s < math.inf]
-        # As in a round, sites outside their training window do not raise the quorum: the windows may never overlap.
-        num_available = len(asked) - len(closed) if section.wait_for_sites else len(asked)
-        analytics.aggregator.quorum = share_or_count(section.quorum or 1, num_available)
-        shortfall = max(analytics.aggregator.quorum, min_sites) - len(answers.ready)
-        # An interactive readiness check reports a closed training window like any other obstacle.
-        if (section.question == "readiness" and not section.wait_for_sites) or not 0 < shortfall <= len(closed):
-            break
-        if not exchange.await_hours("the query", closed, max_wait, needed=shortfall):
-            break
+    answers = _await_quorum(analytics, exchange, config, asked)
     result: dict[str, Any]
     if section.question == "readiness":
         answers.sites = tuple(sorted(answers.ready))
@@ -149,6 +135,40 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
     if section.selected_sites:
         result["selected"] = list(section.selected_sites)
     return analytics.write(section.question, result, answers)
+
+
+def _await_quorum(analytics: Analytics, exchange: Exchange, config: RunConfig, asked: Sequence[str]) -> Participation:
+    """Find the sites that are ready for ``[measure]``, and wait for training windows if that completes the quorum."""
+    section = config.measure
+    assert section
+    blocking_problem: dict[str, BlockingProblem] = {"readiness": "refused", "statistics": "unreadable"}
+    min_sites = max(
+        MIN_SITES if analytics.aggregator.masking else 1, config.round.min_online if section.wait_for_sites else 1
+    )
+    answers, closed, shortfall = Participation(), list[str](), 0
+
+    def attempt(sites: Sequence[str]) -> None:
+        nonlocal answers, closed, shortfall
+        analytics.find_ready(answers := Participation(), blocking_problem.get(section.question), sites)
+        closed = [site for site, opens_s in exchange.closed().items() if site in answers.without and opens_s < math.inf]
+        # As in a round, sites outside their training window do not raise the quorum: the windows may never overlap.
+        num_available = len(sites) - len(closed) if section.wait_for_sites else len(sites)
+        analytics.aggregator.quorum = share_or_count(section.quorum or 1, num_available)
+        shortfall = max(analytics.aggregator.quorum, min_sites) - len(answers.ready)
+        # An interactive readiness check reports a closed training window like any other obstacle.
+        if (section.question != "readiness" or section.wait_for_sites) and 0 < shortfall <= len(closed):
+            raise TooFewSitesError("too few sites are within their training windows")
+
+    def is_excused(_sites: Sequence[str], max_wait: Window) -> bool:
+        return exchange.await_hours("the query", closed, max_wait, needed=shortfall)
+
+    def on_failure(_sites: Sequence[str], err: TooFewSitesError, failures: int) -> None:
+        if failures:
+            raise err
+
+    with contextlib.suppress(TooFewSitesError):  # the query reports the shortfall, with each site's reason
+        CohortPolicy(lambda: asked, is_excused, on_failure).retry(exchange, attempt)
+    return answers
 
 
 def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> events.Measured:

@@ -8,12 +8,12 @@ a site was lost during it, but not if a site refused it. A masked sum that lacks
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 from fl.aggregation.aggregator import Aggregator, Sum
 from fl.aggregation.data_checks import format_warnings
+from fl.aggregation.exchange import Window
 from fl.aggregation.transport import list_reasons
 from fl.config import share_or_count
 from fl.errors import TooFewSitesError
@@ -22,9 +22,8 @@ from fl.protocol.operations import CheckData
 from fl.protocol.port import Failure
 from fl.secagg.parameters import MIN_SITES
 from fl.system.text import counted
+from fl.workflows._retry import CohortPolicy
 from fl.workflows.workflow import Result, Runner, State, Step, Workflow
-
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -81,20 +80,22 @@ class FixedCohortRunner(Runner):
                     raise TooFewSitesError("too few sites are ready")
             return sites
 
-        return self._retry(0, candidates, excluded, check), excluded
+        return self._policy(0, candidates, excluded).retry(exchange, check), excluded
 
     def _ask(self, number: int, step: Step, sites: Sequence[str], excluded: dict[str, str]) -> Sum:
         self._needed = self._needed if number == 1 else len(sites)
-        return self._retry(number, sites, excluded, partial(self._record, number, step, excluded=excluded))
+        attempt = partial(self._record, number, step, excluded=excluded)
+        return self._policy(number, sites, excluded).retry(self._exchange, attempt)
 
-    def _retry(
-        self, number: int, sites: Sequence[str], excluded: dict[str, str], attempt: Callable[[Sequence[str]], T]
-    ) -> T:
-        """Call ``attempt`` with the available sites until it succeeds. ``number`` is the sum's, or 0 for the check."""
+    def _policy(self, number: int, sites: Sequence[str], excluded: dict[str, str]) -> CohortPolicy:
+        """Ask the available sites, and drop those that refuse or keep failing. ``number`` is 0 for the data check."""
         exchange, refusals = self._exchange, self._aggregator.refusals
         purpose = f"sum {number} of the analysis" if number else "the analysis"
-        cohort, failures, max_wait = list(sites), 0, exchange.training_window_timeout()
-        while len(cohort) >= self._needed:
+        cohort = list(sites)
+
+        def choose() -> Sequence[str]:
+            if len(cohort) < self._needed:
+                raise self._error(number, {site: excluded[site] for site in sites if site not in cohort}, sites)
             try:
                 available = exchange.await_sites(purpose, among=cohort, needed=self._needed)
             except TooFewSitesError as err:
@@ -104,19 +105,22 @@ class FixedCohortRunner(Runner):
                 excluded.pop(site, None)
             excluded |= self._absent(cohort, set(available))
             refusals.clear()
-            try:
-                return attempt(available)
-            except TooFewSitesError as err:
-                failed = {site: excluded[site] for site in available if site in excluded}
-                # A site outside its training window, or without approval, is waited for and has not failed.
-                failures += not (refusals or (failed.keys() & exchange.closed().keys() and max_wait.left_s))
-                lost = refusals or (failed.keys() if failures >= exchange.config.attempts else set())
-                if failures >= exchange.config.attempts and not lost:
-                    raise self._error(number, {}, sites, err.message) from err
-                cohort = [site for site in cohort if site not in lost]
-                if len(cohort) >= self._needed:
-                    log.warning("%s is tried again%s", purpose, list_reasons(failed) or f": {err.message}")
-        raise self._error(number, {site: excluded[site] for site in sites if site not in cohort}, sites)
+            return available
+
+        def is_excused(asked: Sequence[str], max_wait: Window) -> bool:
+            # A site outside its training window, or without approval, is waited for and has not failed.
+            return bool(refusals or (excluded.keys() & asked & exchange.closed().keys() and max_wait.left_s))
+
+        def on_failure(asked: Sequence[str], err: TooFewSitesError, failures: int) -> None:
+            failed = {site: excluded[site] for site in asked if site in excluded}
+            lost = refusals or (failed.keys() if failures >= exchange.config.attempts else set())
+            if failures >= exchange.config.attempts and not lost:
+                raise self._error(number, {}, sites, err.message) from err
+            cohort[:] = [site for site in cohort if site not in lost]
+            if len(cohort) >= self._needed:
+                log.warning("%s is tried again%s", purpose, list_reasons(failed) or f": {err.message}")
+
+        return CohortPolicy(choose, is_excused, on_failure)
 
     def _absent(self, sites: Sequence[str], available: set[str]) -> dict[str, str]:
         closed, waits = self._exchange.closed(), self._journal.state.waits

@@ -19,6 +19,7 @@ from typing import Any, Generic, TypeVar
 import numpy as np
 
 from fl.aggregation.aggregator import Aggregator, Sum, digest_of
+from fl.aggregation.exchange import Window
 from fl.arrays import Arrays
 from fl.errors import RunError, TooFewSitesError
 from fl.journal import events, spool
@@ -26,6 +27,7 @@ from fl.journal.spool import SUMS
 from fl.queries import Query
 from fl.system.files import write_atomic
 from fl.workflows import complete_model
+from fl.workflows._retry import CohortPolicy
 
 State = TypeVar("State")
 T = TypeVar("T")
@@ -120,18 +122,23 @@ class Runner:
         Raises:
             TooFewSitesError: After ``round.attempts`` failures, with ``purpose`` and ``hint``.
         """
-        failures, max_wait = 0, self._exchange.training_window_timeout()
-        while True:
-            closed, sites = self._exchange.closed(), cohort()
-            try:
-                return attempt(sites)
-            except TooFewSitesError as err:
-                if await_hours:
-                    failures += not self._exchange.await_hours(purpose, sites, max_wait)
-                else:
-                    failures += self._exchange.closed().items() <= closed.items() or not max_wait.left_s
-                if failures >= self._exchange.config.attempts:
-                    raise TooFewSitesError(f"{purpose}: {err.message}", hint=hint) from err
+        exchange, closed_before = self._exchange, dict[str, float]()
+
+        def choose() -> Sequence[str]:
+            nonlocal closed_before
+            closed_before = exchange.closed()
+            return cohort()
+
+        def is_excused(sites: Sequence[str], max_wait: Window) -> bool:
+            if await_hours:
+                return exchange.await_hours(purpose, sites, max_wait)
+            return bool(exchange.closed().items() - closed_before.items() and max_wait.left_s)
+
+        def on_failure(_sites: Sequence[str], err: TooFewSitesError, failures: int) -> None:
+            if failures >= exchange.config.attempts:
+                raise TooFewSitesError(f"{purpose}: {err.message}", hint=hint) from err
+
+        return CohortPolicy(choose, is_excused, on_failure).retry(exchange, attempt)
 
     def await_sites(self) -> None:
         """Wait for one site, and after a restart for the sites of the last sum.
