@@ -18,13 +18,14 @@ import traceback
 from collections import deque
 from collections.abc import Generator, Iterator, Sequence
 from functools import partial
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import Connection
 from pathlib import Path
 from types import FrameType
 
 from fl.errors import FLError
 from fl.system.portable import CPU_LIMIT_VARIABLE, allowed_cpus, pin_to_cpus
 from simulations.commands import sources
+from simulations.engine._worker_pool import Crash, WorkerPool
 from simulations.engine.process import WorkerProcess
 from simulations.outcome import Outcome
 from simulations.run import Progress, simulate
@@ -92,35 +93,27 @@ def execute_runs(runs: Sequence[Run], processes: int) -> Generator[tuple[int, Ru
         is killed, the workers exit after their current round.
     """
     waiting = deque(range(len(runs)))
-    idle: list[RunWorker] = []
-    busy: dict[RunWorker, int] = {}
     shares = core_shares(min(processes, max(1, len(runs))))
+    pool = WorkerPool(lambda number: RunWorker(shares[number]), grace_s=EXIT_GRACE_S)
+    idle = list(range(len(shares)))
+    busy: dict[RunWorker, tuple[int, int]] = {}
     try:
         while waiting or busy:
-            while waiting and (idle or shares):
-                worker = idle.pop() if idle else RunWorker(shares.pop())
-                busy[worker] = waiting.popleft()
-                worker.pipe.send(runs[busy[worker]])
-            ready = wait([worker.pipe for worker in busy])
-            for worker, index in [(worker, index) for worker, index in busy.items() if worker.pipe in ready]:
-                try:
-                    event = worker.pipe.recv()
-                except (EOFError, OSError):
-                    del busy[worker]
-                    shares.append(worker.cores)
-                    yield index, crash_of(worker.stop(None), runs[index].log)
-                    continue
+            while waiting and idle:
+                number, index = idle.pop(), waiting.popleft()
+                worker = pool.ensure(number)
+                busy[worker] = number, index
+                worker.pipe.send(runs[index])
+            for worker, event in pool.receive(busy):
+                number, index = busy[worker]
                 if not isinstance(event, Progress):
                     del busy[worker]
-                    idle.append(worker)
-                yield index, event
+                    idle.append(number)
+                yield index, crash_of(event.status, runs[index].log) if isinstance(event, Crash) else event
     finally:
         for worker in busy:
             worker.process.terminate()
-        for worker in idle:
-            worker.pipe.close()  # all at once, so that they exit in parallel
-        for worker in (*idle, *busy):
-            worker.stop(EXIT_GRACE_S)
+        pool.close()
 
 
 def core_shares(processes: int) -> list[frozenset[int]]:

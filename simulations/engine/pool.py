@@ -16,7 +16,8 @@ import queue
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import Connection
+from typing import Any
 
 import numpy as np
 
@@ -24,6 +25,7 @@ from fl.arrays import F32, Layout, VectorArrays, vector_of
 from fl.protocol.port import Failure, Reply
 from fl.updates.half_precision import HalfArrays
 from simulations.engine import cuda
+from simulations.engine._worker_pool import Crash, ServedProcess, Worker, WorkerPool
 from simulations.engine.process import ForkServer, WorkerProcess
 from simulations.engine.work import BLOCK, Executor, Job, Model, groups
 
@@ -50,7 +52,7 @@ class _Group:
         layout: The layout of their model, if it is not the pool's.
         received: Number of replies received.
         taken: Number of replies passed to the caller.
-        deaths: Number of workers that crashed on this group.
+        crashes: Number of workers that crashed on this group.
         worker: The assigned worker.
         is_wanted: Whether the caller still waits for the replies.
     """
@@ -98,7 +100,9 @@ class Pool:
         self._on_cuda = on_cuda
         # This process may use CUDA itself before a worker has to be replaced, and could not be forked then.
         self._fork_server = ForkServer(self._serve) if cuda.has_gpus() else None
-        self._workers = [self._start_worker(number) for number in range(workers)]
+        self._workers = WorkerPool(self._start_worker)
+        for number in range(workers):
+            self._workers.ensure(number)
 
     @property
     def pids(self) -> list[int]:
@@ -128,16 +132,14 @@ class Pool:
 
     def close(self) -> None:
         """Stop the workers."""
-        for worker in self._workers:
-            worker.stop()
-        self._workers.clear()
+        self._workers.close()
         self._slots.clear()
         if self._fork_server:
             self._fork_server.close()
 
     def _start_worker(self, number: int) -> _Worker:
         process = (
-            _ServedProcess(*self._fork_server.fork()) if self._fork_server else WorkerProcess(self._serve, daemon=True)
+            ServedProcess(*self._fork_server.fork()) if self._fork_server else WorkerProcess(self._serve, daemon=True)
         )
         return _Worker(number, process, self._layout, self._slots[number])
 
@@ -162,21 +164,20 @@ class Pool:
                 return Reply(site=job.site.id, request=job.request, failure=Failure(code="site_lost", reason=reason))
             if group.worker and (reply := group.worker.take(group)):
                 return reply
-            busy = [worker for worker in self._workers if worker.pending]
-            ready = wait([worker.pipe for worker in busy])
-            for worker in busy:
-                if worker.pipe in ready and not worker.receive():
-                    self._replace(worker)
+            for worker, message in self._workers.receive(worker for worker in self._workers if worker.pending):
+                if isinstance(message, Crash):
+                    self._replace(worker, message)
+                else:
+                    worker.handle(*message)
 
-    def _replace(self, worker: _Worker) -> None:
+    def _replace(self, worker: _Worker, crash: Crash) -> None:
         """Replace a crashed worker, and repeat its unfinished groups that are still needed.
 
         The order is preserved, because a worker whose slots are full of later replies would deadlock.
         """
-        log.warning("simulation worker %d died (%s); repeating its jobs", worker.number, worker.stop())
+        log.warning("simulation worker %d died (%s); repeating its jobs", worker.number, crash.status)
         unfinished = worker.unfinished()
-        successor = self._start_worker(worker.number)
-        self._workers[self._workers.index(worker)] = successor
+        successor = self._workers.ensure(worker.number)
         for index, group in enumerate(unfinished):
             group.jobs, group.received, group.taken = group.jobs[group.taken :], 0, 0
             group.crashes += index == 0
@@ -191,24 +192,10 @@ def is_portable(job: Job) -> bool:
     return job.request.phase in ("train", "evaluate") or job.state is not None  # the latter personalises a model
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class _ServedProcess:
-    """A child of a ``ForkServer``, which alone receives its exit status and kills it."""
-
-    pid: int
-    pipe: Connection
-
-    def stop(self) -> str:
-        self.pipe.close()
-        return "unknown status"
-
-
 class _Worker:
     """The parent's handle on a worker: its process, its pipe and the shared memory slots for its updates."""
 
-    def __init__(
-        self, number: int, process: WorkerProcess | _ServedProcess, layout: Layout, slots: Sequence[mmap.mmap]
-    ) -> None:
+    def __init__(self, number: int, process: Worker, layout: Layout, slots: Sequence[mmap.mmap]) -> None:
         self.number, self._layout, self._update_slots = number, layout, slots
         self.pid, self.pipe, self.stop = process.pid, process.pipe, process.stop
         self.pending: deque[_Group] = deque()
@@ -234,24 +221,19 @@ class _Worker:
         arrays = VectorArrays(self._layout, _vector(self._update_slots[self._slot_in_use], self._layout))
         return dataclasses.replace(reply, arrays=arrays)
 
-    def receive(self) -> bool:
-        """Receive one message, either a log record or replies. Return ``False`` if the worker has died."""
-        try:
-            kind, *what = self.pipe.recv()
-        except (EOFError, OSError):
-            return False
+    def handle(self, kind: str, *content: Any) -> None:
+        """Process one message, either a log record or replies."""
         if kind == "log":
-            name, level, text = what
+            name, level, text = content
             logging.getLogger(name).log(level, "%s", text)
-            return True
-        (replies,) = what
+            return
+        (replies,) = content
         group = self.pending[0]
         group.received += len(replies)
         if group.received == len(group.jobs):
             self.pending.popleft()
         self._received.extend((group, reply, slot) for reply, slot in replies)
         self.drop_unwanted()
-        return True
 
     def drop_unwanted(self) -> None:
         """Discard replies that are no longer needed."""
@@ -285,7 +267,7 @@ class _Worker:
             self._freed.clear()
 
     def _send(self, message: int | _Group | tuple[int, ...]) -> None:
-        with contextlib.suppress(OSError):  # the worker has died, which ``receive`` detects
+        with contextlib.suppress(OSError):  # the worker has died, which the pool detects
             self.pipe.send(message)
 
 

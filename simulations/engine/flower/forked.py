@@ -7,16 +7,17 @@ worker only once.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import io
 import pickle
 from collections import deque
 from collections.abc import Callable, Mapping
-from multiprocessing.connection import Connection, wait
-from typing import cast
+from multiprocessing.connection import Connection
 
 from flwr.app import Context
 
+from simulations.engine._worker_pool import Crash, ServedProcess, WorkerPool
 from simulations.engine.flower.client import Answer, Client, Job, crashed
 from simulations.engine.flower.contexts import Contexts
 from simulations.engine.flower.sequential import has_expired
@@ -47,8 +48,10 @@ class ForkedDispatcher:
         self._done: list[Answer] = []
         self._crashes: dict[int, int] = {}
         self._fork_server = ForkServer(lambda pipe: _serve(client, pipe))
+        self._workers = WorkerPool(lambda _number: _Worker(*self._fork_server.fork()))
         try:
-            self._workers = [self._new_worker() for _ in range(workers)]
+            for number in range(workers):
+                self._workers.ensure(number)
         except BaseException:
             self._fork_server.close()
             raise
@@ -73,10 +76,15 @@ class ForkedDispatcher:
             Answers, perhaps none, in the order of their jobs.
         """
         self._dispatch()  # drop expired messages instead of waiting for them
-        pipes = {worker.pipe: worker for worker in self._workers if worker.job}
-        if pipes and not self._done:
-            for pipe in wait(list(pipes), timeout_s):
-                self._receive(pipes[cast(Connection, pipe)])
+        busy = [worker for worker in self._workers if worker.job]
+        if busy and not self._done:
+            for worker, answer in self._workers.receive(busy, timeout_s):
+                assert worker.job is not None
+                job, worker.job = worker.job, None
+                if isinstance(answer, Crash):
+                    self._handle_crash(job)
+                else:
+                    self._handle_answer(answer)
             self._dispatch()
         done, self._done = self._done, []
         return sorted(done, key=lambda answer: answer.serial)
@@ -84,24 +92,17 @@ class ForkedDispatcher:
     def close(self) -> None:
         """Stop all workers, even during a job."""
         self._queue.clear()
-        for worker in self._workers:
-            worker.pipe.close()
+        self._workers.close()
         self._fork_server.close()
-
-    def _new_worker(self) -> _Worker:
-        return _Worker(*self._fork_server.fork())
 
     def _dispatch(self) -> None:
         busy = {worker.job.node_id for worker in self._workers if worker.job}
-        for index, worker in enumerate(self._workers):
-            while worker.job is None and (job := self._next(busy)):
+        for number, worker in enumerate(self._workers):
+            if worker.job is None and (job := self._next(busy)):
                 busy.add(job.node_id)
-                if worker.pipe.closed:
-                    worker = self._workers[index] = self._new_worker()
-                try:
-                    worker.send_job(job, self._contexts.of(job.node_id))
-                except OSError:  # it has died since its last answer
-                    self._handle_crash(worker)
+                running = self._workers.ensure(number)
+                with contextlib.suppress(ConnectionError):  # it has died since its last answer, which the pool detects
+                    running.send_job(job, self._contexts.of(job.node_id))
 
     def _next(self, busy: set[int]) -> Job | None:
         index = 0
@@ -116,23 +117,14 @@ class ForkedDispatcher:
                 return job
         return None
 
-    def _receive(self, worker: _Worker) -> None:
-        try:
-            answer: Answer = pickle.loads(worker.pipe.recv_bytes())  # noqa: S301 - from our own process
-        except (EOFError, OSError):
-            self._handle_crash(worker)
-            return
-        worker.job = None
+    def _handle_answer(self, answer: Answer) -> None:
         self._crashes.pop(answer.serial, None)
         if answer.context is not None:
             self._contexts.keep(answer.context)
         self._done.append(answer)
 
-    def _handle_crash(self, worker: _Worker) -> None:
+    def _handle_crash(self, job: Job) -> None:
         """Requeue a crashed worker's job, or fail the job if it has crashed too many workers."""
-        assert worker.job is not None
-        job, worker.job = worker.job, None
-        worker.pipe.close()
         self._crashes[job.serial] = self._crashes.get(job.serial, 0) + 1
         if self._crashes[job.serial] < MAX_CRASHES:
             self._queue.appendleft(job)
@@ -149,12 +141,11 @@ class _CacheEntry:
     used: int
 
 
-class _Worker:
+class _Worker(ServedProcess):
     """The parent's handle on a worker: its pipe, its current job and the contents of its cache."""
 
     def __init__(self, pid: int, pipe: Connection) -> None:
-        self.pid = pid
-        self.pipe = pipe
+        super().__init__(pid, pipe)
         self.job: Job | None = None
         self._cache: dict[int, _CacheEntry] = {}
         self._jobs_sent = 0
