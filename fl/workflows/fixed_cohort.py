@@ -103,7 +103,7 @@ class FixedCohortRunner(Runner):
                 raise self._error(number, absent, sites, err.message) from err
             for site in cohort:
                 excluded.pop(site, None)
-            excluded |= self._absent(cohort, set(available))
+            excluded.update(self._absent(cohort, set(available)))
             refusals.clear()
             return available
 
