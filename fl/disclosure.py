@@ -69,7 +69,7 @@ def public(err: BaseException) -> str:
     """Return one line about an error that is safe to send to the centre."""
     if isinstance(err, FLError):
         if err.public and err.public != err.message:
-            return _one_line(err.public)
+            return _join_lines(err.public)
         if err.public or err.is_public:
             return private(err)
     what = type(err).__name__
@@ -98,12 +98,12 @@ def public_traceback(err: BaseException) -> str:
 def private(err: BaseException) -> str:
     """Return the full error in one line. It must not leave the site."""
     if isinstance(err, FLError):
-        return _one_line(f"{err.message}; {err.hint}" if err.hint else err.message)
-    return f"{type(err).__name__}: {_one_line(str(err))}"
+        return _join_lines(f"{err.message}; {err.hint}" if err.hint else err.message)
+    return f"{type(err).__name__}: {_join_lines(str(err))}"
 
 
-def _one_line(text: str) -> str:
-    """Join the lines, so that a message cannot forge a separate log entry."""
+def _join_lines(text: str) -> str:
+    """Join the lines, so that a message cannot forge a separate log entry. Spaces in quoted names are kept."""
     return " ".join(line.strip() for line in text.splitlines() if line.strip())
 
 

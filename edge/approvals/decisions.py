@@ -13,6 +13,7 @@ from edge.policy import PINNED, Policy
 from fl.config.time_windows import find_zone
 from fl.errors import ConfigError
 from fl.secagg.identity import Identity
+from fl.system._formatting import one_line
 
 MAX_REASON_CHARS = 160
 """The centre keeps 256 characters of a refusal, which also names the site and the study."""
@@ -56,7 +57,7 @@ def reject(home: Home, policy: Policy, entry: Entry, reason: str) -> None:
     _check_enabled(policy, entry)
     if not reason.strip():
         raise ConfigError("--reason is empty", hint="state why, so that the researcher can change the study")
-    _record(home, entry, Decision(verdict="rejected", at_s=time.time(), reason=_one_line(reason)))
+    _record(home, entry, Decision(verdict="rejected", at_s=time.time(), reason=_checked_reason(reason)))
 
 
 def revoke(home: Home, policy: Policy, entry: Entry, reason: str = "") -> None:
@@ -72,7 +73,7 @@ def revoke(home: Home, policy: Policy, entry: Entry, reason: str = "") -> None:
             f"study {entry.id} is {entry.state(time.time())}, so it has no approval to revoke",
             hint=f"to block it: fl site study reject {entry.id} --reason TEXT",
         )
-    _record(home, entry, Decision(verdict="revoked", at_s=time.time(), reason=_one_line(reason)))
+    _record(home, entry, Decision(verdict="revoked", at_s=time.time(), reason=_checked_reason(reason)))
 
 
 def _check_enabled(policy: Policy, entry: Entry) -> None:
@@ -84,8 +85,8 @@ def _check_enabled(policy: Policy, entry: Entry) -> None:
         )
 
 
-def _one_line(reason: str) -> str:
-    reason = " ".join(reason.split())
+def _checked_reason(reason: str) -> str:
+    reason = one_line(reason)
     if len(reason) > MAX_REASON_CHARS or not reason.isprintable():
         raise ConfigError(f"--reason must be at most {MAX_REASON_CHARS} printable characters", hint="shorten it")
     return reason

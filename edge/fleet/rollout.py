@@ -19,6 +19,7 @@ from edge.fleet.desired_state import DesiredState
 from edge.fleet.state import UNTOUCHED, RolloutState, Store, WaveState, now
 from fl.config import share_or_count, time_windows
 from fl.errors import UnreachableError
+from fl.system._formatting import join_names
 
 POLL_S = 5.0
 """Polling interval for rounds and health checks. A short soak time shortens it."""
@@ -243,7 +244,7 @@ class Rollout:
         # A revoked site says nothing about the release.
         failed = [name for name in failed if not self.state.sites[name].reason.startswith(REVOKED)]
         if failed and len(failed) >= share_or_count(self.fleet.rollout.abort.failed, len(wave.sites)):
-            raise Stopped(f"{_listed(failed)} failed: {self.state.sites[failed[0]].reason}", wave, failed)
+            raise Stopped(f"{join_names(failed, 3)} failed: {self.state.sites[failed[0]].reason}", wave, failed)
 
     def _wait_for_rounds(self, wave: WaveState) -> None:
         """Wait until every round that is open now has closed. The next round may have just started."""
@@ -349,12 +350,14 @@ class Rollout:
         is_last = wave.name == DEFERRED_WAVE or all(other.is_done for other in self.state.waves if other is not wave)
         if unapproved and not healthy and not is_last:
             reason = self.state.sites[unapproved[0]].reason
-            raise Paused(f"wave {wave.name} is waiting for approval of {_listed(unapproved)}: {reason}")
+            raise Paused(f"wave {wave.name} is waiting for approval of {join_names(unapproved, 3)}: {reason}")
 
     def _check_health(self, wave: WaveState) -> None:
         unhealthy = [name for name in wave.sites if self._status(name) == "unhealthy"]
         if unhealthy and len(unhealthy) >= share_or_count(self.fleet.rollout.abort.unhealthy, len(wave.sites)):
-            raise Stopped(f"{_listed(unhealthy)} not healthy: {self.state.sites[unhealthy[0]].reason}", wave, unhealthy)
+            raise Stopped(
+                f"{join_names(unhealthy, 3)} not healthy: {self.state.sites[unhealthy[0]].reason}", wave, unhealthy
+            )
 
     def _sites_at_centre(self) -> Mapping[str, CentreSiteStatus]:
         if self._centre is None:
@@ -379,7 +382,7 @@ class Rollout:
         if self._centre is None:
             raise Paused("rollout.smoke needs a centre")
         assert rollout.smoke is not None
-        self._say(f"wave {wave.name}: smoke run {rollout.smoke.name} with {_listed(sites)}")
+        self._say(f"wave {wave.name}: smoke run {rollout.smoke.name} with {join_names(sites, 3)}")
         failed = self._centre.smoke(rollout.smoke, sites, rollout.smoke_s)
         self.state.smoke = failed or "completed"
         self._save()
@@ -419,7 +422,7 @@ class Rollout:
         sites = self.state.sites
         touched = [name for name in names if sites[name].is_known and sites[name].status not in UNTOUCHED]
         if touched:
-            self._say(f"rolling back {_listed(touched)}")
+            self._say(f"rolling back {join_names(touched, 3)}")
         is_complete = True
         wave = WaveState(name="rollback", parallel=parallel, sites=tuple(touched))
         arguments = lambda name: {"revision": self.state.sites[name].before}  # noqa: E731
@@ -479,8 +482,3 @@ class Rollout:
     def _pause_if_asked(self) -> None:
         if self.store.is_pausing:
             raise Paused("fl fleet pause")
-
-
-def _listed(names: Sequence[str]) -> str:
-    shown = ", ".join(names[:3])
-    return shown if len(names) <= 3 else f"{shown} and {len(names) - 3} more"

@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from edge.home import Home
 from fl.errors import ConfigError, RefusedError
+from fl.system._formatting import format_utc
 
 
 def credentials(home: Home) -> grpc.ChannelCredentials:
@@ -32,7 +33,7 @@ def credentials(home: Home) -> grpc.ChannelCredentials:
     except ValueError as err:
         raise ConfigError(f"{home.chain} is not a certificate", hint="fl site join TOKEN") from err
     if time.time() > ends_s:
-        day = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(ends_s))
+        day = format_utc(ends_s)
         raise RefusedError(f"this site's certificate expired on {day}; ask the operator to run fl site rejoin ID")
     pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     return grpc.ssl_channel_credentials(authorities, pem, chain)

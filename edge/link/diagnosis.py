@@ -23,6 +23,7 @@ from edge.home import SiteFile, split_address
 from edge.link import dial
 from fl.link.identity import GATEWAY_NAME
 from fl.secagg.encoding import printable
+from fl.system._formatting import one_line
 
 PROBE_S = 4.0
 CENTRE_CA = "fedfleet transport authority"
@@ -51,7 +52,7 @@ class Diagnosis:
 
 def describe_error(err: grpc.RpcError) -> str:
     """Return a short, readable description of a gRPC error."""
-    details = " ".join(str(err.details() or "").split())
+    details = one_line(str(err.details() or ""))
     for pattern, description in KNOWN_ERRORS:
         if pattern.lower() in details.lower():
             return description

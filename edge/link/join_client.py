@@ -15,6 +15,7 @@ from fl.errors import RefusedError, UnreachableError
 from fl.link import link_pb2, link_pb2_grpc
 from fl.link.certificates import private_pem
 from fl.link.token import JoinToken
+from fl.system._formatting import one_line
 
 REFUSAL_CODES = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.INVALID_ARGUMENT)
 
@@ -93,7 +94,7 @@ class JoinClient:
                     return reply
             except grpc.RpcError as err:
                 if err.code() in REFUSAL_CODES:
-                    details = " ".join(str(err.details() or "").split())
+                    details = one_line(str(err.details() or ""))
                     raise RefusedError(details or "the centre refuses this token and gives no reason") from err
                 diagnosis = diagnose(
                     err, self._site, address, name, authorities=self._token.roots, trusted="the token's CA"

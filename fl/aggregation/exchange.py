@@ -13,7 +13,6 @@ Under the scheduler, each of these waits suspends the run instead; see ``suspens
 from __future__ import annotations
 
 import dataclasses
-import datetime
 import logging
 import math
 from collections import Counter
@@ -45,6 +44,7 @@ from fl.protocol.port import (
     SplitAware,
 )
 from fl.runfile import RoundConfig
+from fl.system._formatting import format_utc
 from fl.system.text import counted
 from fl.tasks.fingerprints import CONTENT, OLDER_RELEASE, STABLE, UNCHECKED
 
@@ -277,7 +277,7 @@ class Exchange:
                         hint="ask the owners to decide (fl site study list), then fl run resume",
                     )
                 if opens_at:
-                    until, sites_are = _format_time(opens_at[0]), counted(len(opens_at), "site is", "sites are")
+                    until, sites_are = format_utc(opens_at[0]), counted(len(opens_at), "site is", "sites are")
                     reasons += f"; {sites_are} outside the training window until {until}"
                 raise TooFewSitesError(
                     f"{purpose}: {counted(len(online), 'site')} online, {len(online) + shortfall} needed, "
@@ -286,7 +286,7 @@ class Exchange:
                     "then fl run resume; or raise round.wait_s for the next run",
                 )
             awaited = (
-                f"the sites' training windows, until {_format_time(enough_sites_at_s)}"
+                f"the sites' training windows, until {format_utc(enough_sites_at_s)}"
                 if enough_sites_at_s
                 else counted(shortfall, "more site")
             )
@@ -425,7 +425,7 @@ class Exchange:
                 return  # await_sites waits for offline sites
             opens_s = first_overlap_s(windows, sites, needed, least_s=least_s, now_s=now_s)
             if opens_s is None or opens_s - now_s > max_wait.left_s:
-                when = "in the next days" if opens_s is None else f"before {_format_time(opens_s)}"
+                when = "in the next days" if opens_s is None else f"before {format_utc(opens_s)}"
                 raise TooFewSitesError(
                     f"round {number}: no {needed} sites share a training window of {least_s / 60:.0f} min {when}",
                     hint="ask the owners for overlapping windows, or set a shorter round.deadline_s for the next run",
@@ -450,7 +450,7 @@ class Exchange:
                 log.info(
                     "round %d: waiting for the sites' training windows to overlap, until %s",
                     number,
-                    _format_time(opens_s),
+                    format_utc(opens_s),
                 )
                 logged_s = opens_s
             overlap = {"needed": needed, "overlap_s": least_s, "online": len(connected)}
@@ -510,7 +510,7 @@ class Exchange:
         opens_at = sorted(until_s for site, until_s in self.closed().items() if site in sites)
         if len(opens_at) < needed or (opens_s := opens_at[needed - 1]) - clock.unix_time() > patience.left_s:
             return False
-        log.info("%s: waiting for the sites' training windows, until %s", purpose, _format_time(opens_s))
+        log.info("%s: waiting for the sites' training windows, until %s", purpose, format_utc(opens_s))
         waiting = self.closed().keys() & sites
         while len(waiting - self.closed().keys()) < needed:
             self.suspend("training_window", waiting, needed=needed, until_s=opens_s, left_s=patience.left_s)
@@ -598,7 +598,7 @@ class Exchange:
                 "round %d: %s is unavailable until %s: %s",
                 request.round,
                 reply.site,
-                _format_time(until_s),
+                format_utc(until_s),
                 failure.reason,
             )
             self.journal.append(
@@ -631,7 +631,3 @@ class Exchange:
 def _is_query(request: Request) -> bool:
     """Return whether a request queries a site's data, in which case a late reply is useless."""
     return request.phase == "measure" or isinstance(operation_of(request), CountClasses | RunQuery)
-
-
-def _format_time(until_s: float) -> str:
-    return f"{datetime.datetime.fromtimestamp(until_s, datetime.UTC):%Y-%m-%d %H:%M} UTC"

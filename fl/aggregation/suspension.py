@@ -9,7 +9,6 @@ Only a process that the scheduler has started may do this. Any other, such as a 
 
 from __future__ import annotations
 
-import datetime
 import logging
 import math
 from collections.abc import Iterable, Mapping
@@ -19,6 +18,7 @@ from fl.journal import events
 from fl.journal.event_log import Journal
 from fl.journal.state import RunState
 from fl.protocol.approval import is_pending
+from fl.system._formatting import format_utc
 from fl.system.files import write_atomic
 
 log = logging.getLogger(__name__)
@@ -57,8 +57,7 @@ def describe(event: events.RunSuspended) -> str:
         return f"waiting for approval by {pending[0] if len(pending) == 1 else f'{len(pending)} sites'}"
     if event.cause == "sites":
         return "waiting for more sites to come online"
-    until = datetime.datetime.fromtimestamp(event.until_s, datetime.UTC)
-    return f"waiting for the sites' training windows, until {until:%Y-%m-%d %H:%M} UTC"
+    return f"waiting for the sites' training windows, until {format_utc(event.until_s)}"
 
 
 class Suspender:

@@ -23,6 +23,7 @@ from fl.analyses.codec import Field, Reals
 from fl.analyses.steps import Fit, Total
 from fl.arrays import F64, I64
 from fl.errors import RunError
+from fl.system._formatting import join_names
 
 MAX_EVALUATIONS = 40
 """The limit on sums for one optimum, including halved steps."""
@@ -232,7 +233,7 @@ def _leading(names: Sequence[str], step_P: F64) -> str:
     sizes: Mapping[str, float] = {name: abs(size) for name, size in zip(names, step_P, strict=True) if name}
     least = max(sizes.values(), default=0) / 100
     found = sorted((name for name in sizes if sizes[name] > least), key=lambda name: -sizes[name])
-    return ", ".join(found[:8]) + (f" and {len(found) - 8} more" if len(found) > 8 else "") or "the model"
+    return join_names(found, 8) or "the model"
 
 
 def _diverged(divergence: str, names: Sequence[str], step_P: F64, ridge_P: F64) -> RunError:

@@ -68,4 +68,4 @@ MAX_LABELS = 50
 
 def printable(text: str, limit: int | None = None) -> str:
     """Make untrusted text safe for one log line: replace control characters, and truncate."""
-    return "".join(letter if letter.isprintable() else " " for letter in text)[:limit]
+    return "".join(letter if letter.isprintable() else " " for letter in text[:limit])

@@ -37,6 +37,7 @@ from fl.protocol.operations import as_sent, asks_for_update, operation_of
 from fl.protocol.port import Failure, Phase, Reply, Request
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import OUTDATED, SITE_STATE, StateRef
+from fl.system._formatting import one_line
 from fl.tasks.comparison import with_overrides
 
 MESSAGE_TYPE: Mapping[Phase, str] = {
@@ -360,7 +361,7 @@ def _pieces(arrays: wire.RemoteArrays) -> Iterator[bytes]:
 
 def _failed(site: str, request: Request, code: int, reason: str | None) -> Reply:
     failure_code = FAILURES.get(code, "flower_error")
-    text, until_s = " ".join(str(reason or failure_code).split()), None
+    text, until_s = one_line(str(reason or failure_code)), None
     if code == REFUSED:
         text, until_s = split_retry_time(text)
     return Reply(site=site, request=request, failure=Failure(code=failure_code, reason=text[:256], until_s=until_s))

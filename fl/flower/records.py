@@ -25,6 +25,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from fl.arrays import F32, Arrays, Layout
 from fl.config import load
 from fl.config._task_specs import spec_of
+from fl.config.names import printable
 from fl.errors import ConfigError, FLError
 from fl.protocol.port import CAPABILITIES, Failure, Reply, Request
 from fl.protocol.rounding import Rounding
@@ -245,7 +246,8 @@ def decode_reply(
         num_examples = int(metrics.pop(NUM_EXAMPLES))
         report: Mapping[str, Any] = json.loads(str(fields["report"]))
         advertised, fingerprint, warned = json.loads(str(fields[DATA])) if DATA in fields else ([], "", [])
-        capabilities, warnings = CAPABILITIES & set(advertised), tuple(map(_one_line, warned))
+        capabilities = CAPABILITIES & set(advertised)
+        warnings = tuple(printable(str(warning), MAX_WARNING_LENGTH) for warning in warned)
         if update is None and isinstance(record := content.get("update"), ArrayRecord):
             update = _arrays(record, read_layout(content, "reply"))
         if vector is None and isinstance(record := content.get("vector"), ArrayRecord):
@@ -268,7 +270,7 @@ def decode_reply(
         failure=failure,
         warnings=warnings,
         capabilities=capabilities,
-        fingerprint=_one_line(fingerprint)[:64],
+        fingerprint=printable(str(fingerprint), 64),
     )
 
 
@@ -281,11 +283,6 @@ def reply_fields(content: RecordDict) -> ConfigRecord:
     if not isinstance(record := content.get("reply"), ConfigRecord):
         raise KeyError("reply")
     return record
-
-
-def _one_line(text: object) -> str:
-    """A site's text without control characters, and of bounded length."""
-    return "".join(sign if sign.isprintable() else " " for sign in str(text)[:MAX_WARNING_LENGTH])
 
 
 def malformed(site: str, request: Request, err: Exception) -> Reply:

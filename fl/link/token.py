@@ -11,7 +11,6 @@ from __future__ import annotations
 import base64
 import binascii
 import dataclasses
-import datetime
 import hashlib
 import re
 import time
@@ -28,6 +27,7 @@ from fl.link.address import ADDRESS as ADDRESS
 from fl.link.address import check_address as check_address
 from fl.link.identity import Subject, certificate_fingerprint, certificate_subject, spki
 from fl.link.link_pb2 import JoinToken as Message
+from fl.system._formatting import format_utc
 
 PREFIX = "fl1."
 CHECK_BYTES = 4
@@ -105,8 +105,8 @@ class JoinToken:
         now_s = time.time() if now_s is None else now_s
         if now_s > self.expires_s:
             raise ConfigError(
-                f"the join token for {self.site} expired at {_format_time(self.expires_s)}, "
-                f"and this machine's clock says {_format_time(now_s)}",
+                f"the join token for {self.site} expired at {format_utc(self.expires_s)}, "
+                f"and this machine's clock says {format_utc(now_s)}",
                 hint=f"ask the operator for another: fl site rejoin {self.site}",
             )
 
@@ -169,7 +169,3 @@ def _pem(der: bytes) -> bytes:
 
 def _checksum(data: bytes) -> bytes:
     return hashlib.sha256(data).digest()[:CHECK_BYTES]
-
-
-def _format_time(seconds: float) -> str:
-    return datetime.datetime.fromtimestamp(seconds, datetime.UTC).strftime("%Y-%m-%d %H:%M UTC")

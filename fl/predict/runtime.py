@@ -10,6 +10,7 @@ import numpy.typing as npt
 
 from fl.errors import FLError, InputError
 from fl.predict.onnx_file import EXPORT_HINT
+from fl.system._formatting import one_line
 from fl.system.extras import require
 
 Arrays = dict[str, npt.NDArray[Any]]
@@ -55,7 +56,7 @@ class Session:
                 content, options, providers=["CPUExecutionProvider"], enable_fallback=False
             )
         except Exception as err:  # its exceptions have no common base class
-            reason = " ".join(str(err).rpartition(" : ")[2].split())[:200]
+            reason = one_line(str(err).rpartition(" : ")[2], 200)
             raise InputError(f"onnxruntime cannot load the model: {reason!r}", hint=EXPORT_HINT) from None
         self._session._model_bytes = None  # a second copy of the weights, kept only to change providers
         self.inputs: list[str] = [node.name for node in self._session.get_inputs()]

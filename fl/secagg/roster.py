@@ -25,6 +25,7 @@ from fl.secagg.errors import (
     SignatureError,
 )
 from fl.secagg.identity import Identity, fingerprint
+from fl.system._formatting import one_line
 
 FORMAT = "fl-roster/v1"
 LABEL = "roster"
@@ -248,4 +249,4 @@ def _entry(name: str, entry: Any) -> Entry:
 
 
 def _short(err: Exception) -> str:
-    return " ".join(str(err).split())[:120] or type(err).__name__
+    return one_line(str(err), 120) or type(err).__name__

@@ -25,6 +25,7 @@ from fl.errors import FLError, TaskError
 from fl.predict.encoding import Encoder
 from fl.predict.manifest import Input, Manifest
 from fl.predict.schema import SCALAR_KINDS, TOKEN_INPUTS, Schema
+from fl.system._formatting import one_line
 from fl.tasks import export_file, onnx_graph
 from fl.tasks.base import Task
 from fl.tasks.export_file import Exported as Exported
@@ -62,7 +63,7 @@ def export_task(task: Task, arrays: Arrays, out: Path, *, name: str, lineage: Ma
         except FLError:
             raise
         except Exception as err:  # a custom task may raise anything
-            reason = " ".join(f"{type(err).__name__}: {err}".split())[:300]
+            reason = one_line(f"{type(err).__name__}: {err}", 300)
             raise TaskError(
                 f"the task {name} failed during the export: {reason}",
                 hint="check its serving_module; fl --verbose shows the traceback",

@@ -17,6 +17,7 @@ from collections.abc import Iterable
 from typing import Literal
 
 from fl.errors import TaskError
+from fl.system._formatting import join_names
 
 Role = Literal["shared", "frozen", "local"]
 """See ``fl.tasks.Task.role``."""
@@ -75,9 +76,9 @@ class IncompleteModelError(TaskError):
     """A global model was to be used without the local tensors that only the sites have."""
 
     def __init__(self, names: tuple[str, ...], purpose: str = "used", hint: str = "") -> None:
-        more = f" and {len(names) - 1} more" if len(names) > 1 else ""
         super().__init__(
-            f"the global model cannot be {purpose}: it lacks local tensors that stay at the sites ({names[0]}{more})",
+            f"the global model cannot be {purpose}: it lacks local tensors that stay at the sites "
+            f"({join_names(names, 1)})",
             hint=hint or "each site's owner can evaluate and export its personalised model with fl site personal",
             public=True,
         )

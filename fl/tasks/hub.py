@@ -17,6 +17,7 @@ from urllib.parse import quote
 
 from fl import console
 from fl.errors import TaskError
+from fl.system._formatting import one_line
 from fl.system.extras import require
 from fl.system.files import write_atomic
 from fl.tasks import registry
@@ -123,7 +124,7 @@ def download(name: str) -> Path:
         # If the commit is known, files are known to be missing.
         if not commit and (cached := _cached(repository, revision or None)):
             return cached
-        reason = " ".join(str(err).split())[:200] or type(err).__name__
+        reason = one_line(str(err), 200) or type(err).__name__
         raise TaskError(
             f"{name} is not a folder, and cannot be downloaded from the Hugging Face Hub: {reason}",
             hint=f"check the name, or run {download_command(name, Path('DIR'))} elsewhere and name a copy of DIR",

@@ -28,6 +28,7 @@ from fl.data.holdout import holdout_of
 from fl.errors import FLError, RunError, TooFewSitesError
 from fl.journal import checkpoint, events, spool
 from fl.runfile import RunConfig, options
+from fl.system._formatting import one_line
 from fl.tasks import registry
 from fl.workflows.analytics import Analytics, Participation
 from fl.workflows.fixed_cohort import FixedCohortRunner
@@ -135,7 +136,7 @@ def _analysis_errors(analysis: analyses.Analysis) -> Iterator[None]:
         frames = traceback.extract_tb(err.__traceback__)
         own = [frame for frame in frames if frame.filename == inspect.getsourcefile(type(analysis))]
         where = f" in {Path(own[-1].filename).name}, line {own[-1].lineno}" if own else ""
-        cause = " ".join(f"{type(err).__name__}: {err}".split())[:500]
+        cause = one_line(f"{type(err).__name__}: {err}", 500)
         raise RunError(f"the analysis {type(analysis).__name__} failed at the centre{where}: {cause}") from err
 
 

@@ -23,6 +23,7 @@ from fl.protocol.operations import Ping
 from fl.protocol.port import EVALUATION, HOLDOUT, PRIVATE_CLASSES, MixesReleases
 from fl.protocol.site_state import SITE_STATE
 from fl.runfile import RunConfig
+from fl.system._formatting import join_names
 from fl.workflows import private_evaluation
 
 if TYPE_CHECKING:
@@ -109,7 +110,7 @@ class Mode:
         replies = without_terms.ask(Ping(), sites, failures)
         outdated = [reply.site for reply in replies if capability not in reply.capabilities]
         outdated += [site for site, reason in failures.items() if reason.startswith(OLD_SITE)]
-        return ", ".join(sorted(outdated)[:5]) + (f" and {len(outdated) - 5} more" if len(outdated) > 5 else "")
+        return join_names(sorted(outdated))
 
     def await_cohort(self, number: int, deadline_s: float, left_out: ExclusionFilter) -> None:
         """Wait until a round can open."""

@@ -19,6 +19,7 @@ from fl.config.names import printable
 from fl.errors import BusyError, ConfigError, SitesError, StorageError, UnreachableError
 from fl.serving import signing
 from fl.serving.release import DEFAULT_PROJECT, MAX_MODEL_BYTES, Limits, Release
+from fl.system._formatting import join_names
 from fl.system.digests import file_digest
 
 if TYPE_CHECKING:
@@ -123,7 +124,7 @@ def release(
     )
     signed = signing.sign(document, key)
     row = client.create_release(signed, model.number, canary=plan.canary, sites=plan.sites, soak_s=plan.soak_s)
-    first = f", first to {_names(row.canaries)}" if row.canaries else ""
+    first = f", first to {join_names(row.canaries)}" if row.canaries else ""
     console.say(f"released model {model.number} as {alias} v{row.number}, {console.human_bytes(size_bytes)}{first}")
     _warn_of_sites(serving, row)
     return row
@@ -212,10 +213,10 @@ def report_withdrawal(numbers: Collection[int], serving: Serving) -> None:
     ended = {0, *(row.number for row in serving.releases if row.state in ENDED)}
     if without := [site.site for site in affected if site.previous in ended]:
         console.warn(
-            f"without an earlier version, {serving.alias} is not served at {_names(without)} until the next release"
+            f"without an earlier version, {serving.alias} is not served at {join_names(without)} until the next release"
         )
     if offline := [site.site for site in affected if site.is_stale]:
-        console.warn(f"offline, and serving it until the next connection: {_names(offline)}")
+        console.warn(f"offline, and serving it until the next connection: {join_names(offline)}")
 
 
 def policy_table(project: str, alias: str, public_key: str) -> str:
@@ -291,7 +292,7 @@ def _warn_of_sites(serving: Serving, row: ReleaseRow) -> None:
     allowing = {site.site for site in serving.sites}
     missing = [site for site in row.sites if site not in allowing]
     if missing or not allowing:
-        who = f"not allowed at {_names(missing)}" if missing else "not allowed at any site"
+        who = f"not allowed at {join_names(missing)}" if missing else "not allowed at any site"
         console.warn(f"{row.alias} is {who} yet; a site receives it when its owner adds these lines to policy.toml:")
         console.say(policy_table(row.project, row.alias, row.key))
 
@@ -352,8 +353,4 @@ def _check_result(serving: Serving, row: ReleaseRow) -> None:
             hint=f"fl model release {row.alias} --continue, or fl model withdraw {row.alias}",
         )
     if failed := [site.site for site in serving.sites if site.latest == row.number and site.state in SITE_FAILURES]:
-        raise SitesError(f"{name} failed at {_names(failed)}; the other sites keep it", hint=status)
-
-
-def _names(sites: Collection[str], shown: int = 5) -> str:
-    return ", ".join(list(sites)[:shown]) + (f" and {len(sites) - shown} more" if len(sites) > shown else "")
+        raise SitesError(f"{name} failed at {join_names(failed)}; the other sites keep it", hint=status)

@@ -11,6 +11,7 @@ from email.headerregistry import Address
 from email.message import EmailMessage
 from email.utils import format_datetime
 
+from fl.system import _formatting
 from server.settings.notify import EmailConfig
 
 MAX_LINE_LENGTH = 500
@@ -41,7 +42,7 @@ class Message:
 
 def one_line(text: str) -> str:
     """Reduce untrusted text to one printable line of bounded length, safe for headers, e-mails and terminals."""
-    line = " ".join("".join(letter if letter.isprintable() else " " for letter in text).split())
+    line = _formatting.one_line(text, unprintable=" ")
     return line if len(line) <= MAX_LINE_LENGTH else f"{line[: MAX_LINE_LENGTH - 1]}…"
 
 

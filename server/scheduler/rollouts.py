@@ -21,6 +21,7 @@ from collections.abc import Callable, Sequence
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
+from fl.system._formatting import join_names
 from server.home import Home
 from server.store import Store, releases
 from server.store.audit import Actor
@@ -199,5 +200,4 @@ def _waiting_for(pending: _Sites, absent: _Sites) -> str:
 
 
 def _names(sites: Sequence[tuple[Site, Served]], shown: int = 5) -> str:
-    rest = f" and {len(sites) - shown} more" if len(sites) > shown else ""
-    return ", ".join(site.id for site, _ in sites[:shown]) + rest
+    return join_names([site.id for site, _ in sites], shown)

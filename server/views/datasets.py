@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session
 from fl.errors import ConfigError
 from fl.link.report import OfferedDataset
 from fl.protocol.study import DEFAULT_DATASET
+from fl.system._formatting import join_names
 from server.store.tables import Site
 from server.views.condition import report_of
 from server.views.page import Visible
@@ -84,7 +85,7 @@ def sites_offering(session: Session, dataset: str, project: str, candidates: Col
     others = sorted(set().union(*names.values()) - {DEFAULT_DATASET})
     raise ConfigError(
         f"no {'selected ' if candidates else ''}site offers the dataset {dataset} to the project {project}",
-        hint=f"they offer {_listed(others)}; see fl data list"
+        hint=f"they offer {join_names(others, NAMES_SHOWN)}; see fl data list"
         if others
         else "a site's owner registers it with fl site dataset add",
     )
@@ -119,7 +120,7 @@ def check_app_dataset(session: Session, dataset: str, project: str) -> None:
     sites_offering(session, dataset, project)
     if dataset != DEFAULT_DATASET and (old := [site for site, datasets in _reported(session) if datasets is None]):
         raise ConfigError(
-            f"{_listed(old)} cannot select a dataset, and would run the app on other data than {dataset}",
+            f"{join_names(old, NAMES_SHOWN)} cannot select a dataset, and would run the app on other data than {dataset}",
             hint="upgrade those sites, or use a run file, which leaves them out",
         )
 
@@ -128,8 +129,3 @@ def _reported(session: Session) -> Iterator[tuple[str, tuple[OfferedDataset, ...
     query = select(Site.id, Site.report).where(Site.state.in_(("active", "quarantined"))).order_by(Site.id)
     for site, report in session.execute(query):
         yield site, report_of(report).datasets
-
-
-def _listed(names: list[str]) -> str:
-    more = len(names) - NAMES_SHOWN
-    return ", ".join(names[:NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")

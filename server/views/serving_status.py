@@ -13,6 +13,7 @@ from typing import Literal
 
 from fl.config.names import printable
 from fl.serving.release import DEFAULT_PROJECT
+from fl.system._formatting import join_names
 from server.store.releases import CANARY_PHASE, ENDED, SITE_FAILURES
 from server.views.condition import Level, clock
 from server.views.releases import ReleaseRow, Serving, ServingSite
@@ -187,7 +188,7 @@ def problems(serving: Serving, now_s: float) -> Iterator[ReleaseProblem]:
             level="warn",
             since_s=min(site.drift_since_s or now_s for site in sites),
             count=len(sites),
-            cause=printable(f"has drift at {_names(sites)}: {_listed(inputs)}"),
+            cause=printable(f"has drift at {_names(sites)}: {join_names(inputs, MAX_LISTED)}"),
             command=show_status,
         )
 
@@ -215,9 +216,4 @@ def _count(number: int, noun: str) -> str:
 
 
 def _names(sites: Sequence[ServingSite]) -> str:
-    return _listed([f"{site.site} (offline)" if site.is_stale else site.site for site in sites])
-
-
-def _listed(names: Sequence[str]) -> str:
-    more = len(names) - MAX_LISTED
-    return ", ".join(names[:MAX_LISTED]) + (f" and {more} more" if more > 0 else "")
+    return join_names([f"{site.site} (offline)" if site.is_stale else site.site for site in sites], MAX_LISTED)

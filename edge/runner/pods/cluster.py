@@ -18,6 +18,7 @@ from kubernetes.client.exceptions import ApiException
 from edge.cluster._api import ApiServer, path_of
 from edge.runner.pods.spec import Owner
 from fl.errors import BusyError, FLError, RefusedError, UnreachableError
+from fl.system._formatting import one_line
 
 RETRY_FOR_S = 20.0
 CALL_S = 10.0
@@ -93,9 +94,7 @@ class Cluster:
             answer = self._object("GET", path_of(self.namespace, "events"), fieldSelector=selector)
         except FLError:
             return []
-        return [
-            " ".join(str(event.get("message", "")).split())[:MAX_MESSAGE_CHARS] for event in answer.get("items") or ()
-        ]
+        return [one_line(str(event.get("message", "")), MAX_MESSAGE_CHARS) for event in answer.get("items") or ()]
 
     def allocatable(self, selector: Mapping[str, str]) -> list[dict[str, str]] | None:
         """Return the allocatable resources of each matching node, or ``None`` without permission to list nodes."""
@@ -185,4 +184,4 @@ def _message(err: ApiException) -> str:
         message = json.loads(err.body or "")["message"]
     except (TypeError, ValueError, KeyError):
         message = f"{err.status} {err.reason}"
-    return " ".join(str(message).split())[:MAX_MESSAGE_CHARS]
+    return one_line(str(message), MAX_MESSAGE_CHARS)

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from edge.runner.pods.spec import TASK
+from fl.system._formatting import one_line
 
 MAX_MESSAGE_CHARS = 400
 _LOST_REASONS = {
@@ -76,7 +77,7 @@ def diagnose(pod: Mapping[str, Any] | None) -> PodProblem | None:
     eviction_message = status.get("message") or ""
     if status.get("reason") == "Evicted" and any(phrase in eviction_message for phrase in _STORAGE_EXCEEDED):
         limit = "shared_memory_mib" if 'volume "shm"' in eviction_message else "scratch_mib"
-        return PodProblem(f"its pod wrote more than the site allows ({limit})", _one_line(eviction_message))
+        return PodProblem(f"its pod wrote more than the site allows ({limit})", _detail(eviction_message))
     if disruption := _disruption(status):
         return dataclasses.replace(disruption, is_resource_kill=status.get("reason") == "Evicted")
     if pod.get("metadata", {}).get("deletionTimestamp"):
@@ -106,10 +107,10 @@ def _disruption(status: Mapping[str, Any]) -> PodProblem | None:
     for condition in status.get("conditions") or ():
         if condition.get("type") == "DisruptionTarget" and condition.get("status") == "True":
             description = _DISRUPTION_REASONS.get(condition.get("reason", ""), "the cluster disrupted it")
-            return PodProblem(description, _one_line(condition.get("message")), is_lost=True)
+            return PodProblem(description, _detail(condition.get("message")), is_lost=True)
     reason = status.get("reason", "")
     return (
-        PodProblem(_LOST_REASONS[reason], _one_line(status.get("message")), is_lost=True)
+        PodProblem(_LOST_REASONS[reason], _detail(status.get("message")), is_lost=True)
         if reason in _LOST_REASONS
         else None
     )
@@ -121,7 +122,7 @@ def _failed(status: Mapping[str, Any]) -> PodProblem:
         return PodProblem("its pod ran longer than the site allows")
     if reason.startswith("OutOf"):
         # The kubelet rejected the pod, because another pod used the resources after scheduling.
-        return PodProblem("its node no longer had enough resources", _one_line(status.get("message")), is_lost=True)
+        return PodProblem("its node no longer had enough resources", _detail(status.get("message")), is_lost=True)
     for container in _container({"status": status}):
         terminated = container.get("state", {}).get("terminated")
         if not terminated:
@@ -129,8 +130,8 @@ def _failed(status: Mapping[str, Any]) -> PodProblem:
         if terminated.get("reason") == "OOMKilled":
             return PodProblem("its pod exceeded the site's memory limit (OOMKilled)", is_resource_kill=True)
         description = f"its pod's process exited with status {terminated.get('exitCode')}"
-        return PodProblem(description, _one_line(terminated.get("message") or terminated.get("reason")))
-    return PodProblem(f"its pod failed ({reason or 'no reason given'})", _one_line(status.get("message")))
+        return PodProblem(description, _detail(terminated.get("message") or terminated.get("reason")))
+    return PodProblem(f"its pod failed ({reason or 'no reason given'})", _detail(status.get("message")))
 
 
 def _waiting(status: Mapping[str, Any]) -> PodProblem | None:
@@ -138,19 +139,19 @@ def _waiting(status: Mapping[str, Any]) -> PodProblem | None:
         if condition.get("type") == "PodScheduled" and condition.get("status") == "False":
             if condition.get("reason") == "SchedulingGated":
                 return PodProblem("its pod waits in a queue of the cluster", is_waiting=True)
-            return PodProblem("no node can take its pod", _one_line(condition.get("message")), is_waiting=True)
+            return PodProblem("no node can take its pod", _detail(condition.get("message")), is_waiting=True)
     for container in _container({"status": status}):
         state = container.get("state", {}).get("waiting") or {}
         reason, message = state.get("reason", ""), state.get("message")
         if reason in _IMAGE_ERRORS:
             description = f"the image cannot be pulled ({reason})"
             return PodProblem(
-                description, _one_line(message), is_waiting=reason not in _PERMANENT_IMAGE_ERRORS, is_image=True
+                description, _detail(message), is_waiting=reason not in _PERMANENT_IMAGE_ERRORS, is_image=True
             )
         if reason in _START_ERRORS:
             # This also occurs until the pod's Secret exists, so wait for the timeout.
             description = f"its container cannot be created ({reason})"
-            return PodProblem(description, _one_line(message), is_waiting=True, is_image=True)
+            return PodProblem(description, _detail(message), is_waiting=True, is_image=True)
     return None
 
 
@@ -160,5 +161,5 @@ def _container(pod: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
     return [container for container in statuses if container.get("name") == TASK]
 
 
-def _one_line(message: str | None) -> str:
-    return " ".join((message or "").split())[:MAX_MESSAGE_CHARS]
+def _detail(message: str | None) -> str:
+    return one_line(message or "", MAX_MESSAGE_CHARS)

@@ -15,6 +15,7 @@ from typing import Any
 from flwr.app import ArrayRecord, Message, RecordDict
 
 from fl.flower.wire.messages import FAILURES, REFUSED, split_retry_time
+from fl.system import _formatting
 
 MAX_METRICS = 64
 """Metric names that are recorded per run for each site, and for each kind of aggregated metrics."""
@@ -122,8 +123,7 @@ def measure(values: Mapping[str, object]) -> Measurements:
 
 def one_line(text: str) -> str:
     """Return text as one bounded line without control characters."""
-    words = text[: 8 * MAX_REASON_LENGTH].split()
-    return "".join(character if character.isprintable() else "?" for character in " ".join(words)[:MAX_REASON_LENGTH])
+    return _formatting.one_line(text[: 8 * MAX_REASON_LENGTH], MAX_REASON_LENGTH, unprintable="?")
 
 
 def _flatten(items: Iterable[tuple[str, object]]) -> Iterator[tuple[str, float | None]]:

@@ -23,6 +23,7 @@ from fl.flower.gateway_client import GatewayClient
 from fl.journal import events
 from fl.journal.event_log import Journal
 from fl.protocol.requirements import MAX_DETAIL_CHARS, REPORT_KEY, REQUIREMENTS_MESSAGE_TYPE, Report
+from fl.system._formatting import join_names
 from fl.system.text import counted
 
 STRAGGLER_TIMEOUT_S = 10.0
@@ -68,7 +69,9 @@ def _check(
     if lacking := _describe(declaration, Report(unmet)):
         is_missing = any(entry.kind == "missing" for entry in unmet)
         if is_missing and (modules := declaration.missing_modules("serverapp")):
-            raise RunError(f"the centre lacks {lacking}, and the ServerApp imports {_names(modules)}: {CENTRE_FIX}")
+            raise RunError(
+                f"the centre lacks {lacking}, and the ServerApp imports {join_names(modules, MAX_NAMES)}: {CENTRE_FIX}"
+            )
         warnings.append(f"the centre lacks {lacking}: if the ServerApp needs them, {CENTRE_FIX}")
     if declaration.requirements:
         reports = _ask_sites(grid, online, is_capable)
@@ -76,7 +79,7 @@ def _check(
         for site, report in sorted(reports.items()):
             groups.setdefault((_describe(declaration, report), report.cannot_start, report.unchecked), []).append(site)
         if reports and journal.state.sessions <= 1 and all(report.cannot_start for report in reports.values()):
-            where = [f"{lacking} at {_names(sites)}" for (lacking, _, _), sites in groups.items()]
+            where = [f"{lacking} at {join_names(sites, MAX_NAMES)}" for (lacking, _, _), sites in groups.items()]
             missing = "; ".join(where[:MAX_NAMES])
             raise RunError(f"no online site can import the ClientApp; missing: {missing}: {SITE_FIX}")
         warnings += [_site_warning(sites, *key) for key, sites in groups.items() if any(key)]
@@ -101,7 +104,7 @@ def check_locally(bundle: bytes) -> list[str]:
     for component, title in (("serverapp", "ServerApp"), ("clientapp", "ClientApp")):
         if modules := declaration.missing_modules(component):
             warnings.append(
-                f"the {title} imports {_names(modules)}, which this computer lacks: "
+                f"the {title} imports {join_names(modules, MAX_NAMES)}, which this computer lacks: "
                 "project.dependencies must list each package that the app imports"
             )
     return warnings
@@ -133,24 +136,20 @@ def _report_in(reply: Message) -> Report:
 
 def _describe(declaration: Declaration, report: Report) -> str:
     """List a report's unmet requirements, the missing distributions first."""
-    return _names(
+    return join_names(
         [
             environment.describe(requirement) + (f" ({entry.detail})" if entry.detail else "")
             for entry in sorted(report.unmet, key=lambda entry: entry.kind != "missing")
             if (requirement := declaration.requirements.get(entry.index))
-        ]
+        ],
+        MAX_NAMES,
     )
 
 
 def _site_warning(sites: list[str], lacking: str, cannot_start: bool, unchecked: str) -> str:
     if unchecked:
-        return f"requirements not checked at {_names(sites)}: {unchecked}"
-    subject = f"{_names(sites)} {'lacks' if len(sites) == 1 else 'lack'} {lacking}"
+        return f"requirements not checked at {join_names(sites, MAX_NAMES)}: {unchecked}"
+    subject = f"{join_names(sites, MAX_NAMES)} {'lacks' if len(sites) == 1 else 'lack'} {lacking}"
     if cannot_start:
         return f"{subject}, so the ClientApp will fail there: {SITE_FIX}"
     return f"{subject}: if the ClientApp needs them, {SITE_FIX}"
-
-
-def _names(names: list[str]) -> str:
-    more = len(names) - MAX_NAMES
-    return ", ".join(names[:MAX_NAMES]) + (f" and {more} more" if more > 0 else "")

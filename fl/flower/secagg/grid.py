@@ -46,6 +46,7 @@ from fl.secagg.config import CUSTOM_APP
 from fl.secagg.errors import TooFewSurvivorsError
 from fl.secagg.masked_sum import RoundSum
 from fl.secagg.vectors import Pieces
+from fl.system._formatting import one_line
 from fl.system.text import counted
 
 log = logging.getLogger(__name__)
@@ -590,7 +591,7 @@ def _answer(reply: Message, site: str) -> tuple[bytes, Pieces | None] | None:
     """Return a reply's protocol message and masked vector. If the site failed, log why and return ``None``."""
     reason = "its reply is not from secagg_mod"
     if reply.has_error():
-        reason = " ".join(str(reply.error.reason).split())[:256]
+        reason = one_line(str(reply.error.reason), 256)
     elif (record := reply.content.config_records.get(RECORD)) is not None:
         payload, vector = record.get("payload"), reply.content.array_records.get(VECTOR)
         if isinstance(payload, bytes):

@@ -21,6 +21,7 @@ from typing import Any
 
 from fl.errors import ConfigError, UnreachableError
 from fl.system import installing
+from fl.system._formatting import one_line
 from fl.system.portable import cpu_count
 
 log = logging.getLogger(__name__)
@@ -150,7 +151,7 @@ def _init(ray: Any, address: str, arguments: Mapping[str, Any]) -> None:
     except Exception as err:  # Ray raises built-in, gRPC and its own exceptions
         cause = str(err.__cause__ or err)
         if "Version mismatch" in cause:
-            reason, hint = " ".join(cause.split())[:300], "install the cluster's versions of Ray and Python"
+            reason, hint = one_line(cause, 300), "install the cluster's versions of Ray and Python"
         elif "token" in cause.lower():
             reason, hint = "token authentication failed", "set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN_PATH"
         elif "No node info found" in cause:
