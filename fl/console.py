@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import io
 import json
-import math
 import sys
 import threading
 import time
@@ -22,6 +21,7 @@ from rich.table import Table
 from rich.text import Text
 
 from fl.errors import FLError, RunError
+from fl.system._json_types import to_json_types
 
 out = Console(highlight=False, emoji=False)
 err = Console(stderr=True, highlight=False, emoji=False)
@@ -105,7 +105,7 @@ def report_error(error: FLError, *, as_json: bool = False) -> None:
 
 def print_json(value: Any) -> None:
     """Print one JSON document on stdout. NaN and infinity, which JSON lacks, become ``null``."""
-    text = json.dumps(_finite_or_null(value), indent=2, ensure_ascii=False, default=str, allow_nan=False)
+    text = json.dumps(to_json_types(value, keep_keys=True), indent=2, ensure_ascii=False, default=str, allow_nan=False)
     sys.stdout.write(text + "\n")
 
 
@@ -144,14 +144,6 @@ def check_finite(run: str, lost: Sequence[str], *, as_json: bool) -> None:
         raise RunError(
             f"run {run} completed all rounds, but {' and '.join(lost)} of its last evaluation {verb} not finite"
         )
-
-
-def _finite_or_null(value: Any) -> Any:
-    if isinstance(value, Mapping):
-        return {key: _finite_or_null(entry) for key, entry in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [_finite_or_null(entry) for entry in value]
-    return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
 def print_table(

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from fl.arrays import Arrays
+from fl.system._json_types import to_json_types
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,14 +34,10 @@ class Estimates:
 
     def to_dict(self) -> dict[str, Any]:
         """Return all but the model as plain data for JSON, with ``None`` for a number that is not finite."""
-        return {key: _plain(getattr(self, key)) for key in ("title", "tables", "summary", "ratio", "notes")}
+        return {
+            key: to_json_types(getattr(self, key), _unpack) for key in ("title", "tables", "summary", "ratio", "notes")
+        }
 
 
-def _plain(value: Any) -> Any:
-    if isinstance(value, np.generic | np.ndarray):
-        value = value.tolist()
-    if isinstance(value, Mapping):
-        return {str(key): _plain(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_plain(item) for item in value]
-    return None if isinstance(value, float) and not math.isfinite(value) else value
+def _unpack(value: Any) -> Any:
+    return value.tolist() if isinstance(value, np.generic | np.ndarray) else value

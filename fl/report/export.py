@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import json
-import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -18,6 +17,7 @@ from fl.report.analysis import AnalysisResult
 from fl.report.csv_format import table_csv
 from fl.report.facts import Answer, Facts, Format, Round
 from fl.report.measured import SIMULATED
+from fl.system._json_types import to_json_types
 from fl.system.files import write_atomic
 
 JSON_FORMAT = 1
@@ -78,7 +78,7 @@ def as_json(facts: Facts) -> str:
     Non-finite numbers become ``null``. Empty keys are omitted from ``answers`` to save space, because there is one
     entry per site, round and phase.
     """
-    document = {"format": JSON_FORMAT, "fedfleet": __version__, **_plain(facts)}
+    document = {"format": JSON_FORMAT, "fedfleet": __version__, **to_json_types(facts, _unpack)}
     return json.dumps(document, ensure_ascii=False, allow_nan=False) + "\n"
 
 
@@ -170,17 +170,9 @@ def _html(facts: Facts) -> str:
     return render(facts)
 
 
-def _plain(value: Any) -> Any:
-    """Convert to JSON types: dataclasses to dictionaries, times to text, and non-finite numbers to ``None``."""
-    if isinstance(value, Answer):
-        fields = ((field.name, getattr(value, field.name)) for field in dataclasses.fields(value))
-        return {name: _plain(entry) for name, entry in fields if entry not in (None, {})}
+def _unpack(value: Any) -> Any:
+    """Convert a dataclass to a dictionary, without the empty fields of an ``Answer``, and a time to text."""
     if dataclasses.is_dataclass(value):
-        return {field.name: _plain(getattr(value, field.name)) for field in dataclasses.fields(value)}
-    if isinstance(value, dict):
-        return {str(key): _plain(entry) for key, entry in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [_plain(entry) for entry in value]
-    if isinstance(value, datetime.datetime):
-        return value.isoformat()
-    return None if isinstance(value, float) and not math.isfinite(value) else value
+        fields = ((field.name, getattr(value, field.name)) for field in dataclasses.fields(value))
+        return {name: entry for name, entry in fields if not isinstance(value, Answer) or entry not in (None, {})}
+    return value.isoformat() if isinstance(value, datetime.datetime) else value

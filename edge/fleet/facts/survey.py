@@ -9,6 +9,8 @@ from typing import Any
 
 from pyinfra.api.facts import FactBase
 
+from fl.system._json_types import to_json_types
+
 Part = tuple[type[FactBase[Any]], Mapping[str, Any]]
 """A fact and its arguments."""
 
@@ -61,10 +63,10 @@ class Survey:
 
 def plain(value: Any) -> Any:
     """Convert a fact's value to JSON-serialisable types."""
+    return to_json_types(value, _unpack)
+
+
+def _unpack(value: Any) -> Any:
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return {field.name: plain(getattr(value, field.name)) for field in dataclasses.fields(value)}
-    if isinstance(value, Mapping):
-        return {str(key): plain(item) for key, item in value.items()}
-    if isinstance(value, (list, tuple, set, frozenset)):
-        return [plain(item) for item in (sorted(value) if isinstance(value, (set, frozenset)) else value)]
-    return value
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    return sorted(value) if isinstance(value, (set, frozenset)) else value
