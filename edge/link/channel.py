@@ -31,6 +31,7 @@ from edge.link.dial import target as target
 from fl.errors import FLError, RefusedError, UnreachableError
 from fl.link import flow_control, keepalive, link_pb2, link_pb2_grpc, windows
 from fl.link.chunks import stub_of
+from fl.system._backoff import backoff_s
 
 log = logging.getLogger(__name__)
 
@@ -208,7 +209,7 @@ class Channel:
         self.refused, self.wait_reason = reason, "this site is refused"
 
     def _backoff_s(self, failures: int) -> float:
-        return min(self.site.longest_backoff_s, FIRST_BACKOFF_S * 2.0 ** min(failures, 16)) * JITTER.uniform(0.5, 1)
+        return backoff_s(failures, FIRST_BACKOFF_S, self.site.longest_backoff_s) * JITTER.uniform(0.5, 1)
 
     def _retire(self, connection: Connection, *, grace_s: float) -> None:
         async def close() -> None:

@@ -29,6 +29,7 @@ from fl.link import link_pb2 as link
 from fl.link import marks
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.waits import ROUTE_CLOSED
+from fl.system._backoff import backoff_s
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +62,7 @@ class Exchange:
 
     async def run(self) -> None:
         """Resume the work of an earlier link process, and keep a stream open until cancelled."""
-        pause_s, is_loaded = FIRST_PAUSE_S, False
+        retries, is_loaded = 0, False
         try:
             while True:
                 began = time.monotonic()
@@ -79,11 +80,12 @@ class Exchange:
                 except Exception:  # if this task died, the site would silently get no messages
                     log.exception("the message stream failed")
                 if time.monotonic() - began > LONGEST_PAUSE_S:
-                    pause_s = FIRST_PAUSE_S
+                    retries = 0
+                pause_s = backoff_s(retries, FIRST_PAUSE_S, LONGEST_PAUSE_S)
                 with contextlib.suppress(TimeoutError):  # the gateway ends the stream of a node that is not registered
                     async with asyncio.timeout(pause_s * JITTER.uniform(0.5, 1)):
                         await self._centre.node_activated.wait()
-                pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+                retries += 1
         finally:
             self.intake.stop()
             self.replies.stop()

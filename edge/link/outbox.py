@@ -43,6 +43,7 @@ from edge.link.files import Files
 from fl.errors import FLError, RefusedError, StorageError
 from fl.flower.wire import fleet
 from fl.link.report import RUN_OVER
+from fl.system._backoff import backoff_s
 from fl.system.digests import is_intact
 from fl.system.files import storage_error
 
@@ -421,7 +422,7 @@ class Outbox:
 
 def pause_s(failures: int) -> float:
     """Return the delay before the next attempt to upload a reply."""
-    return min(LONGEST_PAUSE_S, 0.2 * 2.0 ** min(failures, 8)) * JITTER.uniform(0.5, 1)
+    return backoff_s(failures, 0.2, LONGEST_PAUSE_S) * JITTER.uniform(0.5, 1)
 
 
 def _head(announcement: bytes) -> fleet.ReplyHead:

@@ -11,6 +11,7 @@ from edge.link.channel import JITTER, Channel
 from fl.errors import FLError
 from fl.link import identity, link_pb2
 from fl.link.bundle import check_certificates
+from fl.system._backoff import backoff_s
 from fl.system.files import write_atomic
 
 POLL_S = 1.0
@@ -48,7 +49,8 @@ class Renewal:
                 failures = 0
             except FLError as err:
                 self._log(f"the certificate could not be renewed yet: {err.message}")
-                await asyncio.sleep(min(LONGEST_BACKOFF_S, 2**failures - 1) * JITTER.uniform(0.5, 1))
+                delay_s = backoff_s(failures, 1, LONGEST_BACKOFF_S + 1) - 1  # none before the first retry
+                await asyncio.sleep(delay_s * JITTER.uniform(0.5, 1))
                 failures += 1
             # Poll instead of sleeping until the due time, because the wall clock may be adjusted.
             await asyncio.sleep(POLL_S)

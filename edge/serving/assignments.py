@@ -10,6 +10,7 @@ Assignments are kept only in memory. After a restart they are fetched again, and
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import time
 from collections.abc import Callable
@@ -25,6 +26,7 @@ from fl.link import assignments, link_pb2
 from fl.link.serving_report import MAX_MODELS, MAX_REASON_CHARS
 from fl.serving import signing
 from fl.serving.release import Assignment, Release, SignedRelease
+from fl.system._backoff import backoff_s
 
 log = logging.getLogger(__name__)
 
@@ -115,8 +117,7 @@ class Assignments:
                 self._tasks[key].add_done_callback(_log_failure)
 
     async def _apply_with_retries(self, assignment: Assignment, serving: ServingPolicy | None) -> None:
-        delay_s = FIRST_RETRY_S
-        while True:
+        for retries in itertools.count():
             try:
                 await self._apply(assignment, serving)
                 return
@@ -126,12 +127,11 @@ class Assignments:
                 await self._refuse(assignment, serving, err.message)
                 return
             except (StorageError, OSError) as err:
-                if delay_s == FIRST_RETRY_S:  # the details name paths, so they stay at the site
+                if not retries:  # the details name paths, so they stay at the site
                     log.warning("cannot store a release of %s: %s", assignment.alias, err)
                 reason = "the model volume is full or is not writable"
             await self._note(assignment, "waiting", reason)
-            await asyncio.sleep(delay_s)
-            delay_s = min(LONGEST_RETRY_S, 2 * delay_s)
+            await asyncio.sleep(backoff_s(retries, FIRST_RETRY_S, LONGEST_RETRY_S))
 
     async def _apply(self, assignment: Assignment, serving: ServingPolicy | None) -> None:
         """Carry out one assignment. While the policy is invalid, ``serving`` is ``None``, and only withdrawals apply.

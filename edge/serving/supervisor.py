@@ -22,6 +22,7 @@ from fl.config import to_dict
 from fl.errors import FLError, ProcessError, StorageError
 from fl.serving.directory import STATE_FILE
 from fl.system import extras, ports, state_directory
+from fl.system._backoff import backoff_s
 from fl.system.files import read_secret, write_atomic
 from fl.system.processes import Group, describe_status, last_lines, python
 
@@ -122,7 +123,7 @@ class Supervisor:
         self._stop()
         now = time.monotonic()
         self._failures = [*(at for at in self._failures if now - at < FORGET_AFTER_S), now]
-        self._start_at = now + min(FIRST_DELAY_S * 2 ** max(0, len(self._failures) - QUICK_RESTARTS), LONGEST_DELAY_S)
+        self._start_at = now + backoff_s(len(self._failures) - QUICK_RESTARTS, FIRST_DELAY_S, LONGEST_DELAY_S)
         self._state = dataclasses.replace(self._state, pid=0, status_port=0, problem=problem)
         if problem != self._last_problem:
             self._warn(f"the model server is not running, and will be started again: {problem}")

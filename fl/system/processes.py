@@ -24,6 +24,7 @@ from types import TracebackType
 
 from fl.errors import ProcessError
 from fl.system import log_rotation, watchdog
+from fl.system._backoff import backoff_s
 
 MAX_LOG_BYTES = 32 * 1024 * 1024
 """The size at which a log is rotated, unless ``FEDFLEET_LOG_MAX_MIB`` is set."""
@@ -280,7 +281,7 @@ class Group:
         if len(child.deaths) >= policy.most_deaths:
             times = f"{len(child.deaths)} times within {policy.within_s:g} s"
             raise self._fatal_error(child, f"{child.name} crashed {times}, and last {status}")
-        delay_s = min(policy.first_delay_s * 2 ** (len(child.deaths) - 1), policy.longest_delay_s)
+        delay_s = backoff_s(len(child.deaths) - 1, policy.first_delay_s, policy.longest_delay_s)
         child.again_at = now + delay_s
         return [f"{child.name} {status}, restarting in {delay_s:g} s"]
 

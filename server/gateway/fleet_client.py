@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import math
 import ssl
 from collections.abc import AsyncIterable, AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -14,6 +15,7 @@ import httpx
 from fl.errors import RefusedError
 from fl.flower.wire import fleet
 from fl.link import link_pb2 as link
+from fl.system._backoff import backoff_s
 
 PROTOBUF = "application/protobuf"
 PIECE_BYTES = 512 * 1024
@@ -62,7 +64,7 @@ class FleetClient:
         repeatable = fleet.METHODS[method].repeatable
         for attempt in range(3):
             if attempt:
-                await asyncio.sleep(0.2 * 4**attempt / 4)
+                await asyncio.sleep(backoff_s(attempt, 0.05, math.inf, factor=4))
             self.requests += 1
             try:
                 async with self._call_slots:

@@ -46,6 +46,7 @@ from fl.flower.wire.control import Control, FlowerRun
 from fl.journal import events
 from fl.journal.app_run import AppRun, discard_replay
 from fl.journal.event_log import Journal
+from fl.system._backoff import backoff_s
 from fl.workflows.analytics import RESULT
 from server.events.hub import EventHub
 from server.home import Home
@@ -306,7 +307,7 @@ class Controller:
         self.transitions.move(run, "died", reason)
         # Count the crash only once it is stored. While writes fail, every tick finds the same crash again.
         watched.crashes, watched.rounds = crashes, done
-        delay_s = 0.0 if crashes == 1 else min(FIRST_DELAY_S * 2 ** (crashes - 2), LONGEST_DELAY_S)
+        delay_s = 0.0 if crashes == 1 else backoff_s(crashes - 2, FIRST_DELAY_S, LONGEST_DELAY_S)
         watched.restart_at_s = self.now() + delay_s
 
     def _end(self, run: Run, watched: _Watched) -> None:

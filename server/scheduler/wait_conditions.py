@@ -15,6 +15,7 @@ from fl.link.report import SiteReport
 from fl.link.waits import LIMITS
 from fl.protocol.approval import is_pending, pending_study
 from fl.protocol.hours import Spans, first_overlap_s, is_window_refusal, next_s
+from fl.system._backoff import backoff_s
 from server.scheduler.stored_wait import MAX_STORED_SITES, StoredWait
 
 FIRST_DELAY_S, LONGEST_DELAY_S = 5.0, 3600.0
@@ -49,7 +50,7 @@ class WaitCondition:
     def __init__(self, event: RunSuspended, suspended_s: float, eligible: Collection[str] | None) -> None:
         self.event, self._suspended_s = event, suspended_s
         self._eligible = None if eligible is None else frozenset(eligible)
-        self._trusted_from_s = suspended_s + min(FIRST_DELAY_S * 4 ** min(event.repeats, 9), LONGEST_DELAY_S)
+        self._trusted_from_s = suspended_s + backoff_s(event.repeats, FIRST_DELAY_S, LONGEST_DELAY_S, factor=4)
         self._confirmed: set[str] = set()
         """The sites whose report has agreed with their refusal."""
         self.reopened: list[str] = []

@@ -18,6 +18,7 @@ from kubernetes.client.exceptions import ApiException
 from edge.cluster._api import ApiServer, path_of
 from edge.runner.pods.spec import Owner
 from fl.errors import BusyError, FLError, RefusedError, UnreachableError
+from fl.system._backoff import backoff_s
 from fl.system._formatting import one_line
 
 RETRY_FOR_S = 20.0
@@ -137,7 +138,7 @@ class Cluster:
         **query: Any,
     ) -> dict[str, Any]:
         deadline = time.monotonic() + retry_for_s
-        delay_s = 0.1
+        retries = 0
         while True:
             try:
                 with _translate_errors():
@@ -146,8 +147,8 @@ class Cluster:
                 if time.monotonic() > deadline:
                     raise UnreachableError(f"the cluster's API server does not answer: {err}") from err
             self.tick()
-            time.sleep(delay_s)
-            delay_s = min(2 * delay_s, 2.0)
+            time.sleep(backoff_s(retries, 0.1, 2.0))
+            retries += 1
 
 
 class _TransientError(Exception):
