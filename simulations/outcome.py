@@ -16,7 +16,7 @@ from fl.protocol.port import EVALUATION
 from fl.report import formatting
 from fl.report.analysis import AnalysisResult
 from fl.report.result import read_result
-from fl.report.summary import RunSummary, is_analysis, summarise
+from fl.report.summary import RunSummary, summarise
 from simulations.scenario import Scenario
 from simulations.world.devices import HOUR_S
 
@@ -116,7 +116,8 @@ class Outcome:
     def of(cls, directory: Path, state: RunState, scenario: Scenario) -> Outcome:
         """The outcome of a run of a scenario."""
         config = {**scenario.config.to_dict(), "evaluation": load_config(directory)["evaluation"]}  # with directions
-        result = AnalysisResult(read_result(directory, state)) if is_analysis(config) and state.measured else None
+        has_estimates = scenario.config.kind.has_estimates and state.measured
+        result = AnalysisResult(read_result(directory, state)) if has_estimates else None
         figures = result.figures if result else figures_of(read(directory), is_timed=scenario.is_timed)
         expected = tuple(
             Expected(figure, bound, figures.get(figure)) for figure, bound in scenario.scenario.expect.items()

@@ -33,6 +33,7 @@ from fl.tasks._outline import of_task
 from fl.tasks.base import Site, Task
 from fl.worker.owner_policy import SIMULATED
 from fl.worker.worker import Worker
+from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import centre_evaluation
 from fl.workflows.training import Engine
 from simulations import _effects
@@ -147,15 +148,17 @@ def simulate(
     ray = RayOptions.of(ray_address, ray_gpus)
     scenario = _scenario_of(what, None if sites is _DEFAULT_SITES else sites, data)
     config = scenario.run_config() if isinstance(what, Scenario) else what
-    if config.analysis and ray:
-        raise ConfigError("an analysis is simulated in this process, not on Ray", hint="leave --ray-address out")
+    if config.kind.runs_task_at_centre and ray:
+        raise ConfigError(
+            f"{config.kind.noun} is simulated in this process, not on Ray", hint="leave --ray-address out"
+        )
     task = own_task = create_task(config, search_path)
     world, task = build(scenario, task)
     spec = WorkerSpec(config, search_path, world.attackers, pooled=task.members if isinstance(task, PooledTask) else ())
     if not isinstance(task, SelfEvaluating):
         import_torch()  # slow, so only after the scenario has been validated
     aggregator, worker, cohort, is_batched = create_aggregator(config.strategy, search_path), Worker, None, False
-    if config.personalisation and not config.measure:
+    if config.personalisation and config.kind.has_rounds:
         from fl.tasks.personalisation.site import initial_arrays
 
         initial_arrays(task, config.personalisation, config.run.seed)  # fails before there is a journal
@@ -163,11 +166,11 @@ def simulate(
         from simulations.privacy.seeded_worker import SeededWorker
 
         worker = SeededWorker
-    if config.privacy and not config.analysis:
+    if config.privacy and (config.kind.has_rounds or config.kind.is_query):
         from fl.tasks.trainer.per_example import check_task
         from simulations.privacy import private_cohort
 
-        if not config.measure:
+        if config.kind.has_rounds:
             check_task(task, config.task, config.privacy.protects, config.privacy.terms(1).metrics)
         is_batched = private_cohort.is_one_batch(scenario, aggregator, is_timed=world.is_timed, exact=exact)
         if not (noise or is_batched):
@@ -212,7 +215,7 @@ def simulate(
 
         def choose_executor(jobs: Sequence[Job], model: Model) -> Executor:
             # A privacy ledger is not copied to other processes, and equal_time measures the sites in this one.
-            if config.privacy or config.analysis or config.round.work == "equal_time":
+            if config.privacy or config.kind.runs_task_at_centre or config.round.work == "equal_time":
                 return cohort or sequential
             left = (config.run.rounds - journal.state.committed_rounds) * len(jobs)
             executors = ExecutorFactory(task, config.training, sequential, model.layout)
@@ -246,7 +249,7 @@ def simulate(
             stores=SiteStores.of(config, journal, directory),
         )
         stack.callback(port.close)
-        engine = Engine(
+        engine = ENGINES[config.kind](
             journal,
             config if virtual else _without_deadlines(config),
             port,
@@ -254,7 +257,7 @@ def simulate(
             evaluate_centre=centre_evaluation(config, task),
             credentials=credentials,
         )
-        if is_batched:
+        if is_batched and isinstance(engine, Engine):
             engine.collect = cohort = private_cohort.BatchedCohort(engine, lambda: task, world, noise=noise)
         return SimulatedRun.in_directory(engine.run(), directory)
 

@@ -230,10 +230,11 @@ class Aggregator:
         excluded[reply.site] = failure.reason
         if failure.until_s is None and failure.code in REFUSALS:
             self.refusals.add(reply.site)
-        is_waiting = failure.until_s is not None and (self._config.measure or is_pending(failure.reason))
-        if is_waiting or (self._config.measure and failure.code == BUDGET_SPENT):  # the latter suspends a pipeline
+        is_query = self._config.kind.is_query
+        is_waiting = failure.until_s is not None and (is_query or is_pending(failure.reason))
+        if is_waiting or (is_query and failure.code == BUDGET_SPENT):  # the latter suspends a pipeline
             self.exchange.record_failure(reply, failure, 0.0)
-        elif not self._config.measure and not self.exchange.journal.state.initialised:
+        elif not is_query and not self.exchange.journal.state.initialised:
             request = dataclasses.replace(reply.request, phase="initialise")
             self.exchange.record_failure(dataclasses.replace(reply, request=request), failure, 0.0)
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl import seeding
 from fl.config import load, to_dict
+from fl.config._run_kinds import kind_of
 from fl.data.data_warnings import _NO_ACCURACY
 from fl.errors import ConfigError
 from fl.journal import events
@@ -33,7 +34,7 @@ def terms_of(config: RunConfig) -> Terms | None:
         return None
     if config.measure:  # with secure aggregation, budget for one failed attempt
         return config.privacy.query_terms(max(1, len(config.measure.models)) + bool(config.secagg))
-    if config.analysis:  # one query that spends the whole budget
+    if not config.kind.has_rounds:  # one query that spends the whole budget
         answers = 1 + bool(config.secagg and config.privacy.spare_rounds)
         return dataclasses.replace(config.privacy.query_terms(answers), epsilon=float(config.privacy.epsilon))
     terms, weights = config.privacy.terms(config.run.rounds), config.training.class_weights
@@ -68,7 +69,7 @@ def describe_guarantee(tables: Mapping[str, Any]) -> str:
         return ""
     try:
         section = load(PrivacySection, tables["privacy"], table="privacy")
-        return (section.query_terms(1) if tables.get("measure") else section.terms(1)).in_words()
+        return (section.query_terms(1) if kind_of(tables).is_query else section.terms(1)).in_words()
     except ConfigError:  # the table of a custom Flower app, or of a later release
         return ""
 

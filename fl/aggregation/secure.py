@@ -74,6 +74,20 @@ def check_strategy(strategy: BlockAggregator, name: str) -> None:
         )
 
 
+def _require_masking(
+    exchange: Exchange, strategy: BlockAggregator, config: RunConfig, credentials: Credentials | None
+) -> Credentials:
+    """Check that a run can use secure aggregation, make it wait for enough sites, and return its credentials."""
+    check_strategy(strategy, config.strategy["name"])
+    if credentials is None:
+        raise ConfigError(
+            "the run file has [secagg], but this server has no roster and no aggregator key",
+            hint="create a roster with fl roster init",
+        )
+    exchange.minimum = max(exchange.minimum, MIN_SITES)
+    return credentials
+
+
 class SecureCollector:
     """Collects the masked sum of a round, for a strategy that only needs the mean update."""
 
@@ -81,19 +95,13 @@ class SecureCollector:
         self, exchange: Exchange, strategy: BlockAggregator, config: RunConfig, credentials: Credentials | None
     ) -> None:
         assert config.secagg
-        check_strategy(strategy, config.strategy["name"])
-        if credentials is None:
-            raise ConfigError(
-                "the run file has [secagg], but this server has no roster and no aggregator key",
-                hint="create a roster with fl roster init",
-            )
+        credentials = _require_masking(exchange, strategy, config, credentials)
         self.exchange, self.strategy, self.config, self.section = exchange, strategy, config, config.secagg
         self.masking, self.journal = SecureAggregator(credentials), exchange.journal
         self.terms = private.terms_of(config)
         self._broadcast = Broadcast(self.journal, strategy, config.secagg)
         self._negotiation, self._ranges = Negotiation(exchange, config.secagg), _ranges.Ranges()
         self._withheld: set[str] = set()
-        exchange.minimum = max(exchange.minimum, MIN_SITES)
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
         """Return the sites that refused an attempt at this round, or are missing from the newest roster."""

@@ -25,7 +25,7 @@ def check_variables(aggregator: BlockAggregator, config: RunConfig, task: Task |
         ConfigError: Naming the key and an alternative.
     """
     strategy = strategy_of(aggregator)
-    if strategy is None or config.measure or not (variables := strategy.site_variables()):
+    if strategy is None or not config.kind.has_rounds or not (variables := strategy.site_variables()):
         return
     names, secagg = {variable.name for variable in variables}, config.secagg
     if len(names) < len(variables) or len(names) > MAX_VARIABLES:

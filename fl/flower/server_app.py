@@ -34,8 +34,9 @@ from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig, _effects
 from fl.system import log_records, state_directory
 from fl.tasks._outline import of_source
+from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import PRIVATE_LOG, centre_evaluation
-from fl.workflows.training import CentreEvaluation, Engine
+from fl.workflows.training import CentreEvaluation
 
 app = ServerApp()
 log = logging.getLogger(__name__)
@@ -71,7 +72,7 @@ def main(grid: Grid, context: Context) -> None:
             deadline_of=partial(deadline_for, config, journal),
         )
         journal.recycle = sites.recycle
-        Engine(
+        ENGINES[config.kind](
             journal,
             config,
             sites,
@@ -94,8 +95,9 @@ def _warn_about_settings(config: RunConfig, journal: Journal) -> None:
 
 def _check_models_exist(config: RunConfig, journal: Journal) -> None:
     """Fail before any site is asked if a model that the run still needs was deleted after its submission."""
+    needs_initial_model = config.kind.has_rounds and not journal.state.initialised
     needed = {
-        "run.initial_model": () if journal.state.initialised or config.measure else (config.run.initial_model,),
+        "run.initial_model": (config.run.initial_model,) if needs_initial_model else (),
         "measure.models": config.measure.models if config.measure and not journal.state.measured else (),
     }
     for key, paths in needed.items():
@@ -108,7 +110,7 @@ def _check_models_exist(config: RunConfig, journal: Journal) -> None:
 
 def _import_custom_analysis(config: RunConfig, directory: Path) -> None:
     """Import a custom analysis, whose workflow runs in this process like a custom strategy."""
-    if config.analysis and ":" in (name := config.task["name"]):
+    if config.kind.runs_task_at_centre and ":" in (name := config.task["name"]):
         if uploads.load(directory):
             raise ConfigError(f"the analysis {name} was uploaded, and the centre does not import uploaded code")
         plugins.import_module(name, "task", directory / plugins.MODULES_DIRECTORY, TaskError)
@@ -116,7 +118,7 @@ def _import_custom_analysis(config: RunConfig, directory: Path) -> None:
 
 def _centre_evaluation(config: RunConfig, directory: Path) -> CentreEvaluation | None:
     """Return the run's centralised evaluation, if it has one. An uploaded task is never imported in this process."""
-    if not config.evaluation.centre_every or config.measure:
+    if not config.evaluation.centre_every or not config.kind.has_rounds:
         return None
     if files := uploads.load(directory):
         from fl.workflows.confined import ConfinedEvaluator

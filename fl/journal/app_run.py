@@ -8,9 +8,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from fl.config._run_kinds import APP
 from fl.journal.event_log import Journal, load_config
 
-KEY = "flower_app"
+KEY = APP.table
 """The table of ``config.json`` that only a Flower app's journal has."""
 BUNDLE = "app.fab"
 """File name of the app bundle in the journal's directory."""

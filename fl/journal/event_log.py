@@ -42,6 +42,7 @@ import numpy.typing as npt
 
 from fl import __version__
 from fl.arrays import ArrayFile
+from fl.config._run_kinds import APP, kind_of
 from fl.errors import JournalError, StorageError
 from fl.journal import events, stored_paths
 from fl.journal.environment import environment
@@ -53,7 +54,7 @@ from fl.system.files import Lock, storage_error, sync_directory, write_atomic
 from fl.system.hash_chain import decode_line, encode_line
 
 EVENTS = "events.jsonl"
-APP_TABLE = "flower_app"
+APP_TABLE = APP.table
 """The table of ``config.json`` that only a Flower app's journal has."""
 _TEXT_FIELDS = ("reason", "source")
 """The fields of events that may name a file."""
@@ -198,7 +199,7 @@ class Journal:
         created = events.RunCreated(
             format=events.FORMAT if APP_TABLE in config else events.RUN_FILE_FORMAT,
             run=config["run"]["name"],
-            rounds=0 if config.get("measure") or config.get("analysis") else config["run"]["rounds"],
+            rounds=config["run"]["rounds"] if kind_of(config).has_rounds else 0,
             seed=config["run"]["seed"],
             config_digest=hashlib.sha256(text.encode()).hexdigest(),
             fedfleet=__version__,

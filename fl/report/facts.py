@@ -12,6 +12,7 @@ import dataclasses
 import datetime
 from typing import Any, Literal
 
+from fl.config._run_kinds import RunKind, kind_of
 from fl.report.condition import Condition, condition_of
 from fl.report.formatting import Place as Place
 from fl.report.prices import NO_PRICES, Prices
@@ -373,7 +374,7 @@ class Facts:
         summary: The best round, sites that never trained, undefined metrics and data warnings.
         preliminary: A Flower app's other requests before its first round.
         initial_metrics: A Flower app's evaluation of its initial model at the centre.
-        result: The result of an analysis, as in ``measured.json``; ``None`` for other runs and until there is one.
+        result: The result of a query or an analysis, as in ``measured.json``; ``None`` if there is none.
     """
 
     run: Run
@@ -389,6 +390,11 @@ class Facts:
     preliminary: tuple[Answer, ...] = ()
     initial_metrics: dict[str, float] = dataclasses.field(default_factory=dict)
     result: dict[str, Any] | None = None
+
+    @property
+    def kind(self) -> RunKind:
+        """The run's kind."""
+        return kind_of(self.config)
 
     @property
     def condition(self) -> Condition:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from fl.config._run_kinds import kind_of
 from fl.journal import expected_sites
 from fl.journal.participation import NO_REPLY, OFFLINE, Absence
 from fl.journal.state import RunState
@@ -23,8 +24,8 @@ def missing_sites(state: RunState, config: Mapping[str, Any], journal: Path) -> 
     """
     run_file = {} if state.is_app else config
     named = run_file.get("round", {}).get("sites")
-    if query := run_file.get("measure") or run_file.get("analysis"):
-        is_sampled = repr(query.get("cohort") or 1.0) != "1.0"  # the integer 1 is a count
+    if (kind := kind_of(run_file)).has_result:
+        is_sampled = repr(run_file[kind.table].get("cohort") or 1.0) != "1.0"  # the integer 1 is a count
         return _of_query(state, journal, [] if is_sampled else named or expected_sites.load(journal))
     found = state.training if state.training.selected or not state.queries.selected else state.queries
     privacy = run_file.get("privacy") or {}

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.arrays import ArrayFile
+from fl.config._run_kinds import kind_of
 from fl.config._task_specs import spec_of
 from fl.errors import FLError
 from fl.report.formatting import names
@@ -24,7 +25,7 @@ def scaling_warning(config: Mapping[str, Any], *, is_tabular: bool = False) -> s
     """
     task = config.get("task", {})
     # A private run refuses such columns, and a statistics query trains nothing.
-    if not (is_tabular or spec_of(task).standardises) or "privacy" in config or "measure" in config:
+    if not (is_tabular or spec_of(task).standardises) or "privacy" in config or not kind_of(config).has_rounds:
         return None
     if config.get("data", {}).get("scale") == "all":
         return None

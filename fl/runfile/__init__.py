@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.config import check_range, load, read_toml, to_dict
+from fl.config._run_kinds import RunKind, kind_of
 from fl.config._task_specs import analysis_spec, spec_of
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError
@@ -116,7 +117,7 @@ class RunConfig(_written.RemembersKeys):
         elif self.task["name"] in registry.ANALYSES and not self.analysis:
             object.__setattr__(self, "analysis", AnalysisSection())
         if self.analysis:
-            analysis_rules.check({field.name: getattr(self, field.name) for field in dataclasses.fields(self)})
+            analysis_rules.check(self._sections())
             if not self.holdout and not analysis_spec(self.task["name"]).holds_out:
                 # Stored, so that queries use the same rows.
                 object.__setattr__(self, "holdout", Holdout(fraction=0.0))
@@ -191,6 +192,11 @@ class RunConfig(_written.RemembersKeys):
             )
 
     @property
+    def kind(self) -> RunKind:
+        """The kind of run that the file describes."""
+        return kind_of(self._sections())
+
+    @property
     def uses_site_state(self) -> bool:
         """Whether the sites keep state between rounds; see ``fl.tasks.state``."""
         return self.strategy["name"] == "scaffold" or bool(self.run.site_state or self.training.personalisation)
@@ -198,6 +204,9 @@ class RunConfig(_written.RemembersKeys):
     def analysis_split(self) -> str:
         """Return the split of an analysis. Without ``[holdout]``, only boosted trees hold out a test set."""
         return (self.holdout or Holdout()).as_split()
+
+    def _sections(self) -> dict[str, Any]:
+        return {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
 
     def _check_personalisation(self, table: PersonalisationConfig) -> None:
         cause = f'personalisation.method is "{table.method}"'

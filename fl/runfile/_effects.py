@@ -353,7 +353,7 @@ def warnings(
     rules: Iterable[Rule] = RULES,
 ) -> list[str]:
     """Return all warnings about a run's settings and its task's class. ``tables`` are those that a scenario adds."""
-    if config.measure:  # a query reuses the run file of a training run
+    if config.kind.is_query:
         return []
     loaded = {**tables_of(config), **(tables or {})}
     if config.evaluation.metrics == pooled.defaults(config.task):  # the task's default

@@ -11,6 +11,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from fl.config._run_kinds import kind_of
 from fl.config._task_specs import spec_of
 from fl.config.overrides import flattened
 from fl.tasks import registry
@@ -40,7 +41,7 @@ def resolve(tables: Mapping[str, Any]) -> Mapping[str, Any]:
     resolved = dict(tables)
     if spec_of(task).standardises and not task.get("classes"):  # regression has no accuracy
         resolved["privacy"] = privacy = {"metric_limits": {"loss": 5.0}, **privacy}
-    if "measure" in tables or "analysis" in tables or task.get("name") in registry.ANALYSES:
+    if not kind_of(tables).has_rounds or task.get("name") in registry.ANALYSES:
         return resolved
     if isinstance(run, Mapping):
         resolved["run"] = {"rounds": ROUNDS, **run}
@@ -55,7 +56,7 @@ def resolve(tables: Mapping[str, Any]) -> Mapping[str, Any]:
 def _describe(resolved: Mapping[str, Any], written: Mapping[str, Any] | None) -> str | None:
     """Name the defaults that ``[privacy]`` selected, given a loaded run file and the dotted keys that its file has."""
     privacy = resolved.get("privacy")
-    if written is None or not privacy or privacy["protects"] == "site" or resolved.keys() & {"measure", "analysis"}:
+    if written is None or not privacy or privacy["protects"] == "site" or not kind_of(resolved).has_rounds:
         return None
     keys = ["run.rounds"]
     if not written.keys() & {"strategy.name", "training.learning_rate"}:

@@ -1,6 +1,6 @@
 """Federated analytics: runs that query the sites' data, and the statistics that ``[data]`` needs before training.
 
-``fl.workflows.training`` calls it. Each site first checks whether its data matches the run file. A workflow then runs
+The engines of all kinds call it. Each site first checks whether its data matches the run file. A workflow then runs
 on the sites that are ready. A site that fails or does not reply is listed in the result. The run continues without it,
 unless too few sites remain.
 """

@@ -46,7 +46,7 @@ def centre_evaluation(
         ConfigError: If the task has no data at the centre.
         RunError: With ``private_log``, instead of any error of the task, here and in each evaluation.
     """
-    if not config.evaluation.centre_every or config.measure:
+    if not config.evaluation.centre_every or not config.kind.has_rounds:
         return None
     guard = partial(_redacted, private_log, []) if private_log else contextlib.nullcontext
     return _CentralEvaluator(config, task or registry.create(config.task["name"], options(config.task)), guard)

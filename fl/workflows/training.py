@@ -23,24 +23,20 @@ from __future__ import annotations
 import dataclasses
 import logging
 import math
-import os
-import socket
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl import seeding
 from fl.aggregation import cohort, data_checks
-from fl.aggregation.exchange import Exchange
 from fl.aggregation.overrides import strategy_options
-from fl.aggregation.suspension import SuspendedError
 from fl.aggregation.transport import list_reasons
 from fl.aggregation.variables import check_variables
 from fl.arrays import ArrayFile, Arrays, FileArrays, Layout
 from fl.config import load, share_or_count
 from fl.data.holdout import holdout_of
-from fl.errors import InputError, RunError, TooFewSitesError
+from fl.errors import RunError, TooFewSitesError
 from fl.journal import checkpoint, events, spool
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BlockAggregator
@@ -54,6 +50,8 @@ from fl.runfile import RunConfig
 from fl.system.text import counted
 from fl.tasks.frozen import base_of, local_names
 from fl.workflows import analytics, class_counts, complete_model, personalisation, standardisation
+from fl.workflows._engine import BaseEngine
+from fl.workflows._engine import CentreEvaluation as CentreEvaluation
 from fl.workflows._value_checks import ValueChecks
 from fl.workflows.modes import mode_for
 
@@ -65,26 +63,9 @@ log = logging.getLogger(__name__)
 MAX_BASE_CANDIDATES = 5
 """If this many sites each report a different frozen base model, the run uses the last one."""
 
-CentreEvaluation = Callable[[Arrays], tuple[int, Mapping[str, float]]]
-"""Evaluates a model on the centre's own data: number of examples and metrics.
 
-An attribute ``tables`` may hold the ``Tables`` of the last call."""
-
-
-class Engine:
-    """Runs a federation's rounds.
-
-    Args:
-        journal: The journal of a new run, or of a run to resume.
-        config: The run's configuration.
-        sites: The transport to the sites.
-        strategy: The strategy.
-        evaluate_centre: The centralised evaluation; needed if ``evaluation.centre_every`` is set.
-        credentials: The server's secure aggregation credentials; needed if the run file has ``[secagg]``.
-
-    Raises:
-        ConfigError: If the run file enables secure aggregation, but the strategy or the server does not support it.
-    """
+class Engine(BaseEngine):
+    """Runs a federation's rounds. See ``BaseEngine`` for the arguments and errors."""
 
     def __init__(
         self,
@@ -97,78 +78,62 @@ class Engine:
         credentials: Credentials | None = None,
     ) -> None:
         check_variables(strategy, config)
-        self.journal, self.config, self.strategy = journal, config, strategy
-        self.evaluate_centre = evaluate_centre
-        self.exchange = Exchange(journal, sites, config.round, minimum=strategy.minimum_updates())
+        super().__init__(journal, config, sites, strategy, evaluate_centre=evaluate_centre, credentials=credentials)
         self.mode = mode_for(self.exchange, config, credentials)
-        self.credentials, self.terms = self.mode.credentials, self.mode.terms
+        self.terms = self.mode.terms
         self.collect = self.mode.collector(strategy)
         self._kept_best: int | None = None
 
-    @property
-    def state(self) -> RunState:
-        """The state recorded in the journal so far."""
-        return self.journal.state
-
     def run(self) -> RunState:
-        """Run all rounds that are left, and return the final state, or that in which the run was suspended.
+        """See ``BaseEngine``. Programs of earlier releases pass any run file, so other kinds go to their engines."""
+        if self.config.kind.has_rounds:
+            return super().run()
+        from fl.workflows._kinds import ENGINES
 
-        Raises:
-            RunError: If too few sites were online or replied for too long, or the strategy cannot aggregate their
-                updates. The failure is also journaled.
-            StorageError: If the disk is full; nothing of the current round was committed.
-            JournalError: If the newest checkpoint is damaged.
-        """
-        if self.state.status == "completed":
-            return self.state
-        spool.remove_orphans(self.journal)
-        complete_model.install_pending(self.journal)
-        checkpoint.verify(self.journal)
+        engine = ENGINES[self.config.kind]
+        return engine(self.journal, self.config, self.exchange.sites, self.strategy, credentials=self.credentials).run()
+
+    def _recover(self) -> None:
+        super()._recover()
         self._drop_damaged(self.state.committed_rounds + 1)
-        self.journal.append(events.RunStarted(pid=os.getpid(), host=socket.gethostname()))
-        try:
-            if self.config.measure:
-                return self._measure()
-            self.exchange.screen = ValueChecks(self.config, self.state)
-            if self.config.analysis:
-                return self._analyse()
-            self._choose_split()
-            self.mode.check_holdout()
-            self._standardise()
-            self._initialise()
-            self.mode.check_sites()
-            self.mode.check_variables(self.strategy)
-            if not self.terms and class_counts.are_needed(self.config) and self.state.classes is None:
-                class_counts.count(self.exchange, self.config, self.credentials)
-            self._prune(whole=True)  # including files that a crashed process left
-            for number in range(self.state.committed_rounds or 1, self.config.run.rounds + 1):
-                self._train(number)
-                self._evaluate(number)
-                self._prune()
-            if personalisation.is_pending(self.config, self.state):
-                personalisation.FinalStep(self.exchange, self.config, self.credentials).run()
-        except SuspendedError:
-            return self.state
-        except RunError as err:
-            if self.state.ended:
-                raise
-            if budget_error := self.mode.budget_error():
-                self.mode.check_model(self.evaluate_centre)
-                self._complete_models()
-                if self.config.personalisation:
-                    self.exchange.warn("the run ended early, so the sites have not fine-tuned its model")
-                self._end("completed", budget_error.message)
-                raise budget_error from err
-            self._end("failed", err.message)
-            raise
+
+    def _execute(self) -> None:
+        self.exchange.screen = ValueChecks(self.config, self.state)
+        self._choose_split()
+        self.mode.check_holdout()
+        self._standardise()
+        self._initialise()
+        self.mode.check_sites()
+        self.mode.check_variables(self.strategy)
+        if not self.terms and class_counts.are_needed(self.config) and self.state.classes is None:
+            class_counts.count(self.exchange, self.config, self.credentials)
+        self._prune(whole=True)  # including files that a crashed process left
+        for number in range(self.state.committed_rounds or 1, self.config.run.rounds + 1):
+            self._train(number)
+            self._evaluate(number)
+            self._prune()
+        if personalisation.is_pending(self.config, self.state):
+            personalisation.FinalStep(self.exchange, self.config, self.credentials).run()
+
+    def _fail(self, error: RunError) -> None:
+        """A run whose privacy budget is spent completes with the model that it has."""
+        if budget_error := self.mode.budget_error():
+            self.mode.check_model(self.evaluate_centre)
+            self._complete_models()
+            if self.config.personalisation:
+                self.exchange.warn("the run ended early, so the sites have not fine-tuned its model")
+            self._end("completed", budget_error.message)
+            raise budget_error from error
+        super()._fail(error)
+
+    def _finish(self) -> str:
         self.mode.check_model(self.evaluate_centre)
         self._complete_models()
         self._warn_about_metric_names()
         rounds = self.state.committed_rounds
         non_finite = self.state.not_finite
         caveat = f", and {' and '.join(non_finite)} not finite in the last evaluation" if non_finite else ""
-        self._end("completed", f"{counted(rounds, 'round')}{caveat}")
-        return self.state
+        return f"{counted(rounds, 'round')}{caveat}"
 
     def _warn_about_metric_names(self) -> None:
         """Warn about settings that name a metric which the run did not report, as a misspelt name does."""
@@ -190,29 +155,6 @@ class Engine:
     def _complete_models(self) -> None:
         """Add the frozen parameters to the final model, and to the best one if it is kept."""
         complete_model.complete(self.journal, filter(None, (self.state.committed_rounds, self._best_to_keep())))
-
-    def _end(self, status: str, reason: str) -> None:
-        spool.discard_sums(self.journal)
-        self.journal.append(events.RunEnded(status=status, reason=reason))
-
-    def _measure(self) -> RunState:
-        """Run a federated analytics query instead of training."""
-        measured = self.state.measured or analytics.measure(self.exchange, self.config, self.credentials)
-        number = len(measured.survivors)
-        self._end("completed", f"{number} site{'s' * (number != 1)} answered")
-        return self.state
-
-    def _analyse(self) -> RunState:
-        """Fit an analysis instead of training."""
-        from fl.workflows.analysis import run_analysis  # imports the table readers, which other runs do not need
-
-        try:
-            measured = self.state.measured or run_analysis(self.exchange, self.config, self.credentials)
-        except (InputError, RunError) as err:
-            self._end("failed", f"{err.message}; {err.hint}" if err.hint else err.message)
-            raise
-        self._end("completed", f"{counted(measured.num_examples, 'row')} at {counted(len(measured.survivors), 'site')}")
-        return self.state
 
     # ---- round 0: the initial model ----
 

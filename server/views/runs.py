@@ -11,6 +11,7 @@ from typing import Any, cast
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
+from fl.config._run_kinds import APP, RunKind, kind_of
 from fl.metrics import main_metric
 from fl.report.prices import NO_PRICES, Prices
 from fl.report.summary import RunSummary
@@ -80,13 +81,23 @@ class RunRow:
     missing_sites: tuple[str, ...] = ()
     """The sites that the run expected but has lost or never had."""
     category: str = ""
-    """``training``, ``evaluation`` or ``query``; empty from a centre of an earlier release."""
+    """``training``, ``analysis``, ``evaluation`` or ``query``; empty from a centre of an earlier release."""
     tags: tuple[str, ...] = ()
     note: str = ""
     metrics: Mapping[str, MetricValues] = dataclasses.field(default_factory=dict, hash=False)
     """The last and best value of each metric, by ``place/name``; only in the run list and in comparisons."""
     completes_s: float | None = None
     """The estimated completion time of a running run; ``None`` if it is unknown, and in lists that omit this."""
+
+    @property
+    def run_kind(self) -> RunKind:
+        """The run's kind. Prefer ``RunDetail.run_kind``, which is also known from a centre that sends no category."""
+        return kind_of(stored_kind=self.kind, category=self.category)
+
+    @property
+    def is_app(self) -> bool:
+        """Whether it is a Flower app."""
+        return self.run_kind is APP
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,6 +128,11 @@ class RunDetail:
     """Its best round, sites that never trained, undefined metrics and data warnings; ``None`` if none is stored."""
     epsilon: float | None = None
     """The privacy loss so far of a Flower app whose secure rounds are private."""
+
+    @property
+    def run_kind(self) -> RunKind:
+        """The run's kind."""
+        return kind_of(self.config, stored_kind=self.row.kind)
 
 
 def run(

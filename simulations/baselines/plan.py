@@ -156,13 +156,13 @@ def _check_arguments(seeds: Sequence[int], arms: Sequence[str], settings: Mappin
 def _with_fixed_data(scenario: Scenario, task: Task) -> tuple[Scenario, tuple[str, ...]]:
     """Return the scenario in which no seed changes the sites' examples, and no statistic includes a test example."""
     config, population = scenario.config, scenario.create_population(task)
-    if config.analysis:
+    if config.kind.has_estimates:
         raise ConfigError(
             f"the task {config.task['name']} is an analysis, whose federated result is already that of pooled data",
             hint="fl sim run fits it; population.include chooses the sites",
         )
-    if config.measure or scenario.population.pooled:
-        cause = "[measure]" if config.measure else "population.pooled"
+    if not config.kind.has_rounds or scenario.population.pooled:
+        cause = "population.pooled" if config.kind.has_rounds else f"[{config.kind.table}]"
         raise ConfigError(f"a run with {cause} trains no federation to compare", hint="leave it out")
     if scenario.population.examples or any("examples" in entry for entry in population.entries.values()):
         raise ConfigError(

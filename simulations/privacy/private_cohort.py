@@ -55,7 +55,7 @@ def is_one_batch(scenario: Scenario, aggregator: BlockAggregator, *, is_timed: b
     needs_updates += [f"strategy {config.strategy['name']}"] * (aggregator.needs != "mean")
     if config.privacy.mode != "central":
         by_site = exact or scenario.engine.mode == "sequential" or config.journal.keep_updates
-        return not (needs_updates or is_timed or by_site or config.measure or config.round.over_selection)
+        return not (needs_updates or is_timed or by_site or config.kind.is_query or config.round.over_selection)
     if needs_updates:
         raise ConfigError(
             f'{needs_updates[0]} needs individual updates, but privacy.mode "central" adds noise to their sum',

@@ -30,7 +30,7 @@ def are_analyses(trials: Sequence[Trial]) -> bool:
     Raises:
         ConfigError: If only some of them are.
     """
-    analyses = [trial for trial in trials if trial.facts.summary.sums is not None]
+    analyses = [trial for trial in trials if trial.facts.kind.has_estimates]
     if analyses and len(analyses) < len(trials):
         raise ConfigError(
             f"{analyses[0].directory} is an analysis, which has no rounds to compare with those of the other runs",

@@ -85,10 +85,10 @@ class Deployed:
                 f"{directory} is the journal of a simulation", hint=f"fl sim run {directory} repeats and compares it"
             )
         config = RunConfig.from_dict(tables)
-        if config.analysis:
+        if not config.kind.has_rounds:
             raise ConfigError(
-                "the run is an analysis, which has no rounds to compare",
-                hint="fl sim run with population.data fits the same run file on copies of the sites' tables",
+                f"the run is {config.kind.noun}, which has no rounds to compare",
+                hint="fl sim run with population.data runs the same file on copies of the sites' tables",
             )
         if config.secagg:
             raise ConfigError(

@@ -48,7 +48,7 @@ def build(scenario: Scenario, task: Task) -> tuple[SimulatedWorld, Task]:
     """
     config = scenario.config
     seed = config.run.seed
-    if not config.measure and (config.analysis or isinstance(task, SelfEvaluating)):
+    if not config.kind.is_query and (config.analysis or isinstance(task, SelfEvaluating)):
         _check_analysis(scenario, task)
     population = scenario.create_population(task)
     if scenario.population.pooled:

@@ -11,8 +11,10 @@ from typing import Any
 
 from sqlalchemy import BigInteger, ForeignKey, Index, String, Text, false, text
 from sqlalchemy.engine.default import DefaultExecutionContext
+from sqlalchemy.ext.hybrid import hybrid_property
 from sqlalchemy.orm import Mapped, mapped_column, validates
 
+from fl.config._run_kinds import APP, RunKind, kind_of
 from fl.system import state_directory
 from server.store.tables.base import Base
 
@@ -26,10 +28,7 @@ NOT_IN_HISTORY = text("history_s IS NULL AND committed_s IS NOT NULL")
 def _category(context: DefaultExecutionContext) -> str:
     """Derive the category of a run that is being inserted from its run file."""
     row = context.get_current_parameters()  # type: ignore[no-untyped-call]
-    tables = json.loads(row.get("config") or "{}") if row.get("kind") == "run" else {}
-    if not (measure := tables.get("measure")):
-        return "analysis" if tables.get("analysis") else "training"
-    return "evaluation" if measure.get("question") in ("evaluation", "vote") else "query"
+    return kind_of(json.loads(row.get("config") or "{}"), stored_kind=row.get("kind")).category
 
 
 class Run(Base):
@@ -103,6 +102,16 @@ class Run(Base):
     __table_args__ = (Index("ix_runs_idempotency_key", "submitted_by", "idempotency_key", unique=True),)
 
     @property
+    def run_kind(self) -> RunKind:
+        """The run's kind, which refines the column ``kind``."""
+        return kind_of(self.run_file, stored_kind=self.kind)
+
+    @hybrid_property
+    def is_app(self) -> bool:
+        """Whether it is a Flower app. Unlike ``run_kind``, this parses nothing and also works in queries."""
+        return self.kind == APP.name
+
+    @property
     def tag_list(self) -> list[str]:
         """The tags, sorted and in lower case."""
         return list(json.loads(self.tags or "[]"))
@@ -110,7 +119,7 @@ class Run(Base):
     @property
     def has_journal(self) -> bool:
         """Whether the run has a journal. An app's first journal line counts as ingested from its submission."""
-        return self.kind == "run" or bool(self.lines)
+        return not self.is_app or bool(self.lines)
 
     @validates("reason")
     def _abbreviate(self, _key: str, reason: str) -> str:
@@ -120,12 +129,12 @@ class Run(Base):
     @property
     def run_file(self) -> dict[str, Any]:
         """The tables of the run file. Empty for a Flower app, whose run config may use the same names as keys."""
-        return json.loads(self.config or "{}") if self.kind == "run" else {}
+        return {} if self.is_app else json.loads(self.config or "{}")
 
     @property
     def app_summary(self) -> dict[str, Any]:
         """The ``summary`` of a Flower app; empty for a run file."""
-        return json.loads(self.summary or "{}") if self.kind == "app" else {}
+        return json.loads(self.summary or "{}") if self.is_app else {}
 
     def update_app_summary(self, **values: object) -> None:
         """Set keys of ``app_summary``."""

@@ -1,0 +1,54 @@
+"""The engine of each kind of run that has a run file. A Flower app's engine is its own ServerApp."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from fl.config._run_kinds import ANALYSIS, EVALUATION, QUERY, TRAINING, RunKind
+from fl.errors import InputError, RunError
+from fl.system.text import counted
+from fl.workflows import analytics
+from fl.workflows._engine import BaseEngine
+from fl.workflows._value_checks import ValueChecks
+from fl.workflows.training import Engine
+
+
+class QueryEngine(BaseEngine):
+    """Runs the federated analytics query of ``[measure]``."""
+
+    def _execute(self) -> None:
+        if not self.state.measured:
+            analytics.measure(self.exchange, self.config, self.credentials)
+
+    def _finish(self) -> str:
+        assert self.state.measured
+        number = len(self.state.measured.survivors)
+        return f"{number} site{'s' * (number != 1)} answered"
+
+
+class AnalysisEngine(BaseEngine):
+    """Fits an analysis."""
+
+    def _execute(self) -> None:
+        from fl.workflows.analysis import run_analysis  # imports the table readers, which other runs do not need
+
+        self.exchange.screen = ValueChecks(self.config, self.state)
+        try:
+            if not self.state.measured:
+                run_analysis(self.exchange, self.config, self.credentials)
+        except (InputError, RunError) as err:
+            self._end("failed", f"{err.message}; {err.hint}" if err.hint else err.message)
+            raise
+
+    def _finish(self) -> str:
+        measured = self.state.measured
+        assert measured
+        return f"{counted(measured.num_examples, 'row')} at {counted(len(measured.survivors), 'site')}"
+
+
+ENGINES: Mapping[RunKind, type[BaseEngine]] = {
+    TRAINING: Engine,
+    ANALYSIS: AnalysisEngine,
+    EVALUATION: QueryEngine,
+    QUERY: QueryEngine,
+}
