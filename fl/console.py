@@ -7,6 +7,7 @@ With ``--json``, the result or the error is one JSON document on stdout.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import io
 import json
 import sys
@@ -16,8 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from rich.console import Console
-from rich.measure import Measurement
-from rich.table import Table
+from rich.table import Table as RichTable
 from rich.text import Text
 
 from fl.errors import FLError, RunError
@@ -146,6 +146,61 @@ def check_finite(run: str, lost: Sequence[str], *, as_json: bool) -> None:
         )
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class Table:
+    """Rows of text, for the terminal and for the macro ``data_table`` in ``parts.html``. No cell is read as markup.
+
+    Attributes:
+        columns: The headings. The terminal leaves them out if all are empty.
+        rows: The cells.
+        name: The table's key in a result.
+        text_columns: The indices of the columns that are aligned to the left; the others are aligned to the right. If
+            unset, the terminal aligns all to the left, and HTML follows the page's style.
+        note: Says which rows are shown, if the table is abridged.
+    """
+
+    columns: Sequence[str]
+    rows: Sequence[Sequence[str]]
+    _: dataclasses.KW_ONLY
+    name: str = ""
+    text_columns: frozenset[int] | None = None
+    note: str = ""
+
+    def is_text(self, column: int) -> bool:
+        """Return whether the terminal aligns a column to the left."""
+        return self.text_columns is None or column in self.text_columns
+
+    def with_first(self, value: str) -> Table:
+        """Return the table with those rows first that have a value in their second column."""
+        return dataclasses.replace(self, rows=sorted(self.rows, key=lambda row: row[1] != value))
+
+    def select(self, columns: Sequence[int]) -> Table:
+        """Return the table with only these columns."""
+        headings, *rows = (tuple(row[i] for i in columns) for row in (self.columns, *self.rows))
+        left = self.text_columns and frozenset(new for new, old in enumerate(columns) if self.is_text(old))
+        return dataclasses.replace(self, columns=headings, rows=tuple(rows), text_columns=left)
+
+    def to_rich(self, *, title: str | None = None, colours: Mapping[str, str] | None = None) -> RichTable:
+        """Lay out the table without borders. ``colours`` has the colours of the values in the column ``status``."""
+        table = RichTable(title=title, title_justify="left", box=None, pad_edge=False, show_header=any(self.columns))
+        for index, heading in enumerate(self.columns):
+            table.add_column(Text(heading), justify="left" if self.is_text(index) else "right", overflow="fold")
+        for row in self.rows:
+            cells = [Text(cell) for cell in row]
+            if colours:
+                status = cells[self.columns.index("status")]
+                status.stylize(colours.get(status.plain, ""))
+            table.add_row(*cells)
+        return table
+
+    def lines(self, *, title: str | None = None) -> list[str]:
+        """Return the table as plain text, at its full width and without trailing spaces."""
+        drawn = io.StringIO()
+        plain = Console(file=drawn, width=WIDEST, emoji=False, force_terminal=False, force_jupyter=False)
+        plain.print(self.to_rich(title=title))
+        return [line.rstrip() for line in drawn.getvalue().splitlines()]
+
+
 def print_table(
     columns: Sequence[str], rows: Iterable[Sequence[str]], *, title: str | None = None, prose: bool = False
 ) -> None:
@@ -153,15 +208,12 @@ def print_table(
 
     With ``prose``, cells are word-wrapped to the terminal's width. Redirected output has no trailing spaces.
     """
-    table = Table(*columns, title=title, box=None, header_style="bold", pad_edge=False, show_header=any(columns))
-    for row in rows:
-        table.add_row(*map(Text, row))
-    width = Measurement.get(out, out.options.update(max_width=WIDEST), table).maximum
-    if prose and out.is_terminal:
-        width = min(width, out.width)
-    drawn = io.StringIO()
-    Console(file=out.file if out.is_terminal else drawn, width=width, highlight=False, emoji=False).print(table)
-    out.file.write("".join(f"{line.rstrip()}\n" for line in drawn.getvalue().splitlines()))
+    table = Table(columns, list(rows))
+    if out.is_terminal:
+        terminal = Console(file=out.file, width=out.width if prose else WIDEST, highlight=False, emoji=False)
+        terminal.print(table.to_rich(title=title))
+    else:
+        out.file.write("".join(f"{line}\n" for line in table.lines(title=title)))
 
 
 def human_bytes(size_bytes: float) -> str:

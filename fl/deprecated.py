@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from fl import console
 from fl.aggregation import private
 from fl.aggregation.aggregator import Sum
 from fl.arrays import F64, I64, Arrays
@@ -71,6 +72,15 @@ def empty(path: Path, column: str, row: int, *, hint: str | None = None) -> Task
     """The error that a value is missing where there must be one; rows are counted from 1."""
     words = f"column {column} is empty in row {row}"
     return TaskError(f"{path}: {words}", hint=hint, public=f"{words}; {hint}" if hint else words)
+
+
+class AnalysisTable(console.Table):
+    """A table whose name is its first argument. Use ``fl.console.Table``."""
+
+    def __init__(
+        self, name: str, columns: Any, rows: Any, text_columns: frozenset[int] = frozenset({0}), note: str = ""
+    ) -> None:
+        super().__init__(columns, rows, name=name, text_columns=text_columns, note=note)
 
 
 def _alone(table: Any, column: str, path: Path) -> Table:

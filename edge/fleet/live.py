@@ -27,23 +27,13 @@ MAX_ROWS = 30
 
 def table(state: RolloutState, *, most: int | None = None) -> Table:
     """Return a table of the sites, grouped by wave."""
-    result = Table(box=None, header_style="bold", pad_edge=False, title_justify="left", title=title(state))
-    for column in ("wave", "site", "status", "detail"):
-        result.add_column(column, overflow="fold" if column == "detail" else "ellipsis")
     rows = [(wave.name, name) for wave in state.waves for name in wave.sites]
     if most is not None and len(rows) > most:
         rows.sort(key=lambda row: state.sites[row[1]].status in ("waiting", "done", "unchanged"))
         rows = rows[:most]
-    for wave, name in rows:
-        site = state.sites[name]
-        colour = COLOURS.get(site.status, "")
-        result.add_row(
-            wave,
-            name,
-            f"[{colour}]{site.status}[/]" if colour else site.status,
-            (site.step or site.reason).replace("[", r"\["),
-        )
-    return result
+    sites = state.sites
+    cells = [(wave, name, sites[name].status, sites[name].step or sites[name].reason) for wave, name in rows]
+    return console.Table(("wave", "site", "status", "detail"), cells).to_rich(title=title(state), colours=COLOURS)
 
 
 def title(state: RolloutState) -> str:

@@ -14,6 +14,7 @@ from typing import Any, TypeGuard
 
 from rich.cells import cell_len, chop_cells
 
+from fl import console
 from fl.config._task_specs import analysis_spec
 from fl.config.names import printable
 from fl.report import data, formatting, result
@@ -57,25 +58,6 @@ LABELS = {
 }
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Table:
-    """A formatted table.
-
-    Attributes:
-        name: Its key in the result.
-        columns: The headings.
-        rows: The cells.
-        text_columns: The indices of the columns that are aligned to the left.
-        note: Says which rows are shown, if it is abridged.
-    """
-
-    name: str
-    columns: Sequence[str]
-    rows: Sequence[Sequence[str]]
-    text_columns: frozenset[int] = frozenset({0})
-    note: str = ""
-
-
 def is_number(value: object) -> TypeGuard[float]:
     """Return whether a value of a result is a number."""
     return isinstance(value, int | float) and not isinstance(value, bool)
@@ -112,7 +94,7 @@ def significant(value: float | None, spread: float | None = None, digits: int = 
     if not value or not math.isfinite(value):
         return f"{value + 0.0:g}"
     if spread and math.isfinite(spread):
-        digits = min(max(digits, _exponent(value) - _exponent(spread) + 2), MAX_DIGITS)
+        digits = min(max(digits, data._exponent(value) - data._exponent(spread) + 2), MAX_DIGITS)
     scientific = f"{value:.{digits - 1}e}"
     exponent = int(scientific.partition("e")[2])
     return f"{value:.{max(0, digits - 1 - exponent)}f}" if -4 <= exponent < max(6, digits) else scientific
@@ -181,7 +163,7 @@ def time_text(value: float | None) -> str:
     return formatting.NOTHING if value is None else f"{value:.10g}"
 
 
-def tables(found: Row, max_rows: int = MAX_HTML_ROWS) -> list[Table]:
+def tables(found: Row, max_rows: int = MAX_HTML_ROWS) -> list[console.Table]:
     """Format the tables that have rows, abridging the long ones."""
     formatted = []
     for name, rows in found["tables"].items():
@@ -255,7 +237,7 @@ def as_text(found: Row, width: int) -> str:
     return "\n\n".join("\n".join(block) for block in blocks)
 
 
-def text_table(table: Table, width: int) -> Iterator[str]:
+def text_table(table: console.Table, width: int) -> Iterator[str]:
     """Yield a table's lines. As in R, the columns that do not fit follow below, with the first column repeated."""
     rows = [[printable(text) for text in row] for row in (table.columns, *table.rows)]
     widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
@@ -270,17 +252,18 @@ def text_table(table: Table, width: int) -> Iterator[str]:
         parts[-1].append(column)
     for index, part in enumerate(parts):
         yield from [""] * bool(index)
+        shown = []
         for row in rows:
-            is_wrapped = 0 in table.text_columns and cell_len(row[0]) > widths[0]
             if index and all(row[i] in ("", formatting.NOTHING) for i in part):
                 continue
+            is_wrapped = table.is_text(0) and cell_len(row[0]) > widths[0]
             *above, first = chop_cells(row[0], widths[0]) if is_wrapped else [row[0]]
-            yield from above
-            cells = [(0, first), *((i, row[i]) for i in part)]
-            yield GAP.join(_pad(text, widths[i], is_left=i in table.text_columns) for i, text in cells).rstrip()
+            shown += [[text, *[""] * len(row[1:])] for text in above]
+            shown.append([_pad(first, widths[0], is_left=table.is_text(0)), *row[1:]])  # equally wide in all parts
+        yield from dataclasses.replace(table, columns=[""] * len(widths), rows=shown).select([0, *part]).lines()
 
 
-def side_by_side(results: Mapping[str, Row]) -> Table:
+def side_by_side(results: Mapping[str, Row]) -> console.Table:
     """Return the estimates and the figures of several results, with one column for each, by its heading."""
     estimates: list[dict[str, str]] = []
     for found in results.values():
@@ -302,10 +285,10 @@ def side_by_side(results: Mapping[str, Row]) -> Table:
         for part in (estimates, figures)
         for key in columns_of(part)
     ]
-    return Table("results", ["result", *results], lines, frozenset(range(len(results) + 1)))
+    return console.Table(["result", *results], lines, name="results", text_columns=frozenset(range(len(results) + 1)))
 
 
-def _coefficients(found: Row, rows: Sequence[Row]) -> Table:
+def _coefficients(found: Row, rows: Sequence[Row]) -> console.Table:
     ratio, interval = found["ratio"], interval_heading(found)
     statistic = "z" if ratio else analysis_spec(found["analysis"]).statistic
     headings = [ratio, interval, "p", "coef", "SE", statistic] if ratio else ["coef", interval, "p", "SE", statistic]
@@ -322,7 +305,7 @@ def _coefficients(found: Row, rows: Sequence[Row]) -> Table:
     return _without_empty_columns("coefficients", ["term", *headings], cells)
 
 
-def _survival(found: Row, rows: Sequence[Row]) -> Table:
+def _survival(found: Row, rows: Sequence[Row]) -> console.Table:
     headings = ["group", "time", "at risk", "events", "censored", "survival", interval_heading(found)]
     cells = [
         [
@@ -348,7 +331,7 @@ def _abridge_survival(rows: Sequence[Row]) -> list[Row]:
     ]
 
 
-def _groups(found: Row, rows: Sequence[Row]) -> Table:
+def _groups(found: Row, rows: Sequence[Row]) -> console.Table:
     headings = ["group", "rows", "events", "median", interval_heading(found)]
     cells = []
     for row in rows:
@@ -366,24 +349,25 @@ def _median(row: Row) -> tuple[str, str]:
     return median, lower if row["median_lower"] is None else f"{lower} to {upper}"
 
 
-def _importance(found: Row, rows: Sequence[Row]) -> Table:
+def _importance(found: Row, rows: Sequence[Row]) -> console.Table:
     cells = [[str(row["column"]), f"{100 * (row['gain_share'] or 0):.1f} %", cell("", row["splits"])] for row in rows]
-    return Table("importance", ["column", "share of gain", "splits"], cells)
+    return _without_empty_columns("importance", ["column", "share of gain", "splits"], cells)
 
 
 _BUILT_IN = {"survival": _survival, "groups": _groups, "importance": _importance}
 
 
-def _generic(name: str, rows: Sequence[Row]) -> Table:
+def _generic(name: str, rows: Sequence[Row]) -> console.Table:
     keys = columns_of(rows) or [""]
     is_text = [any(row.get(key) is not None and not is_number(row[key]) for row in rows) for key in keys]
     cells = [[cell(key, row.get(key)) for key in keys] for row in rows]
-    return Table(name, [label(key) for key in keys], cells, frozenset(i for i, text in enumerate(is_text) if text))
+    left = frozenset(i for i, text in enumerate(is_text) if text)
+    return console.Table([label(key) for key in keys], cells, name=name, text_columns=left)
 
 
-def _without_empty_columns(name: str, headings: Sequence[str], cells: Sequence[Sequence[str]]) -> Table:
+def _without_empty_columns(name: str, headings: Sequence[str], cells: Sequence[Sequence[str]]) -> console.Table:
     kept = [i for i in range(len(headings)) if not i or any(row[i] for row in cells)]
-    return Table(name, [headings[i] for i in kept], [[row[i] for i in kept] for row in cells])
+    return console.Table(headings, cells, name=name, text_columns=frozenset({0})).select(kept)
 
 
 def _count(value: float | None) -> str:
@@ -395,10 +379,6 @@ def _ratio(value: float | None, coefficient: float | None, relative_spread: floa
     if value is None or value < 1e-307 or (0 < relative_spread < 1e-11 and abs(value - 1) < 1e-11):
         return f"exp({significant(coefficient, digits=3)})"
     return significant(value, value * relative_spread, digits=3)
-
-
-def _exponent(value: float) -> int:
-    return math.floor(math.log10(abs(value)))
 
 
 def _pad(text: str, width: int, *, is_left: bool = True) -> str:

@@ -10,10 +10,6 @@ from functools import partial
 from importlib import resources
 from typing import Any
 
-from markupsafe import Markup
-
-from fl import __version__
-
 MAX_VALUES = 12
 """Maximum number of values of a categorical column that are listed individually."""
 
@@ -34,16 +30,10 @@ def render(found: Mapping[str, Any], title: str) -> str:
     """Render the result of a ``statistics`` query as a self-contained HTML page."""
     from fl.report import templates  # imports Jinja, which terminal output does not need
 
-    style = templates.asset("page.css") + STYLE
     environment = templates.environment()
     environment.globals["data_format"] = sys.modules[__name__]  # for the macros of result.html
-    return environment.get_template("data.html").render(
-        found=found,
-        title=title,
-        style=Markup(style),  # noqa: S704  # packaged file, not run data
-        policy=templates.policy("", style),
-        version=__version__,
-    )
+    shared = templates._page_variables(STYLE, has_script=False)
+    return environment.get_template("data.html").render(shared, found=found, title=title)
 
 
 def excluded_by_reason(found: Mapping[str, Any]) -> dict[str, list[str]]:

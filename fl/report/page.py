@@ -6,13 +6,10 @@ that it cannot close its element, and a Content Security Policy allows only the 
 
 from __future__ import annotations
 
-import datetime
 import functools
 
 import jinja2
-from markupsafe import Markup
 
-from fl import __version__
 from fl.report import advice, analysis_charts, analysis_tables, diagnostics, formatting, templates, timeline, view
 from fl.report.facts import Facts
 from fl.report.templates import asset as asset
@@ -27,21 +24,15 @@ ANALYSIS_SETTINGS = ("run", "task", "analysis", "holdout", "round", "secagg", "p
 
 def render(facts: Facts) -> str:
     """Return the page, which is at most a few MB for any number of rounds and sites."""
-    script, style = asset("page.js"), asset("page.css")
     is_analysis = facts.summary.sums is not None
-    html = _template("analysis_page.html" if is_analysis else "page.html").render(
+    return _render(
+        "analysis_page.html" if is_analysis else "page.html",
         facts=facts,
         run=facts.run,
         condition=facts.condition,
-        script=Markup(script),  # noqa: S704  # packaged files, not run data
-        style=Markup(style),  # noqa: S704
-        policy=policy(script, style),
-        generated=datetime.datetime.now(datetime.UTC),
-        version=__version__,
         concerns=advice.concerns(facts),
         **(_analysis_variables(facts) if is_analysis else _training_variables(facts)),
     )
-    return html.lstrip()  # the macro definitions leave blank lines
 
 
 def _analysis_variables(facts: Facts) -> dict[str, object]:
@@ -105,6 +96,12 @@ def environment(package: str = "fl.report") -> jinja2.Environment:
     return environment
 
 
+def _render(name: str, package: str = "fl.report", /, **variables: object) -> str:
+    """Render a page. Another package's ``page.css`` follows that of this one."""
+    shared = templates._page_variables("" if package == "fl.report" else asset("page.css", package))
+    return _template(name, package).render(shared, **variables).lstrip()  # the macro definitions leave blank lines
+
+
 @functools.cache
-def _template(name: str) -> jinja2.Template:
-    return environment().get_template(name)
+def _template(name: str, package: str) -> jinja2.Template:
+    return environment(package).get_template(name)

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import hashlib
 import json
 import math
@@ -13,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fl.console import Table
 from fl.errors import ConfigError, JournalError
 from fl.metrics import _guessed_direction
 from fl.report import data, formatting
@@ -26,18 +26,6 @@ MIN_SITES_FOR_WORST_TENTH = 20
 
 MAX_ROWS = 200
 """Maximum number of rows of a table in HTML."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class ResultTable:
-    """Column headings and rows of text."""
-
-    columns: Sequence[str]
-    rows: Sequence[Sequence[str]]
-
-    def with_first(self, value: str) -> ResultTable:
-        """Return the table with those rows first that have a value in their second column."""
-        return ResultTable(self.columns, sorted(self.rows, key=lambda row: row[1] != value))
 
 
 def read_result(directory: Path, state: RunState | None = None) -> dict[str, Any]:
@@ -74,20 +62,20 @@ def read_result(directory: Path, state: RunState | None = None) -> dict[str, Any
     return found
 
 
-def readiness_table(found: Mapping[str, Any]) -> ResultTable:
+def readiness_table(found: Mapping[str, Any]) -> Table:
     """Return each site's readiness, with its counts or the reason why it is not ready."""
     rows = [(site, "ready", _counts(facts)) for site, facts in found["ready"].items()]
     rows += [(site, "not ready", reason) for site, reason in found["without"].items()]
-    return ResultTable(["site", "status", "details"], sorted(rows))
+    return Table(["site", "status", "details"], sorted(rows))
 
 
-def vote_table(found: Mapping[str, Any]) -> ResultTable:
+def vote_table(found: Mapping[str, Any]) -> Table:
     """Return each site's vote if it is unmasked, and the number of yes votes."""
     rows = [(site, "yes" if is_yes else "no") for site, is_yes in found["votes"].items()]
-    return ResultTable(["site", "vote"], [*rows, ("all", f"{found['yes']} of {len(found['sites'])} vote yes")])
+    return Table(["site", "vote"], [*rows, ("all", f"{found['yes']} of {len(found['sites'])} vote yes")])
 
 
-def evaluation_table(found: Mapping[str, Any], labels: Sequence[str]) -> ResultTable:
+def evaluation_table(found: Mapping[str, Any], labels: Sequence[str]) -> Table:
     """Return the pooled metrics of each model, and the worst site if per-site metrics are available."""
     columns, rows = ["metric"], {name: [name] for result in found["models"] for name in result["metrics"]}
     for label, result in zip(labels, found["models"], strict=True):
@@ -104,16 +92,16 @@ def evaluation_table(found: Mapping[str, Any], labels: Sequence[str]) -> ResultT
                 cells += [formatting.decimals(tenth)] if is_many else []
                 cells += [f"{formatting.decimals(worst)}, {site}"] if site else []
             cells += [""] * (len(columns) - len(cells))
-    return ResultTable(columns, list(rows.values()))
+    return Table(columns, list(rows.values()))
 
 
-def site_table(result: Mapping[str, Any]) -> ResultTable:
+def site_table(result: Mapping[str, Any]) -> Table:
     """Return each site's metrics in one model's unmasked evaluation, worst first by the main metric."""
     names, sites = list(result["metrics"]), result["sites"]
     main = "accuracy" if "accuracy" in names else next(iter(names), "")
     order = dict.fromkeys([*(site for site, _ in _worst_first(main, sites, result.get("directions"))), *sites])
     rows = [(site, f"{sites[site]['rows']:,}", *(_value(name, sites[site]) for name in names)) for site in order]
-    return ResultTable(["site", "examples", *names], rows)
+    return Table(["site", "examples", *names], rows)
 
 
 def with_margin(name: str, result: Mapping[str, Any]) -> str:

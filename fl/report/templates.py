@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import datetime
 import hashlib
 import re
 from importlib import resources
@@ -10,6 +11,7 @@ from importlib import resources
 import jinja2
 from markupsafe import Markup, escape
 
+from fl import __version__
 from fl.report import advice, formatting
 
 SHARED_TEMPLATES = ("parts.html", "result.html", "analysis.html")
@@ -47,6 +49,18 @@ def policy(script: str, style: str) -> str:
 def asset(name: str, package: str = "fl.report") -> str:
     """Read a package data file."""
     return (resources.files(package) / name).read_text(encoding="utf-8")
+
+
+def _page_variables(more_style: str = "", *, has_script: bool = True) -> dict[str, object]:
+    """Return the arguments of the macros ``head`` and ``foot``. ``more_style`` must be packaged text, not run data."""
+    script, style = asset("page.js") if has_script else "", asset("page.css") + more_style
+    return {
+        "script": Markup(script),  # noqa: S704
+        "style": Markup(style),  # noqa: S704
+        "policy": policy(script, style),
+        "generated": datetime.datetime.now(datetime.UTC),
+        "version": __version__,
+    }
 
 
 def _prose(text: str) -> Markup:

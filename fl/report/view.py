@@ -16,6 +16,7 @@ from typing import Any, Literal, get_args, get_type_hints
 
 from fl.aggregation.private import describe_guarantee
 from fl.config import field_docs
+from fl.console import Table
 from fl.journal.event_log import APP_TABLE
 from fl.metrics import main_metric
 from fl.report import charts, formatting
@@ -78,14 +79,6 @@ class Strip:
 
     paths: tuple[tuple[str, str], ...]
     letters: str
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Table:
-    """Column headings and rows of text."""
-
-    columns: tuple[str, ...]
-    rows: tuple[tuple[str, ...], ...]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -68,15 +68,13 @@ def line(record: Record) -> str | None:
 
 def table(state: RunState, *, title: str | None = None) -> Table:
     """Return a table with one row per round."""
-    rounds = Table(box=None, header_style="bold", pad_edge=False, title=title, title_justify="left")
-    for column in ("round", "sites", "state", "loss", "accuracy", "received"):
-        rounds.add_column(column, justify="left" if column == "state" else "right")
+    rows = []
     for number in sorted(state.rounds):
         facts = round_facts(state.rounds[number])
         notes = dict.fromkeys(facts.get("from_training", ()), " (training)")
         notes |= dict.fromkeys(facts.get("from_sites", ()), " (sites)")
         has_sites = bool(facts["cohort"])  # round 0 only evaluates the initial model
-        rounds.add_row(
+        row = (
             str(number),
             f"{facts['survivors']}/{facts['cohort']}" if has_sites else "",
             _STATE_LABELS.get(facts["state"], facts["state"]),
@@ -86,7 +84,9 @@ def table(state: RunState, *, title: str | None = None) -> Table:
             else formatting.metric("accuracy", facts["accuracy"]) + notes.get("accuracy", ""),
             console.human_bytes(facts["received_bytes"]) if has_sites or facts["received_bytes"] else "",
         )
-    return rounds
+        rows.append(row)
+    columns = ("round", "sites", "state", "loss", "accuracy", "received")
+    return console.Table(columns, rows, text_columns=frozenset({columns.index("state")})).to_rich(title=title)
 
 
 def print_warnings(summary: RunSummary) -> None:

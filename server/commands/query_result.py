@@ -106,7 +106,7 @@ def print_vote(found: Mapping[str, Any], remark: str) -> None:
     print_notes(found)
 
 
-def print_table(table: result.ResultTable) -> None:
+def print_table(table: console.Table) -> None:
     """Print a table of a result."""
     console.print_table(table.columns, table.rows)
 

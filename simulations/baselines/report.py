@@ -3,22 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
-import datetime
-import functools
 import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-import jinja2
-from markupsafe import Markup
-
-from fl import __version__
-from fl.report import diagnostics, formatting
+from fl.console import Table
+from fl.report import diagnostics, formatting, page
 from fl.report.charts import Chart
 from fl.report.csv_format import table_csv
-from fl.report.page import asset, environment, policy
-from fl.report.view import Table, Tile
+from fl.report.view import Tile
 from fl.system.files import write_atomic
 from simulations.baselines.intervals import Estimate
 from simulations.baselines.results import SITE_MEAN, SUMMARY_ARMS, Baselines, Estimates
@@ -134,35 +128,27 @@ def _test_sets(result: Baselines, with_sites: bool) -> list[str]:
 
 
 def _render(result: Baselines, scenario: Scenario, metric: str | None) -> str:
-    script, style = asset("page.js"), asset("page.css") + asset("page.css", PACKAGE)
     metrics = sorted(result.metrics, key=lambda name: name != metric)
     config = scenario.config.to_dict()
-    return (
-        _template()
-        .render(
-            title=scenario.config.run.name,
-            result=result,
-            task=config["task"]["name"],
-            strategy=config["strategy"]["name"],
-            script=Markup(script),  # noqa: S704  # packaged assets, not data from a run
-            style=Markup(style),  # noqa: S704
-            policy=policy(script, style),
-            generated=datetime.datetime.now(datetime.UTC),
-            version=__version__,
-            tiles=_tiles(result, metrics),
-            overview=overview_table(result),
-            by_metric=[
-                (
-                    name,
-                    metric_table(result, name, max_sites=MAX_PAGE_SITES),
-                    difference_table(result, name, max_sites=MAX_PAGE_SITES, with_local_arms=True),
-                )
-                for name in metrics
-            ],
-            has_all_sites=len(result.sites) <= MAX_PAGE_SITES,
-            diagnostics=list(_diagnostics(result, config)),
-        )
-        .lstrip()
+    return page._render(
+        "baselines.html",
+        PACKAGE,
+        title=scenario.config.run.name,
+        result=result,
+        task=config["task"]["name"],
+        strategy=config["strategy"]["name"],
+        tiles=_tiles(result, metrics),
+        overview=overview_table(result),
+        by_metric=[
+            (
+                name,
+                metric_table(result, name, max_sites=MAX_PAGE_SITES),
+                difference_table(result, name, max_sites=MAX_PAGE_SITES, with_local_arms=True),
+            )
+            for name in metrics
+        ],
+        has_all_sites=len(result.sites) <= MAX_PAGE_SITES,
+        diagnostics=list(_diagnostics(result, config)),
     )
 
 
@@ -186,8 +172,3 @@ def _diagnostics(result: Baselines, config: Mapping[str, Any]) -> Iterator[tuple
             )
             chart = panel.curve and dataclasses.replace(panel.curve, title=f"Calibration: {arm}")
             yield arm, Table(("predicted", *panel.classes), rows), chart
-
-
-@functools.cache
-def _template() -> jinja2.Template:
-    return environment(PACKAGE).get_template("baselines.html")

@@ -3,20 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-import datetime
-import functools
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-import jinja2
-from markupsafe import Markup
-
-from fl import __version__
-from fl.report import formatting, view
+from fl.report import formatting, page, view
 from fl.report.charts import Chart
 from fl.report.facts import Facts
-from fl.report.page import asset, environment, policy
 from fl.report.view import ConfigRow, Tile
 from simulations.report import curves, tables
 from simulations.report.comparison import Comparison, seeds_of
@@ -34,43 +27,34 @@ MAX_CONCERNS = 40
 
 def render(comparison: Comparison, *, title: str) -> str:
     """Return the HTML report of a comparison."""
-    script = asset("page.js")
-    style = asset("page.css") + asset("page.css", PACKAGE)
     trials, drawn = comparison.trials, plotted_variants(comparison)
-    return (
-        _template()
-        .render(
-            title=title,
-            comparison=comparison,
-            status=status(comparison),
-            script=Markup(script),  # noqa: S704  # packaged assets, not data from a run
-            style=Markup(style),  # noqa: S704
-            policy=policy(script, style),
-            generated=datetime.datetime.now(datetime.UTC),
-            version=__version__,
-            tasks=list(dict.fromkeys(trial.facts.run.task for trial in trials)),
-            strategies=list(dict.fromkeys(trial.facts.run.strategy for trial in trials)),
-            seeds=[str(seed) for seed in seeds_of(comparison.lines)],
-            tiles=tiles(comparison),
-            concerns=concerns(comparison)[:MAX_CONCERNS],
-            keys={variant.label: key for key, variant in drawn},
-            variant_table=tables.variant_table(comparison),
-            best=comparison.best,
-            curves=[
-                (name, place, [panel.chart() for panel in panels(drawn, place, name)])
-                for name, place in list(comparison.metrics.items())[:MAX_METRICS]
-            ],
-            places=formatting.PLACES,
-            reach_tables=tables.reach_tables(comparison),
-            fairness_table=tables.fairness_table(comparison),
-            spreads=spreads(comparison),
-            run_table=tables.run_table(comparison),
-            settings_table=tables.settings_table(comparison),
-            config_of=run_name(trials[0]) if trials else "",
-            config_tables=config_tables(trials[0].facts) if trials else [],
-            left_out=left_out(comparison),
-        )
-        .lstrip()
+    return page._render(
+        "page.html",
+        PACKAGE,
+        title=title,
+        comparison=comparison,
+        status=status(comparison),
+        tasks=list(dict.fromkeys(trial.facts.run.task for trial in trials)),
+        strategies=list(dict.fromkeys(trial.facts.run.strategy for trial in trials)),
+        seeds=[str(seed) for seed in seeds_of(comparison.lines)],
+        tiles=tiles(comparison),
+        concerns=concerns(comparison)[:MAX_CONCERNS],
+        keys={variant.label: key for key, variant in drawn},
+        variant_table=tables.variant_table(comparison),
+        best=comparison.best,
+        curves=[
+            (name, place, [panel.chart() for panel in panels(drawn, place, name)])
+            for name, place in list(comparison.metrics.items())[:MAX_METRICS]
+        ],
+        places=formatting.PLACES,
+        reach_tables=tables.reach_tables(comparison),
+        fairness_table=tables.fairness_table(comparison),
+        spreads=spreads(comparison),
+        run_table=tables.run_table(comparison),
+        settings_table=tables.settings_table(comparison),
+        config_of=run_name(trials[0]) if trials else "",
+        config_tables=config_tables(trials[0].facts) if trials else [],
+        left_out=left_out(comparison),
     )
 
 
@@ -163,8 +147,3 @@ def left_out(comparison: Comparison) -> dict[str, str]:
 def title_of(directories: Sequence[Path]) -> str:
     """Return the report's title, built from the directory names."""
     return formatting.names([directory.resolve().name for directory in directories], 2)
-
-
-@functools.cache
-def _template() -> jinja2.Template:
-    return environment(PACKAGE).get_template("page.html")

@@ -7,9 +7,9 @@ import shlex
 from collections.abc import Callable
 from functools import partial
 
+from fl.console import Table
 from fl.report import formatting
 from fl.report.summary import BestRound
-from fl.report.view import Table
 from fl.runfile._effects import NO_EFFECT
 from simulations.outcome import PERSONALISED
 from simulations.report import phrases
@@ -109,7 +109,7 @@ def _without_effect(variant: Variant) -> str:
 def without_empty(table: Table) -> Table:
     """Return a table without its empty columns."""
     kept = [i for i in range(len(table.columns)) if any(row[i] != formatting.NOTHING for row in table.rows)]
-    return Table(tuple(table.columns[i] for i in kept), tuple(tuple(row[i] for i in kept) for row in table.rows))
+    return table.select(kept)
 
 
 def reach_tables(comparison: Comparison) -> list[tuple[str, Table]]:
