@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import io
 import textwrap
 from collections.abc import Callable, Sequence
@@ -11,8 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl import __version__
 from fl.config.names import printable
-from fl.errors import ConfigError
-from fl.report import analysis_charts, formatting, view
+from fl.report import analysis_charts, formatting, trackers, view
 from fl.report.analysis_tables import Row
 from fl.report.facts import Facts, Round
 
@@ -52,8 +50,7 @@ def require_matplotlib() -> None:
     Raises:
         ConfigError: If it is not. The hint gives the install command.
     """
-    if importlib.util.find_spec("matplotlib") is None:
-        raise ConfigError("a PNG needs matplotlib, which is not installed", hint="pip install matplotlib")
+    trackers.require("matplotlib")
 
 
 def draw(facts: Facts) -> bytes:

@@ -14,6 +14,7 @@ from fl.errors import ConfigError, StorageError
 from fl.system.files import storage_error
 
 OPTIONAL_PACKAGES = {
+    "matplotlib": ("a PNG", "pip install matplotlib"),
     "pandas": ("a data frame", "pip install pandas"),
     "pyarrow": ("a Parquet file", "pip install pyarrow"),
     "tensorboard": ("an export to TensorBoard", "pip install tensorboard"),

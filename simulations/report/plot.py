@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,10 +14,10 @@ from fl.errors import ConfigError
 from fl.report import formatting
 from fl.report.charts import MAX_DOTS, ROUNDS
 from fl.report.facts import Place
-from fl.report.plot import require_matplotlib
+from fl.report.plot import SETTINGS, require_matplotlib
 from fl.system.files import write_atomic
-from simulations.report.comparison import Comparison, VariantSummary
-from simulations.report.curves import SIMULATED_TIME_AXIS, Panel, panels, plotted_variants
+from simulations.report.comparison import Comparison
+from simulations.report.curves import Panel, panels, plotted_variants
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -82,14 +82,7 @@ def draw(comparison: Comparison, ending: str, *, dpi: int = 150) -> bytes:
 
     if comparison.metric is None or comparison.place is None:
         raise ConfigError("the runs have no comparable metric to plot", hint="fl sim report shows what was measured")
-    # Labels come from runs, so a dollar sign must not start mathtext. A fixed hash salt makes the SVG reproducible.
-    settings: Any = {
-        "text.parse_math": False,
-        "axes.spines.top": False,
-        "axes.spines.right": False,
-        "font.size": 9,
-        "svg.hashsalt": "fedfleet",
-    }
+    settings = SETTINGS | {"svg.hashsalt": "fedfleet"}  # a fixed salt makes the SVG reproducible
     content = io.BytesIO()
     metadata = {"Date": None, "Creator": f"fedfleet {__version__}"} if ending == "svg" else {"Software": "fedfleet"}
     with matplotlib.rc_context(settings):
@@ -143,17 +136,16 @@ def _ticks(axes: Axes, panel: Panel) -> None:
     unit = max((unit for unit in panel.along.units if unit <= panel.columns[-1]), default=1.0)
     step = max(1, round(panel.columns[-1] / unit / 4))
     axes.xaxis.set_major_locator(MultipleLocator(step * unit))
-    text: Callable[[float | None], str] = formatting.seconds if panel.along is SIMULATED_TIME_AXIS else formatting.size
-    axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: text(value) if value else "0"))
+    axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: panel.along.tick(value) if value else "0"))
 
 
 def _final_bars(axes: Axes, comparison: Comparison, keys: Mapping[str, str], metric: str) -> None:
     """Draw bars for the final metric and for its worst decile of sites."""
     lines = [line for line in comparison.lines if line.variant.label in keys and metric in line.final]
     colours = [COLOURS[int(keys[line.variant.label][1:])] for line in lines]
-    _bars(axes, lines, [line.final[metric] for line in lines], colours, offset=0.2)
+    _bars(axes, [line.final[metric] for line in lines], colours, offset=0.2)
     if any(line.worst_decile for line in lines):
-        _bars(axes, lines, [line.worst_decile for line in lines], colours, offset=-0.2, alpha=0.45)
+        _bars(axes, [line.worst_decile for line in lines], colours, offset=-0.2, alpha=0.45)
         axes.set_title(f"final {metric}; lighter: worst decile of sites", loc="left")
     else:
         axes.set_title(f"final {metric}", loc="left")
@@ -163,16 +155,8 @@ def _final_bars(axes: Axes, comparison: Comparison, keys: Mapping[str, str], met
     _format_axis(axes, metric, on_x=True)
 
 
-def _bars(
-    axes: Axes,
-    lines: Sequence[VariantSummary],
-    stats: Sequence[Any],
-    colours: Sequence[str],
-    *,
-    offset: float,
-    alpha: float = 1.0,
-) -> None:
-    for i, (_, stat, colour) in enumerate(zip(lines, stats, colours, strict=True)):
+def _bars(axes: Axes, stats: Sequence[Any], colours: Sequence[str], *, offset: float, alpha: float = 1.0) -> None:
+    for i, (stat, colour) in enumerate(zip(stats, colours, strict=True)):
         if stat is not None and math.isfinite(stat.mean):
             error = stat.std if stat.count > 1 else None
             axes.barh(i - offset, stat.mean, height=0.38, color=colour, alpha=alpha, xerr=error, ecolor="#556273")

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import logging
 import math
 from collections.abc import Callable, Generator, Sequence
@@ -178,20 +179,11 @@ def train(
     Guarantees:
         The result is bit-identical for the same arguments on the same kind of CPU. Global state is restored.
     """
-    owner = f"site {site.id}"
+    read, owner = functools.partial(task.train_data, site), f"site {site.id}"
     with use_site(site):
-        return _train(
-            task,
-            arrays,
-            lambda: task.train_data(site),
-            owner,
+        return _with_float32_fallback(
+            lambda config: _train(task, arrays, read, owner, config, seed, progress, effort, pin_memory, hooks, local),
             training,
-            seed,
-            progress,
-            effort,
-            pin_memory,
-            hooks,
-            local,
         )
 
 
@@ -290,12 +282,22 @@ def centralised(
         from fl.tasks.trainer.class_counts import balanced, count
 
         training = dataclasses.replace(training, class_weights=balanced(count(task, read())))
-    result = _train(
-        task, arrays, read, f"site {data_site.id}", training, seeding.derive(seed, "central training"), progress
-    )
+    owner, seed = f"site {data_site.id}", seeding.derive(seed, "central training")
+    result = _with_float32_fallback(lambda config: _train(task, arrays, read, owner, config, seed, progress), training)
     final = {name: arrays[name] + result.update[name] for name in arrays}
     evaluated = evaluate(task, final, evaluation, training)
     return CentralResult(evaluated.num_examples, evaluated.metrics, result, sums=evaluated.sums)
+
+
+def _with_float32_fallback(run: Callable[[TrainingConfig], TrainResult], training: TrainingConfig) -> TrainResult:
+    """Train, and start again in float32 if the precision is ``auto`` and the task cannot run under autocast."""
+    try:
+        return run(training)
+    except AutocastError as err:
+        if training.precision != "auto":
+            raise
+        log.warning("training in float32, because %s; %s", err.message, err.hint)
+    return run(dataclasses.replace(training, precision="float32"))
 
 
 def _train(
@@ -310,30 +312,6 @@ def _train(
     pin_memory: bool = True,
     hooks: Sequence[TrainingHook] = (),
     local: Arrays | None = None,
-) -> TrainResult:
-    """Train, and start again in float32 if the precision is ``auto`` and the task cannot run under autocast."""
-    try:
-        return _train_once(task, arrays, read, owner, training, seed, progress, effort, pin_memory, hooks, local)
-    except AutocastError as err:
-        if training.precision != "auto":
-            raise
-        log.warning("training in float32, because %s; %s", err.message, err.hint)
-    training = dataclasses.replace(training, precision="float32")
-    return _train_once(task, arrays, read, owner, training, seed, progress, effort, pin_memory, hooks, local)
-
-
-def _train_once(
-    task: Task,
-    arrays: Arrays,
-    read: Callable[[], Dataset[Any]],
-    owner: str,
-    training: TrainingConfig,
-    seed: int,
-    progress: Progress | None,
-    effort: float,
-    pin_memory: bool,
-    hooks: Sequence[TrainingHook],
-    local: Arrays | None,
 ) -> TrainResult:
     device = choose(training.device)
     with (
