@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks.support.report import Row, main
-from edge import egress, policy
+from edge import egress
 from edge.admission import admit
 from edge.egress import report
 from edge.egress.export import Selection
@@ -30,6 +30,8 @@ from edge.egress.reader import Reader
 from edge.home import Home
 from edge.request import SiteRequest
 from fl.flower.records import Job
+from fl.policy import reloading
+from fl.policy.templates import SAFE_POLICY
 from fl.privacy.ledger import Charge, Ledger, ledger_path
 from fl.protocol.port import Request
 from fl.protocol.release import Release
@@ -103,7 +105,7 @@ def _time_requests(home: Home, count: int) -> tuple[list[float], list[float]]:
     with (home.path / "bare").open("ab", buffering=0) as bare:
         for number in range(count):
             began_s = time.perf_counter()
-            admission = admit(home, site, policy.current(home.policy), REQUEST)
+            admission = admit(home, site, reloading.current(home.policy), REQUEST)
             admit_s = time.perf_counter() - began_s
             ledger.charge(Charge(run="run", round=number + 1, rho=1e-6, answers=count, terms="", question=str(number)))
             before_bytes, began_s = segment_path(home.egress, 1).stat().st_size, time.perf_counter()
@@ -127,7 +129,7 @@ def _site(entries: int) -> Iterator[Home]:
             directory.mkdir(parents=True)
         (data / "heart.csv").write_text(",".join(COLUMNS) + "\n")
         home.site_file.write_text('id = "berlin"\ngateways = ["127.0.0.1:8443"]\n')
-        home.policy.write_text(policy.SAFE_POLICY)
+        home.policy.write_text(SAFE_POLICY)
         home.datasets.write_text(
             f'[datasets.heart]\npath = "{data}"\ncolumns = {json.dumps(COLUMNS)}\nprojects = ["cardio"]\n'
         )

@@ -30,8 +30,9 @@ from benchmarks.prediction import prediction
 from benchmarks.support.processes import cpu_s
 from benchmarks.support.report import Row, main
 from edge.home import Home, ServingSettings, SiteFile
-from edge.policy import Policy, ServingPolicy
 from edge.serving.controller import Controller
+from fl.policy.loader import Policy
+from fl.policy.site_tables import ServingPolicy
 from fl.predict.manifest import Input
 from fl.serving import directory
 from fl.serving.release import Limits, Release

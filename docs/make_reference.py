@@ -28,7 +28,6 @@ from edge.fleet.bundle import BundleSource
 from edge.fleet.config import Fleet
 from edge.fleet.site_config import Site
 from edge.home import SiteFile
-from edge.policy import Policy
 from edge.runner.pods.config import PodConfig
 from fl import console, errors
 from fl.cli import build
@@ -37,6 +36,7 @@ from fl.config import DOCUMENTED_KEYS, field_docs, names, toml
 from fl.config._bounds import field_ranges
 from fl.errors import FLError
 from fl.journal.events import KINDS
+from fl.policy.loader import Policy
 from fl.report.prices import Prices
 from fl.runfile import RunConfig
 from fl.strategies.registry import STRATEGIES

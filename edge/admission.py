@@ -2,7 +2,7 @@
 
 Admission covers what can be decided without reading data: the code, the project, the dataset and its columns, the kind
 of analysis, and the owner's approval. What depends on the data or on the result is enforced inside the task by
-``fl.worker.policy``, which is why custom code needs the owner's trust.
+``fl.policy.request_checks``, which is why custom code needs the owner's trust.
 """
 
 from __future__ import annotations
@@ -15,13 +15,15 @@ from typing import Any
 from edge import approvals, datasets, ledger_guard
 from edge.datasets import Dataset
 from edge.home import Home, SiteFile
-from edge.policy import Policy, code_gap
 from edge.request import SiteRequest
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, RefusedError
+from fl.policy._request import is_fit_request
+from fl.policy.analyses import CUSTOM, DISCLOSES
+from fl.policy.loader import Policy
+from fl.policy.site_checks import app_gap
 from fl.protocol.operations import CheckData, operation_of
-from fl.queries.analysis_policy import CUSTOM, DISCLOSES, is_fit_request
 from fl.tasks import registry
 from fl.tasks.columns import columns_of
 
@@ -91,6 +93,17 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
     return Admission(dataset, access)
 
 
+def code_gap(policy: Policy, request: SiteRequest, *, is_signed: bool = False) -> str:
+    """Return why the policy does not cover a request's code, or an empty string. The text may leave the site.
+
+    Args:
+        policy: The owner's policy.
+        request: The request.
+        is_signed: Whether one of ``apps.trusted_keys`` has signed the app.
+    """
+    return app_gap(policy, request.app_digest, is_builtin=request.is_builtin, is_signed=is_signed)
+
+
 def _analysis_kind(request: SiteRequest) -> str | None:
     """Return the kind of analysis that an approval would cover. Only its code shows whether a custom task is one."""
     name = request.job.task.get("name") if request.job and isinstance(request.job.task, dict) else None
@@ -101,6 +114,7 @@ def _may_fit(request: SiteRequest) -> bool:
     """Whether a request is a sum of a fit or the data check before it, unlike the requests of an evaluation."""
     assert request.job
     try:
-        return isinstance(operation_of(request.job.request), CheckData) or is_fit_request(request.job.request)
+        operation = operation_of(request.job.request)
+        return isinstance(operation, CheckData) or is_fit_request(request.job.request, operation=operation)
     except (ConfigError, AttributeError, TypeError, ValueError):
         return True

@@ -16,10 +16,11 @@ from edge import policy_report
 from edge.dataset_paths import overlap, path_problem
 from edge.datasets import Dataset
 from edge.home import Home
-from edge.policy import VERSION, Policy, current
 from fl.config import to_dict, unknown
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError, TaskError
+from fl.policy.loader import Policy
+from fl.policy.reloading import current
 from fl.tasks.shards import EVALUATION_SHARE
 
 if TYPE_CHECKING:
@@ -111,7 +112,7 @@ def _check_content(
     from fl.data.images import label_table
 
     access = dataset.access(policy)
-    id_column = access.id_column or (policy.privacy.group if policy.version >= VERSION else None)
+    id_column = access.id_column or (policy.privacy.group if policy.is_strict else None)
     declared = list(dict.fromkeys([*(access.columns or ()), *([id_column] if id_column else []), *dataset.task.rename]))
     try:
         file = tables.find(path, "the dataset")
@@ -141,7 +142,7 @@ def _check_content(
         ids = _ids(table, id_column)
         people[name] = frozenset(identities.of_keys(ids).hashes_N.tolist())
         yield _minimum("people", len(ids), policy.data.min_people, "data.min_people")
-    elif policy.data.min_people and policy.version >= VERSION:
+    elif policy.data.min_people and policy.is_strict:
         yield "people", "failed", f"data.min_people = {policy.data.min_people} needs the dataset's id_column"
 
 

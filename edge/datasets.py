@@ -13,7 +13,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edge import policy as policies
 from edge.dataset_paths import path_problem
 from edge.home import Home, SiteFile
 from fl import config
@@ -23,6 +22,8 @@ from fl.config.toml import parse_toml, read_text
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, InputError, RefusedError
+from fl.policy import reloading, signatures
+from fl.policy.loader import Policy
 from fl.protocol.study import DEFAULT_DATASET, check_dataset_name
 from fl.system import state_directory
 from fl.system.files import write_atomic
@@ -89,9 +90,9 @@ class Dataset:
         """Return whether a project may use the dataset. A centre that names no project passes only without a list."""
         return self.projects is None or project in self.projects
 
-    def access(self, policy: policies.Policy | None = None) -> DataAccess:
+    def access(self, policy: Policy | None = None) -> DataAccess:
         """Return the restrictions for a task. With ``policy``, its ``[data]`` defaults and its version apply too."""
-        data = policy.data if policy is not None and policy.version >= policies.VERSION else None
+        data = policy.data if policy is not None and policy.is_strict else None
         return DataAccess(
             dataset=self.name,
             columns=data.columns if data and self.columns is None else self.columns,
@@ -145,15 +146,15 @@ def declared(home: Home) -> Mapping[str, Dataset] | None:
         ConfigError: If the file is invalid.
         RefusedError: If a key is pinned and the signature is missing or invalid.
     """
-    return policies.load_cached(home.datasets, _read)
+    return reloading.load_cached(home.datasets, _read)
 
 
 def _read(path: Path) -> Mapping[str, Dataset] | None:
-    pinned = policies.pinned_key(path)
-    if not path.exists() and not (pinned and policies.signature_path(path).exists()):
+    pinned = signatures.pinned_key(path)
+    if not path.exists() and not (pinned and signatures.signature_path(path).exists()):
         return None
     if pinned:
-        policies.check_signature(path, pinned, SIGNING_CONTEXT)
+        signatures.check_signature(path, pinned, SIGNING_CONTEXT)
     try:
         return parse(read_text(path), path)
     except ConfigError as err:
@@ -168,8 +169,8 @@ def sign(path: Path, key: object) -> Path:
         ConfigError: If the file is invalid.
     """
     parse(read_text(path), path)
-    write_atomic(policies.signature_path(path), policies.signature(path.read_bytes(), key, SIGNING_CONTEXT))
-    return policies.signature_path(path)
+    write_atomic(signatures.signature_path(path), signatures.signature(path.read_bytes(), key, SIGNING_CONTEXT))
+    return signatures.signature_path(path)
 
 
 def load(home: Home) -> Mapping[str, Dataset]:

@@ -8,9 +8,12 @@ from pathlib import Path
 
 from edge import policy_report
 from edge.home import Home
-from edge.policy import SAFE_POLICY, Policy, check_complete, check_signature, current, pinned_key, signature_path
-from fl.config.toml import parse_toml, read_text
+from fl.config.toml import read_text
 from fl.errors import ConfigError, FLError
+from fl.policy.loader import Policy
+from fl.policy.reloading import current
+from fl.policy.signatures import check_signature, pinned_key, signature_path
+from fl.policy.templates import SAFE_POLICY
 from fl.system.files import write_atomic
 
 SAFE = "safe"
@@ -49,9 +52,7 @@ def read(choice: str | None, home: Home) -> FirstPolicy | None:
     path = Path(choice)
     if not path.exists():
         raise ConfigError(f"no such file: {path}", hint=f"--policy takes {SAFE} or the path of a policy file")
-    text = read_text(path)
-    Policy.from_tables(parse_toml(text, choice))
-    check_complete(text, path)
+    Policy.from_text(read_text(path), path)
     if pinned:
         check_signature(path, pinned)
     signed = signature_path(path)

@@ -3,7 +3,7 @@
 ::
 
     site.toml            SiteFile; written by fl site join, then edited by hand
-    policy.toml          the owner's policy (edge.policy)
+    policy.toml          the owner's policy (fl.policy)
     datasets.toml        the owner's named datasets (edge.datasets)
     removed-datasets.toml    the populations of removed datasets (edge.dataset_edits)
     approvals/           studies that wait for the owner, and the owner's decisions (edge.approvals)

@@ -67,7 +67,7 @@ def check(home: Home, request: SiteRequest | None = None, *, version: int | None
     if not (summary.rollback or summary.gap):
         return
     if version is None:
-        from edge.policy import Policy
+        from fl.policy.loader import Policy
 
         version = Policy.from_file(home.policy).version
     if (version or 1) >= 2:

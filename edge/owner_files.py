@@ -9,8 +9,9 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from edge import policy
 from fl.errors import ConfigError, StorageError
+from fl.policy import signatures
+from fl.policy.signatures import PINNED
 from fl.secagg.storage import read_identity
 from fl.system.files import write_atomic
 
@@ -43,12 +44,12 @@ def check_writable(path: Path, key: Ed25519PrivateKey | None, *, otherwise: str)
             f"{path} is a symbolic link to {path.readlink()}, so it is managed elsewhere",
             hint=f"on Kubernetes, change the ConfigMap, the chart's values or the fleet file; {otherwise}",
         )
-    if (pinned := policy.pinned_key(path)) is None:
+    if (pinned := signatures.pinned_key(path)) is None:
         return
     if key is None:
         raise ConfigError(f"this site requires a signed {path.name}", hint=f"add --key FILE; or {otherwise}")
     if key.public_key().public_bytes_raw() != pinned.public_bytes_raw():
-        raise ConfigError(f"--key is not the key that is pinned in {path.parent / policy.PINNED}")
+        raise ConfigError(f"--key is not the key that is pinned in {path.parent / PINNED}")
 
 
 def replace(path: Path, text: str, key: Ed25519PrivateKey | None, context: bytes) -> None:
@@ -64,12 +65,12 @@ def replace(path: Path, text: str, key: Ed25519PrivateKey | None, context: bytes
     owner = (path if path.exists() else path.parent).stat()
     content = (text.replace("\n", "\r\n") if b"\r\n" in before else text).encode()
     content = codecs.BOM_UTF8 * before.startswith(codecs.BOM_UTF8) + content
-    signed = policy.signature_path(path)
+    signed = signatures.signature_path(path)
     # Writing the signature under another name first leaves only a rename, which needs no space, for after the file.
     staged = signed.with_name(f".{signed.name}.new")
     try:
         if key is not None:
-            write_atomic(staged, policy.signature(content, key, context))
+            write_atomic(staged, signatures.signature(content, key, context))
         write_atomic(path, content, mode=mode)
     except StorageError:
         with contextlib.suppress(OSError):

@@ -14,13 +14,13 @@ from typing import Any
 from edge import datasets, ledger_guard
 from edge.datasets import Dataset
 from edge.home import Home
-from edge.policy import VERSION, VERSION_2_KEYS, Policy, current
 from edge.usage import Usage
-from fl.config import DOCUMENTED_KEYS, time_windows, to_dict
-from fl.config._task_specs import ANALYSIS_KINDS, CUSTOM
+from fl.config import DOCUMENTED_KEYS, to_dict
+from fl.config._task_specs import ANALYSIS_KINDS
 from fl.console import human_bytes, human_seconds
 from fl.errors import FLError
-from fl.system.text import counted
+from fl.policy.loader import Policy, _keys_after
+from fl.policy.reloading import current
 
 Row = tuple[str, str]
 
@@ -55,7 +55,7 @@ def warnings(home: Home) -> list[str]:
     """Return what the owner must know at start-up and in the status. An invalid file is a warning, not an error."""
     found = []
     try:
-        if current(home.policy).version < VERSION:
+        if not current(home.policy).is_strict:
             found.append(UNVERSIONED)
     except FLError as err:
         found.append(f"all work is refused: {err.message}; see fl site policy check")
@@ -69,14 +69,14 @@ def warnings(home: Home) -> list[str]:
 
 def gaps(policy: Policy, offered: Mapping[str, Dataset]) -> list[Gap]:
     """Return the gaps of a policy, the most serious first."""
-    found = [] if policy.version >= VERSION else [Gap("version", UNVERSIONED)]
+    found = [] if policy.is_strict else [Gap("version", UNVERSIONED)]
     if policy.allows_any_code:
         unused = " and apps.trusted_keys has no effect" if policy.apps.trusted_keys else ""
         bypassed = policy.protection_key or "this policy"
         text = f"any custom code may run{unused}; such code can bypass {bypassed} and send out raw data"
         found.append(Gap("apps.allow", f"{text}; set apps.allow"))
-    if policy.privacy.has_budget and not refuses_unprotected(policy):
-        key = "privacy.allow_unprotected" if policy.version >= VERSION else "privacy.required"
+    if policy.privacy.has_budget and not policy.needs_noise:
+        key = "privacy.allow_unprotected" if policy.is_strict else "privacy.required"
         text = "work without differential privacy is allowed, so the privacy budget is no bound on what runs reveal"
         found.append(Gap(key, f"{text}; change {key}"))
     if policy.requires_noise and policy.privacy.epsilon is None:
@@ -86,7 +86,7 @@ def gaps(policy: Policy, offered: Mapping[str, Dataset]) -> list[Gap]:
     for kind, spec in ANALYSIS_KINDS.items():
         if spec.needs_opt_in and kind in policy.analysis_limits.allowed:
             found.append(Gap("analyses.allow", f"with {kind} in analyses.allow, the centre receives {spec.discloses}"))
-    if policy.version < VERSION:
+    if not policy.is_strict:
         return found
     if policy.analysis_limits.allowed and not (
         policy.data.secagg_only or policy.secagg.required or policy.requires_noise
@@ -109,18 +109,13 @@ def gaps(policy: Policy, offered: Mapping[str, Dataset]) -> list[Gap]:
     return found
 
 
-def refuses_unprotected(policy: Policy) -> bool:
-    """Return whether the site's request pipeline refuses work without differential privacy."""
-    return policy.requires_noise or policy.privacy.needs_noise(policy.version)
-
-
 def settings(policy: Policy) -> dict[str, Any]:
     """Return the settings in force under their documented keys, without those that the policy's version ignores."""
     found = to_dict(policy)
     found["privacy"]["required"] = found["secagg"]["privacy_required"] = policy.requires_noise
-    for name in ("apps", "approvals", "data", "privacy"):
-        ignored = VERSION_2_KEYS[name] if policy.version < VERSION else ()
-        found[name] = {DOCUMENTED_KEYS.get(key, key): value for key, value in found[name].items() if key not in ignored}
+    for table, key, _ in _keys_after(policy.version):
+        found[table].pop(key, None)
+    found["data"] = {DOCUMENTED_KEYS.get(key, key): value for key, value in found["data"].items()}
     return found
 
 
@@ -132,17 +127,16 @@ def protection_rows(policy: Policy, offered: Mapping[str, Dataset] | None, spend
         offered: The site's datasets; ``None`` omits their rows.
         spending: What the privacy ledgers show, one line each.
     """
-    is_current = policy.version >= VERSION
     return [
-        ("policy version", f"{policy.version}" if is_current else "none; fl site policy upgrade converts it"),
-        *_code_rows(policy),
+        ("policy version", f"{policy.version}" if policy.is_strict else "none; fl site policy upgrade converts it"),
+        *policy.apps.describe(policy),
         *([] if offered is None else _dataset_rows(policy, offered)),
-        *_data_rows(policy),
-        *_analysis_rows(policy),
-        ("differential privacy", _privacy(policy)),
+        *policy.data.describe(policy),
+        *policy.analyses.describe(policy),
+        *policy.privacy.describe(policy),
         *(("", line) for line in spending),
-        ("secure aggregation", _secagg(policy)),
-        *_serving_rows(policy),
+        *policy.secagg.describe(),
+        *policy.serving.describe(),
     ]
 
 
@@ -151,33 +145,9 @@ def policy_rows(policy: Policy, usage: Usage, now: datetime.datetime) -> list[Ro
     return [*protection_rows(policy, None), *resource_rows(policy, usage, now)]
 
 
-def _code_rows(policy: Policy) -> list[Row]:
-    apps, approvals = policy.apps, policy.approvals
-    listed = [("", digest) for digest in apps.allow or ()]
-    count = f"{len(listed)} allowed" if listed else "none"
-    if policy.allows_any_code:
-        count = "any; custom code can bypass all rules about data and privacy below"
-    elif listed:
-        count += "; the rules about data and privacy below hold only if that code follows them"
-    if policy.version < VERSION:
-        return [("apps", count), *listed]
-    if not listed and not policy.allows_any_code and (apps.trusted_keys or approvals.enabled):
-        ways = " or ".join(["signed"] * bool(apps.trusted_keys) + ["approved"] * approvals.enabled)
-        count = f"only if {ways}; the rules about data and privacy below hold only if that code follows them"
-    pending = "every study" if approvals.every_study else "code, projects, columns and analyses outside the policy"
-    return [
-        ("built-in tasks", "allowed" if apps.builtin else "only if their app is listed" if listed else "not allowed"),
-        ("custom code", count),
-        *listed,
-        *(("trusted key", key) for key in apps.trusted_keys),
-        ("approvals", f"needed for {pending}" if approvals.enabled else "off"),
-    ]
-
-
 def _dataset_rows(policy: Policy, offered: Mapping[str, Dataset]) -> list[Row]:
     if not offered:
-        is_confined = policy.version >= VERSION
-        return [("datasets", "none, so tasks read no files" if is_confined else "none")]
+        return [("datasets", "none, so tasks read no files" if policy.is_strict else "none")]
     found = []
     for name, dataset in offered.items():
         access = dataset.access(policy)
@@ -197,90 +167,10 @@ def listed(names: Sequence[str] | None) -> str:
     return "all" if names is None else ", ".join(names) or "none"
 
 
-def _data_rows(policy: Policy) -> list[Row]:
-    data, is_current = policy.data, policy.version >= VERSION
-    minimums = [f"{data.min_rows} rows"] * (data.min_rows > 1)
-    minimums += [counted(data.min_people, "person", "people")] if data.min_people else []
-    scope = "for training, evaluation and queries" if is_current else "for queries only, not for training"
-    is_suppressed = is_current and data.min_cell > 1
-    queries = ["no daily limit" if data.questions_per_day is None else f"at most {data.questions_per_day} per day"]
-    queries += ["only with secure aggregation"] * data.secagg_only
-    holdouts = ["any"] if data.holdouts == "any" else data.holdouts or ()
-    return [
-        ("minimum data", f"{' and '.join(minimums)}, {scope}" if minimums else "none"),
-        ("small counts", f"suppressed below {data.min_cell}" if is_suppressed else "not suppressed"),
-        ("queries", ", ".join(queries)),
-        *(("holdouts", holdout if isinstance(holdout, str) else holdout.describe()) for holdout in holdouts),
-        *(("base models", f"{directory}") for directory in data.model_dirs),
-    ]
-
-
-def _analysis_rows(policy: Policy) -> list[Row]:
-    table, limits, has_approvals = policy.analyses, policy.analysis_limits, policy.approvals.enabled
-    if not (limits.allowed or has_approvals):
-        return [("analyses", "none")]
-    allowed = ", ".join(limits.allowed) + "; others if approved" * has_approvals
-    bounds = [f"at most {limits.terms_per_row:g} terms per row"] if limits.terms_per_row else []
-    if limits.sums:
-        usual = limits.sums[CUSTOM]
-        others = "".join(f" ({kind}: {sums})" for kind, sums in limits.sums.items() if sums != usual)
-        bounds.append(f"at most {counted(usual, 'sum')} per fit{others}")
-    bounds += [f"time steps of at least {table.min_time_step:g}"] if table.min_time_step else []
-    bounds += [f"trees of depth at most {table.max_depth}"] if table.max_depth else []
-    people = counted(table.min_cell, "person", "people")
-    cells = f"refused if a category has fewer than {people}" if table.min_cell > 1 else ""
-    return [
-        ("analyses", allowed if limits.allowed else "only if approved"),
-        *([("", ", ".join(bounds))] if bounds else []),
-        ("", cells or "small counts in their sums are not suppressed"),
-    ]
-
-
-def _privacy(policy: Policy) -> str:
-    privacy = policy.privacy
-    limits = [] if privacy.epsilon is None else [f"ε = {privacy.epsilon:g} in total"]
-    limits += [] if privacy.epsilon_per_run is None else [f"ε = {privacy.epsilon_per_run:g} per run"]
-    budget = f"private runs may spend {' and '.join(limits)}, per {privacy.protects}" if limits else "no budget"
-    return f"{'required' if refuses_unprotected(policy) else 'not required'}; {budget}"
-
-
-def _secagg(policy: Policy) -> str:
-    secagg = policy.secagg
-    text = f"required = {str(secagg.required).lower()}, min_sites = {secagg.min_sites}"
-    return f"{text}, min_aggregate = {secagg.min_aggregate}" + ("" if secagg.required else "; updates may be unmasked")
-
-
-def _serving_rows(policy: Policy) -> list[Row]:
-    serving = policy.serving
-    if not serving.models:
-        return []
-    shared = "request counts, latency and drifted inputs" if serving.share_metrics else "only versions and states"
-    return [
-        ("served models", ", ".join(serving.models)),
-        *(("release key", key) for key in serving.keys),
-        ("serving metrics", f"the centre receives {shared}"),
-    ]
-
-
 def resource_rows(policy: Policy, usage: Usage, now: datetime.datetime) -> list[Row]:
     """Return the rows about hours, traffic, GPU time and votes."""
-    found = []
-    for name in ("work", "transfer"):
-        allowed = policy.hours.windows(name)
-        is_open = time_windows.is_open(allowed, now)
-        text = "at any hour" if not allowed else ", ".join(window.text for window in allowed)
-        found.append((f"{name} hours", text))
-        if allowed:
-            found.append(("", "open now" if is_open else f"closed now; opens {time_windows.opens_next(allowed, now)}"))
-    limits = policy.limits
-    for text, rate in (("upload", limits.upload_mbit_per_s), ("download", limits.download_mbit_per_s)):
-        found.append((text, "no limit" if rate is None else f"at most {rate:g} Mbit/s"))
-    left = usage.bytes_left(now)
-    per_day = limits.mib_per_day
-    found.append(("daily traffic", "no limit" if left is None else f"{per_day:g} MiB, {human_bytes(left)} left"))
-    gpu_s, minutes = usage.gpu_left_s(now=now), limits.gpu_minutes_per_day
-    text = "no limit" if gpu_s is None or minutes is None else f"{minutes:g} min, {human_seconds(gpu_s)} left"
-    found.append(("daily GPU time", text))
+    left = human_bytes(usage.bytes_left(now) or 0), human_seconds(usage.gpu_left_s(now=now) or 0)
+    found = [*policy.hours.describe(now), *policy.limits.describe(*left)]
     for metric, bounds in policy.vote.items():
         wanted = " and ".join(f"{bound.replace('_', ' ')} {value}" for bound, value in bounds.items())
         found.append(("vote", f"yes only if {metric} is {wanted}"))

@@ -11,9 +11,11 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from edge.policy import END_LINE, START_LINE, VERSION, Policy, signature_path
 from fl.config.toml import parse_toml
 from fl.errors import ConfigError
+from fl.policy.loader import VERSION, Policy
+from fl.policy.signatures import signature_path
+from fl.policy.templates import END_LINE, START_LINE
 from fl.system.files import write_atomic
 
 _VERSION_1 = re.compile(r"^([ \t]*version[ \t]*=[ \t]*)1\b", re.MULTILINE)

@@ -10,10 +10,10 @@ from edge import datasets, ledger_guard
 from edge.egress import ledgers, unprotected_datasets
 from edge.egress.log import read_head
 from edge.home import Home
-from edge.policy import Policy
 from fl.config import check_range, unknown
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError, InputError, RefusedError
+from fl.policy.loader import Policy
 from fl.privacy.cost import attack_tpr_percent, epsilon_of, rho_of
 from fl.privacy.ledger import Ledger, ledger_path, ledger_paths, unit_cost_factor
 from fl.privacy.terms import UNITS

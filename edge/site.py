@@ -18,9 +18,10 @@ from edge import first_policy, policy_report, site_log, supernode
 from edge.crashes import CrashLog
 from edge.home import Home, SiteFile
 from edge.link.local import local_certificate
-from edge.policy import FIRST_POLICY, PINNED
 from edge.runner.config import command
 from edge.serving.supervisor import Supervisor
+from fl.policy.signatures import PINNED
+from fl.policy.templates import FIRST_POLICY
 from fl.system import fork_server, log_stream, ports
 from fl.system.files import Lock, write_atomic
 from fl.system.log_stream import CombinedLog

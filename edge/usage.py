@@ -14,9 +14,11 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from edge.policy import MIB, Policy, allows_work_s
 from fl.config import time_windows
 from fl.errors import NotNowError
+from fl.policy.loader import Policy
+from fl.policy.site_checks import allows_work_s
+from fl.policy.site_tables import MIB
 from fl.system.files import write_atomic
 
 FILE = "usage.json"

@@ -21,19 +21,25 @@ from fl import console
 from fl.aggregation import private
 from fl.aggregation.aggregator import Sum
 from fl.arrays import F64, I64, Arrays
+from fl.config.toml import read_toml
 from fl.data.tables import Table, days, open_table, rules
 from fl.errors import ConfigError, RefusedError, TaskError
+from fl.policy import request_checks
+from fl.policy._request import with_owners_bounds
+from fl.policy._tolerance import SIGNED_BLANK, UNKNOWN_TABLE, outside
+from fl.policy.loader import Policy
 from fl.protocol.operations import PRIVACY
 from fl.protocol.port import Reply, Request
 from fl.queries.base import Query
 from fl.queries.legacy import BUCKETS_PER_SIGN, GROWTH, SMALLEST
 from fl.queries.readiness import Readiness
 from fl.runfile import RunConfig
+from fl.secagg.policy import SitePolicy
 from fl.updates import LocalUpdate
-from fl.worker import policy, worker
+from fl.worker import worker
 from fl.worker.compute import DATA_MISMATCH
 from fl.worker.job import Job
-from fl.worker.privacy import PrivateSite, charge_for
+from fl.worker.privacy import PrivateSite, _privacy_table, charge_for
 from fl.worker.secagg import SecureSite
 from fl.workflows.analytics import Analytics, Participation
 from fl.workflows.workflow import Result, Workflow
@@ -262,14 +268,14 @@ def _record_sum(total: Sum, answers: Participation) -> None:
 
 def _authorise(
     site: PrivateSite, request: Request, arrays: Arrays | None, secure: SecureSite | None
-) -> tuple[worker.Worker, Job, policy.Rule]:
+) -> tuple[worker.Worker, Job, request_checks.Rule]:
     """Enter the request pipeline with a private site's terms and ledger, so that the owner's policy applies."""
     pipeline = worker.Worker(site.task, site.training, site.site, secure, home=site.ledger.path.parent)
     options = {**request.options, PRIVACY: private.option(site.terms, site.run)}
     job = pipeline._decode(dataclasses.replace(request, options=options), arrays, None)
     assert job.private
     job.private = dataclasses.replace(site, site=job.private.site)
-    return pipeline, job, policy.authorise(job)
+    return pipeline, job, request_checks.authorise(job)
 
 
 def _private_answer(
@@ -359,3 +365,29 @@ def _from_head(head: bytes, field: str, default: float) -> float:
 
 def _cached_examples(current: Callable[..., Any], self: Any, site: Any) -> Any:
     return current(self, site, round_seed=0)
+
+
+def _read_policy(path: Path) -> dict[str, Any]:
+    """Use ``fl.policy.loader.Policy.from_file``."""
+    Policy.from_file(path, tolerates=outside("version", UNKNOWN_TABLE, SIGNED_BLANK))
+    return read_toml(path)
+
+
+def _table_loader(function: Callable[..., object]) -> object:
+    function.__doc__ = "Use ``fl.policy.loader.Policy``."
+    return staticmethod(function)
+
+
+def _secagg_table(tables: Mapping[str, Any]) -> SitePolicy:
+    found = Policy.from_tables(tables, tolerates=outside("secagg"))
+    return dataclasses.replace(found.secagg, privacy_required=found.requires_noise)
+
+
+_secagg_from_tables = _table_loader(_secagg_table)
+_secagg_from_file = _table_loader(lambda path: _secagg_table(_read_policy(path)))
+_data_from_file = _table_loader(lambda path: Policy.from_file(path, tolerates=outside("data")).data)
+_privacy_from_file = _table_loader(_privacy_table)
+_privacy_from_tables = _table_loader(
+    lambda tables: Policy.from_tables(tables, tolerates=outside("version", "privacy")).with_aliases().privacy
+)
+_vote_with_policy = with_owners_bounds

@@ -23,6 +23,7 @@ from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.event_log import Journal, load_config, load_state, read
 from fl.journal.state import Record
+from fl.policy.owner_policy import SIMULATED
 from fl.queries.evaluation import SelfEvaluating
 from fl.report.summary import sums_done
 from fl.runfile import RunConfig
@@ -31,7 +32,6 @@ from fl.runfile._written import written_of
 from fl.system.extras import import_torch
 from fl.tasks._outline import of_task
 from fl.tasks.base import Site, Task
-from fl.worker.owner_policy import SIMULATED
 from fl.worker.worker import Worker
 from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import centre_evaluation

@@ -13,9 +13,10 @@ from edge.link import dial
 from edge.link.centre import CentreClient
 from edge.link.channel import Channel, LostError
 from edge.link.files import Files
-from edge.link.limits import Limits, PolicyFile
+from edge.link.limits import Limits
 from edge.link.signing import NodeKey
 from fl.link import keepalive
+from fl.policy.reloading import PolicyFile
 
 
 def use_ping_timeout(timeout_s: int) -> None:

@@ -30,12 +30,13 @@ from edge.home import Home
 from edge.link.centre import CentreClient
 from edge.link.channel import Channel
 from edge.link.files import Files
-from edge.link.limits import Limits, PolicyFile
+from edge.link.limits import Limits
 from edge.link.signing import NodeKey
 from fl.flower.files import ServerBlobStore
 from fl.flower.wire.messages import with_file, with_sizes
 from fl.link.files import PIECE_BYTES, PartialFile
 from fl.link.identity import GATEWAY_NAME
+from fl.policy.reloading import PolicyFile
 from fl.system import memory
 from server.gateway.ledger import Delivery
 from server.gateway.process import Gateway

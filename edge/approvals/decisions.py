@@ -9,9 +9,10 @@ from edge import egress
 from edge.approvals import review, store
 from edge.approvals.store import Decision, Entry
 from edge.home import Home
-from edge.policy import PINNED, Policy
 from fl.config.time_windows import find_zone
 from fl.errors import ConfigError
+from fl.policy.loader import Policy
+from fl.policy.signatures import PINNED
 from fl.secagg.identity import Identity
 from fl.system._formatting import one_line
 

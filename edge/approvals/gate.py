@@ -23,8 +23,8 @@ from fl.tasks.columns import columns_of
 if TYPE_CHECKING:
     from edge.datasets import Dataset
     from edge.home import Home
-    from edge.policy import Policy
     from edge.request import SiteRequest
+    from fl.policy.loader import Policy
 
 MAX_NAME_CHARS, MAX_GAP_CHARS, MAX_CACHED_SIGNERS = 200, 2000, 64
 

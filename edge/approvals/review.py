@@ -18,12 +18,12 @@ from typing import Any
 from edge.approvals import store
 from edge.approvals.store import Entry
 from edge.home import Home
-from edge.policy import Policy
 from fl.config.time_windows import find_zone
 from fl.errors import ConfigError
 from fl.flower import signing
+from fl.policy.analyses import DISCLOSES
+from fl.policy.loader import Policy
 from fl.protocol.protection import MinimumProtection
-from fl.queries.analysis_policy import DISCLOSES
 from fl.tasks.registry import ANALYSES
 
 CLAIMS = ("project", "submitter", "purpose", "run")

@@ -25,8 +25,8 @@ from typing import Literal
 
 from edge.approvals.scope import ID_LENGTH, Scope
 from edge.home import Home
-from edge.policy import PINNED
 from fl.errors import ConfigError, RefusedError
+from fl.policy.signatures import PINNED
 from fl.protocol.study import Study
 from fl.secagg.errors import SignatureError
 from fl.secagg.identity import Identity, verify

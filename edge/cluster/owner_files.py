@@ -30,7 +30,7 @@ def safe_policy_with_serving(path: Path) -> str:
     Raises:
         ConfigError: If the file is invalid or has other tables.
     """
-    from edge.policy import SAFE_POLICY
+    from fl.policy.templates import SAFE_POLICY
 
     tables = read_toml(path)
     if set(tables) != {"serving"}:
@@ -50,7 +50,8 @@ def with_analyses(policy: str, kinds: Sequence[str]) -> str:
 def _extend(policy: str, tables: Mapping[str, Any]) -> str:
     import tomli_w  # not at the top, because the process that syncs the Secret needs no policy
 
-    from edge.policy import END_LINE, Policy
+    from fl.policy.loader import Policy
+    from fl.policy.templates import END_LINE
 
     Policy.from_tables(tables)
     return policy.replace(END_LINE, f"{tomli_w.dumps(tables)}\n{END_LINE}")

@@ -18,10 +18,10 @@ from edge.egress import summary
 from edge.egress.export import Selection, describe
 from edge.egress.reader import Finding, Progress, Reader
 from edge.home import Home
-from edge.policy import Policy
 from fl import __version__
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError
+from fl.policy.loader import Policy
 from fl.report import page
 from fl.system.files import write_atomic
 

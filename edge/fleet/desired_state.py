@@ -17,7 +17,6 @@ from edge.fleet.manifest import BLOBS, MANIFEST, SIGNATURE, File, Image, Manifes
 from edge.fleet.proxy_config import PROXY_SECRET, Proxy
 from edge.fleet.site_config import Site
 from fl.config import load, to_dict
-from fl.config.toml import parse_toml
 from fl.config.yaml import dump_yaml, parse_generated
 from fl.errors import ConfigError
 
@@ -287,16 +286,19 @@ def _policy(site: Site) -> str | None:
     text = _read(site.policy)
     if not text:
         raise ConfigError(f"no policy file {site.policy} for site {site.id}")
-    if _has_version(text):  # a file without a version is still validated only at the site
-        from edge.policy import Policy, check_complete
+    from fl.policy._tolerance import warn
+    from fl.policy.loader import Policy
+    from fl.policy.templates import check_complete
 
-        try:
-            Policy.from_tables(parse_toml(text, str(site.policy)))
-        except ConfigError as err:
+    try:
+        Policy.from_text(text, site.policy)
+    except ConfigError as err:
+        if _has_version(text):
             raise ConfigError(
                 f"the policy of site {site.id}: {err.message}", hint=err.hint, code=err.code, key=err.key
             ) from err
-        check_complete(text, site.policy)
+        check_complete(text, site.policy)  # earlier releases accepted any other file without a version
+        warn(f"{site.policy} is invalid, so a site that gets it refuses all work: {err.message}")
     return text
 
 

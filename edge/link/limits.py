@@ -12,21 +12,21 @@ import contextlib
 import datetime
 import functools
 import math
-import os
 import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
-from edge import policy as rules
 from edge.link import schedule
 from edge.link.schedule import BYTES_PER_MBIT
-from edge.policy import MIB, PINNED, SIGNATURE, Policy
 from edge.usage import Usage
 from fl.config import time_windows
 from fl.console import human_bytes, human_seconds
 from fl.errors import FLError, NotNowError, RefusedError
 from fl.link.envelope import INLINE_FILE_BYTES
 from fl.link.windows import MAX_WINDOW_BYTES
+from fl.policy import site_checks
+from fl.policy.reloading import PolicyFile
+from fl.policy.site_tables import MIB, HoursPolicy
 
 POLL_S = 1.0
 WRITE_EVERY_BYTES, WRITE_EVERY_S = 16 * 1024 * 1024, 5.0
@@ -68,52 +68,6 @@ class Bucket:
         return most if rate is None else max(4096, min(most, int(rate * BURST_S)))
 
 
-class PolicyFile:
-    """The owner's policy, reloaded when the file changes.
-
-    Args:
-        path: ``policy.toml``.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self._watched = str(path), f"{path}{SIGNATURE}", str(path.parent / PINNED)  # checked for every chunk
-        self._seen: tuple[object, ...] = ()
-        self._policy = Policy()
-        self.error = ""
-        """Why the file is invalid. All work is refused until it is fixed."""
-
-    def now(self) -> Policy:
-        """Return the current policy. If the file is invalid, the previous rate limits stay in force; see ``check``."""
-        seen = tuple(map(_stamp, self._watched))
-        if seen != self._seen:
-            self._seen = seen
-            try:
-                self._policy, self.error = Policy.from_file(self.path), ""
-            except FLError as err:
-                self.error = err.message
-        return self._policy
-
-    def if_valid(self) -> Policy | None:
-        """Return the current policy, or ``None`` while the file is invalid."""
-        policy = self.now()
-        return None if self.error else policy
-
-    def check(self) -> None:
-        """Raise ``RefusedError`` if the policy file is invalid."""
-        self.now()
-        if self.error:
-            raise RefusedError(rules.UNUSABLE)
-
-
-def _stamp(path: str) -> object:
-    try:
-        found = os.stat(path)
-    except OSError:
-        return None
-    return found.st_mtime_ns, found.st_size, found.st_ino
-
-
 class Limits:
     """The owner's limits on transfers and new work.
 
@@ -150,8 +104,8 @@ class Limits:
         now = now or self._now()
         self.policy.check()
         policy = self.policy.now()
-        rules.check_work_hours(policy, now)
-        rules.check_transfer_hours(policy, now)
+        site_checks.check_work_hours(policy, now)
+        site_checks.check_transfer_hours(policy, now)
         if policy.limits.mib_per_day is not None:
             self.flush()
         self.usage.check(now)
@@ -173,7 +127,9 @@ class Limits:
             self.usage.check_bytes(down_bytes + up_bytes, self._now())
         starts = [window.next_start(self._now()).timestamp() for window in policy.hours.windows("transfer")]
         starts += [] if left is None else [schedule.midnight_s(policy, now_s)]
-        opening = (rules.allows_work_s(policy, datetime.datetime.fromtimestamp(at_s, datetime.UTC)) for at_s in starts)
+        opening = (
+            site_checks.allows_work_s(policy, datetime.datetime.fromtimestamp(at_s, datetime.UTC)) for at_s in starts
+        )
         in_time = [at_s for at_s in opening if at_s and schedule.end_s(policy, at_s, **sizes) - at_s <= allowed_s]
         raise NotNowError(
             f"transferring {human_bytes(down_bytes + up_bytes)} would take "
@@ -234,7 +190,7 @@ class Limits:
         """Return why transfers are not allowed now, or an empty string if they are."""
         policy = self.policy.now()
         try:
-            rules.check_transfer_hours(policy, now or self._now())
+            site_checks.check_transfer_hours(policy, now or self._now())
             if policy.limits.mib_per_day is not None and self.bytes_left(now) == 0:
                 return "today's limits.mib_per_day is spent"
         except RefusedError as err:
@@ -299,7 +255,7 @@ class Limits:
 
 
 @functools.lru_cache(maxsize=4)
-def _hours(hours: rules.HoursPolicy, quarter: int) -> tuple[tuple[float, float], ...] | None:
+def _hours(hours: HoursPolicy, quarter: int) -> tuple[tuple[float, float], ...] | None:
     now = datetime.datetime.fromtimestamp(quarter * QUARTER_S, datetime.UTC)
     return time_windows.spans((hours.windows("work"), hours.windows("transfer")), now)
 

@@ -6,7 +6,6 @@ import asyncio
 import logging
 
 from edge import egress
-from edge import policy as rules
 from edge.link.centre import CentreClient, Response, is_final
 from edge.link.channel import LostError
 from edge.link.files import Files
@@ -16,6 +15,7 @@ from fl.errors import NotNowError, RefusedError
 from fl.flower.wire import fleet
 from fl.flower.wire.messages import type_of, with_retry_time
 from fl.link import link_pb2 as link
+from fl.policy import site_checks
 from fl.protocol.study import Study
 
 log = logging.getLogger(__name__)
@@ -47,8 +47,8 @@ class PolicyCheck:
         limits.check_new_work()
         policy = limits.policy.now()
         # Under version 2 the runner decides, because it takes the app's files to recognise built-in or signed code.
-        if policy.apps.allow is not None and policy.version < rules.VERSION:
-            rules.check_app(policy, (await self._request_of(pending)).app_digest)
+        if policy.apps.allow is not None and not policy.is_strict:
+            site_checks.check_app(policy, (await self._request_of(pending)).app_digest)
         object_file = object_file or link.FileRef()
         self._files.admit(pending.head, object_file.size_bytes, object_file.digest)
 

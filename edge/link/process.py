@@ -24,7 +24,7 @@ from edge.link.endpoint import FORWARDED_HEADERS, Endpoint
 from edge.link.exchange import Exchange
 from edge.link.files import Files
 from edge.link.health import Health
-from edge.link.limits import Limits, PolicyFile
+from edge.link.limits import Limits
 from edge.link.local import LOCAL, local_certificate
 from edge.link.outbox import Outbox
 from edge.link.renewal import Renewal
@@ -35,6 +35,7 @@ from edge.serving.controller import Controller
 from fl import console
 from fl.errors import FLError
 from fl.link.envelope import DIRECT_PROTOCOL
+from fl.policy.reloading import PolicyFile
 from fl.system import log_records, memory
 
 HOST = "127.0.0.1"

@@ -9,8 +9,9 @@ import datetime
 import math
 from collections.abc import Iterator
 
-from edge.policy import MIB, Policy
 from fl.config import time_windows
+from fl.policy.loader import Policy
+from fl.policy.site_tables import MIB
 
 BYTES_PER_MBIT = 125_000.0
 HORIZON_DAYS = 366

@@ -20,13 +20,13 @@ from edge.link.centre import CentreClient
 from edge.link.channel import LostError
 from edge.link.outbox import Outbox
 from edge.link.schedule import midnight_s
-from edge.policy import MIB
 from fl.errors import FLError
 from fl.link import link_pb2
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.identity import describe_clock_skew
 from fl.link.report import Crash, OfferedDataset, Refused, SiteReport, within_limit
 from fl.link.serving_report import ServedModel
+from fl.policy.site_tables import MIB
 from fl.system.files import write_atomic
 
 VERSION = 1

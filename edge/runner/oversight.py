@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from edge import datagrams, egress, studies
-from edge import policy as policies
 from edge.admission import Admission, admit
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
@@ -24,6 +23,7 @@ from fl.errors import InputError, NotNowError, RefusedError
 from fl.flower.records import Job
 from fl.flower.wire import messages
 from fl.flower.wire.task import Task
+from fl.policy import reloading, site_checks
 from fl.privacy.ledger import note_unprotected
 from fl.protocol.approval import is_pending
 from fl.protocol.release import Release
@@ -75,10 +75,10 @@ class Oversight:
         Raises:
             InputError: If the task is refused, or the policy is invalid.
         """
-        policy = policies.current(self._home.policy)
-        if policy.version < policies.VERSION:
-            policies.check_app(policy, self._task.digest)
-        policies.check_work_hours(policy, datetime.datetime.now(datetime.UTC))
+        policy = reloading.current(self._home.policy)
+        if not policy.is_strict:
+            site_checks.check_app(policy, self._task.digest)
+        site_checks.check_work_hours(policy, datetime.datetime.now(datetime.UTC))
         usage = Usage(self._home.usage, policy)
         usage.check()
         if not self._task.is_client:
@@ -99,9 +99,9 @@ class Oversight:
         """
         run_config, current = messages.configs_of(context)
         self._request = clientapp.describe(self._request, app, run_config, job)
-        policy = policies.current(self._home.policy)
+        policy = reloading.current(self._home.policy)
         self._admission = admit(self._home, self._site, policy, self._request)
-        self._hides_rows = policy.version >= policies.VERSION
+        self._hides_rows = policy.is_strict
         node_config = self._admission.node_config(current)
         if self._request.study.run:
             node_config["run-name"] = self._request.study.run

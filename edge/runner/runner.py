@@ -29,7 +29,6 @@ from pathlib import Path
 from typing import NoReturn, Protocol
 
 from edge import datagrams
-from edge import policy as policies
 from edge.home import Home
 from edge.runner import clientapp
 from edge.runner.app_state import AppState, without_stored_state
@@ -53,6 +52,7 @@ from fl.errors import FLError, InputError, StorageError
 from fl.flower.wire import messages
 from fl.flower.wire.runtime import SuperNodeUnreachableError, Task, TaskGoneError
 from fl.link import task_file
+from fl.policy import reloading
 from fl.protocol.approval import PROBE_MESSAGE_TYPE
 from fl.protocol.requirements import REQUIREMENTS_MESSAGE_TYPE, Report
 
@@ -343,4 +343,4 @@ class Runner:
     def _count_gpu(self, seconds: float) -> None:
         if seconds:
             with contextlib.suppress(FLError):
-                Usage(self._home.usage, policies.current(self._home.policy)).add(gpu_s=seconds)
+                Usage(self._home.usage, reloading.current(self._home.policy)).add(gpu_s=seconds)

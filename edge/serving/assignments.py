@@ -17,13 +17,14 @@ from collections.abc import Callable
 
 from edge.link.centre import CALL_S, CentreClient
 from edge.link.channel import JITTER, LostError
-from edge.policy import ServingPolicy, check_release
 from edge.serving.controller import Controller
 from edge.serving.downloads import CentreRefusedError, download
 from fl.config.names import printable
 from fl.errors import RefusedError, StorageError
 from fl.link import assignments, link_pb2
 from fl.link.serving_report import MAX_MODELS, MAX_REASON_CHARS
+from fl.policy.site_checks import check_release
+from fl.policy.site_tables import ServingPolicy
 from fl.serving import signing
 from fl.serving.release import Assignment, Release, SignedRelease
 from fl.system._backoff import backoff_s

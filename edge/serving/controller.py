@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from edge.home import Home, SiteFile
-from edge.policy import Policy, ServingPolicy
 from edge.serving import overview, storage
 from edge.serving.model import Model
 from edge.serving.overview import FeatureOverview, ModelOverview, Overview
@@ -29,6 +28,8 @@ from edge.serving.servers import Poll, Servers
 from fl.config import names, to_dict
 from fl.errors import FLError, RefusedError, StorageError
 from fl.link.serving_report import ServedModel, shortened, without_metrics
+from fl.policy.loader import Policy
+from fl.policy.site_tables import ServingPolicy
 from fl.serving import directory, drift
 from fl.serving.release import Release
 from fl.system.files import write_atomic

@@ -15,11 +15,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from edge.home import Home, SiteFile, split_address
-from edge.link.limits import PolicyFile
 from edge.serving import storage
 from edge.serving.servers import HOST, SERVER_FILE, STATUS_TOKEN_FILE, ServerFile, url_of
 from fl.config import to_dict
 from fl.errors import FLError, ProcessError, StorageError
+from fl.policy.reloading import PolicyFile
 from fl.serving.directory import STATE_FILE
 from fl.system import extras, ports, state_directory
 from fl.system._backoff import backoff_s

@@ -32,6 +32,8 @@ from fl.flower import records
 from fl.flower.node import site_of
 from fl.flower.secagg import mod
 from fl.flower.secagg.wire import RECORD, TERMS, is_training, model_of
+from fl.policy.app_checks import check_minimums
+from fl.policy.owner_policy import OwnerPolicy
 from fl.privacy.noise import clip_to_unit_norm
 from fl.privacy.section import PrivacySection
 from fl.privacy.terms import Terms
@@ -39,7 +41,6 @@ from fl.protocol.port import Failure, Reply
 from fl.secagg.errors import SecAggError
 from fl.updates import LocalUpdate
 from fl.worker import privacy, releases
-from fl.worker.owner_policy import OwnerPolicy
 from fl.worker.secagg import answer_securely
 
 if TYPE_CHECKING:
@@ -127,7 +128,7 @@ def privacy_mod(message: Message, context: Context, call_next: ClientAppCallable
                 sums, facts = _unpack_reply(call_next(message, context))
                 summed = _record_level_sum(terms, arrays, sums, facts)
                 rows = int(facts.get("rows", summed.num_examples))
-                mod.check_minimums(policy, rows, summed.num_examples if terms.protects == "patient" else None)
+                check_minimums(policy, rows, summed.num_examples if terms.protects == "patient" else None)
             noised = dataclasses.replace(release, protection="masked+noised", rows=rows)
             release, _ = releases.charge(noised, ledger, charge)
             return summed

@@ -1,6 +1,6 @@
 """Differential privacy (fl-dp/v1): zCDP accounting, discrete Gaussian noise, and each site's privacy ledger.
 
-* ``section``, ``terms``, ``policy``: the run file's table, the parameters sent to sites, and the site owner's limits.
+* ``section``, ``terms``: the run file's table, and the parameters sent to sites.
 * ``plan``, ``audit``: the noise level of a run, and the empirical audit with canaries.
 * ``cost``: conversion between (ε, δ) and ρ, which composes by addition.
 * ``quantisation``: the integer scale on which contributions are summed and noised.

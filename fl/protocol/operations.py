@@ -32,7 +32,7 @@ MIN_EFFORT, MAX_EFFORT = 0.1, 4.0
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """Something that a site can be asked to do. Each subclass needs a rule in ``fl.worker.policy``."""
+    """Something that a site can be asked to do. Each subclass needs a rule in ``fl.policy.request_checks``."""
 
     phase: ClassVar[Phase]
 

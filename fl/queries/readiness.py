@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 from fl.config import to_dict
+from fl.policy.data import DataPolicy
 from fl.queries import suppression
-from fl.queries.policy import DataPolicy
 from fl.secagg.errors import PolicyError
 from fl.tasks.base import Site, Task
 

@@ -5,14 +5,12 @@ from __future__ import annotations
 import dataclasses
 import logging
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, ClassVar
 
 import numpy as np
 
 from fl.arrays import I64, Arrays
 from fl.config._task_specs import TASKS
-from fl.config.toml import read_toml
 from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.metrics.diagnostic import TABLE_OF
@@ -35,7 +33,7 @@ class Vote(Query):
     model: str
     """SHA-256 of its parameters."""
     bounds: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    """At a site: the ``[vote]`` table of its policy. A site without one accepts every model."""
+    """At a site, ``fl.policy`` replaces these with its ``[vote]`` table. A site without one accepts every model."""
 
     kind: ClassVar[str] = "vote"
     counts_people: ClassVar[bool] = False
@@ -51,10 +49,6 @@ class Vote(Query):
     def subjects(self) -> tuple[str, ...]:
         """The vote on this model."""
         return (f"the vote on model {self.model[:16]}",)
-
-    def with_policy(self, policy: Path | None) -> Vote:
-        """Return the query with the owner's thresholds, replacing any that the server sent."""
-        return Vote(model=self.model, bounds=read_toml(policy).get("vote", {}) if policy and policy.exists() else {})
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``. A threshold on a metric that the model does not have is not met."""

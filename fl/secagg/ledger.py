@@ -48,7 +48,7 @@ class RunEntry:
 
 @dataclasses.dataclass(slots=True)
 class FitEntry:
-    """A site's record of one fit of an analysis, as digests; see ``fl.worker.fits``."""
+    """A site's record of one fit of an analysis, as digests; see ``fl.policy.fits``."""
 
     specification: str
     rows: str

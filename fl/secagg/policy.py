@@ -8,23 +8,14 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Mapping
-from pathlib import Path
-from typing import Any
+from typing import Annotated
 
-from fl.config import check_range, load
-from fl.config.site_policy import TABLES as TABLES
-from fl.config.site_policy import TRUNCATED_HINT as TRUNCATED_HINT
-from fl.config.site_policy import is_blank as is_blank
-from fl.config.site_policy import read_policy
+from fl.config._bounds import NonNegativeInt, Positive, PositiveInt, Range, Share, check_bounds
 from fl.secagg.config import RoundConfig
 from fl.secagg.errors import PolicyError
 from fl.secagg.parameters import MIN_SITES, Thresholds
 from fl.secagg.profiles import AES_SUITE, CHACHA_SUITE
 from fl.system.text import counted
-
-POLICY = "policy.toml"
-"""The name of the policy file, in the directory of the site's keys."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,17 +25,17 @@ class SitePolicy:
     required: bool = False
     """Whether the site refuses to train or evaluate without secure aggregation."""
 
-    min_cohort: int = 1
+    min_cohort: PositiveInt = 1
     """Minimum cohort size of an unmasked round. The server reports the size and could lie. With secure aggregation
     ``min_sites`` applies instead, which the protocol enforces."""
 
-    min_sites: int = MIN_SITES
+    min_sites: Annotated[int, Range(at_least=MIN_SITES)] = MIN_SITES
     """Minimum number of sites that advertise keys in a session."""
 
-    min_aggregate: int = MIN_SITES
+    min_aggregate: Annotated[int, Range(at_least=MIN_SITES)] = MIN_SITES
     """Minimum number of updates in a sum that may be unmasked."""
 
-    max_dropout_fraction: float = 1.0
+    max_dropout_fraction: Share = 1.0
     """Maximum fraction of the sites that may drop out during a session."""
 
     profiles: tuple[str, ...] = ("standard", "packed16")
@@ -53,16 +44,16 @@ class SitePolicy:
     suites: tuple[str, ...] = (AES_SUITE, CHACHA_SUITE)
     """Acceptable cipher suites."""
 
-    max_clip: float = 1e30
+    max_clip: Positive = 1e30
     """Largest acceptable bound on an element of the update."""
 
-    max_parameters: int = 2**33
+    max_parameters: PositiveInt = 2**33
     """Maximum number of model parameters."""
 
-    max_attempts: int = 8
+    max_attempts: PositiveInt = 8
     """Maximum number of attempts at one round."""
 
-    min_difference: int = 0
+    min_difference: NonNegativeInt = 0
     """Refuse a set of survivors that differs from the last round's in fewer sites than this, unless it is identical; 0
     allows any. The difference of two sums over nearly the same sites approximates one site's update."""
 
@@ -73,34 +64,7 @@ class SitePolicy:
     """Public key of the only acceptable aggregator, in hexadecimal; any if empty."""
 
     def __post_init__(self) -> None:
-        check_range("min_cohort", self.min_cohort, at_least=1)
-        check_range("min_sites", self.min_sites, at_least=MIN_SITES)
-        check_range("min_aggregate", self.min_aggregate, at_least=MIN_SITES)
-        check_range("max_dropout_fraction", self.max_dropout_fraction, at_least=0, at_most=1)
-        check_range("max_clip", self.max_clip, above=0)
-        check_range("max_parameters", self.max_parameters, at_least=1)
-        check_range("max_attempts", self.max_attempts, at_least=1)
-        check_range("min_difference", self.min_difference, at_least=0)
-
-    @classmethod
-    def from_file(cls, path: Path) -> SitePolicy:
-        """Load the ``[secagg]`` table of a TOML file.
-
-        Raises:
-            ConfigError: On a missing file, an unknown table or key, or a value out of its range.
-        """
-        return cls.from_tables(read_policy(path))
-
-    @classmethod
-    def from_tables(cls, tables: Mapping[str, Any]) -> SitePolicy:
-        """Load the ``[secagg]`` table of a parsed policy file.
-
-        Raises:
-            ConfigError: On an unknown key, or a value out of its range.
-        """
-        found = load(cls, tables.get("secagg", {}), table="secagg")
-        is_required_by_alias = tables.get("privacy", {}).get("required", False)
-        return dataclasses.replace(found, privacy_required=True) if is_required_by_alias else found
+        check_bounds(self)
 
     def check_unmasked(self, phase: str) -> None:
         """Refuse to ``train`` or ``evaluate`` unmasked, if the site requires secure aggregation.
@@ -169,3 +133,9 @@ class SitePolicy:
                 hint=f"change the run's [secagg] table, or ask the site owner about secagg.{key}",
                 key=f"secagg.{key}",
             )
+
+    def describe(self) -> list[tuple[str, str]]:
+        """Return the table's rows of ``fl site policy check``."""
+        sizes = f"min_sites = {self.min_sites}, min_aggregate = {self.min_aggregate}"
+        text = f"required = true, {sizes}" if self.required else f"required = false, {sizes}; updates may be unmasked"
+        return [("secure aggregation", text)]

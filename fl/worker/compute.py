@@ -13,6 +13,7 @@ from fl.config import load, to_dict
 from fl.data import data_warnings
 from fl.errors import ConfigError
 from fl.metrics import pooled
+from fl.policy import analysis_checks, minimums, request_checks
 from fl.protocol import operations
 from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT, Train, operation_of
 from fl.protocol.port import EVALUATION, NOT_FINITE, Request
@@ -28,7 +29,6 @@ from fl.tasks.trainer.class_counts import count_classes
 from fl.tasks.trainer.loop import EvaluationResult
 from fl.tasks.trainer.parameters import buffer_names, whole_model
 from fl.tasks.training import TrainingConfig
-from fl.worker import analyses, minimums, policy
 from fl.worker.job import Job, Result
 from fl.worker.variables import receive_variables
 
@@ -39,9 +39,11 @@ SUMS_WITHHELD = (
 )
 
 
-def training_config_for(request: Request, training: TrainingConfig, site: str = "") -> TrainingConfig:
+def training_config_for(
+    request: Request, training: TrainingConfig, site: str = "", *, operation: operations.Operation | None = None
+) -> TrainingConfig:
     """The run file's ``[training]`` with a request's overrides, and with the amount of work that it gives a site."""
-    operation = operation_of(request)
+    operation = operation or operation_of(request)
     if not isinstance(operation, Train):
         return training
     overrides = dict(operation.overrides)
@@ -90,12 +92,12 @@ def _compute(job: Job) -> Result:
 
 
 def _check_data(job: Job, with_counts: bool) -> Result:
-    check = Readiness(with_numbers=with_counts and policy.allows_counts(job))
+    check = Readiness(with_numbers=with_counts and request_checks.allows_counts(job))
     site = job.private.site if job.private and isinstance(job.task, Analysis) else job.site  # reads as its query will
     report = check.answer(job.task, site, job.policy.data)
-    if policy.hides_records(job):  # only whether the data fits, because the reason could name a row
+    if request_checks.hides_records(job):  # only whether the data fits, because the reason could name a row
         report |= {key: [DATA_MISMATCH] * bool(report[key]) for key in ("unreadable", "refused")}
-    refusal = analyses.obstacle(job, may_read=not (report["refused"] or policy.hides_records(job)))
+    refusal = analysis_checks.obstacle(job, may_read=not (report["refused"] or request_checks.hides_records(job)))
     if refusal:  # not among ``unreadable``, because statistics remain possible
         report["refused"] = [refusal, *report["refused"]]
     return Result(report=report, withheld=refusal)
@@ -127,7 +129,7 @@ def _allowed_evaluation(job: Job) -> tuple[EvaluationResult, str]:
     It then answers as if it had no evaluation set, because a refusal would also cost the run its masked update.
     """
     training, withheld = job.training, ""
-    if training.metrics and not policy.allows_sums(job):
+    if training.metrics and not request_checks.allows_sums(job):
         training, withheld = dataclasses.replace(training, metrics=None), SUMS_WITHHELD
     check_centre(job.site, training.metrics or ())
     is_personalised = isinstance(job.operation, operations.EvaluatePersonalised)
@@ -148,7 +150,7 @@ def _allowed_evaluation(job: Job) -> tuple[EvaluationResult, str]:
 
 def _train(job: Job, operation: Train) -> Result:
     """The update; if it is masked, with the metrics of the global model among its own."""
-    training = training_config_for(job.request, job.training, job.site.id)
+    training = training_config_for(job.request, job.training, job.site.id, operation=operation)
     job, variables, hooks = receive_variables(job, operation, training)
     evaluated, withheld = _allowed_evaluation(job) if operation.evaluate and job.is_masked else (None, "")
     effort = min(MAX_EFFORT, max(MIN_EFFORT, float(operation.effort.get(job.site.id, 1.0))))

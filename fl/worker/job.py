@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 from collections.abc import Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy.typing as npt
@@ -13,16 +11,9 @@ import numpy.typing as npt
 from fl.analyses import query as _  # noqa: F401  # registers the query of analyses
 from fl.arrays import Arrays
 from fl.errors import ConfigError
-from fl.privacy.ledger import Charge
-from fl.protocol.operations import Operation, RunQuery
-from fl.protocol.port import Request
+from fl.policy._request import DecodedRequest
 from fl.protocol.release import Release
 from fl.protocol.site_state import StateRef
-from fl.queries import Query, query_of
-from fl.secagg.policy import POLICY
-from fl.tasks.base import Site, Task
-from fl.tasks.training import TrainingConfig
-from fl.worker.owner_policy import OwnerPolicy
 
 if TYPE_CHECKING:
     from fl.worker.privacy import PrivateSite
@@ -30,22 +21,11 @@ if TYPE_CHECKING:
 
 
 @dataclasses.dataclass(kw_only=True)
-class Job:
+class Job(DecodedRequest):
     """One request at one site."""
 
-    request: Request
-    operation: Operation
-    arrays: Arrays | None
-    """The global model, if the request came with one."""
-    task: Task
-    training: TrainingConfig
-    site: Site
     secure: SecureSite | None
     private: PrivateSite | None
-    """Set if the request has terms of differential privacy."""
-    directory: Path | None
-    """Holds the owner's policy and the ledgers; a simulated site may have none."""
-    policy: OwnerPolicy
     run: str
     """Identifies the run in the privacy ledger if the request has no privacy terms."""
     release: Release
@@ -54,11 +34,6 @@ class Job:
     """The version of the site's state to use, if the run has site state."""
     state_warning: str = ""
     """Set if the site does not have that version."""
-
-    @property
-    def is_masked(self) -> bool:
-        """Whether the result leaves the site only as part of a secure sum."""
-        return self.request.phase == "secagg"
 
     @property
     def model(self) -> Arrays:
@@ -70,25 +45,6 @@ class Job:
         if self.arrays is None:
             raise ConfigError("no global model came with the request", public=True)
         return self.arrays
-
-    @functools.cached_property
-    def query(self) -> Query:
-        """The query of a ``RunQuery``, with the owner's settings applied."""
-        assert isinstance(self.operation, RunQuery)
-        if self.private:
-            return self.private.query(self.operation)
-        return query_of(self.operation.query).with_policy(self.directory / POLICY if self.directory else None)
-
-    @functools.cached_property
-    def privacy_charge(self) -> Charge:
-        """The privacy budget that this job spends; only defined under differential privacy."""
-        assert self.private
-        return self.private.privacy_charge(self.request, self.operation, self.arrays)
-
-    @functools.cached_property
-    def stored_answer(self) -> bytes | None:
-        """The stored answer, if the same private request was already answered unmasked."""
-        return self.private.ledger.stored_answer(self.privacy_charge) if self.private and not self.is_masked else None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

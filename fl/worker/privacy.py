@@ -25,9 +25,11 @@ from fl.arrays import F64, Arrays, Layout, vector_of
 from fl.config import load, to_dict
 from fl.data.holdout import holdout_of
 from fl.errors import ConfigError, RefusedError, TaskError
+from fl.policy._tolerance import outside
+from fl.policy.loader import FILE, Policy
+from fl.policy.privacy import PrivacyPolicy
 from fl.privacy import noise
 from fl.privacy.ledger import BudgetSpentError, Charge, Ledger, ledger_path
-from fl.privacy.policy import PrivacyPolicy
 from fl.privacy.terms import Terms
 from fl.protocol import private_sum
 from fl.protocol.operations import Operation, RunQuery, privacy_terms
@@ -36,7 +38,6 @@ from fl.queries import Query
 from fl.queries.noised import Noised, noised_query_of
 from fl.secagg.errors import PolicyError
 from fl.secagg.noised import noised
-from fl.secagg.policy import POLICY
 from fl.secagg.storage import IDENTITY
 from fl.system.files import write_atomic
 from fl.tasks.base import Site, Task
@@ -194,9 +195,13 @@ def accept(
         RefusedError: If they violate the owner's policy.
     """
     terms = load(Terms, asked["terms"], table="privacy")
-    policy = policy or PrivacyPolicy.from_file(home / POLICY)
+    policy = policy or _privacy_table(home / FILE)
     policy.check(terms.cost, terms.mode, terms.protects, group)
     return terms, str(asked["run"]), policy.ledger(ledger_path(home, budget))
+
+
+def _privacy_table(path: Path) -> PrivacyPolicy:
+    return Policy.from_file(path, tolerates=outside("version", "privacy")).with_aliases().privacy
 
 
 def charge_for(terms: Terms, run: str, request: Request, question: bytes, division: str = "") -> Charge:

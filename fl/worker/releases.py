@@ -9,15 +9,15 @@ from fl.analyses import Analysis
 from fl.config.names import printable
 from fl.data.holdout import holdout_of
 from fl.errors import ConfigError
+from fl.policy import analysis_checks
+from fl.policy.request_checks import Rule
 from fl.privacy.ledger import Charge, Ledger
 from fl.protocol import operations
 from fl.protocol.port import Reply, Request
 from fl.protocol.private_sum import BUDGET_SPENT
 from fl.protocol.release import Protection, Release
 from fl.queries.base import KIND, QUERIES
-from fl.worker import analyses
 from fl.worker.job import Job, Result
-from fl.worker.policy import Rule
 
 NAMES: Mapping[type[operations.Operation], str] = {
     operations.Initialise: "initialise",
@@ -33,10 +33,10 @@ NAMES: Mapping[type[operations.Operation], str] = {
 }
 
 
-def purpose(request: Request) -> str:
+def purpose(request: Request, *, operation: operations.Operation | None = None) -> str:
     """Return the name of a request's operation. It is one of a fixed set, whatever the centre sends."""
     try:
-        operation = operations.operation_of(request)
+        operation = operation or operations.operation_of(request)
         kind = operation.query.get(KIND) if isinstance(operation, operations.RunQuery) else None
     except (ConfigError, AttributeError, TypeError, ValueError):
         return "invalid request"
@@ -44,18 +44,18 @@ def purpose(request: Request) -> str:
     return f"{name} {kind}" if any(kind == known for known, _ in QUERIES) else name
 
 
-def of_request(request: Request) -> Release:
+def of_request(request: Request, *, operation: operations.Operation | None = None) -> Release:
     """Describe a reply that contains no statistic of the records."""
     if operations.computes(request):
-        return Release(request=purpose(request))
+        return Release(request=purpose(request, operation=operation))
     return Release(request=f"secure aggregation: {printable(str(request.stage), 20)}")
 
 
 def of_job(job: Job) -> Release:
     """As ``of_request``, but name the kind of an analysis."""
-    if isinstance(job.task, Analysis) and analyses.is_fit(job):
-        return Release(request=f"analysis {analyses.kinds_of(job.task)[-1]}")
-    return of_request(job.request)
+    if isinstance(job.task, Analysis) and analysis_checks.is_fit(job):
+        return Release(request=f"analysis {analysis_checks.kinds_of(job.task)[-1]}")
+    return of_request(job.request, operation=job.operation)
 
 
 def of_result(job: Job, rule: Rule, exact: Result) -> Release:

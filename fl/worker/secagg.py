@@ -18,22 +18,21 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from fl.arrays import F32, Arrays, Layout, vector_of
-from fl.privacy.policy import PrivacyPolicy
+from fl.policy.data import DataPolicy
+from fl.policy.owner_policy import OwnerPolicy
+from fl.policy.privacy import PrivacyPolicy
 from fl.privacy.terms import Terms
 from fl.protocol.operations import asks_for_update
 from fl.protocol.port import EVALUATION, NOT_FINITE, Failure, Reply, Request
 from fl.protocol.release import Release
-from fl.queries.policy import DataPolicy
 from fl.secagg import _flags
 from fl.secagg.config import schema_hash
 from fl.secagg.driver import SiteFiles, answer
 from fl.secagg.local import LocalModel, LocalUpdate
-from fl.secagg.policy import POLICY as POLICY
 from fl.secagg.policy import SitePolicy
 from fl.secagg.storage import AUTHORITY, IDENTITY, read_identity, read_public_key
 from fl.secagg.vectors import vector_digest
 from fl.system.files import write_atomic
-from fl.worker.owner_policy import OwnerPolicy
 
 LEDGER = "ledger.json"
 RECEIPTS_KEPT = 100

@@ -25,9 +25,12 @@ from fl.arrays import Arrays, Layout, vector_of
 from fl.config import to_dict
 from fl.data import data_warnings
 from fl.data.access import BLANK_ROWS_WARNING
+from fl.policy import analysis_checks, request_checks
+from fl.policy.owner_policy import OwnerPolicy
+from fl.policy.request_checks import Rule
 from fl.privacy.ledger import note_unprotected
 from fl.protocol._texts import redacted
-from fl.protocol.operations import CheckData, computes, operation_of, privacy_terms
+from fl.protocol.operations import CheckData, Operation, computes, operation_of, privacy_terms
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.protocol.site_state import StateRef
@@ -39,11 +42,9 @@ from fl.tasks.frozen import OTHER_BASE, BaseMismatchError
 from fl.tasks.site import use_site
 from fl.tasks.training import TrainingConfig
 from fl.updates import LocalUpdate, Step, at_site
-from fl.worker import analyses, policy, releases, site_state
+from fl.worker import releases, site_state
 from fl.worker.compute import compute, training_config_for
 from fl.worker.job import Job, Result
-from fl.worker.owner_policy import OwnerPolicy
-from fl.worker.policy import Rule
 from fl.worker.state_store import StateStore, StoredAnswers
 
 if TYPE_CHECKING:
@@ -102,7 +103,7 @@ class Worker:
         with data_warnings.collect() as warnings, recorder as recording:
             try:
                 job = self._decode(request, arrays, state)
-                rule = policy.authorise(job)
+                rule = request_checks.authorise(job)
                 reply = (
                     self._mask(job, rule, payload) if job.is_masked else _unmasked_reply(job, self._release(job, rule))
                 )
@@ -130,30 +131,31 @@ class Worker:
         site = owner_policy.restrict(self.site, protects, is_masked=request.phase == "secagg")
         site = dataclasses.replace(site, round=request.round, state=site_state.unavailable(asked is not None))
         worker = dataclasses.replace(self, site=site, policy=owner_policy)
+        operation = operation_of(request)
         job = Job(
             request=request,
-            operation=operation_of(request),
+            operation=operation,
             arrays=arrays,
             task=self.task,
             training=self.training,
             site=site,
             secure=self.secure,
-            private=None if asked is None else worker._private(request),
+            private=None if asked is None else worker._private(request, operation),
             directory=directory,
             policy=owner_policy,
             run=self.run,
             state_ref=state,
-            release=releases.of_request(request),
+            release=Release(request=""),
         )
         job.release = releases.of_job(job)
         return job
 
-    def _private(self, request: Request) -> PrivateSite:
+    def _private(self, request: Request, operation: Operation) -> PrivateSite:
         from fl.worker.privacy import PrivateSite  # imports cryptography, which other runs do not need
 
         assert self.policy
         home = self.home or (self.secure.directory if self.secure else None)
-        training = training_config_for(request, self.training)
+        training = training_config_for(request, self.training, operation=operation)
         private = PrivateSite.of(self.task, training, self.site, request, home, self.policy.privacy)
         private.ledger.answer_cache = StoredAnswers(self.store) if self.store else None
         return private
@@ -166,7 +168,7 @@ class Worker:
         versions = site_state.load(job, self.store)
         with use_site(job.private.site if job.private else job.site):
             exact = compute(job)
-        policy.check_result(job, rule, exact)
+        request_checks.check_result(job, rule, exact)
         result = self._post_process(job, rule, exact)
         if versions:
             versions.save(job.site.state, (job.request.round, job.request.attempt) if rule.is_update else None)
@@ -242,7 +244,7 @@ class Worker:
         if reply.failure or not (computes(job.request) and job.operation.uses_split):
             recording = None
         fingerprint = recording.fingerprint if recording else ""
-        if policy.hides_records(job):
+        if request_checks.hides_records(job):
             if recording and fingerprint != fingerprints.STABLE:
                 fingerprint = fingerprints.STABLE if self.task.has_stable_split(self.site) else fingerprints.UNCHECKED
             return dataclasses.replace(reply, fingerprint=fingerprint)
@@ -255,10 +257,10 @@ class Worker:
 
 def _count_query(job: Job, rule: Rule, exact: Result) -> None:
     """Count a query against the daily limit, which all of the site's datasets share. A whole fit is one query."""
-    data, is_exact_fit = job.policy.data, analyses.is_fit(job) and not job.private
+    data, is_exact_fit = job.policy.data, analysis_checks.is_fit(job) and not job.private
     if job.directory is None or (data.questions_per_day is None and not is_exact_fit):
         return
-    from fl.worker import fits
+    from fl.policy import fits
     from fl.worker.secagg import LEDGER
 
     if is_exact_fit:
@@ -279,7 +281,8 @@ def _count_query(job: Job, rule: Rule, exact: Result) -> None:
 def _charge(job: Job, release: Release, result: Result) -> Result:
     """Charge a private result, or record an unprotected one. The ledger is on disk before the result is sent."""
     if release.protection in ("plain", "masked") and job.directory:
-        note_unprotected(job.directory, job.site.access.budget, job.run, releases.purpose(job.request))
+        purpose = releases.purpose(job.request, operation=job.operation)
+        note_unprotected(job.directory, job.site.access.budget, job.run, purpose)
     if job.private and release.protection in ("noised", "masked+noised"):
         charge = dataclasses.replace(job.privacy_charge, division=result.division)
         release, stored = releases.charge(release, job.private.ledger, charge, result.noised)

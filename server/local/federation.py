@@ -35,8 +35,8 @@ from fl.errors import BusyError, ConfigError
 from fl.flower.wire.names import PROGRAMS
 from fl.link.serving_report import MAX_MODELS
 from fl.link.token import JoinToken
+from fl.policy.analyses import AnalysisPolicy
 from fl.protocol.site_names import NumberedSiteNames
-from fl.queries.analysis_policy import AnalysisPolicy
 from fl.serving.release import HEX_256
 from fl.system import fork_server, portable, ports, state_directory
 from fl.system.files import write_atomic

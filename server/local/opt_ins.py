@@ -9,13 +9,11 @@ from typing import Any
 
 import tomli_w
 
-from fl.config import load
-from fl.config.site_policy import version_of
-from fl.config.toml import parse_toml, read_text, read_toml
+from fl.config.toml import parse_toml, read_text
 from fl.errors import ConfigError
-from fl.queries.analysis_policy import AnalysisPolicy
-from fl.queries.policy import DataPolicy
-from fl.secagg.policy import SitePolicy
+from fl.policy._tolerance import outside
+from fl.policy.analyses import AnalysisPolicy
+from fl.policy.loader import Policy
 from fl.system.files import write_atomic
 
 END = "# End of what fl up wrote.\n"
@@ -37,9 +35,8 @@ def allow_analyses(path: Path, kinds: Sequence[str]) -> None:
     """As ``allow_serving``, for these kinds of analysis and those that the policy allows by default."""
     table = {}
     if kinds:
-        tables = read_toml(path) if path.exists() else {}
-        data = load(DataPolicy, tables.get("data", {}), table="data")
-        by_default = AnalysisPolicy().in_force(version_of(tables), data, SitePolicy.from_tables(tables)).allowed
+        policy = Policy.from_file(path, tolerates=outside("version", "data", "secagg"))
+        by_default = AnalysisPolicy().in_force(policy.version, policy.data, policy.secagg).allowed
         table = {"allow": list(dict.fromkeys([*by_default, *kinds]))}
     _replace(path, "--allow-analysis", "analyses", table)
 
@@ -51,6 +48,7 @@ def _replace(path: Path, option: str, name: str, table: Mapping[str, Any]) -> No
     text = read_text(path) if path.exists() else _HEADER
     text = re.sub(f"{re.escape(begin)}.*?{re.escape(END)}", "", text, flags=re.DOTALL)
     if table:
+        Policy.from_file(path, tolerates=outside())  # the new table would hide that the file is truncated
         if name in parse_toml(text, str(path)):
             raise ConfigError(f"{path} already has a table [{name}]", hint=f"remove it, or omit {option}")
         block = f"{begin}{tomli_w.dumps({name: table})}{END}"

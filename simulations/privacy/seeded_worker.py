@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from fl import seeding
-from fl.protocol.operations import RunQuery, operation_of
+from fl.protocol.operations import Operation, RunQuery, operation_of
 from fl.protocol.port import Request
 from fl.worker.compute import training_config_for
 from fl.worker.privacy import PrivateSite
@@ -26,5 +26,6 @@ class _SeededSite(PrivateSite):
 class SeededWorker(Worker):
     """A simulated site of a private run."""
 
-    def _private(self, request: Request) -> PrivateSite:
-        return _SeededSite.of(self.task, training_config_for(request, self.training), self.site, request, self.home)
+    def _private(self, request: Request, operation: Operation) -> PrivateSite:
+        training = training_config_for(request, self.training, operation=operation)
+        return _SeededSite.of(self.task, training, self.site, request, self.home)

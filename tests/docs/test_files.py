@@ -15,9 +15,9 @@ from edge.datasets import from_table
 from edge.fleet.bundle import BundleSource
 from edge.fleet.config import Fleet, merged
 from edge.home import SiteFile
-from edge.policy import Policy
 from edge.runner.pods.config import PodConfig
 from fl.config import load
+from fl.policy.loader import Policy
 from fl.runfile import options
 from fl.strategies.registry import create
 from fl.tasks import registry

@@ -10,8 +10,8 @@ import pandas as pd
 import pytest
 import tomli_w
 
-from edge.policy import SAFE_POLICY
 from fl import Client, cli
+from fl.policy.templates import SAFE_POLICY
 from tests.support.real_centre import RealCentre
 
 pytestmark = pytest.mark.federation

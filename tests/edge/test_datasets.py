@@ -5,9 +5,10 @@ import shutil
 import pytest
 
 from edge import dataset_paths, datasets
-from edge.policy import SAFE_POLICY, Policy
 from fl.data.access import DataAccess
 from fl.errors import ConfigError, RefusedError
+from fl.policy.loader import Policy
+from fl.policy.templates import SAFE_POLICY
 from tests.support.owner import Owner
 
 

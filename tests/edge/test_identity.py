@@ -16,12 +16,13 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from edge import identity
 from edge.home import Home
-from edge.policy import SAFE_POLICY, Policy, sign
 from edge.site import join_first, prepare
 from fl import cli
 from fl.errors import BusyError, ConfigError, RefusedError, UnreachableError
 from fl.link import link_pb2, link_pb2_grpc
 from fl.link.identity import GATEWAY_NAME
+from fl.policy.loader import Policy, sign
+from fl.policy.templates import SAFE_POLICY
 from fl.secagg.errors import RosterSignatureError
 from fl.secagg.roster import read_roster
 from fl.system import ports

@@ -4,12 +4,15 @@ import threading
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from edge import policy as rules
+from edge import admission
 from edge.home import Home
-from edge.policy import FIRST_POLICY, SAFE_POLICY, Policy
 from edge.request import SiteRequest
 from edge.usage import Usage
 from fl.errors import ConfigError, NotNowError, RefusedError
+from fl.policy import loader, reloading, site_checks, templates
+from fl.policy.loader import UNUSABLE, Policy
+from fl.policy.signatures import PINNED
+from fl.policy.templates import FIRST_POLICY, SAFE_POLICY
 from fl.protocol.study import Study
 from fl.secagg.policy import SitePolicy
 from tests.support.errors import raises_error
@@ -27,29 +30,29 @@ def policy(tmp_path, text):
 
 def test_without_a_file_everything_is_allowed(tmp_path):
     found = Policy.from_file(tmp_path / "policy.toml")
-    rules.check_app(found, DIGEST)
-    rules.check_work_hours(found, NIGHT)
-    rules.check_transfer_hours(found, NIGHT)
+    site_checks.check_app(found, DIGEST)
+    site_checks.check_work_hours(found, NIGHT)
+    site_checks.check_transfer_hours(found, NIGHT)
     Usage(tmp_path / "usage.json", found).check()
 
 
 def test_only_named_apps_may_run(tmp_path):
     found = policy(tmp_path, f'[apps]\nallow = ["{DIGEST}"]')
-    rules.check_app(found, DIGEST)
+    site_checks.check_app(found, DIGEST)
     with pytest.raises(RefusedError, match=f"the app {'cd' * 32} is not in apps.allow of this site's policy"):
-        rules.check_app(found, "cd" * 32)
+        site_checks.check_app(found, "cd" * 32)
     with pytest.raises(RefusedError, match="the app without a digest"):
-        rules.check_app(found, "")
+        site_checks.check_app(found, "")
     with pytest.raises(RefusedError):
-        rules.check_app(policy(tmp_path, "[apps]\nallow = []"), DIGEST)
+        site_checks.check_app(policy(tmp_path, "[apps]\nallow = []"), DIGEST)
 
 
 def test_a_refusal_outside_the_window_names_the_next_window(tmp_path):
     found = policy(tmp_path, '[hours]\ntime_zone = "Europe/Berlin"\nwork = ["daily 22:00-06:00"]\ntransfer = []')
-    rules.check_work_hours(found, NIGHT)
-    rules.check_transfer_hours(found, NOON)
+    site_checks.check_work_hours(found, NIGHT)
+    site_checks.check_transfer_hours(found, NOON)
     with pytest.raises(RefusedError) as caught:
-        rules.check_work_hours(found, NOON)
+        site_checks.check_work_hours(found, NOON)
     assert caught.value.message == (
         "outside hours.work of this site's policy; the next starts Mon 2026-01-05 22:00 Europe/Berlin"
     )
@@ -144,12 +147,12 @@ def test_only_a_correctly_signed_policy_is_accepted(owner):
     with raises_error(RefusedError, "signed_policy_missing") as caught:
         Policy.from_file(home.policy)
     assert "fl site policy sign" in caught.value.hint
-    rules.sign(home.policy, key)
+    loader.sign(home.policy, key)
     assert Policy.from_file(home.policy).limits.mib_per_day == 5
     home.policy.write_text("[limits]\nmib_per_day = 5000\n")
     with raises_error(RefusedError, "policy_signature", values=["policy.toml"]):
         Policy.from_file(home.policy)
-    rules.sign(home.policy, Ed25519PrivateKey.generate())
+    loader.sign(home.policy, Ed25519PrivateKey.generate())
     with raises_error(RefusedError, "policy_signature"):
         Policy.from_file(home.policy)
 
@@ -157,7 +160,7 @@ def test_only_a_correctly_signed_policy_is_accepted(owner):
 def test_a_policy_that_was_removed_does_not_open_the_site(owner):
     home, key = owner
     home.policy.write_text("")
-    rules.sign(home.policy, key)
+    loader.sign(home.policy, key)
     home.policy.unlink()
     with raises_error(RefusedError, "signed_policy_missing", values=["policy.toml"]):
         Policy.from_file(home.policy)
@@ -166,7 +169,7 @@ def test_a_policy_that_was_removed_does_not_open_the_site(owner):
 def test_a_policy_that_cannot_be_used_is_not_signed(tmp_path):
     (tmp_path / "policy.toml").write_text("[limit]")
     with raises_error(ConfigError, "unknown_key", key="limit"):
-        rules.sign(tmp_path / "policy.toml", Ed25519PrivateKey.generate())
+        loader.sign(tmp_path / "policy.toml", Ed25519PrivateKey.generate())
     assert not (tmp_path / "policy.toml.sig").exists()
 
 
@@ -184,7 +187,7 @@ def test_an_empty_or_truncated_policy_forbids_work_and_one_with_only_comments_al
     ):
         with pytest.raises(ConfigError) as caught:
             policy(tmp_path, damaged)
-        assert caught.value.public == rules.UNUSABLE
+        assert caught.value.public == UNUSABLE
     (tmp_path / "policy.toml").write_bytes(bytes(400))  # what some file systems leave after a power cut
     with raises_error(ConfigError, "zero_bytes"):
         Policy.from_file(tmp_path / "policy.toml")
@@ -212,13 +215,13 @@ PROTECTIONS = {
 
 @pytest.mark.parametrize(("table", "key"), PROTECTIONS.items())
 def test_a_required_protection_refuses_unlisted_custom_code_only_under_version_2(tmp_path, table, key):
-    assert rules.code_gap(policy(tmp_path, table), request()) == ""
+    assert admission.code_gap(policy(tmp_path, table), request()) == ""
     found = policy(tmp_path, f"version = 2\n{table}")
-    gap = rules.code_gap(found, request(is_run_file=True))
+    gap = admission.code_gap(found, request(is_run_file=True))
     assert f"bypass {key}, and the app {'cd' * 32} is not in apps.allow" in gap
-    assert rules.code_gap(found, request(is_builtin=True)) == ""
-    assert rules.code_gap(found, request(), is_signed=True) == ""
-    assert rules.code_gap(policy(tmp_path, f"version = 2\n{LISTED}{table}"), request(DIGEST)) == ""
+    assert admission.code_gap(found, request(is_builtin=True)) == ""
+    assert admission.code_gap(found, request(), is_signed=True) == ""
+    assert admission.code_gap(policy(tmp_path, f"version = 2\n{LISTED}{table}"), request(DIGEST)) == ""
 
 
 @pytest.mark.parametrize(
@@ -235,8 +238,8 @@ def test_a_required_protection_refuses_unlisted_custom_code_only_under_version_2
 )
 def test_built_in_tasks_and_custom_code_are_allowed_separately(tmp_path, text, builtin, custom):
     found = policy(tmp_path, text)
-    assert (rules.code_gap(found, request(is_builtin=True)) == "") == builtin
-    assert (rules.code_gap(found, request()) == "") == custom == found.allows_any_code
+    assert (admission.code_gap(found, request(is_builtin=True)) == "") == builtin
+    assert (admission.code_gap(found, request()) == "") == custom == found.allows_any_code
 
 
 @pytest.mark.parametrize(
@@ -264,21 +267,21 @@ def test_no_truncation_of_the_safe_policy_is_accepted_even_after_an_edit(tmp_pat
     for whole in (SAFE_POLICY, edited):
         for length in range(len(whole.rstrip())):
             with pytest.raises(ConfigError, match=r"truncated|empty"):
-                rules.check_complete(whole[:length], tmp_path)
+                templates.check_complete(whole[:length], tmp_path)
     with pytest.raises(ConfigError, match="is truncated"):
         policy(tmp_path, edited.partition("[data]")[0])
     with pytest.raises(ConfigError, match="is truncated"):
-        rules.sign(tmp_path / "policy.toml", Ed25519PrivateKey.generate())
+        loader.sign(tmp_path / "policy.toml", Ed25519PrivateKey.generate())
 
 
 def test_the_cached_policy_follows_every_edit_and_the_pinned_key(tmp_path):
     path = tmp_path / "policy.toml"
-    assert rules.current(path) == Policy()
+    assert reloading.current(path) == Policy()
     for rows in (11, 12):  # the same size, and perhaps the same timestamp
         path.write_text(f"[data]\nmin_rows = {rows}")
-        assert rules.current(path).data.min_rows == rows
-    assert rules.current(path) is rules.current(path)
+        assert reloading.current(path).data.min_rows == rows
+    assert reloading.current(path) is reloading.current(path)
     (tmp_path / "keys").mkdir()
-    (tmp_path / rules.PINNED).write_text(Ed25519PrivateKey.generate().public_key().public_bytes_raw().hex())
+    (tmp_path / PINNED).write_text(Ed25519PrivateKey.generate().public_key().public_bytes_raw().hex())
     with raises_error(RefusedError, "signed_policy_missing"):
-        rules.current(path)
+        reloading.current(path)

@@ -5,9 +5,11 @@ import dataclasses
 import pytest
 
 from edge import owner_files
-from edge.policy import FIRST_POLICY, SAFE_POLICY, Policy, app_gap
 from fl import cli
 from fl.errors import ConfigError, StorageError
+from fl.policy.loader import Policy
+from fl.policy.site_checks import app_gap
+from fl.policy.templates import FIRST_POLICY, SAFE_POLICY
 from tests.support.owner import Owner
 
 DIGEST = "ab" * 32

@@ -2,9 +2,8 @@
 
 import pytest
 
-from edge.policy import Policy
-from fl.config.site_policy import read_policy
 from fl.errors import ConfigError
+from fl.policy.loader import Policy, read_policy
 from tests.support.errors import raises_error
 
 

@@ -3,9 +3,8 @@
 import pytest
 
 from edge import policy_report
-from edge.policy import Policy
-from fl.config.site_policy import read_policy
 from fl.errors import ConfigError
+from fl.policy.loader import Policy, read_policy
 
 KEY = "ab" * 32
 

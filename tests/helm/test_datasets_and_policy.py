@@ -12,12 +12,13 @@ from edge.cluster import owner_files
 from edge.cluster.owner_files import with_analyses
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import chart_values
-from edge.policy import SAFE_POLICY, Policy
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.datasets import Mount, mounts_for
 from fl.config import load
 from fl.config.toml import parse_toml
 from fl.config.yaml import dump_yaml, read_yaml
+from fl.policy.loader import Policy
+from fl.policy.templates import SAFE_POLICY
 from tests.helm.test_platforms import SCANS, config_file, notes
 from tests.support.charts import HELM, NEWEST, ROOT, containers, manifests, only, refusal
 

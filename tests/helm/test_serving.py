@@ -8,9 +8,10 @@ import yaml
 
 from edge.cluster import owner_files
 from edge.home import Home, SiteFile
-from edge.policy import SAFE_POLICY, Policy, check_complete
 from fl.config import load
 from fl.errors import ConfigError
+from fl.policy.loader import Policy
+from fl.policy.templates import SAFE_POLICY, check_complete
 from tests.support.charts import HELM, NEWEST, RefusedError, manifests, of_kind, only, refusal, text
 
 ENABLED = "serving.enabled=true,storage.persistent=true"

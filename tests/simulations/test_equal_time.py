@@ -14,6 +14,7 @@ from fl.arrays import vector_of
 from fl.errors import ConfigError
 from fl.journal import events
 from fl.journal.event_log import read
+from fl.policy.request_checks import RULES
 from fl.protocol.operations import Train
 from fl.protocol.port import Request
 from fl.runfile import RunConfig
@@ -21,7 +22,6 @@ from fl.tasks import registry
 from fl.tasks.base import Site
 from fl.tasks.trainer.loop import initial_arrays, train
 from fl.tasks.training import TrainingConfig
-from fl.worker.policy import RULES
 from fl.worker.worker import Worker
 from simulations import Scenario, simulate
 from simulations.parity import prove

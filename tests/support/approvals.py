@@ -6,9 +6,9 @@ import json
 from edge.approvals import decide
 from edge.datasets import Dataset
 from edge.home import Home
-from edge.policy import Policy
 from edge.request import SiteRequest
 from fl.flower.records import Job
+from fl.policy.loader import Policy
 from fl.protocol.operations import Train
 from fl.protocol.protection import declared
 from fl.protocol.study import Study

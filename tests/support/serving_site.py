@@ -8,9 +8,10 @@ import time
 from types import SimpleNamespace
 
 from edge.home import Home, ServingSettings, SiteFile
-from edge.policy import Policy, ServingPolicy
 from edge.serving import owner
 from edge.serving.controller import Controller
+from fl.policy.loader import Policy
+from fl.policy.site_tables import ServingPolicy
 from fl.serving.release import Limits, Release
 from fl.system import ports
 from tests.support import model_server

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from fl.errors import RefusedError, StorageError
 from fl.link import task_file
+from fl.policy import loader
 from fl.privacy.ledger import FILE, HEAD, LOCK, Ledger, is_ledger_file
 from fl.system.files import storage_error, write_atomic
 
@@ -38,7 +39,7 @@ def pack(directory: Path, path: Path) -> None:
     writer = task_file.Writer(path)
     for file in sorted(directory.iterdir()) if directory.is_dir() else ():
         if file.is_file() and not file.name.startswith("."):
-            writer.add(file.name, file.read_bytes())
+            writer.add(file.name, loader._copy_for_pod(file) if file.name == loader.FILE else file.read_bytes())
     writer.finish()
 
 

@@ -16,6 +16,9 @@ from fl.errors import ConfigError, FLError
 from fl.flower import records
 from fl.flower.node import run_of, secure_site_of, site_of, store_release
 from fl.flower.secagg.wire import RECORD, TERMS, VECTOR, float32, is_training, model_of
+from fl.policy.app_checks import _check_unmasked, check_minimums
+from fl.policy.owner_policy import OwnerPolicy
+from fl.policy.request_checks import NO_KEYS
 from fl.privacy.ledger import note_unprotected
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
@@ -23,8 +26,6 @@ from fl.secagg._flags import LIST, MAX_CLIP
 from fl.secagg.errors import PolicyError, SecAggError, UpdateError
 from fl.secagg.local import LocalUpdate
 from fl.worker import releases
-from fl.worker.owner_policy import OwnerPolicy
-from fl.worker.policy import NO_KEYS
 from fl.worker.secagg import SecureSite, answer_securely
 
 if TYPE_CHECKING:
@@ -56,7 +57,7 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
         nonlocal release
         update = _train(message, context, call_next)
         check_minimums(policy, update.num_examples)
-        note_unprotected(secure.directory, site.access.budget, run_of(context), releases.purpose(request))
+        note_unprotected(secure.directory, site.access.budget, run_of(context), release.request)
         release = dataclasses.replace(release, protection="masked", rows=update.num_examples)
         return update
 
@@ -78,15 +79,9 @@ def _answer_unmasked(message: Message, context: Context, call_next: ClientAppCal
     secure, kind = secure_site_of(context), message.metadata.message_type
     if secure is None:
         return call_next(message, context)
-    is_evaluation = kind.partition(".")[0] == "evaluate"
     try:
         policy = OwnerPolicy.read(secure.directory)
-        policy.secagg.check_unmasked(kind)
-        policy.check_non_private()
-        if policy.is_strict and not is_evaluation:
-            policy.data.check_unmasked()
-            if policy.data.questions_per_day is not None:
-                raise PolicyError("the site's policy sets data.queries_per_day, and cannot count an app's own queries")
+        _check_unmasked(policy, kind)
         reply = call_next(message, context)
         rows = None if reply.has_error() else _metrics_of(reply).get(records.NUM_EXAMPLES)
         rows = int(rows) if isinstance(rows, int | float) else None
@@ -98,23 +93,6 @@ def _answer_unmasked(message: Message, context: Context, call_next: ClientAppCal
     note_unprotected(secure.directory, site_of(context).access.budget, run_of(context), "a Flower app's own code")
     store_release(context, message.metadata.message_id, Release(request=kind, protection="plain", rows=rows))
     return reply
-
-
-def check_minimums(policy: OwnerPolicy, rows: int | None, people: int | None = None) -> None:
-    """Apply a version 2 policy's minimum counts to the numbers that an app reports; ``None`` if it reports none.
-
-    Raises:
-        PolicyError: Naming the key.
-    """
-    if not policy.is_strict:
-        return
-    if policy.data.min_people and people is None:
-        raise PolicyError(f"the site's policy has data.min_people = {policy.data.min_people}, but the app counts none")
-    if policy.data.min_rows > 1:
-        if rows is None:
-            raise PolicyError(f"the site's policy has data.min_rows, but the app reports no {records.NUM_EXAMPLES}")
-        policy.data.check_rows(rows)
-    policy.data.check_people(people)
 
 
 def refuse(message: Message, context: Context, error: SecAggError) -> SecAggError:

@@ -12,8 +12,8 @@ import uuid
 import psutil
 import pytest
 
-from edge.policy import SAFE_POLICY
 from edge.runner.pods.spec import MANAGED_BY
+from fl.policy.templates import SAFE_POLICY
 from fl.privacy import ledger
 from tests.support import proxies
 from tests.support.cluster.held_run import HeldRun, app_digest

@@ -6,8 +6,8 @@ import pytest
 
 from edge.admission import admit
 from edge.approvals import decisions, review, store
-from edge.policy import Policy
 from fl.errors import NotNowError
+from fl.policy.loader import Policy
 from fl.protocol.operations import CheckData, Ping, RunQuery
 from tests.support.approvals import POLICY, a_home, a_request, task_bundle
 

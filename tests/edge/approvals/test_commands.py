@@ -8,9 +8,9 @@ import zipfile
 import pytest
 
 from edge.approvals import keep_for_review, store
-from edge.policy import sign
 from fl import cli
 from fl.errors import NotNowError, RefusedError
+from fl.policy.loader import sign
 from fl.protocol.operations import Ping
 from fl.secagg.identity import Identity
 from fl.secagg.storage import write_private_key

@@ -7,9 +7,9 @@ import pytest
 
 from edge.approvals import decisions, keep_for_review, pending, store
 from edge.approvals.gate import is_signed, scope_of
-from edge.policy import Policy
 from fl.config import to_dict
 from fl.errors import NotNowError, RefusedError, StorageError
+from fl.policy.loader import Policy
 from fl.privacy.section import PrivacySection
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import CheckData, CountClasses, Evaluate, Initialise, Ping, RunQuery, Train

@@ -7,8 +7,9 @@ import pytest
 from edge import egress
 from edge.cluster import identity, owner_files
 from edge.home import Home
-from edge.policy import SAFE_POLICY, Policy
 from fl.errors import RefusedError
+from fl.policy.loader import Policy
+from fl.policy.templates import SAFE_POLICY
 from fl.privacy.ledger import Charge, Ledger, ledger_path
 from fl.protocol.study import Study
 from server.registry.join_tokens import reinvite

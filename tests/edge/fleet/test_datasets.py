@@ -10,10 +10,11 @@ import yaml
 from edge.fleet import commands, placement, plan
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import DesiredState, chart_values
-from edge.policy import SAFE_POLICY, Policy
 from fl import cli
 from fl.config.yaml import dump_yaml, read_yaml
 from fl.errors import ConfigError
+from fl.policy.loader import Policy
+from fl.policy.templates import SAFE_POLICY
 from tests.edge.fleet.test_desired_state import DATA, EXISTING, build, desired, facts
 from tests.support.fleet import made
 

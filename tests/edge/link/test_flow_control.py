@@ -10,9 +10,10 @@ import pytest
 from edge.link import dial
 from edge.link.certificate import credentials
 from edge.link.channel import Channel
-from edge.link.limits import Limits, PolicyFile
+from edge.link.limits import Limits
 from fl.link import chunks, flow_control, link_pb2_grpc, windows
 from fl.link import link_pb2 as link
+from fl.policy.reloading import PolicyFile
 from tests.support.link.file_centre import FileCentre
 from tests.support.link.world import until, world
 

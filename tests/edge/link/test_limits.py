@@ -9,9 +9,10 @@ import random
 import pytest
 
 from edge.link import limits, schedule
-from edge.link.limits import Bucket, Limits, PolicyFile
-from edge.policy import MIB
+from edge.link.limits import Bucket, Limits
 from fl.errors import NotNowError
+from fl.policy.reloading import PolicyFile
+from fl.policy.site_tables import MIB
 
 NOON_S = datetime.datetime(2031, 3, 4, 12, tzinfo=datetime.UTC).timestamp()  # a Tuesday
 HOURLY = "download_mbit_per_s = 0.35\nupload_mbit_per_s = 0.35"  # 150 MiB per hour

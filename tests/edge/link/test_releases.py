@@ -13,11 +13,12 @@ import grpc
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from edge import policy
 from edge.link import limits
 from edge.serving import assignments, controller, downloads
 from fl.link import link_pb2, link_pb2_grpc
 from fl.link.files import PartialFile
+from fl.policy import loader
+from fl.policy.signatures import PINNED
 from fl.serving import signing
 from fl.serving.release import Assignment
 from fl.system import ports
@@ -227,12 +228,12 @@ def test_a_site_receives_a_release_only_while_its_owner_opts_in(it):
 
 def test_a_signed_policy_allows_serving_only_with_its_signature(it):
     async def scenario():
-        (it.home.path / policy.PINNED).write_text(STRANGER.public_key().public_bytes_raw().hex())
+        (it.home.path / PINNED).write_text(STRANGER.public_key().public_bytes_raw().hex())
         it.release()
         async with it.link():
             await until(lambda: it.report().waits_for == "a valid policy file")
             assert (it.report().serving, it.requests) == ((), [])
-            policy.sign(it.home.policy, STRANGER)
+            loader.sign(it.home.policy, STRANGER)
             await it.reaches(1, "active")
 
     asyncio.run(scenario())

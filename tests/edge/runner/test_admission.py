@@ -2,9 +2,9 @@
 
 from edge import studies
 from edge.home import Home
-from edge.policy import SAFE_POLICY
 from fl.flower import records
 from fl.flower.wire import messages
+from fl.policy.templates import SAFE_POLICY
 from fl.protocol.port import Request
 from fl.protocol.study import Study
 from server.flower import fab

@@ -13,8 +13,8 @@ from flwr.app import ConfigRecord, RecordDict
 from edge import studies
 from edge.approvals import decisions, store
 from edge.home import Home
-from edge.policy import Policy
 from edge.runner.app_state_store import KEPT_S, MAX_REPLIES
+from fl.policy.loader import Policy
 from fl.protocol.study import Study
 from tests.support.egress import entries, findings
 from tests.support.runner import on_both_routes

@@ -10,10 +10,10 @@ import httpx
 import pytest
 
 from edge.home import Home
-from edge.link.limits import PolicyFile
 from edge.serving import supervisor
 from edge.serving.controller import Controller
 from edge.serving.servers import read_server_file
+from fl.policy.reloading import PolicyFile
 from fl.system import installing, ports
 from tests.support.model_server import request
 from tests.support.serving_site import ALIAS, KEY, artifact

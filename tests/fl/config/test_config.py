@@ -160,7 +160,7 @@ def test_the_text_under_each_key_is_its_documentation() -> None:
 
 
 def test_a_key_is_accepted_under_its_documented_and_its_old_name():
-    from fl.queries.policy import DataPolicy
+    from fl.policy.data import DataPolicy
 
     new, old = (load(DataPolicy, {key: 3}, table="data") for key in ("queries_per_day", "questions_per_day"))
     assert new == old

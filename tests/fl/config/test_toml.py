@@ -10,11 +10,11 @@ import pytest
 
 from edge.fleet.bundle import BundleSource
 from edge.fleet.config import Fleet
-from edge.policy import Policy
 from fl.config import load
 from fl.config.toml import MAX_BYTES, MAX_DEPTH, read_toml
 from fl.config.yaml import dump_yaml, read_yaml
 from fl.errors import ConfigError
+from fl.policy.loader import Policy
 from fl.runfile import RunConfig
 from simulations.scenario import Scenario
 

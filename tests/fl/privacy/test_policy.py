@@ -6,12 +6,12 @@ import json
 
 import pytest
 
-from edge.policy import Policy
 from fl.cli import main
 from fl.errors import ConfigError, RefusedError
+from fl.policy.loader import Policy
+from fl.policy.privacy import PrivacyPolicy
 from fl.privacy.cost import Cost, rho_of
 from fl.privacy.ledger import FILE, BudgetSpentError, Charge
-from fl.privacy.policy import PrivacyPolicy
 from fl.secagg.policy import SitePolicy
 from tests.support.errors import raises_error
 

@@ -8,10 +8,10 @@ from sklearn.metrics import roc_auc_score
 
 from fl.data import data_warnings
 from fl.metrics import pooled
+from fl.policy.data import DataPolicy
 from fl.queries import Evaluation, Moments, Statistics
 from fl.queries.legacy import MomentsV1, StatisticsV1
 from fl.queries.log_histogram import LinearGrid
-from fl.queries.policy import DataPolicy
 from fl.queries.statistics import Refinement, Window
 from fl.queries.suppression import merge_buckets, suppress_sums
 from fl.secagg.errors import PolicyError

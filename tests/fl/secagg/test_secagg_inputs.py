@@ -9,14 +9,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from edge.policy import Policy
 from fl.errors import ConfigError
+from fl.policy.loader import TABLES, Policy
 from fl.secagg import errors
 from fl.secagg.config import RoundConfig, decode_config
 from fl.secagg.graph import neighbour_count
 from fl.secagg.ledger import Ledger
 from fl.secagg.parameters import thresholds
-from fl.secagg.policy import TABLES, SitePolicy
+from fl.secagg.policy import SitePolicy
 from fl.secagg.profiles import PROFILES
 from fl.secagg.quantise import BLOCK, check_trailer, decode_mean, quantise
 from fl.secagg.sidevector import WEIGHT_UNIT, decode_side, encode_side, side_length, site_weight

@@ -4,8 +4,8 @@ import json
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from edge.policy import SIGNING_CONTEXT
 from fl.errors import RefusedError
+from fl.policy.signatures import SIGNING_CONTEXT
 from fl.serving import signing
 from fl.serving.release import Limits, Release, SignedRelease
 

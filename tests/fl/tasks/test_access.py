@@ -11,7 +11,7 @@ from fl import disclosure
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import TaskError
-from fl.queries.policy import DataPolicy, check_access
+from fl.policy.data import DataPolicy, check_access
 from fl.secagg.errors import PolicyError
 from fl.tasks import Site, TrainingConfig, create
 from fl.tasks.builtin.tabular import Tabular

@@ -17,10 +17,12 @@ from fl.config import to_dict
 from fl.data.access import DataAccess
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, TooFewSitesError
+from fl.policy._request import GENERAL_QUERIES
+from fl.policy.analyses import DISCLOSES
+from fl.policy.owner_policy import SIMULATED, OwnerPolicy
 from fl.privacy.section import PrivacySection
 from fl.protocol.operations import CheckData, RunQuery
 from fl.queries import ExactEvaluation, Statistics
-from fl.queries.analysis_policy import DISCLOSES, GENERAL_QUERIES
 from fl.queries.base import QUERIES
 from fl.secagg.ledger import Ledger
 from fl.secagg.storage import load_ledger
@@ -29,7 +31,6 @@ from fl.tasks import registry
 from fl.tasks.base import Site
 from fl.tasks.training import TrainingConfig
 from fl.worker import fits
-from fl.worker.owner_policy import SIMULATED, OwnerPolicy
 from fl.worker.secagg import SecureSite
 from fl.worker.worker import Worker
 from tests.support.analyses import fit

@@ -11,16 +11,17 @@ import pytest
 
 from fl.arrays import vector_of
 from fl.config import to_dict
-from fl.privacy.policy import PrivacyPolicy
+from fl.policy import request_checks
+from fl.policy.analyses import AnalysisPolicy
+from fl.policy.data import DataPolicy
+from fl.policy.privacy import PrivacyPolicy
 from fl.privacy.section import PrivacySection
 from fl.protocol import operations
 from fl.protocol.operations import Operation, operation_of
 from fl.protocol.port import Request
 from fl.protocol.site_state import StateRef
 from fl.queries import Evaluation
-from fl.queries.analysis_policy import AnalysisPolicy
 from fl.queries.noised import NoisedEvaluation
-from fl.queries.policy import DataPolicy
 from fl.secagg.policy import SitePolicy
 from fl.secagg.vectors import vector_digest
 from fl.tasks.base import Site
@@ -30,7 +31,7 @@ from fl.tasks.personalisation.site import RESULT
 from fl.tasks.state import SiteState
 from fl.tasks.trainer.loop import initial_arrays
 from fl.tasks.training import TrainingConfig
-from fl.worker import policy, releases, worker
+from fl.worker import releases, worker
 from fl.worker.secagg import SecureSite
 from fl.worker.state_store import DirectoryStore
 from fl.worker.state_versions import StateVersions
@@ -107,8 +108,8 @@ def answer(directory, request, model, restriction=""):
 
 
 def test_every_operation_has_a_rule_and_every_key_of_the_policy_a_test():
-    assert sorted(it.__name__ for it in policy.RULES) == OPERATIONS
-    assert releases.NAMES.keys() == policy.RULES.keys()
+    assert sorted(it.__name__ for it in request_checks.RULES) == OPERATIONS
+    assert releases.NAMES.keys() == request_checks.RULES.keys()
     tables = {"secagg": SitePolicy, "data": DataPolicy, "analyses": AnalysisPolicy, "privacy": PrivacyPolicy}
     keys = {f"{table}.{field.name}" for table, cls in tables.items() for field in dataclasses.fields(cls)}
     assert keys == {*RESTRICTIONS, *" ".join(ELSEWHERE.values()).split()}
@@ -155,7 +156,9 @@ def test_a_data_check_reports_counts_only_where_the_owner_allows_unmasked_result
 
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_an_operation_without_a_rule_is_refused_before_anything_is_computed(tmp_path, model, name, monkeypatch):
-    monkeypatch.setattr(policy, "RULES", {cls: rule for cls, rule in policy.RULES.items() if cls.__name__ != name})
+    monkeypatch.setattr(
+        request_checks, "RULES", {cls: rule for cls, rule in request_checks.RULES.items() if cls.__name__ != name}
+    )
     monkeypatch.setattr(worker, "compute", lambda job: pytest.fail("computed"))
     failure = answer(tmp_path, request_for(name, model, is_private=False), model).failure
     assert (failure.code, name in failure.reason) == ("refused", True)

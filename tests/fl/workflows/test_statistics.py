@@ -13,13 +13,13 @@ from fl.arrays import ArrayFile
 from fl.errors import RunError, TaskError
 from fl.journal.checkpoint import model_path
 from fl.metrics import pooled
+from fl.policy.data import DataPolicy
 from fl.protocol.operations import QUESTION
 from fl.protocol.port import Failure, Reply
 from fl.queries import Moments, Statistics
 from fl.queries.legacy import MomentsV1
 from fl.queries.limbs import digits_of
 from fl.queries.log_histogram import LinearGrid
-from fl.queries.policy import DataPolicy
 from fl.queries.statistics import Refinement, Window
 from fl.report import data
 from fl.secagg.errors import PolicyError

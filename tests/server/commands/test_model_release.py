@@ -7,9 +7,9 @@ import tomllib
 import pytest
 from typer.testing import CliRunner
 
-from edge.policy import ServingPolicy
 from fl.config import load
 from fl.errors import BusyError, ConfigError, SitesError, UnreachableError
+from fl.policy.site_tables import ServingPolicy
 from fl.serving import signing
 from server.client import Client
 from server.commands import connect, model, release_client

@@ -2,9 +2,10 @@
 
 import pytest
 
-from edge.policy import FIRST_POLICY, SAFE_POLICY, Policy
 from fl import cli
 from fl.errors import ConfigError
+from fl.policy.loader import Policy
+from fl.policy.templates import FIRST_POLICY, SAFE_POLICY
 from server.local.opt_ins import allow_analyses, allow_serving
 
 KEY = "a1" * 32

@@ -8,8 +8,8 @@ import numpy as np
 import pandas as pd
 
 from fl.journal.checkpoint import model_path
+from fl.policy.owner_policy import SIMULATED
 from fl.runfile import RunConfig
-from fl.worker.owner_policy import SIMULATED
 from server.gates.queries import TrainedModel
 from simulations.engine.secure import secure_federation
 from tests.support.rounds.hospitals import answer

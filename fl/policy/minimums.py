@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from fl.policy._request import DecodedRequest
 from fl.secagg.errors import PolicyError
 from fl.tasks.training import TrainingConfig
 from fl.tasks.units import Part, count_people
-from fl.worker.job import Job
 
 
 def examples_per_epoch(training: TrainingConfig, num_examples: int, effort: float = 1.0) -> int:
@@ -20,7 +20,7 @@ def examples_per_epoch(training: TrainingConfig, num_examples: int, effort: floa
     return num_examples if max_batches is None else min(num_examples, max_batches * training.batch_size)
 
 
-def check(job: Job, part: Part, num_examples: int, num_used: int | None = None) -> None:
+def check(job: DecodedRequest, part: Part, num_examples: int, num_used: int | None = None) -> None:
     """Refuse a result that is based on too few examples or people.
 
     Args:
@@ -50,7 +50,7 @@ def check(job: Job, part: Part, num_examples: int, num_used: int | None = None) 
         raise _too_few_batches(f"people than the site's policy requires (data.min_people = {data.min_people})")
 
 
-def _fewest_people(job: Job, part: Part, num_used: int) -> int:
+def _fewest_people(job: DecodedRequest, part: Part, num_used: int) -> int:
     """The smallest number of people to whom this many examples can belong."""
     people_N = job.task.person_ids(job.site, part)
     assert people_N is not None

@@ -1,22 +1,22 @@
-"""A site owner's limits on analyses (``[analyses]`` in ``policy.toml``), which ``fl.worker.analyses`` enforces."""
+"""A site owner's limits on analyses (``[analyses]`` in ``policy.toml``), which ``analysis_checks`` enforces."""
 
 from __future__ import annotations
 
 import dataclasses
 import json
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
-from fl.config import check_range, unknown
+from fl.config import unknown
+from fl.config._bounds import Positive, PositiveInt, Range, check_bounds
 from fl.config._task_specs import ANALYSIS_KINDS
 from fl.config._task_specs import CUSTOM as CUSTOM
 from fl.errors import ConfigError
-from fl.protocol.operations import RunQuery, computes, operation_of
-from fl.queries.base import KIND
+from fl.system.text import counted
 
 if TYPE_CHECKING:
-    from fl.protocol.port import Request
-    from fl.queries.policy import DataPolicy
+    from fl.policy.data import DataPolicy
+    from fl.policy.loader import Policy
     from fl.secagg.policy import SitePolicy
 
 DISCLOSES: Mapping[str, str] = {kind: spec.discloses for kind, spec in ANALYSIS_KINDS.items()}
@@ -25,18 +25,6 @@ DISCLOSES: Mapping[str, str] = {kind: spec.discloses for kind, spec in ANALYSIS_
 KINDS = tuple(DISCLOSES)
 DEFAULT_TERMS_PER_ROW = 0.33
 MAX_SUMS = 10_000
-
-GENERAL_QUERIES = (
-    "statistics",
-    "moments",
-    "refinement",
-    "row-count",
-    "evaluation",
-    "vote",
-    "noised statistics",
-    "noised evaluation",
-)
-"""The queries that any task has. Any other query of an analysis is part of its fit, including a custom private one."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,21 +35,21 @@ class AnalysisPolicy:
     """The kinds that need no approval: names of built-in analyses, such as `glm`, and `custom`. Unset: none in version
     2, or with a minimum count, a daily query limit or required secure aggregation; otherwise all but `gbdt`."""
 
-    max_terms_per_row: float | None = None
+    max_terms_per_row: Positive | None = None
     """Maximum number of coefficients for each row that a fit uses at this site. Unset: 0.33 in version 2, otherwise no
     limit."""
 
-    min_time_step: float | None = None
+    min_time_step: Positive | None = None
     """Smallest `task.step` of a survival curve, in the unit of the time column. No limit if unset."""
 
-    max_depth: int | None = None
+    max_depth: PositiveInt | None = None
     """Largest depth of boosted trees. No limit if unset."""
 
-    max_sums: int | None = None
+    max_sums: Annotated[int | None, Range(at_least=1, at_most=MAX_SUMS)] = None
     """Maximum number of distinct sums in one fit. Unset: 200, and 1000 for `gbdt`, in version 2 or with a daily query
     limit; otherwise no limit."""
 
-    min_cell: int = 1
+    min_cell: PositiveInt = 1
     """Refuse a fit if a category, or a value of a binary column or outcome, occurs at this site but for fewer people
     than this; 1 disables the check. `data.min_cell` does not apply to the sums of a fit."""
 
@@ -70,11 +58,7 @@ class AnalysisPolicy:
             if kind not in KINDS:
                 error = unknown("kind of analysis", kind[:40], KINDS)
                 raise ConfigError(f"analyses.allow: {error.message}", hint=error.hint)
-        check_range("analyses.max_terms_per_row", self.max_terms_per_row, above=0)
-        check_range("analyses.min_time_step", self.min_time_step, above=0)
-        check_range("analyses.max_depth", self.max_depth, at_least=1)
-        check_range("analyses.max_sums", self.max_sums, at_least=1, at_most=MAX_SUMS)
-        check_range("analyses.min_cell", self.min_cell, at_least=1)
+        check_bounds(self, "analyses.")
 
     def in_force(self, version: int, data: DataPolicy, secagg: SitePolicy) -> AnalysisLimits:
         """Resolve the unset keys, whose defaults depend on the rest of the policy."""
@@ -87,6 +71,27 @@ class AnalysisPolicy:
             terms_per_row=self.max_terms_per_row or (DEFAULT_TERMS_PER_ROW if is_strict else None),
             sums=sums if self.max_sums or is_strict or counts_queries else {},
         )
+
+    def describe(self, policy: Policy) -> list[tuple[str, str]]:
+        """Return the table's rows of ``fl site policy check``."""
+        limits, has_approvals = policy.analysis_limits, policy.approvals.enabled
+        if not (limits.allowed or has_approvals):
+            return [("analyses", "none")]
+        allowed = ", ".join(limits.allowed) + "; others if approved" * has_approvals
+        bounds = [f"at most {limits.terms_per_row:g} terms per row"] if limits.terms_per_row else []
+        if limits.sums:
+            usual = limits.sums[CUSTOM]
+            others = "".join(f" ({kind}: {sums})" for kind, sums in limits.sums.items() if sums != usual)
+            bounds.append(f"at most {counted(usual, 'sum')} per fit{others}")
+        bounds += [f"time steps of at least {self.min_time_step:g}"] if self.min_time_step else []
+        bounds += [f"trees of depth at most {self.max_depth}"] if self.max_depth else []
+        people = counted(self.min_cell, "person", "people")
+        cells = f"refused if a category has fewer than {people}" if self.min_cell > 1 else ""
+        return [
+            ("analyses", allowed if limits.allowed else "only if approved"),
+            *([("", ", ".join(bounds))] if bounds else []),
+            ("", cells or "small counts in their sums are not suppressed"),
+        ]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,13 +106,3 @@ class AnalysisLimits:
         """Return why a kind is not allowed, with the line that allows it."""
         line = f"allow = {json.dumps([*self.allowed, kind])}"
         return f"the site's policy does not list {kind} in analyses.allow; its owner can set {line} under [analyses]"
-
-
-def is_fit_request(request: Request) -> bool:
-    """Whether a request asks for a sum of a fit, given that the run's task is an analysis.
-
-    Raises:
-        ConfigError: If this release does not know the request's phase.
-    """
-    operation = operation_of(request)
-    return isinstance(operation, RunQuery) and computes(request) and operation.query.get(KIND) not in GENERAL_QUERIES

@@ -1,19 +1,20 @@
-"""A site owner's differential privacy limits (``[privacy]`` in ``policy.toml``), which ``fl.worker`` enforces."""
+"""A site owner's differential privacy limits (``[privacy]`` in ``policy.toml``)."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Annotated
 
-from fl.config import check_range, load, unknown
-from fl.config.site_policy import version_of
-from fl.config.toml import read_toml
+from fl.config import unknown
+from fl.config._bounds import Positive, Range, check_bounds
 from fl.errors import ConfigError, RefusedError
 from fl.privacy.cost import Cost, epsilon_of
 from fl.privacy.ledger import Ledger, unit_cost_factor
 from fl.privacy.terms import UNITS, Unit
+
+if TYPE_CHECKING:
+    from fl.policy.loader import Policy
 
 MODES = ("distributed", "local")
 
@@ -25,18 +26,18 @@ class PrivacyPolicy:
     required: bool = False
     """Whether the site refuses runs without differential privacy; ``secagg.privacy_required`` is an alias."""
 
-    epsilon: float | None = None
+    epsilon: Positive | None = None
     """The total privacy budget over all runs. The site refuses requests that would exceed it. If unset, spending is
     recorded but not limited."""
 
-    allow_unprotected: bool = False
+    allow_unprotected: bool = dataclasses.field(default=False, metadata={"since": 2})
     """With ``version = 2``: whether a site that sets ``epsilon`` or ``epsilon_per_run`` accepts work without noise.
     After such work, no privacy bound holds for the dataset."""
 
-    epsilon_per_run: float | None = None
+    epsilon_per_run: Positive | None = None
     """The largest ε of a single run; no limit if unset."""
 
-    delta: float = 1e-5
+    delta: Annotated[float, Range(above=0, at_most=1e-3)] = 1e-5
     """The δ at which these limits are evaluated, regardless of the δ in a run file."""
 
     modes: tuple[str, ...] = MODES
@@ -50,9 +51,7 @@ class PrivacyPolicy:
     defines which records belong to one person."""
 
     def __post_init__(self) -> None:
-        check_range("privacy.epsilon", self.epsilon, above=0)
-        check_range("privacy.epsilon_per_run", self.epsilon_per_run, above=0)
-        check_range("privacy.delta", self.delta, above=0, at_most=1e-3)
+        check_bounds(self, "privacy.")
         if self.required and self.allow_unprotected:
             raise ConfigError(
                 "privacy.required and privacy.allow_unprotected are both true",
@@ -63,27 +62,6 @@ class PrivacyPolicy:
         for mode in self.modes:
             if mode not in MODES:
                 raise unknown("value of privacy.modes", mode, MODES)
-
-    @classmethod
-    def from_file(cls, path: Path) -> PrivacyPolicy:
-        """Load the policy from a TOML file. A missing file means no limits.
-
-        Raises:
-            ConfigError: On an unknown key, or a value out of its range.
-        """
-        return cls.from_tables(read_toml(path)) if path.exists() else cls()
-
-    @classmethod
-    def from_tables(cls, tables: Mapping[str, Any]) -> PrivacyPolicy:
-        """Load the ``[privacy]`` table of a parsed policy file.
-
-        Raises:
-            ConfigError: On an unknown key or version, or a value out of its range.
-        """
-        version_of(tables)
-        found = load(cls, tables.get("privacy", {}), table="privacy")
-        is_required_by_alias = tables.get("secagg", {}).get("privacy_required", False)
-        return dataclasses.replace(found, required=True) if is_required_by_alias else found
 
     def ledger(self, path: Path) -> Ledger:
         """Open the site's ledger with the owner's budget."""
@@ -161,3 +139,10 @@ class PrivacyPolicy:
                 code="policy",
                 key=key,
             )
+
+    def describe(self, policy: Policy) -> list[tuple[str, str]]:
+        """Return the table's rows of ``fl site policy check``."""
+        limits = [] if self.epsilon is None else [f"ε = {self.epsilon:g} in total"]
+        limits += [] if self.epsilon_per_run is None else [f"ε = {self.epsilon_per_run:g} per run"]
+        budget = f"private runs may spend {' and '.join(limits)}, per {self.protects}" if limits else "no budget"
+        return [("differential privacy", f"{'required' if policy.needs_noise else 'not required'}; {budget}")]

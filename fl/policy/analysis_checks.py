@@ -1,4 +1,4 @@
-"""Applies the owner's policy to analyses, for ``fl.worker.policy``.
+"""Applies the owner's policy to analyses, for ``fl.policy.request_checks``.
 
 The data check reports an obstacle to a fit before the first sum. Each sum is checked again, because a centre can
 skip the data check. Statistics, evaluations and votes with an analysis task follow the rules of any other task.
@@ -14,15 +14,15 @@ import numpy as np
 
 from fl.analyses import Analysis
 from fl.errors import TaskError
-from fl.queries.analysis_policy import CUSTOM, is_fit_request
+from fl.policy._request import DecodedRequest, is_fit_request
+from fl.policy.analyses import CUSTOM
 from fl.secagg.errors import PolicyError
 from fl.tasks import registry
-from fl.worker.job import Job
 
 
-def is_fit(job: Job) -> bool:
+def is_fit(job: DecodedRequest) -> bool:
     """Whether the job computes a sum of an analysis, with or without noise."""
-    return isinstance(job.task, Analysis) and is_fit_request(job.request)
+    return isinstance(job.task, Analysis) and is_fit_request(job.request, operation=job.operation)
 
 
 def kinds_of(task: Analysis) -> tuple[str, ...]:
@@ -40,7 +40,7 @@ def kinds_of(task: Analysis) -> tuple[str, ...]:
     return (*kinds, CUSTOM)
 
 
-def check_options(job: Job) -> None:
+def check_options(job: DecodedRequest) -> None:
     """Refuse a kind or an option that the owner has not allowed. No data is read.
 
     Raises:
@@ -64,12 +64,12 @@ def check_options(job: Job) -> None:
     check_sums(job, scope.sums)
 
 
-def max_sums(job: Job) -> int | None:
+def max_sums(job: DecodedRequest) -> int | None:
     """Return the owner's limit on the sums of the job's fit."""
     return job.policy.analysis_limits.sums.get(kinds_of(_analysis(job))[0])
 
 
-def check_sums(job: Job, sums: int) -> None:
+def check_sums(job: DecodedRequest, sums: int) -> None:
     """Refuse a fit with this many sums, if they exceed ``max_sums``.
 
     Raises:
@@ -82,7 +82,7 @@ def check_sums(job: Job, sums: int) -> None:
         )
 
 
-def check_rows(job: Job, rows: int, people: int | None) -> None:
+def check_rows(job: DecodedRequest, rows: int, people: int | None) -> None:
     """Refuse a fit without noise whose complete cases are too few, or have a small cell.
 
     Raises:
@@ -111,7 +111,7 @@ def check_rows(job: Job, rows: int, people: int | None) -> None:
         )
 
 
-def obstacle(job: Job, *, may_read: bool) -> str:
+def obstacle(job: DecodedRequest, *, may_read: bool) -> str:
     """For a data check: return why the policy would refuse a fit, if it would. Only ``may_read`` lets it read data."""
     if not isinstance(job.task, Analysis):
         return ""
@@ -125,7 +125,7 @@ def obstacle(job: Job, *, may_read: bool) -> str:
     return ""
 
 
-def check_private_query(job: Job) -> None:
+def check_private_query(job: DecodedRequest) -> None:
     """Refuse a private query other than the one that follows from the options that ``check_options`` has seen.
 
     Raises:
@@ -135,12 +135,12 @@ def check_private_query(job: Job) -> None:
         raise TaskError("the private query does not match the options of the analysis", public=True)
 
 
-def _analysis(job: Job) -> Analysis:
+def _analysis(job: DecodedRequest) -> Analysis:
     assert isinstance(job.task, Analysis)
     return job.task
 
 
-def _small_cells(job: Job, min_cell: int) -> Iterator[str]:
+def _small_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
     """Yield the categorical and binary columns in which some value, or a missing one, belongs to too few people."""
     task = _analysis(job)
     source = task.source()

@@ -2,7 +2,7 @@
 
 ``authorise`` runs before any data is read, and ``check_result`` before anything is charged or sent. For a masked
 result, the protocol additionally checks the server's proposal against the same policy (``fl.secagg.policy``).
-``fl.worker.minimums`` has the minimum counts of training and evaluation, and ``fl.worker.analyses`` the limits on fits.
+``minimums`` has the minimum counts of training and evaluation, and ``analysis_checks`` the limits on fits.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ import dataclasses
 from collections.abc import Mapping
 
 from fl.analyses import Analysis
-from fl.data.holdout import holdout_of
-from fl.errors import ConfigError
+from fl.data.holdout import Holdout, holdout_of, parse_split
+from fl.errors import ConfigError, TaskError
+from fl.policy import analysis_checks
+from fl.policy._request import Counts, DecodedRequest
+from fl.policy.data import check_access
 from fl.protocol import operations
 from fl.protocol.operations import Operation
-from fl.queries.policy import check_access
 from fl.secagg.errors import PolicyError
 from fl.tasks.units import Part, count_people
-from fl.worker import analyses, holdout_policy
-from fl.worker.job import Job, Result
 
 NO_KEYS = "this site has no keys for secure aggregation"
 
@@ -59,7 +59,7 @@ RULES: Mapping[type[Operation], Rule] = {
 }
 
 
-def authorise(job: Job) -> Rule:
+def authorise(job: DecodedRequest) -> Rule:
     """Return the job's rule if the owner's policy allows the job.
 
     Raises:
@@ -82,11 +82,11 @@ def authorise(job: Job) -> Rule:
         return rule
     if not isinstance(job.operation, operations.Ping):
         check_access(job.task, job.site)
-        holdout_policy.check(job)
-    if analyses.is_fit(job):
-        analyses.check_options(job)
+        _check_holdout(job)
+    if analysis_checks.is_fit(job):
+        analysis_checks.check_options(job)
         if job.private:
-            analyses.check_private_query(job)
+            analysis_checks.check_private_query(job)
     if isinstance(job.operation, operations.Personalise) and not job.private:
         job.policy.check_non_private()  # whether training fails depends on the records
     if not rule.releases:
@@ -100,7 +100,7 @@ def authorise(job: Job) -> Rule:
     return rule
 
 
-def check_result(job: Job, rule: Rule, result: Result) -> None:
+def check_result(job: DecodedRequest, rule: Rule, result: Counts) -> None:
     """Refuse an answer about too few rows or people.
 
     Raises:
@@ -108,8 +108,8 @@ def check_result(job: Job, rule: Rule, result: Result) -> None:
     """
     if not rule.is_query:
         return
-    if analyses.is_fit(job) and not job.private:
-        analyses.check_rows(job, result.rows, result.people)
+    if analysis_checks.is_fit(job) and not job.private:
+        analysis_checks.check_rows(job, result.rows, result.people)
         return
     data = job.policy.data
     data.check_rows(result.rows)
@@ -125,22 +125,22 @@ def check_result(job: Job, rule: Rule, result: Result) -> None:
         data.check_people(result.people)
 
 
-def hides_records(job: Job) -> bool:
+def hides_records(job: DecodedRequest) -> bool:
     """Whether differential privacy applies, so that no text or digest that depends on a record may leave the site."""
     return bool(job.private) or job.policy.needs_noise
 
 
-def allows_counts(job: Job) -> bool:
+def allows_counts(job: DecodedRequest) -> bool:
     """Whether a data check may report the site's own numbers of rows, people and missing values."""
     return not (hides_records(job) or job.policy.data.secagg_only or job.policy.secagg.required)
 
 
-def allows_sums(job: Job) -> bool:
+def allows_sums(job: DecodedRequest) -> bool:
     """Whether class counts, confusion matrices and score histograms may be part of the result."""
     return job.is_masked or not (job.policy.is_strict and job.policy.data.secagg_only)
 
 
-def _authorise_unmasked(job: Job, rule: Rule) -> None:
+def _authorise_unmasked(job: DecodedRequest, rule: Rule) -> None:
     job.policy.secagg.check_unmasked(rule.releases)
     if not job.private:
         job.policy.check_non_private()
@@ -160,3 +160,42 @@ def _authorise_unmasked(job: Job, rule: Rule) -> None:
             public=True,
             code="needs_secagg",
         )
+
+
+def _check_holdout(job: DecodedRequest) -> None:
+    """Refuse a split that the site does not know or its owner does not allow. No data is read.
+
+    Two results whose example sets differ in one record reveal that record, however large each set is. Minimum counts
+    cannot prevent this if the centre may choose any fraction, date or value, so the owner lists the permitted holdouts.
+
+    Raises:
+        ConfigError: If the split is unknown, or does not support differential privacy.
+        PolicyError: Naming the column, or the entry of ``data.holdouts`` that would allow it.
+    """
+    method, holdout = parse_split(job.site.split)
+    if method != "hash" and job.site.split != "position":
+        raise ConfigError(f"the site does not know the split method {method[:40]!r}", public=True)
+    if holdout.is_default:
+        return
+    if job.private or job.policy.needs_noise:
+        holdout.check_private()
+    try:
+        job.site.access.check_columns(filter(None, [holdout.column]), (), job.site.task)
+    except TaskError as err:
+        raise PolicyError(f"holdout.column: {err.message}", hint="use another column, or ask the owner") from err
+    if not _allows_holdout(job, holdout):
+        raise PolicyError(
+            f"the site's policy does not list this [holdout]; its owner can add {holdout.describe()} to data.holdouts",
+            code="holdout_not_allowed",
+        )
+
+
+def _allows_holdout(job: DecodedRequest, holdout: Holdout) -> bool:
+    policy, data = job.policy, job.policy.data
+    if job.private:
+        return True  # the noise protects each record
+    if isinstance(job.task, Analysis) and holdout == Holdout(fraction=0):
+        return True  # all rows, which statistics cover too
+    if data.holdouts is None:
+        return not (policy.is_strict or data.has_limits or policy.secagg.required)
+    return data.holdouts == "any" or any(listed.covers(holdout) for listed in data.holdouts)

@@ -1,4 +1,4 @@
-"""A site owner's limits on the use of data (``[data]`` in ``policy.toml``), which ``fl.worker.policy`` enforces.
+"""A site owner's limits on the use of data (``[data]`` in ``policy.toml``).
 
 The site's secure aggregation ledger records its answers and their cohorts across runs, because exact counts with and
 without one site reveal that site's data.
@@ -14,14 +14,15 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from fl.config import check_range, load
-from fl.config.toml import read_toml
+from fl.config._bounds import NonNegativeInt, PositiveInt, check_bounds
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, TaskError
 from fl.secagg.errors import PolicyError
+from fl.system.text import counted
 
 if TYPE_CHECKING:
     from fl.arrays import I64
+    from fl.policy.loader import Policy
     from fl.queries.base import Query
     from fl.secagg.ledger import Ledger
     from fl.tasks.base import Site, Task
@@ -37,33 +38,33 @@ AFTER_CHECK = CREDIT + "after a data check"
 class DataPolicy:
     """The ``[data]`` table: minimum counts, usable columns, and limits on queries."""
 
-    min_rows: int = 1
+    min_rows: PositiveInt = 1
     """Minimum number of rows. With fewer, the site refuses queries (version 2: also training and evaluation) and
     reports only that it has too few."""
 
-    min_people: int = 0
+    min_people: NonNegativeInt = 0
     """Minimum number of distinct people in these rows; 0 disables the check. People are identified by the run file's
     `task.group`, or in version 2 by `id_column`."""
 
     secagg_only: bool = False
     """Whether queries are only answered with secure aggregation. The site may still send unmasked updates."""
 
-    questions_per_day: int | None = None
+    questions_per_day: NonNegativeInt | None = None
     """Maximum number of distinct queries per UTC day. Repeating a query on unchanged data counts once. No limit if
     unset."""
 
-    min_cell: int = 5
+    min_cell: PositiveInt = dataclasses.field(default=5, metadata={"since": 2})
     """Version 2: counts below this are suppressed in statistics, data checks, class counts and evaluation results; 1
     turns suppression off."""
 
-    columns: tuple[str, ...] | None = None
+    columns: tuple[str, ...] | None = dataclasses.field(default=None, metadata={"since": 2})
     """Version 2: the columns that a run may use, for a dataset that lists none. Unset allows all."""
 
-    id_column: str | None = None
+    id_column: str | None = dataclasses.field(default=None, metadata={"since": 2})
     """Version 2: the column that identifies a person, for a dataset that names none. It defines people and the
     train/evaluation split, and can never be a feature or a target."""
 
-    model_dirs: tuple[str, ...] = ()
+    model_dirs: tuple[str, ...] = dataclasses.field(default=(), metadata={"since": 2})
     """Version 2: absolute paths of directories from which the task `text` may load `task.base`, besides the dataset.
     The centre can fetch the weights of any model in them."""
 
@@ -72,10 +73,7 @@ class DataPolicy:
     Unset: none in version 2, or with a minimum count or required secure aggregation; otherwise any."""
 
     def __post_init__(self) -> None:
-        check_range("data.min_rows", self.min_rows, at_least=1)
-        check_range("data.min_people", self.min_people, at_least=0)
-        check_range("data.queries_per_day", self.questions_per_day, at_least=0)
-        check_range("data.min_cell", self.min_cell, at_least=1)
+        check_bounds(self, "data.")
         if self.id_column is not None and not self.id_column.strip():
             raise ConfigError(
                 "data.id_column is empty", hint="name a column, or leave it out", code="empty", key="data.id_column"
@@ -88,15 +86,6 @@ class DataPolicy:
     def has_limits(self) -> bool:
         """Whether the table sets a minimum count or requires secure aggregation."""
         return bool(self.min_rows > 1 or self.min_people or self.secagg_only)
-
-    @classmethod
-    def from_file(cls, path: Path) -> DataPolicy:
-        """Load the policy from a TOML file. A missing file means no limits.
-
-        Raises:
-            ConfigError: On an unknown key, or a value out of its range.
-        """
-        return load(cls, read_toml(path).get("data", {}), table="data") if path.exists() else cls()
 
     def restrict(
         self, site: Site, *, protects: str | None = None, id_column: str | None = None, is_masked: bool = False
@@ -234,6 +223,23 @@ class DataPolicy:
             state = load_ledger(ledger)
             if self.count_in(state, answer, covers, leaves, now_s):
                 save_ledger(ledger, state)
+
+    def describe(self, policy: Policy) -> list[tuple[str, str]]:
+        """Return the table's rows of ``fl site policy check``."""
+        minimums = [f"{self.min_rows} rows"] * (self.min_rows > 1)
+        minimums += [counted(self.min_people, "person", "people")] if self.min_people else []
+        scope = "for training, evaluation and queries" if policy.is_strict else "for queries only, not for training"
+        is_suppressed = policy.is_strict and self.min_cell > 1
+        queries = ["no daily limit" if self.questions_per_day is None else f"at most {self.questions_per_day} per day"]
+        queries += ["only with secure aggregation"] * self.secagg_only
+        holdouts = ["any"] if self.holdouts == "any" else self.holdouts or ()
+        return [
+            ("minimum data", f"{' and '.join(minimums)}, {scope}" if minimums else "none"),
+            ("small counts", f"suppressed below {self.min_cell}" if is_suppressed else "not suppressed"),
+            ("queries", ", ".join(queries)),
+            *(("holdouts", holdout if isinstance(holdout, str) else holdout.describe()) for holdout in holdouts),
+            *(("base models", f"{directory}") for directory in self.model_dirs),
+        ]
 
 
 def check_access(task: Task, site: Site) -> None:

@@ -12,13 +12,13 @@ from pathlib import Path
 from fl.analyses.query import AnalysisQuery
 from fl.arrays import I64
 from fl.config import to_dict
-from fl.queries.policy import digest_of
+from fl.policy import analysis_checks
+from fl.policy._request import DecodedRequest
+from fl.policy.data import digest_of
 from fl.secagg.driver import lock_ledger
 from fl.secagg.errors import PolicyError
 from fl.secagg.ledger import FitEntry
 from fl.secagg.storage import load_ledger, save_ledger
-from fl.worker import analyses
-from fl.worker.job import Job
 
 MAX_FITS, MAX_STEPS = 32, 2048
 """The ledger drops its oldest fits beyond these totals, but never the current one."""
@@ -26,7 +26,7 @@ MAX_FITS, MAX_STEPS = 32, 2048
 DIGEST_CHARS = 32
 
 
-def record(job: Job, answer_P: I64, path: Path) -> None:
+def record(job: DecodedRequest, answer_P: I64, path: Path) -> None:
     """Enter a sum in the ledger before it is sent. Repeating an identical step on the same rows changes nothing.
 
     Raises:
@@ -38,7 +38,7 @@ def record(job: Job, answer_P: I64, path: Path) -> None:
     specification = _digest(task=name, options=to_dict(task), split=site.split, dataset=site.access.dataset)
     key, rows = _digest(fit=query.fit), _digest(**query.read(answer_P))
     step = _digest(step=query.step, arguments=query.arguments, arrays=query.arrays)
-    max_sums = analyses.max_sums(job)
+    max_sums = analysis_checks.max_sums(job)
     with lock_ledger(path):
         ledger = load_ledger(path)
         entry = ledger.fits.pop(key, None)
@@ -51,7 +51,7 @@ def record(job: Job, answer_P: I64, path: Path) -> None:
         elif max_sums is None or step in entry.steps:
             return
         if max_sums:
-            analyses.check_sums(job, len(entry.steps) + 1)
+            analysis_checks.check_sums(job, len(entry.steps) + 1)
             entry.steps.append(step)
         fits = ledger.fits
         while fits and (len(fits) >= MAX_FITS or sum(len(it.steps) for it in (entry, *fits.values())) > MAX_STEPS):
