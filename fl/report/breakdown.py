@@ -116,10 +116,12 @@ class Tracker:
     Args:
         state: The caller applies each record to it before ``take``. It may then drop the replies of the round before
             the previous one, as this class does.
+        history: A history that the caller updates in the same way, instead of one of this tracker's own.
     """
 
-    def __init__(self, state: RunState) -> None:
-        self._state, self._history, self._lines = state, History(), 0
+    def __init__(self, state: RunState, *, history: History | None = None) -> None:
+        self._state, self._lines = state, 0
+        self._history, self._owns_history = history or History(), history is None
         self._columns: dict[int, int] = {}
         self._cells: dict[str, bytearray] = {}
         self._latest: dict[str, dict[Place, Answer]] = {}
@@ -137,7 +139,8 @@ class Tracker:
     def take(self, record: Record) -> None:
         """Process the next record."""
         event, self._lines = record.event, record.seq + 1
-        self._history.take(float(record.seq), record)  # only the order of requests matters here, not their times
+        if self._owns_history:
+            self._history.take(float(record.seq), record)  # only the order of requests matters here, not their times
         self._changed.update((getattr(event, "round", 0), getattr(event, "late_from", 0)))
         match event:
             case events.RoundOpened() if event.round not in self._columns:

@@ -1,5 +1,6 @@
-"""Reconstruct a run's rounds, with every request and its outcome, from journal events. Used by ``fl.report.gather``.
+"""Reconstruct a run's rounds, with every request and its outcome, from journal events.
 
+The report reads the rounds (``fl.report.gather``), and the centre stores each change (``server.scheduler.ingest``).
 ``fl.journal.state`` keeps only what is needed to resume a run. This module also keeps what a report shows: failures
 in abandoned attempts, sites that did not reply, and requests that were sent again after a server crash.
 """
@@ -7,12 +8,13 @@ in abandoned attempts, sites that did not reply, and requests that were sent aga
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from fl.journal import events
 from fl.journal.events import RoundOpened
 from fl.journal.state import Record, RoundState
+from fl.report._outcomes import Change, unanswered_outcome
 from fl.report.facts import Answer, Attempt, Outcome, Round
 from fl.report.measured import machine, measured, simulated
 
@@ -72,6 +74,8 @@ class _Round:
     evaluation_s: float | None = None
     committed_s: float | None = None
     masked_bytes: int = 0
+    phase: str = ""
+    """The ``Change.phase`` of its training requests."""
 
     def ask(self, asked: _Request) -> None:
         self.asked.append(asked)
@@ -102,49 +106,50 @@ class History:
         self._is_app = False
         self._rounds: dict[int, _Round] = {}
         self._at_s = 0.0
+        self._changes: list[Change] = []
 
-    def take(self, at_s: float, record: Record) -> None:
-        """Process the next record, which was written ``at_s`` seconds after the first."""
+    def take(self, at_s: float, record: Record) -> Sequence[Change]:
+        """Process the next record, written ``at_s`` seconds after the first, and return how it changes the requests."""
         before_s, self._at_s = self._at_s, at_s
+        self._changes = []
         match record.event:
-            case events.RunCreated() as event:
-                self._is_app = event.format > events.RUN_FILE_FORMAT
-            case events.CohortExtended() as event:
-                self._extend(event)
-            case events.RoundsDiscarded() as event:
-                self._discard(event)
+            case events.UpdateLanded() as event:  # first, because it is the most frequent
+                self._updated(event)
+            case events.EvaluationLanded() as event:
+                self._answered(event, "evaluate", 1, {"received_bytes": event.received_bytes})
+                self._changes.append(Change("answered", event.round, 1, "evaluate", (event.site,)))
             case events.ReplyLanded() as event:
                 facts = {**self._result(event), "received_bytes": event.size_bytes}
                 self._outside_round(event, event.sent_bytes, "answered", facts)
-            case events.ReplyFailed(phase="other") as event:
-                self._outside_round(event, 0, "failed", self._failure(event))
-            case events.UpdateLanded() as event if self._is_app and event.late_from:
-                self._answered_later(event)
-            case events.ModelInitialised() as event if not self._is_app:
-                self.model_bytes = BYTES_PER_PARAMETER * event.parameters
-            case events.RunStarted():
-                self._resend_pending()
-            case events.RoundOpened() as event:
-                self._open(event)
-            case events.UpdateLanded() as event:
-                resources = {**machine(event.report), "simulated": simulated(event.report)}
-                facts = {**resources, "received_bytes": event.size_bytes}
-                self._answered(event, "train", event.attempt, facts)
-            case events.UpdateDropped() as event:
-                self._drop(event)
+                self._changes.append(Change("answered", event.round, 1, "other", (event.site,)))
+            case events.SumLanded() as event:
+                self._round(event.round).masked_bytes = event.size_bytes
+                self._changes.append(Change("answered", event.round, event.attempt, "secagg", event.survivors))
             case events.ReplyFailed() as event:
                 self._failed(event)
             case events.SiteWaits() as event:
                 self._deferred(event)
             case events.ReplyLate() as event:
                 self._late(event)
-            case events.SumLanded() as event:
-                self._round(event.round).masked_bytes = event.size_bytes
+            case events.UpdateDropped() as event:
+                self._drop(event)
+            case events.RunCreated() as event:
+                self._is_app = event.format > events.RUN_FILE_FORMAT
+            case events.ModelInitialised() as event if not self._is_app:
+                self.model_bytes = BYTES_PER_PARAMETER * event.parameters
+            case events.RunStarted():
+                self._resend_pending()
+            case events.RoundOpened() as event:
+                self._open(event)
+            case events.CohortExtended() as event:
+                self._extend(event)
+            case events.RoundsDiscarded() as event:
+                self._discard(event)
             case events.RoundClosed() as event:
                 self._mark_survivors(event)
-                self._close(event.round, event.because, landed=len(event.survivors))
+                self._close(event, landed=len(event.survivors))
             case events.RoundAbandoned() as event:
-                self._close(event.round, event.because, landed=event.landed, abandoned=True)
+                self._close(event, landed=event.landed)
             case events.RoundCommitted() as event:
                 entry = self._round(event.round)
                 entry.committed_s = entry.ended_s = at_s
@@ -152,22 +157,14 @@ class History:
                 entry = self._round(event.round)
                 entry.evaluation_opened, entry.evaluation_opened_s = event, at_s
                 self._ask(entry, event.cohort, "evaluate", 1, event.sent_bytes)
-            case events.EvaluationLanded() as event:
-                self._answered(event, "evaluate", 1, {"received_bytes": event.received_bytes})
-            case events.Evaluated(at="sites") as event if self._round(event.round).evaluation_opened is None:
-                pass  # with secure aggregation the evaluation is part of the next round
             case events.Evaluated() as event:
-                entry = self._round(event.round)
-                if event.at == "sites":
-                    before_s = entry.evaluation_opened_s
-                    entry.give_up("evaluate", "silent", _timeout_reason(entry.evaluation_opened))
-                entry.evaluation_s = round((entry.evaluation_s or 0.0) + at_s - before_s, 3)
-                entry.ended_s = at_s
+                self._evaluated(event, before_s)
+        return self._changes
 
     def round(self, state: RoundState) -> Round:
         """Build a round from the events so far; ``state`` is the same round in ``fl.journal.state``."""
         entry = self._round(state.number)
-        answers = [self._answer(entry, asked) for asked in entry.asked]
+        answers = [self._answer(entry.number, asked) for asked in entry.asked]
         answers.sort(key=lambda answer: (answer.site, answer.asked_s, answer.phase != "train"))
         cohort = set(state.opened[-1].cohort) if state.opened else set()
         outcomes = final_outcomes(answer for answer in answers if answer.site in cohort)
@@ -216,26 +213,30 @@ class History:
         return len(sites)
 
     def _round(self, number: int) -> _Round:
-        return self._rounds.setdefault(number, _Round(number, self._at_s, self._at_s))
+        if number not in self._rounds:
+            self._rounds[number] = _Round(number, self._at_s, self._at_s)
+        return self._rounds[number]
 
     def _open(self, event: events.RoundOpened) -> None:
         entry = self._round(event.round)
         entry.attempts.append(_Attempt(event, self._at_s))
         landed = {asked.site for asked in entry.asked if asked.phase == "train" and asked.outcome == "answered"}
-        self._ask(
-            entry, [site for site in event.cohort if site not in landed], "train", event.attempt, event.sent_bytes
-        )
+        entry.phase = event.phase if event.phase in ("secagg", "query") else ""
+        sites = [site for site in event.cohort if site not in landed]
+        self._ask(entry, sites, entry.phase, event.attempt, event.sent_bytes)
         if event.phase in ("train", "secagg"):
             self.model_bytes = event.sent_bytes
 
-    def _ask(self, entry: _Round, sites: Iterable[str], phase: str, attempt: int, size_bytes: int) -> None:
+    def _ask(self, entry: _Round, sites: Sequence[str], phase: str, attempt: int, size_bytes: int) -> None:
+        self._changes.append(Change("waiting", entry.number, attempt, phase, sites))
+        phase = _phase(phase)
         for site in sites:
             entry.ask(_Request(site, phase, attempt, self._at_s, size_bytes=size_bytes if self._is_app else None))
         entry.ended_s = self._at_s
 
     def _extend(self, event: events.CohortExtended) -> None:
         entry = self._round(event.round)
-        self._ask(entry, event.sites, _phase(event.phase), 1, event.sent_bytes)
+        self._ask(entry, event.sites, event.phase, 1, event.sent_bytes)
         if event.phase != "evaluate":
             attempt = entry.attempts[-1]
             cohort = attempt.opened.cohort + event.sites
@@ -257,7 +258,16 @@ class History:
         if event.round:
             self._round(event.round).asked.append(asked)
         else:
-            self.preliminary.append(self._answer(_Round(0, 0.0, 0.0), asked))
+            self.preliminary.append(self._answer(0, asked))
+
+    def _updated(self, event: events.UpdateLanded) -> None:
+        if self._is_app and event.late_from:
+            self._answered_later(event)
+        else:
+            facts = {**machine(event.report), "simulated": simulated(event.report), "received_bytes": event.size_bytes}
+            self._answered(event, "train", event.attempt, facts)
+        phase = self._round(event.round).phase
+        self._changes.append(Change("answered", event.round, event.attempt, phase, (event.site,)))
 
     def _answered_later(self, event: events.UpdateLanded) -> None:
         """Handle an update that a Flower app received after it had continued with another round."""
@@ -307,30 +317,26 @@ class History:
             if asked.site == event.site and asked.phase == "train" and asked.outcome == "answered":
                 asked.outcome = "dropped"
                 asked.facts |= {"code": "dropped", "reason": f"its update was corrupted on disk: {event.reason}"}
+                self._changes.append(Change("dropped", event.round, asked.attempt, entry.phase, (event.site,)))
         if entry.attempts and not entry.attempts[-1].abandoned:
             attempt = entry.attempts[-1]
             attempt.closed_s, attempt.because = None, None
             # times=0, because the RunStarted event that follows counts the request.
             entry.ask(_Request(event.site, "train", len(entry.attempts), self._at_s, times=0))
+            self._changes.append(Change("waiting", event.round, attempt.opened.attempt, entry.phase, (event.site,)))
 
     def _failed(self, event: events.ReplyFailed) -> None:
-        if event.phase == "initialise":
-            self.initialisation.append(
-                Answer(
-                    round=0,
-                    phase="initialise",
-                    attempt=1,
-                    site=event.site,
-                    outcome="failed",
-                    code=event.code,
-                    reason=event.reason,
-                    asked_s=self._at_s - event.waited_s,
-                    came_s=self._at_s,
-                    waited_s=event.waited_s,
-                    sent_bytes=0,
-                )
-            )
-            return
+        self._changes.append(Change("failed", event.round, event.attempt, event.phase, (event.site,)))
+        if event.phase == "other":
+            self._outside_round(event, 0, "failed", self._failure(event))
+        elif event.phase == "initialise":
+            asked = _Request(event.site, event.phase, 1, self._at_s - event.waited_s, size_bytes=0)
+            asked.outcome, asked.facts = "failed", self._failure(event)
+            self.initialisation.append(self._answer(0, asked))
+        else:
+            self._failed_in_round(event)
+
+    def _failed_in_round(self, event: events.ReplyFailed) -> None:
         entry, key = self._round(event.round), (_phase(event.phase), event.site)
         if self._is_app and (asked := entry.missing.pop(key, None)):  # the app had already continued
             asked.outcome, asked.facts = "failed", self._failure(event)
@@ -341,6 +347,7 @@ class History:
 
     def _deferred(self, event: events.SiteWaits) -> None:
         """Handle a site outside its training window, which declines before the model is sent."""
+        self._changes.append(Change("deferred", event.round, event.attempt, event.phase, (event.site,)))
         if asked := self._round(event.round).waiting.pop((_phase(event.phase), event.site), None):
             asked.outcome, asked.times = "spare", 0
             asked.facts = {"code": "hours", "reason": event.reason, "came_s": self._at_s}
@@ -348,6 +355,7 @@ class History:
     def _late(self, event: events.ReplyLate) -> None:
         """Assign a late reply to the latest closed attempt that lacks one from this site, never to the open attempt."""
         entry = self._rounds.get(event.round)
+        self._changes.append(Change("late", event.round, None, event.phase, (event.site,)))
         if entry and (asked := entry.missing.pop((_phase(event.phase), event.site), None)):
             asked.outcome = "late"
             what = "evaluation" if event.phase == "evaluate" else "round"
@@ -366,21 +374,31 @@ class History:
                 asked.outcome = "answered"
                 asked.facts = {"came_s": self._at_s, "received_bytes": entry.masked_bytes}
 
-    def _close(self, number: int, because: str, *, landed: int, abandoned: bool = False) -> None:
-        entry = self._round(number)
+    def _close(self, event: events.RoundClosed | events.RoundAbandoned, *, landed: int) -> None:
+        entry = self._round(event.round)
         attempt = entry.attempts[-1]
-        attempt.closed_s, attempt.because = self._at_s, because
-        attempt.abandoned, attempt.landed = abandoned, landed
+        attempt.closed_s, attempt.because = self._at_s, event.because
+        attempt.abandoned, attempt.landed = isinstance(event, events.RoundAbandoned), landed
         entry.ended_s = self._at_s
-        at_deadline = abandoned or "deadline" in because
-        if at_deadline:
-            entry.give_up("train", "silent", _timeout_reason(attempt.opened))
-        else:
-            entry.give_up("train", "spare", f"not waited for: {because}")
+        outcome = unanswered_outcome(event.because, is_abandoned=attempt.abandoned)
+        reason = _timeout_reason(attempt.opened) if outcome == "silent" else f"not waited for: {event.because}"
+        entry.give_up("train", outcome, reason)
+        self._changes.append(Change(outcome, event.round, event.attempt, entry.phase, None))
 
-    def _answer(self, entry: _Round, asked: _Request) -> Answer:
+    def _evaluated(self, event: events.Evaluated, started_s: float) -> None:
+        entry = self._round(event.round)
+        if event.at == "sites":
+            entry.give_up("evaluate", "silent", _timeout_reason(entry.evaluation_opened))
+            self._changes.append(Change("silent", event.round, 1, "evaluate", None))
+            if entry.evaluation_opened is None:
+                return  # with secure aggregation the evaluation is part of the next round
+            started_s = entry.evaluation_opened_s
+        entry.evaluation_s = round((entry.evaluation_s or 0.0) + self._at_s - started_s, 3)
+        entry.ended_s = self._at_s
+
+    def _answer(self, number: int, asked: _Request) -> Answer:
         return Answer(
-            round=entry.number,
+            round=number,
             phase=asked.phase,
             attempt=asked.attempt,
             site=asked.site,
@@ -429,7 +447,7 @@ def _state(state: RoundState) -> str:
 
 def _phase(phase: str) -> str:
     """Count every stage of secure aggregation, and a Flower app's round of queries, as training."""
-    return "train" if phase in ("secagg", "query") else phase
+    return "train" if phase in ("", "secagg", "query") else phase
 
 
 def _timeout_reason(opened: events.RoundOpened | events.EvaluationOpened | None) -> str:

@@ -11,6 +11,7 @@ from fl.errors import StorageError
 from fl.journal import events
 from fl.journal.state import Record, RunState
 from fl.report.breakdown import MAX_SITES, Tracker
+from fl.report.history import History
 
 log = logging.getLogger(__name__)
 
@@ -21,10 +22,11 @@ class BreakdownWriter:
     Args:
         journal: The journal's directory.
         state: As for ``Tracker``.
+        history: As for ``Tracker``. Its old rounds are released even after an error.
     """
 
-    def __init__(self, journal: Path, state: RunState) -> None:
-        self._journal, self._tracker = journal, Tracker(state)
+    def __init__(self, journal: Path, state: RunState, *, history: History | None = None) -> None:
+        self._journal, self._history, self._tracker = journal, history, Tracker(state, history=history)
         self._is_due = self._has_failed = False
 
     def take(self, record: Record) -> None:
@@ -35,6 +37,8 @@ class BreakdownWriter:
             # The grid of a large run changes with each phase of a round, not with each of thousands of replies.
             is_reply = isinstance(record.event, events.UpdateLanded | events.EvaluationLanded)
             self._is_due |= not is_reply or self._tracker.num_sites <= MAX_SITES
+        elif self._history and isinstance(record.event, events.RoundCommitted):
+            self._history.release(record.event.round - 2, keep_unanswered=False)
 
     def save(self) -> None:
         """Write the breakdown if it has changed. If the disk is full, the next call tries again."""

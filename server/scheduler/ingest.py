@@ -3,6 +3,8 @@
 The run controller ingests lines in order and exactly once: the number of ingested lines (``runs.lines``) is updated in
 the same transaction as the rows, so ingestion resumes correctly after a crash. The primary keys of recent replies are
 cached, so that a received reply is one update by key. No other code writes these tables.
+
+``fl.report.history`` decides the outcome of each request; this module maps its changes to rows.
 """
 
 from __future__ import annotations
@@ -10,11 +12,12 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from sqlalchemy import Table, bindparam, delete, func, insert, select, update
+from sqlalchemy import ColumnElement, Table, bindparam, delete, func, insert, select, update
 from sqlalchemy.orm import Session
 
 from fl.config.names import printable
@@ -22,6 +25,8 @@ from fl.journal import events
 from fl.journal.event_log import Reader
 from fl.journal.state import Record, RoundState, RunState
 from fl.protocol.port import EVALUATION
+from fl.report._outcomes import STORED_OUTCOME, Change
+from fl.report.history import History
 from fl.report.summary import summarise
 from server.scheduler.breakdown import BreakdownWriter
 from server.store import Store, metric_summaries
@@ -47,6 +52,8 @@ MAX_INTEGER = 2**31 - 1
 """Limit of PostgreSQL's integer columns. A Flower app may plan any number of rounds."""
 
 COLUMNS = ("outcome", "code", "reason", "at_s", "waited_s", "size_bytes", "num_examples", "report", "until_s")
+
+_NO_REPLY = dict.fromkeys(COLUMNS) | {"code": "", "reason": "", "size_bytes": 0, "report": ""}
 
 
 @dataclasses.dataclass(slots=True)
@@ -162,17 +169,18 @@ class Ingest:
     def __init__(self, run: int, journal: Path, lines: int, *, is_secure: bool) -> None:
         self.run, self.lines = run, lines
         self._phase = "secagg" if is_secure else "train"
-        self._phases: dict[int, str] = {}
         self.seen = JournalSummary()
         self._journal, self._reader, self._state = journal, Reader(journal), RunState()
-        self._breakdown = BreakdownWriter(journal, self._state)
+        self._history = History()
+        self._breakdown = BreakdownWriter(journal, self._state, history=self._history)
         self._waiting: list[Record] = []
-        self._replies: dict[Key, dict[str, Any]] | None = None
+        self._changes: list[Sequence[Change]] = []  # of the first waiting records, at most one batch
+        self._replies: dict[Key, dict[str, Any]] = {}
         self._changed: set[Key] = set()
         self._loaded: set[int] = set()
         self._rounds: dict[int, Round] = {}
         self._metrics: dict[tuple[str, str, int], float] = {}
-        self._streaks: dict[tuple[str, str], _Streak] = {}
+        self._streaks: dict[tuple[str, str], _Streak] = defaultdict(_Streak)
 
     def more(self) -> Sequence[Record]:
         """Return up to ``BATCH_LINES`` new records. The same records are returned until ``done`` is called.
@@ -183,22 +191,29 @@ class Ingest:
         if not self._waiting:
             for record in self._reader.more():
                 self.seen.take(record)
-                self._apply(record)
-                if record.seq >= self.lines:
+                if record.seq < self.lines:
+                    self._apply(record)
+                else:
                     self._waiting.append(record)
+        self._changes += map(self._apply, self._waiting[len(self._changes) : BATCH_LINES])
         return self._waiting[:BATCH_LINES]
 
     def write(self, session: Session, records: Sequence[Record]) -> None:
         """Write records from ``more`` in this transaction. Then call ``done`` on commit, or ``forget`` on rollback."""
         run = session.get_one(Run, self.run)
-        replies = self._replies = self._load_recent_replies(session) if self._replies is None else self._replies
+        if not self._replies:
+            newest = session.scalar(select(func.max(RoundReply.round)).where(RoundReply.run == self.run)) or 0
+            self._load_replies(session, RoundReply.round >= newest - 1)
         self._changed.clear()
         self._loaded.clear()
         self._metrics.clear()
         self._streaks.clear()
         for record in records:
-            self._handle_event(session, run, replies, record)
-        self._write_replies(session, replies)
+            at_s = record.time.timestamp()
+            self._record_progress(session, run, record.event, at_s)
+            for change in self._changes[record.seq - self.lines]:
+                self._record_change(session, change, record.event, at_s)
+        self._write_replies(session)
         self._write_streaks(session)
         invalidate_standing(session, {site for _, _, _, site in self._changed})
         # SQLite has no NaN; it and infinity are both shown as "not finite".
@@ -217,7 +232,7 @@ class Ingest:
     def done(self, records: Sequence[Record]) -> None:
         """Advance past records whose transaction was committed."""
         self.lines = records[-1].seq + 1
-        del self._waiting[: len(records)]
+        del self._waiting[: len(records)], self._changes[: len(records)]
         if not self._waiting:
             self._breakdown.save()
         self._rounds.clear()
@@ -228,109 +243,96 @@ class Ingest:
 
     def forget(self) -> None:
         """Discard the cached rows after a rollback."""
-        self._replies = None
+        self._replies.clear()
         self._rounds.clear()
 
     # ---- events ----
 
-    def _apply(self, record: Record) -> None:
+    def _apply(self, record: Record) -> Sequence[Change]:
         """Update the state behind the run summary, dropping old rounds' replies because they grow with the sites."""
         self._state.apply(record)
+        changes = self._history.take(float(record.seq), record)  # rows take their times from the records
         self._breakdown.take(record)
-        if isinstance(record.event, events.RoundOpened) and record.event.phase in ("secagg", "query"):
-            self._phases[record.event.round] = record.event.phase
         if isinstance(record.event, events.RoundCommitted) and (old := self._state.rounds.get(record.event.round - 2)):
             self._state.rounds[old.number] = RoundState(old.number, committed=old.committed, evaluated=old.evaluated)
+        return changes
 
-    def _handle_event(self, session: Session, run: Run, replies: dict[Key, dict[str, Any]], record: Record) -> None:
-        at_s = record.time.timestamp()
-        if run.kind == "app":
-            self._load_old_round(session, replies, getattr(record.event, "round", None))
-        match record.event:
-            case events.RunCreated() | events.RoundsPlanned() as event:
+    def _record_progress(self, session: Session, run: Run, event: events.Event, at_s: float) -> None:
+        """Update the rows of the run, its rounds and its metrics."""
+        match event:
+            case events.RunCreated() | events.RoundsPlanned():
                 run.rounds_wanted = min(event.rounds, MAX_INTEGER)
-            case events.RoundOpened() as event:
+            case events.RoundOpened():
                 self._open(session, event, at_s)
-                reply_columns = {
-                    key[3] for key, row in replies.items() if key[0] == event.round and row["outcome"] == "landed"
-                }
-                for site in event.cohort:
-                    if site not in reply_columns:
-                        self._set(
-                            (event.round, event.attempt, self._phase_of(event.round), site), at_s, outcome="asked"
-                        )
-            case events.RoundsDiscarded() as event:
-                self._discard(session, replies, event)
+            case events.RoundsDiscarded():
+                self._discard(session, event)
                 run.rounds_done = min(run.rounds_done, event.last_round)
-            case events.CohortExtended() as event:
-                if event.phase != "evaluate":
-                    entry = self._round(session, event.round)
-                    entry.cohort = entry.wanted = entry.cohort + len(event.sites)
-                    entry.online = max(entry.online, entry.cohort)
-                for site in event.sites:
-                    self._set((event.round, 1, event.phase, site), at_s, outcome="asked")
-            case events.ReplyLanded() as event:
-                key = (event.round, 1, "other", event.site)
-                size_bytes = replies.get(key, {}).get("size_bytes", 0) + event.size_bytes
-                self._set(key, at_s, outcome="landed", waited_s=event.waited_s, size_bytes=size_bytes)
-            case events.UpdateLanded() as event:
-                self._record_update(session, event, at_s)
-            case events.StageClosed() as event:
+            case events.CohortExtended() if event.phase != "evaluate":
+                entry = self._round(session, event.round)
+                entry.cohort = entry.wanted = entry.cohort + len(event.sites)
+                entry.online = max(entry.online, entry.cohort)
+            case events.StageClosed():
                 self._round(session, event.round).stage = event.stage
-            case events.SumLanded() as event:
-                self._record_sum(session, event, at_s)
-            case events.UpdateDropped() as event:
-                self._drop(session, event, at_s)
-            case events.ReplyFailed() as event:
-                key = (event.round, event.attempt, event.phase, event.site)
-                self._set(
-                    key, at_s, outcome="failed", code=event.code[:32], reason=event.reason, waited_s=event.waited_s
-                )
-                if event.code not in OFFLINE_CODES and event.phase not in APP_QUERY_PHASES:
-                    self._streak(event.site, event.phase).add(event, at_s)
-            case events.SiteWaits() as event:
-                key = (event.round, event.attempt, event.phase, event.site)
-                self._set(key, at_s, outcome="waits", code="", reason=event.reason, waited_s=0.0, until_s=event.until_s)
-            case events.ReplyLate() as event:
-                key = self._newest(session, event.round, event.phase, event.site)
-                if replies.get(key, {}).get("outcome") != "landed":  # otherwise it is a duplicate reply
-                    self._set(key, at_s, outcome="late")
-            case events.RoundClosed() as event:
+            case events.UpdateDropped() if reopened := self._find_round(session, event.round):
+                reopened.state, reopened.closed_s = "open", None
+            case events.RoundClosed():
                 entry = self._round(session, event.round)
                 entry.state, entry.closed_s, entry.survivors = "closed", at_s, len(event.survivors)
                 entry.because = event.because[:64]
-                self._mark_missing(event.round, event.attempt, {"train", "secagg", "query"}, at_s)
-            case events.RoundAbandoned() as event:
+            case events.RoundAbandoned():
                 entry = self._round(session, event.round)
                 entry.state, entry.because = "abandoned", event.because[:64]
-                self._mark_missing(event.round, event.attempt, {"train", "secagg", "query"}, at_s)
-            case events.RoundCommitted() as event:
+            case events.RoundCommitted():
                 entry = self._round(session, event.round)
                 entry.state, entry.committed_s, entry.fold_s = "committed", at_s, event.fold_s
                 entry.model_digest = event.model_digest[:64]
                 run.rounds_done = event.round
                 self._record_metrics("training", event.round, event.metrics)
-            case events.EvaluationOpened() as event:
-                for site in event.cohort:
-                    self._set((event.round, 1, "evaluate", site), at_s, outcome="asked")
-            case events.EvaluationLanded() as event:
-                key = (event.round, 1, "evaluate", event.site)
-                self._streak(event.site, "evaluate").end()
-                sizes = {"num_examples": event.num_examples, "size_bytes": event.received_bytes}
-                self._set(key, at_s, outcome="landed", waited_s=event.waited_s, **sizes)
-            case events.Evaluated() as event:
+            case events.Evaluated():
                 self._record_metrics(event.at, event.round, event.metrics)
-                if event.at == "sites":
-                    self._mark_missing(event.round, 1, {"evaluate"}, at_s)
 
-    def _phase_of(self, number: int) -> str:
-        """Return the phase of a round's replies. A Flower app chooses it for each round."""
-        return self._phases.get(number, self._phase)
+    def _record_change(self, session: Session, change: Change, event: events.Event, at_s: float) -> None:
+        """Update the rows of the requests that an event has changed, and the totals that follow from them."""
+        status, number, phase = change.status, change.round, change.phase or self._phase
+        values = {**_reply_columns(event), "outcome": STORED_OUTCOME[status], "at_s": at_s}
+        if self._state.is_app:
+            self._load_old_round(session, number)
+        if change.sites is None:
+            for key, row in self._replies.items():
+                if row["outcome"] == "asked" and key[:3] == (number, change.attempt, phase):
+                    row.update(values, waited_s=at_s - row["at_s"])
+                    self._changed.add(key)
+            return
+        received_bytes = 0
+        for site in change.sites:
+            attempt = self._newest_attempt(session, number, phase, site) if change.attempt is None else change.attempt
+            key = (number, attempt, phase, site)
+            row = self._replies.get(key) or self._replies.setdefault(key, {"number": None, **_NO_REPLY})
+            if status == "late" and row["outcome"] == "landed":
+                continue  # a duplicate reply
+            earlier_bytes = row["size_bytes"]
+            row.update(values)
+            self._changed.add(key)
+            if status == "dropped":
+                received_bytes -= earlier_bytes
+            elif status == "answered":
+                received_bytes += row["size_bytes"]
+                if self._state.is_app:  # it may receive several replies from a site in one round
+                    row["size_bytes"] += earlier_bytes
+            if phase not in APP_QUERY_PHASES:
+                if status == "answered":
+                    self._streak(site, phase).end()
+                elif isinstance(event, events.ReplyFailed) and event.code not in OFFLINE_CODES:
+                    self._streak(site, phase).add(event, at_s)
+        if received_bytes and phase not in ("evaluate", "other") and (entry := self._find_round(session, number)):
+            entry.received_bytes += received_bytes
 
     def _open(self, session: Session, event: events.RoundOpened, at_s: float) -> None:
-        entry = session.get(Round, (self.run, event.round))
+        entry = self._find_round(session, event.round)
         if entry is None:
-            entry = Round(run=self.run, number=event.round, opened_s=at_s, stage="", survivors=0, received_bytes=0)
+            entry = Round(run=self.run, number=event.round, opened_s=at_s, survivors=0)
+            # With round.count_late, a round may have updates before it opens.
+            entry.received_bytes = sum(row["size_bytes"] for key, row in self._replies.items() if key[0] == event.round)
             session.add(entry)
         entry.state, entry.attempts, entry.because, entry.stage = "open", event.attempt, "", ""
         entry.online, entry.cohort = event.online, len(event.cohort)
@@ -338,50 +340,11 @@ class Ingest:
         entry.until_s = at_s + event.deadline_s if 0 < event.deadline_s < math.inf else None
         self._rounds[event.round] = entry
 
-    def _record_update(self, session: Session, event: events.UpdateLanded, at_s: float) -> None:
-        self._round(session, event.round).received_bytes += event.size_bytes
-        key = (event.round, event.attempt, self._phase_of(event.round), event.site)
-        if key[2] not in APP_QUERY_PHASES:
-            self._streak(event.site, self._phase).end()
-        # An asynchronous app may receive several updates from a site in one round.
-        earlier_bytes = (self._replies or {}).get(key, {}).get("size_bytes", 0) if self._state.is_app else 0
-        self._set(
-            key,
-            at_s,
-            outcome="landed",
-            code="",
-            reason="",
-            waited_s=event.waited_s,
-            size_bytes=earlier_bytes + event.size_bytes,
-            num_examples=event.num_examples,
-            report=json.dumps(event.report) if event.report else "",
-        )
-
-    def _record_sum(self, session: Session, event: events.SumLanded, at_s: float) -> None:
-        self._round(session, event.round).received_bytes += event.size_bytes * len(event.survivors)
-        for site in event.survivors:
-            self._streak(site, self._phase).end()
-            self._set(
-                (event.round, event.attempt, "secagg", site),
-                at_s,
-                outcome="landed",
-                waited_s=event.waited_s,
-                size_bytes=event.size_bytes,
-            )
-
-    def _drop(self, session: Session, event: events.UpdateDropped, at_s: float) -> None:
-        key = self._newest(session, event.round, self._phase, event.site)
-        entry = self._round(session, event.round)
-        size_bytes = (self._replies or {}).get(key, {}).get("size_bytes", 0)
-        entry.received_bytes -= size_bytes
-        entry.state, entry.closed_s = "open", None
-        self._set(key, at_s, outcome="asked", waited_s=None, size_bytes=0, num_examples=None, report="")
-
-    def _discard(self, session: Session, replies: dict[Key, dict[str, Any]], event: events.RoundsDiscarded) -> None:
+    def _discard(self, session: Session, event: events.RoundsDiscarded) -> None:
         """Delete the rounds that a resumed Flower app repeats, from the store and from the pending changes."""
         last, evaluation = event.last_round, event.last_round if event.with_evaluation else -1
-        for key in [key for key in replies if key[0] > last or (key[0], key[2]) == (evaluation, "evaluate")]:
-            del replies[key]
+        for key in [key for key in self._replies if key[0] > last or (key[0], key[2]) == (evaluation, "evaluate")]:
+            del self._replies[key]
             self._changed.discard(key)
         self._metrics = {
             (place, name, number): value
@@ -404,63 +367,39 @@ class Ingest:
 
     # ---- rows ----
 
+    def _find_round(self, session: Session, number: int) -> Round | None:
+        if number not in self._rounds and (entry := session.get(Round, (self.run, number))):
+            self._rounds[number] = entry
+        return self._rounds.get(number)
+
     def _round(self, session: Session, number: int) -> Round:
-        if number not in self._rounds:
-            self._rounds[number] = session.get_one(Round, (self.run, number))
-        return self._rounds[number]
+        return self._find_round(session, number) or session.get_one(Round, (self.run, number))
 
-    def _newest(self, session: Session, number: int, phase: str, site: str) -> Key:
-        """Return the key of the last attempt in which a site was selected, loading it if it is not cached."""
-        assert self._replies is not None
-        known = [key for key in self._replies if (key[0], key[2], key[3]) == (number, phase, site)]
+    def _newest_attempt(self, session: Session, number: int, phase: str, site: str) -> int:
+        """Return the last attempt in which a site was selected, loading the site's rows if they are not cached."""
+        known = [key for key in self._replies if key[3] == site and key[0] == number and key[2] == phase]
         if not known:
-            query = select(RoundReply).where(
-                RoundReply.run == self.run, RoundReply.round == number, RoundReply.site == site
+            known = self._load_replies(
+                session, RoundReply.round == number, RoundReply.site == site, RoundReply.phase == phase
             )
-            found = _cache_entries(session.scalars(query.where(RoundReply.phase == phase)))
-            self._replies.update(found)
-            known = list(found)
-        return max(known, default=(number, 1, phase, site))
+        return max((key[1] for key in known), default=1)
 
-    def _set(self, key: Key, at_s: float, **values: Any) -> None:
-        assert self._replies is not None
-        row = self._replies.get(key)
-        if row is None:
-            row = self._replies[key] = {"number": None, **_blank()}
-        row.update(values, at_s=at_s)
-        self._changed.add(key)
-
-    def _mark_missing(self, number: int, attempt: int, phases: set[str], at_s: float) -> None:
-        """Mark the requests that got no reply as missing."""
-        for key, row in (self._replies or {}).items():
-            if key[0] == number and key[1] == attempt and key[2] in phases and row["outcome"] == "asked":
-                row.update(outcome="missing", waited_s=at_s - row["at_s"], at_s=at_s)
-                self._changed.add(key)
-
-    def _write_replies(self, session: Session, replies: dict[Key, dict[str, Any]]) -> None:
-        fresh = [key for key in replies if key in self._changed and replies[key]["number"] is None]
-        known = [key for key in self._changed if replies[key]["number"] is not None]
-        if known:
+    def _write_replies(self, session: Session) -> None:
+        changed = {key: row for key, row in self._replies.items() if key in self._changed}
+        if known := [row for row in changed.values() if row["number"] is not None]:
             table = cast(Table, RoundReply.__table__)
-            values: dict[str, Any] = {name: bindparam(f"new_{name}") for name in COLUMNS}
-            statement = update(table).where(table.c.number == bindparam("key")).values(**values)
             session.connection().execute(
-                statement,
-                [
-                    {"key": replies[key]["number"], **{f"new_{name}": replies[key][name] for name in COLUMNS}}
-                    for key in known
-                ],
+                update(table).where(table.c.number == bindparam("key")),
+                [{"key": row["number"], **{name: row[name] for name in COLUMNS}} for row in known],
             )
-        if fresh:
+        if fresh := [key for key, row in changed.items() if row["number"] is None]:
             next_number = (session.scalar(select(func.max(RoundReply.number))) or 0) + 1
-            rows = []
             for number, key in enumerate(fresh, next_number):
-                replies[key]["number"] = number
-                rows.append(_row(self.run, key, replies[key]))
-            session.connection().execute(insert(RoundReply), rows)
+                changed[key]["number"] = number
+            session.connection().execute(insert(RoundReply), [_row(self.run, key, changed[key]) for key in fresh])
 
     def _streak(self, site: str, phase: str) -> _Streak:
-        return self._streaks.setdefault((site, "evaluate" if phase == "evaluate" else "train"), _Streak())
+        return self._streaks[site, "evaluate" if phase == "evaluate" else "train"]
 
     def _write_streaks(self, session: Session) -> None:
         """Store the failures since the last success: one row per site and phase, deleted on success."""
@@ -483,43 +422,43 @@ class Ingest:
             row.run, row.round = self.run, streak.last.round
             row.code, row.reason = streak.last.code[:32], streak.last.reason
 
-    def _load_old_round(self, session: Session, replies: dict[Key, dict[str, Any]], number: int | None) -> None:
+    def _load_old_round(self, session: Session, number: int) -> None:
         """Cache the replies of an earlier round, because a Flower app may receive a reply at any time."""
-        if number is not None and number not in self._loaded:
+        if number not in self._loaded:
             self._loaded.add(number)
-            query = select(RoundReply).where(RoundReply.run == self.run, RoundReply.round == number)
-            if all(key[0] != number for key in replies):
-                replies.update(_cache_entries(session.scalars(query)))
+            if all(key[0] != number for key in self._replies):
+                self._load_replies(session, RoundReply.round == number)
 
-    def _load_recent_replies(self, session: Session) -> dict[Key, dict[str, Any]]:
-        """Load the replies of the last two rounds from the store."""
-        newest = session.scalar(select(func.max(RoundReply.round)).where(RoundReply.run == self.run)) or 0
-        query = select(RoundReply).where(RoundReply.run == self.run, RoundReply.round >= newest - 1)
-        return _cache_entries(session.scalars(query.order_by(RoundReply.number)))
-
-
-def _cache_entries(rows: Iterable[RoundReply]) -> dict[Key, dict[str, Any]]:
-    return {
-        (row.round, row.attempt, row.phase, row.site): {
-            "number": row.number,
-            **{name: getattr(row, name) for name in COLUMNS},
+    def _load_replies(self, session: Session, *conditions: ColumnElement[bool]) -> list[Key]:
+        """Cache some of the run's stored replies, and return their keys."""
+        rows = session.scalars(select(RoundReply).where(RoundReply.run == self.run, *conditions))
+        found = {
+            (row.round, row.attempt, row.phase, row.site): {name: getattr(row, name) for name in ("number", *COLUMNS)}
+            for row in sorted(rows, key=lambda row: row.number)
         }
-        for row in rows
-    }
+        self._replies.update(found)
+        return list(found)
 
 
-def _blank() -> dict[str, Any]:
-    return {
-        "outcome": "asked",
-        "code": "",
-        "reason": "",
-        "at_s": 0.0,
-        "waited_s": None,
-        "size_bytes": 0,
-        "num_examples": None,
-        "report": "",
-        "until_s": None,
-    }
+def _reply_columns(event: events.Event) -> dict[str, Any]:
+    """Return the details that an event adds to the rows of its requests."""
+    match event:
+        case events.UpdateLanded():
+            sizes = {"size_bytes": event.size_bytes, "num_examples": event.num_examples}
+            report = json.dumps(event.report) if event.report else ""
+            return {"code": "", "reason": "", "waited_s": event.waited_s, "report": report, **sizes}
+        case events.EvaluationLanded():
+            return {"waited_s": event.waited_s, "size_bytes": event.received_bytes, "num_examples": event.num_examples}
+        case events.SumLanded() | events.ReplyLanded():
+            return {"waited_s": event.waited_s, "size_bytes": event.size_bytes}
+        case events.ReplyFailed():
+            return {"code": event.code[:32], "reason": event.reason, "waited_s": event.waited_s}
+        case events.SiteWaits():
+            return {"code": "", "reason": event.reason, "waited_s": 0.0, "until_s": event.until_s}
+        case events.UpdateDropped():
+            return {"waited_s": None, "size_bytes": 0, "num_examples": None, "report": ""}
+        case _:
+            return {}
 
 
 def _row(run: int, key: Key, row: Mapping[str, Any]) -> dict[str, Any]:

@@ -13,16 +13,13 @@ from sqlalchemy.orm import Session
 
 from fl.errors import InputError
 from fl.protocol.approval import is_pending
+from fl.report._outcomes import unanswered_outcome
 from fl.system.text import counted
 from server.store.tables import Metric, Round, RoundReply
 from server.views.page import Page, Visible, check_limit, find_run, number_of
 
 MAX_REPLIES = 20_000
 """Maximum number of replies in a timeline; older rounds are dropped to stay within it."""
-
-
-ENOUGH_REPLIES_REASON = "the wanted number of sites had answered"
-"""The journal's reason for closing a round that selected more sites than it wanted (``fl.aggregation.plain``)."""
 
 REASONS = 3
 """Maximum number of dropout reasons in a round's status text."""
@@ -198,8 +195,9 @@ def timeline(
 
 def _reasons(session: Session, run: int, shown: Sequence[Round]) -> dict[int, str]:
     """Return why sites dropped out of each round, most frequent reason first."""
+    group = (RoundReply.round, RoundReply.outcome, RoundReply.reason)
     found = session.execute(
-        select(RoundReply.round, RoundReply.outcome, RoundReply.reason, func.count(), func.min(RoundReply.site))
+        select(*group, func.count(), func.min(RoundReply.site), func.min(RoundReply.phase))
         .join(Round, (Round.run == RoundReply.run) & (Round.number == RoundReply.round))
         .where(
             RoundReply.run == run,
@@ -208,16 +206,16 @@ def _reasons(session: Session, run: int, shown: Sequence[Round]) -> dict[int, st
             RoundReply.attempt == Round.attempts,
             RoundReply.outcome.in_(("failed", "late", "missing", "waits")),
         )
-        .group_by(RoundReply.round, RoundReply.outcome, RoundReply.reason)
+        .group_by(*group)
         .order_by(func.count().desc(), RoundReply.outcome)
     )
-    oversampled = {row.number for row in shown if row.because == ENOUGH_REPLIES_REASON}
+    by_number = {row.number: row for row in shown}
     by_round: dict[int, list[str]] = defaultdict(list)
-    for number, outcome, reason, count, site in found:
+    for number, outcome, reason, count, site, phase in found:
         label = {
             "failed": "failed",
             "late": "replied too late",
-            "missing": "not waited for" if number in oversampled else "sent no answer",
+            "missing": "not waited for" if _is_closed_early(by_number[number], phase) else "sent no answer",
         }.get(outcome, "not approved yet" if is_pending(reason) else "outside the training window")
         by_round[number].append(f"{site if count == 1 else count} {label}{f': {reason}' if reason else ''}")
     return {
@@ -225,6 +223,13 @@ def _reasons(session: Session, run: int, shown: Sequence[Round]) -> dict[int, st
         + (f"; {counted(len(descriptions) - REASONS, 'more reason')}" if len(descriptions) > REASONS else "")
         for number, descriptions in by_round.items()
     }
+
+
+def _is_closed_early(row: Round, phase: str) -> bool:
+    # These reasons for closing do not record that a masked stage, or one of a Flower app's messages, had timed out.
+    if phase == "secagg" or row.because.startswith("every site"):
+        return False
+    return unanswered_outcome(row.because, is_abandoned=row.state == "abandoned") == "spare"
 
 
 def _row(
