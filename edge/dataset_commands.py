@@ -8,8 +8,10 @@ from typing import Annotated, Any
 
 import typer
 
-from edge.options import HomeOption, JsonOption, KeyOption, PasswordOption, home_of
+from edge.options import HomeOption, KeyOption, home_of
 from fl import console
+from fl.commands._options import AsJson, PasswordFile
+from fl.commands._output import print_rows
 from fl.errors import ConfigError
 
 app = typer.Typer(help="Declare, list, check and remove this site's datasets.", no_args_is_help=True)
@@ -44,8 +46,8 @@ def add(
     ] = False,
     home: HomeOption = None,
     key: KeyOption = None,
-    password_file: PasswordOption = None,
-    as_json: JsonOption = False,
+    password_file: PasswordFile = None,
+    as_json: AsJson = False,
 ) -> None:
     """Declare a dataset.
 
@@ -89,7 +91,7 @@ def add(
 
 
 @app.command("list")
-def list_datasets(home: HomeOption = None, as_json: JsonOption = False) -> None:
+def list_datasets(home: HomeOption = None, as_json: AsJson = False) -> None:
     """List the datasets that this site offers."""
     from edge import dataset_check, policy, policy_report
 
@@ -97,31 +99,28 @@ def list_datasets(home: HomeOption = None, as_json: JsonOption = False) -> None:
     state.site()
     rules = policy.current(state.policy)
     found = [dataset_check.describe(*entry, rules) for entry in policy_report.offered_data(state).items()]
-    if as_json:
-        console.print_json(found)
-    elif not found:
-        console.say("this site offers no dataset; declare one: fl site dataset add NAME PATH")
-    else:
-        rows = [
-            (
-                entry["name"],
-                entry["path"],
-                policy_report.listed(entry["projects"]),
-                policy_report.listed(entry["columns"]),
-                entry["id_column"] or "",
-                entry["population"] or "(common)",
-                entry["description"] if entry["declared"] else "(data_dir in site.toml)",
-            )
-            for entry in found
-        ]
-        console.print_table(("dataset", "path", "projects", "columns", "id column", "population", "description"), rows)
+    rows = [
+        (
+            entry["name"],
+            entry["path"],
+            policy_report.listed(entry["projects"]),
+            policy_report.listed(entry["columns"]),
+            entry["id_column"] or "",
+            entry["population"] or "(common)",
+            entry["description"] if entry["declared"] else "(data_dir in site.toml)",
+        )
+        for entry in found
+    ]
+    empty = "this site offers no dataset; declare one: fl site dataset add NAME PATH"
+    columns = ("dataset", "path", "projects", "columns", "id column", "population", "description")
+    print_rows(found, columns, rows, as_json=as_json, empty=empty)
 
 
 @app.command()
 def check(
     name: Annotated[str | None, typer.Argument(help="The dataset; by default all.")] = None,
     home: HomeOption = None,
-    as_json: JsonOption = False,
+    as_json: AsJson = False,
 ) -> int:
     """Read datasets as a task would, and compare them with the policy.
 
@@ -132,11 +131,9 @@ def check(
 
     findings = dataset_check.check(home_of(home), name)
     is_usable = all(finding.status != "failed" for finding in findings)
-    if as_json:
-        console.print_json({"ok": is_usable, "checks": [dataclasses.asdict(finding) for finding in findings]})
-    else:
-        rows = [(it.dataset, it.check, it.status, it.detail) for it in findings]
-        console.print_table(("dataset", "check", "status", "detail"), rows, prose=True)
+    rows = [(it.dataset, it.check, it.status, it.detail) for it in findings]
+    facts = {"ok": is_usable, "checks": [dataclasses.asdict(finding) for finding in findings]}
+    print_rows(facts, ("dataset", "check", "status", "detail"), rows, as_json=as_json, prose=True)
     return 0 if is_usable else ConfigError.exit_status
 
 
@@ -145,8 +142,8 @@ def remove(
     name: Annotated[str, typer.Argument(help="The dataset.")],
     home: HomeOption = None,
     key: KeyOption = None,
-    password_file: PasswordOption = None,
-    as_json: JsonOption = False,
+    password_file: PasswordFile = None,
+    as_json: AsJson = False,
 ) -> None:
     """Stop offering a dataset.
 

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from edge.options import PolicyOption, home_of
+from edge.options import HomeOption, PolicyOption, home_of
 from fl import console
 from fl.errors import ConfigError
 
@@ -25,7 +25,7 @@ def join(
     token: Annotated[
         str, typer.Argument(metavar="TOKEN|@FILE|-", help="The join token; from a file with @, from stdin with -.")
     ],
-    home: Annotated[Path | None, typer.Option(help="Site state directory. [dim]default: .fedfleet/site[/]")] = None,
+    home: HomeOption = None,
     proxy: Annotated[str, typer.Option(help="HTTP proxy for the gateway connection, http://host:port.")] = "",
     new_keys: Annotated[bool, typer.Option("--new-keys", help="Replace all existing keys.")] = False,
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait for the operator's approval.")] = True,

@@ -11,7 +11,6 @@ if TYPE_CHECKING:
     from edge.home import Home
 
 HomeOption = Annotated[Path | None, typer.Option(help="Site state directory; defaults to .fedfleet/site.")]
-JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 PolicyOption = Annotated[
     str | None,
     typer.Option(
@@ -20,7 +19,6 @@ PolicyOption = Annotated[
     ),
 ]
 KeyOption = Annotated[Path | None, typer.Option(help="The owner's private key, if the site requires signatures.")]
-PasswordOption = Annotated[Path | None, typer.Option(help="File with the key's password.")]
 
 
 def home_of(option: Path | None) -> Home:

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from edge.options import HomeOption, JsonOption, home_of
+from edge.options import HomeOption, home_of
 from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_rows
 from fl.config.names import printable
 from fl.errors import StorageError
 
@@ -31,7 +33,7 @@ CodeOption = Annotated[
 
 
 @app.command("list")
-def list_models(home: HomeOption = None, simulation: SimulationOption = None, as_json: JsonOption = False) -> None:
+def list_models(home: HomeOption = None, simulation: SimulationOption = None, as_json: AsJson = False) -> None:
     """List the personalised models.
 
     A run stores its model after the last round.
@@ -66,18 +68,16 @@ def evaluate(
     code: CodeOption = None,
     home: HomeOption = None,
     simulation: SimulationOption = None,
-    as_json: JsonOption = False,
+    as_json: AsJson = False,
 ) -> None:
     """Evaluate a personalised model on the site's evaluation set.
 
     Uses the split and the metrics of its run. Nothing is sent to the centre.
     """
     result = _select(name, home, simulation).evaluate(code)
-    if as_json:
-        console.print_json({"examples": result.num_examples, "metrics": result.metrics})
-    else:
-        rows = [(printable(metric), f"{value:.4f}") for metric, value in result.metrics.items()]
-        console.print_table(("", ""), [("examples", str(result.num_examples)), *rows])
+    rows = [(printable(metric), f"{value:.4f}") for metric, value in result.metrics.items()]
+    cells = [("examples", str(result.num_examples)), *rows]
+    print_rows({"examples": result.num_examples, "metrics": result.metrics}, ("", ""), cells, as_json=as_json)
 
 
 @app.command()

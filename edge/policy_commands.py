@@ -10,8 +10,9 @@ from typing import Annotated
 
 import typer
 
-from edge.options import HomeOption, JsonOption, KeyOption, PasswordOption, home_of
+from edge.options import HomeOption, KeyOption, home_of
 from fl import console
+from fl.commands._options import AsJson, PasswordFile
 from fl.errors import ConfigError, InputError
 
 policy = typer.Typer(help="Check, upgrade and sign the site owner's policy file.", no_args_is_help=True)
@@ -32,7 +33,7 @@ def check(
         str | None, typer.Option("--app", metavar="DIGEST", help="Check whether this app may run as custom code.")
     ] = None,
     at: Annotated[datetime.datetime | None, typer.Option(help="Check at this time, in the policy's time zone.")] = None,
-    as_json: JsonOption = False,
+    as_json: AsJson = False,
 ) -> None:
     """Validate and explain a policy file, and warn about gaps.
 
@@ -94,7 +95,7 @@ def upgrade(
         Path | None, typer.Option(metavar="FILE|-", help="Write the result to a new file or to stdout instead.")
     ] = None,
     key: KeyOption = None,
-    password_file: PasswordOption = None,
+    password_file: PasswordFile = None,
 ) -> None:
     """Convert a policy to version 2, and show what becomes stricter.
 
@@ -157,7 +158,7 @@ def template() -> None:
 def sign(
     file: Annotated[Path, typer.Argument(help="The policy file, or datasets.toml.")],
     key: Annotated[Path, typer.Option(help="The owner's private key, created with fl secagg key.")],
-    password_file: PasswordOption = None,
+    password_file: PasswordFile = None,
 ) -> None:
     """Sign a policy or datasets file, for a site that requires it.
 

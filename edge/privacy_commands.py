@@ -8,17 +8,14 @@ import typer
 
 from edge.options import HomeOption, home_of
 from fl import console
+from fl.commands._options import AsJson
 from fl.errors import ConfigError
 
 privacy = typer.Typer(help="Show or reset this site's privacy budget.", invoke_without_command=True)
 
 
 @privacy.callback()
-def privacy_spent(
-    context: typer.Context,
-    home: HomeOption = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
-) -> None:
+def privacy_spent(context: typer.Context, home: HomeOption = None, as_json: AsJson = False) -> None:
     """Show the privacy budget that runs have spent at this site.
 
     Also shows whether a privacy bound holds, the total ε after one more run, and whether the owner's budget would

@@ -11,6 +11,8 @@ import typer
 
 from edge.options import HomeOption, PolicyOption, home_of
 from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_rows
 from fl.system import portable
 
 
@@ -55,15 +57,13 @@ def status(
 
     report = status_now(home_of(home))
     report["serving"] = owner.facts(home_of(home), is_running=report["state"] != "stopped")
-    if as_json:
-        console.print_json(report)
-    else:
-        console.print_table(("", ""), rows(report, time.time()) + owner.summary_rows(report["serving"]))
+    cells = rows(report, time.time()) + owner.summary_rows(report["serving"])
+    print_rows(report, ("", ""), cells, as_json=as_json)
     return 0 if report["state"] == "connected" else 4
 
 
 def selftest(
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    as_json: AsJson = False,
     require_gpu: Annotated[bool, typer.Option("--require-gpu", help="Fail if there is no usable GPU.")] = False,
     analyses_only: Annotated[
         bool, typer.Option("--analyses-only", help="Check only what analyses such as glm need, which is not torch.")

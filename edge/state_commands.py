@@ -8,15 +8,17 @@ from typing import Annotated
 
 import typer
 
-from edge.options import HomeOption, JsonOption, home_of
+from edge.options import HomeOption, home_of
 from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_rows
 from fl.errors import ConfigError, StorageError
 
 app = typer.Typer(help="List or delete the state that runs keep at this site.", no_args_is_help=True)
 
 
 @app.command("list")
-def list_runs(home: HomeOption = None, as_json: JsonOption = False) -> None:
+def list_runs(home: HomeOption = None, as_json: AsJson = False) -> None:
     """List the runs that have site state, the most recently used first.
 
     The round is the last one in which the centre reported the site's update as aggregated.
@@ -39,23 +41,19 @@ def list_runs(home: HomeOption = None, as_json: JsonOption = False) -> None:
         }
         for stored in runs
     ]
-    if as_json:
-        console.print_json(facts)
-    elif not runs:
-        console.say("no run has state at this site")
-    else:
-        rows = [
-            (
-                printable(stored.name),
-                stored.dataset,
-                str(fact["round"]),
-                ", ".join(stored.versions.result_names()),
-                console.human_bytes(stored.size_bytes),
-                str(fact["used"]),
-            )
-            for stored, fact in zip(runs, facts, strict=True)
-        ]
-        console.print_table(("run", "dataset", "round", "results", "size", "last used"), rows)
+    rows = [
+        (
+            printable(stored.name),
+            stored.dataset,
+            str(fact["round"]),
+            ", ".join(stored.versions.result_names()),
+            console.human_bytes(stored.size_bytes),
+            str(fact["used"]),
+        )
+        for stored, fact in zip(runs, facts, strict=True)
+    ]
+    empty = "no run has state at this site"
+    print_rows(facts, ("run", "dataset", "round", "results", "size", "last used"), rows, as_json=as_json, empty=empty)
 
 
 @app.command()

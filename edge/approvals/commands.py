@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from edge.options import HomeOption, JsonOption, home_of
+from edge.options import HomeOption, home_of
 from fl import console
+from fl.commands._options import AsJson, PasswordFile
 
 if TYPE_CHECKING:
     from edge.approvals.store import Entry
@@ -23,10 +24,11 @@ app = typer.Typer(help="Review, approve, reject and revoke studies.", no_args_is
 
 StudyArgument = Annotated[str, typer.Argument(metavar="ID", help="The study's id, from fl site study list.")]
 LISTED_PURPOSE_CHARS = 50
+_Reason = Annotated[str, typer.Option(help="The reason, which the researcher receives.")]
 
 
 @app.command("list")
-def list_studies(home: HomeOption = None, as_json: JsonOption = False) -> None:
+def list_studies(home: HomeOption = None, as_json: AsJson = False) -> None:
     """List the studies that reached this site, pending ones first."""
     from edge.approvals import review, store
 
@@ -62,7 +64,7 @@ def show(
         bool, typer.Option("--diff", help="Omit the source if there is an approved version to compare with.")
     ] = False,
     home: HomeOption = None,
-    as_json: JsonOption = False,
+    as_json: AsJson = False,
 ) -> None:
     """Show a study, with its custom code and what has changed."""
     from edge.approvals import review, store
@@ -90,9 +92,9 @@ def approve(
         str, typer.Option(metavar="DATE", help="The last valid day, such as 2030-12-31, or a date and time.")
     ],
     key: Annotated[Path | None, typer.Option(help="The policy's private key, if the site requires signatures.")] = None,
-    password_file: Annotated[Path | None, typer.Option(help="File with the key's password.")] = None,
+    password_file: PasswordFile = None,
     home: HomeOption = None,
-    as_json: JsonOption = False,
+    as_json: AsJson = False,
 ) -> None:
     """Approve a study until a date."""
     from edge.approvals import decisions, store
@@ -108,12 +110,7 @@ def approve(
 
 
 @app.command()
-def reject(
-    study: StudyArgument,
-    reason: Annotated[str, typer.Option(help="The reason, which the researcher receives.")],
-    home: HomeOption = None,
-    as_json: JsonOption = False,
-) -> None:
+def reject(study: StudyArgument, reason: _Reason, home: HomeOption = None, as_json: AsJson = False) -> None:
     """Reject a study, even one that the policy covers."""
     from edge.approvals import decisions, store
 
@@ -124,12 +121,7 @@ def reject(
 
 
 @app.command()
-def revoke(
-    study: StudyArgument,
-    reason: Annotated[str, typer.Option(help="The reason, which the researcher receives.")] = "",
-    home: HomeOption = None,
-    as_json: JsonOption = False,
-) -> None:
+def revoke(study: StudyArgument, reason: _Reason = "", home: HomeOption = None, as_json: AsJson = False) -> None:
     """Revoke an approval; the study's next request is refused."""
     from edge.approvals import decisions, store
 

@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 
 import typer
 
+from edge.options import HomeOption
 from fl import console
 
 app = typer.Typer(help="Run a site, or manage the centre's sites.", no_args_is_help=True)
@@ -20,7 +21,7 @@ def site() -> None:
 @app.command()
 def enrol(
     secret: Annotated[str, typer.Option(help="Secret in this namespace that stores the site's identity.")],
-    home: Annotated[Path | None, typer.Option(help="Site state directory. [dim]default: .fedfleet/site[/]")] = None,
+    home: HomeOption = None,
     token: Annotated[
         str | None, typer.Option(metavar="TOKEN|@FILE|-", help="Join token; ignored if it was used before.")
     ] = None,

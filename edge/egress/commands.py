@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from edge.options import HomeOption, JsonOption, home_of
+from edge.options import HomeOption, home_of
 from fl import console
+from fl.commands._options import AsJson
 
 if TYPE_CHECKING:
     from edge.egress.export import Selection
@@ -58,7 +59,7 @@ def show(
     ] = None,
     output_format: Annotated[Format, typer.Option("--format", help="Output format.")] = Format.TABLE,
     verify: Annotated[bool, typer.Option("--verify", help="Check the whole log instead of printing it.")] = False,
-    as_json: JsonOption = False,
+    as_json: AsJson = False,
 ) -> int:
     """Show, export and verify the egress log.
 

@@ -8,12 +8,12 @@ from typing import Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_result
 from fl.system.files import check_exists
 from fl.system.text import counted
 
 app = typer.Typer(help="Build and verify bundles for air-gapped sites.", no_args_is_help=True)
-
-AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 @app.callback()
@@ -56,11 +56,8 @@ def verify(
 
 def _report(out: Path, version: str, blobs: dict[str, int], files: int, images: int, as_json: bool) -> None:
     size = sum(blobs.values())
-    if as_json:
-        facts = {"bundle": str(out), "version": version, "files": files, "images": images, "size_bytes": size}
-        console.print_json(facts)
-    else:
-        console.say(
-            f"{out}: release {version}, {counted(files, 'file')}, "
-            f"{counted(images, 'image')}, {console.human_bytes(size)}"
-        )
+    facts = {"bundle": str(out), "version": version, "files": files, "images": images, "size_bytes": size}
+    message = (
+        f"{out}: release {version}, {counted(files, 'file')}, {counted(images, 'image')}, {console.human_bytes(size)}"
+    )
+    print_result(facts, message, as_json=as_json)

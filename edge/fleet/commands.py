@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from edge.fleet.bundle_commands import app as bundle_app
-from edge.fleet.maintenance_commands import AsJson, File, Home, Labels, Names, Parallel, open_session, run_on_sites
+from edge.fleet.maintenance_commands import File, Home, Labels, Names, Parallel, open_session, run_on_sites
 from edge.fleet.maintenance_commands import app as care_app
 from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_result, print_rows
 from fl.errors import InputError, RunError, SitesError, UnreachableError
 
 if TYPE_CHECKING:
@@ -25,6 +27,9 @@ app = typer.Typer(help="Roll out, upgrade and maintain a fleet of sites.", no_ar
 app.add_typer(bundle_app, name="bundle")
 
 Force = Annotated[bool, typer.Option("--force", help="Ignore open rounds and maintenance windows.")]
+_WithoutCentre = Annotated[
+    bool, typer.Option("--without-centre", help="Do not contact the centre; skip the round and link checks.")
+]
 
 DIFFERENCES = 2
 """Exit status of a plan with differences."""
@@ -52,10 +57,7 @@ def plan(
     """
     session = open_session(file, home, names, labels)
     plans = _plans(session, parallel)
-    if as_json:
-        console.print_json([site_plan.to_dict() for site_plan in plans])
-    else:
-        _print_plans(plans, diff=diff)
+    print_result([site_plan.to_dict() for site_plan in plans], lambda: _print_plans(plans, diff=diff), as_json=as_json)
     if rejected := [site_plan for site_plan in plans if site_plan.kind == "failed"]:
         first = rejected[0]
         raise SitesError(f"apply would fail at {len(rejected)} of {len(plans)} sites: {first.site}: {first.error}")
@@ -75,9 +77,7 @@ def apply(
     names: Names = None,
     labels: Labels = None,
     force: Force = False,
-    without_centre: Annotated[
-        bool, typer.Option("--without-centre", help="Do not contact the centre; skip the round and link checks.")
-    ] = False,
+    without_centre: _WithoutCentre = False,
     home: Home = None,
     as_json: AsJson = False,
     rejoin: Annotated[
@@ -112,13 +112,7 @@ def apply(
 
 @app.command()
 def resume(
-    file: File,
-    force: Force = False,
-    without_centre: Annotated[
-        bool, typer.Option("--without-centre", help="Do not contact the centre; skip the round and link checks.")
-    ] = False,
-    home: Home = None,
-    as_json: AsJson = False,
+    file: File, force: Force = False, without_centre: _WithoutCentre = False, home: Home = None, as_json: AsJson = False
 ) -> None:
     """Resume a paused or interrupted rollout.
 
@@ -229,15 +223,12 @@ def history(file: File, home: Home = None, as_json: AsJson = False) -> None:
     """List finished rollouts, newest first."""
     session = open_session(file, home)
     entries = list(session.store.history())[::-1]
-    if as_json:
-        console.print_json(entries)
-        return
     rows = [
         (entry["id"], entry["version"], entry["status"], ", ".join(f"{n} {s}" for s, n in entry["sites"].items()),
          entry["reason"])
         for entry in entries
     ]  # fmt: skip
-    console.print_table(["rollout", "release", "status", "sites", "reason"], rows)
+    print_rows(entries, ["rollout", "release", "status", "sites", "reason"], rows, as_json=as_json)
 
 
 app.registered_commands += care_app.registered_commands
@@ -372,10 +363,7 @@ def _print_plans(plans: list[SitePlan], *, diff: bool) -> None:
 def _report(state: RolloutState, *, as_json: bool) -> None:
     from edge.fleet.live import title
 
-    if as_json:
-        console.print_json(_to_json(state))
-    else:
-        console.say(title(state))
+    print_result(_to_json(state), title(state), as_json=as_json)
 
 
 def _to_json(state: RolloutState) -> dict[str, Any]:

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_rows
 from fl.errors import InputError, SitesError, UnreachableError
 from fl.system.text import counted
 
@@ -26,7 +28,6 @@ Names = Annotated[list[str] | None, typer.Option("--site", metavar="ID", help="O
 Labels = Annotated[
     list[str] | None, typer.Option("--label", metavar="KEY=VALUE", help="Only sites with this label; may be repeated.")
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Parallel = Annotated[int, typer.Option(min=1, max=500, help="Number of sites to work on at once.")]
 
 
@@ -122,24 +123,21 @@ def doctor(
         for answer in answers
         if answer.ok
     }
-    if as_json:
-        facts: dict[str, Any] = {
-            name: [dataclasses.asdict(finding) for finding in site_findings] for name, site_findings in found.items()
-        }
-        facts |= {
-            answer.site: [{"check": "ssh", "level": "problem", "words": answer.error}]
-            for answer in answers
-            if not answer.ok
-        }
-        console.print_json(facts)
-    else:
-        rows = [
-            (name, finding.check, finding.level, finding.words, finding.command)
-            for name, site_findings in found.items()
-            for finding in site_findings
-        ]
-        rows += [(answer.site, "ssh", "problem", answer.error, "") for answer in answers if not answer.ok]
-        console.print_table(["site", "check", "", "found", "fix"], rows)
+    facts: dict[str, Any] = {
+        name: [dataclasses.asdict(finding) for finding in site_findings] for name, site_findings in found.items()
+    }
+    facts |= {
+        answer.site: [{"check": "ssh", "level": "problem", "words": answer.error}]
+        for answer in answers
+        if not answer.ok
+    }
+    rows = [
+        (name, finding.check, finding.level, finding.words, finding.command)
+        for name, site_findings in found.items()
+        for finding in site_findings
+    ]
+    rows += [(answer.site, "ssh", "problem", answer.error, "") for answer in answers if not answer.ok]
+    print_rows(facts, ["site", "check", "", "found", "fix"], rows, as_json=as_json)
     with_problems = [
         name for name, site_findings in found.items() if any(finding.level == "problem" for finding in site_findings)
     ]

@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from edge.options import HomeOption, JsonOption, home_of
+from edge.options import HomeOption, home_of
 from fl import console
+from fl.commands._options import AsJson
 
 if TYPE_CHECKING:
     from edge.home import Home
@@ -22,7 +23,7 @@ PENDING = "the request is recorded, and takes effect as soon as the site's link 
 def status(
     alias: Annotated[str | None, typer.Argument(help="Also show this model's drift and history.")] = None,
     home: HomeOption = None,
-    as_json: JsonOption = False,
+    as_json: AsJson = False,
 ) -> None:
     """Show the server's address, and each model's versions and drift."""
     from edge.serving import owner

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fl import console
+from fl.commands._options import AsJson, JournalDirectory
+from fl.commands._output import print_rows
 from fl.system.text import counted
 
 if TYPE_CHECKING:
@@ -20,7 +22,6 @@ FEW_SITES = 100
 """With fewer sites, site-level differential privacy adds so much noise that the model does not learn."""
 
 RunFile = Annotated[Path, typer.Argument(metavar="FILE", help="The run file, with a privacy table.")]
-AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 app = typer.Typer(no_args_is_help=True, help="Plan and audit differential privacy.")
 
@@ -268,21 +269,17 @@ def audit(
     measured, low, high = (
         epsilon_of((max(0.0, found.mu + errors * found.error) * worst) ** 2 / 2, section.delta) for errors in (0, -2, 2)
     )
-    if as_json:
-        facts = {"promised": section.epsilon, "delta": section.delta, "measured": measured, "between": [low, high]}
-        console.print_json(
-            facts | dataclasses.asdict(found) | {"at_least": found.epsilon_lower_bound, "passed": found.passed}
-        )
-    else:
-        guessed = f"{found.right} of the {GUESSES} most confident guesses are correct"
-        fails = f"the audit detects noise that is too small by a factor of {found.max_mu / found.allowed_mu:.2f}"
-        rows = [
-            ("guaranteed", section.terms(config.run.rounds).in_words()),
-            ("measured", f"ε = {measured:.2f} ({low:.2f} to {high:.2f}) on {canaries:,} canaries, in the worst case"),
-            ("lower bound", f"ε ≥ {found.epsilon_lower_bound:.2f} at δ = {_short(BOUND_DELTA)}: {guessed}"),
-            ("verdict", f"{'passed' if found.passed else 'failed'}; {fails}"),
-        ]
-        console.print_table(("", ""), rows)
+    facts = {"promised": section.epsilon, "delta": section.delta, "measured": measured, "between": [low, high]}
+    guessed = f"{found.right} of the {GUESSES} most confident guesses are correct"
+    fails = f"the audit detects noise that is too small by a factor of {found.max_mu / found.allowed_mu:.2f}"
+    rows = [
+        ("guaranteed", section.terms(config.run.rounds).in_words()),
+        ("measured", f"ε = {measured:.2f} ({low:.2f} to {high:.2f}) on {canaries:,} canaries, in the worst case"),
+        ("lower bound", f"ε ≥ {found.epsilon_lower_bound:.2f} at δ = {_short(BOUND_DELTA)}: {guessed}"),
+        ("verdict", f"{'passed' if found.passed else 'failed'}; {fails}"),
+    ]
+    facts |= dataclasses.asdict(found) | {"at_least": found.epsilon_lower_bound, "passed": found.passed}
+    print_rows(facts, ("", ""), rows, as_json=as_json)
     if not found.passed:
         raise RunError(
             f"the canaries differ by {found.mu:.3g} standard deviations; the guarantee allows {found.allowed_mu:.3g}",
@@ -291,10 +288,7 @@ def audit(
 
 
 @app.command()
-def spent(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="The journal of a finished or active run.")],
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
-) -> None:
+def spent(directory: JournalDirectory, as_json: AsJson = False) -> None:
     """Show the privacy budget that a run has spent.
 
     This is the server's accounting. The privacy ledgers of the sites are authoritative.
@@ -311,11 +305,9 @@ def spent(
                 f"the Flower app in {directory} has no private round of SecureGrid, so its privacy loss is unknown",
                 hint="the privacy ledgers of the sites are authoritative",
             )
-        if as_json:
-            console.print_json({"epsilon": state.epsilon, "committed_rounds": state.committed_rounds})
-        else:
-            rows = [("spent", f"ε = {state.epsilon:.2f}"), ("rounds", str(state.committed_rounds))]
-            console.print_table(("", ""), rows)
+        rows = [("spent", f"ε = {state.epsilon:.2f}"), ("rounds", str(state.committed_rounds))]
+        document = {"epsilon": state.epsilon, "committed_rounds": state.committed_rounds}
+        print_rows(document, ("", ""), rows, as_json=as_json)
         return
     config = RunConfig.from_dict(load_config(directory))
     terms = terms_of(config)
@@ -333,16 +325,11 @@ def spent(
         "committed_rounds": state.committed_rounds,
         "rounds": 0 if config.analysis else config.run.rounds,
     }
-    if as_json:
-        console.print_json(facts)
-        return
-    console.print_table(
-        ("", ""),
-        [
-            (f"each {terms.protects}", f"ε = {epsilon:.2f} of {terms.epsilon:g} at δ = {_short(terms.delta)}"),
-            *([] if config.analysis else [("rounds", f"{state.committed_rounds} of {config.run.rounds}")]),
-        ],
-    )
+    cells = [
+        (f"each {terms.protects}", f"ε = {epsilon:.2f} of {terms.epsilon:g} at δ = {_short(terms.delta)}"),
+        *([] if config.analysis else [("rounds", f"{state.committed_rounds} of {config.run.rounds}")]),
+    ]
+    print_rows(facts, ("", ""), cells, as_json=as_json)
 
 
 def _short(delta: float) -> str:

@@ -11,6 +11,7 @@ from typing import Annotated, get_args
 import typer
 
 from fl import console
+from fl.commands._options import JournalDirectory, OpenBrowser
 from fl.errors import ConfigError
 from fl.report.facts import Format
 
@@ -26,7 +27,7 @@ class Choice(enum.StrEnum):
 
 
 def report(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="The journal of a finished or active run.")],
+    directory: JournalDirectory,
     out: Annotated[
         Path | None, typer.Option(metavar="FILE|DIR", help="Output path. [dim]default: DIR/report.html[/]")
     ] = None,
@@ -36,7 +37,7 @@ def report(
     prices: Annotated[
         Path | None, typer.Option(metavar="FILE.toml", help="File with a prices table, such as server.toml.")
     ] = None,
-    open_it: Annotated[bool, typer.Option("--open", help="Open the page in the browser.")] = False,
+    open_it: OpenBrowser = False,
     as_json: Annotated[bool, typer.Option("--json", help="List the written files as JSON.")] = False,
 ) -> None:
     """Write a report of a run.

@@ -15,6 +15,7 @@ import typer
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from fl import console
+from fl.commands._options import AsJson, PasswordFile
 from fl.config import check_site_name
 from fl.errors import ConfigError
 from fl.secagg.documents import text_of
@@ -31,14 +32,14 @@ DAY_S = 86_400
 
 File = Annotated[Path, typer.Option("--roster", help="The roster file.")]
 Key = Annotated[Path, typer.Option("--key", help="The private roster signing key.")]
-Password = Annotated[Path | None, typer.Option("--password-file", help="File with the key's password.")]
+_Site = Annotated[str, typer.Argument(help="The site ID.")]
 
 ROSTER = Path("fleet.roster")
 KEY = Path("roster-authority.key")
 
 
 @app.command()
-def init(roster: File = ROSTER, key: Key = KEY, password_file: Password = None, days: int = 365) -> None:
+def init(roster: File = ROSTER, key: Key = KEY, password_file: PasswordFile = None, days: int = 365) -> None:
     """Create a signing key and an empty, signed roster.
 
     Keep the key off the aggregation server.
@@ -56,7 +57,7 @@ def init(roster: File = ROSTER, key: Key = KEY, password_file: Password = None, 
 
 @app.command()
 def add(
-    site: Annotated[str, typer.Argument(help="The site ID.")],
+    site: _Site,
     public_key: Annotated[str, typer.Argument(metavar="KEY", help="Its public key: 64 hex digits, or a file.")],
     roster: File = ROSTER,
 ) -> None:
@@ -73,7 +74,7 @@ def add(
 
 
 @app.command()
-def remove(site: Annotated[str, typer.Argument(help="The site ID.")], roster: File = ROSTER) -> None:
+def remove(site: _Site, roster: File = ROSTER) -> None:
     """Revoke a site; sign the roster afterwards.
 
     The entry is kept, so that the site cannot return unnoticed.
@@ -89,7 +90,7 @@ def remove(site: Annotated[str, typer.Argument(help="The site ID.")], roster: Fi
 def sign(
     roster: File = ROSTER,
     key: Key = KEY,
-    password_file: Password = None,
+    password_file: PasswordFile = None,
     days: Annotated[int, typer.Option(min=1, help="Validity period in days.")] = 365,
 ) -> None:
     """Sign the roster as its next version."""
@@ -108,7 +109,7 @@ def sign(
 def show(
     roster: File = ROSTER,
     authority: Annotated[str | None, typer.Option(help="The pinned public key: 64 hex digits, or a file.")] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    as_json: AsJson = False,
 ) -> None:
     """List the sites of a roster, and verify its signature."""
     data = read_roster_file(roster)

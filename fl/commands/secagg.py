@@ -9,6 +9,7 @@ import typer
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from fl import console
+from fl.commands._options import AsJson
 from fl.errors import ConfigError
 from fl.secagg.identity import Identity, fingerprint
 from fl.secagg.receipt import verify_receipt
@@ -21,7 +22,7 @@ app = typer.Typer(no_args_is_help=True, help="Create keys and verify receipts of
 @app.command()
 def key(
     path: Annotated[Path, typer.Argument(help="The private key file; created if it does not exist.")],
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    as_json: AsJson = False,
 ) -> None:
     """Create or read a site's identity key; print its public key."""
     if not path.exists():
@@ -42,7 +43,7 @@ def verify(
     authority: Annotated[
         str | None, typer.Option(help="The pinned public roster signing key: 64 hex digits, or a file.")
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    as_json: AsJson = False,
 ) -> None:
     """Verify a round's receipt offline, and list what it proves."""
     try:

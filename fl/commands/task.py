@@ -14,6 +14,7 @@ import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from fl import console
+from fl.commands._options import AsJson, PasswordFile
 from fl.config import load
 from fl.config.toml import read_toml
 from fl.data import data_warnings
@@ -40,10 +41,11 @@ MAX_CHECKED_SITES = 100
 
 SIMULATION_TABLES = ("population", "split", "devices", "links", "faults", "hostile", "engine", "scenario", "sweep")
 """The tables that a scenario adds to a run file. ``check`` reads natural sites from them; the rest is ignored."""
+_Data = Annotated[Path | None, typer.Option(help="A site's data directory, or its only file.")]
 
 
 @app.command("list")
-def list_tasks(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False) -> None:
+def list_tasks(as_json: AsJson = False) -> None:
     """List the built-in tasks."""
     tasks = available()
     if as_json:
@@ -57,10 +59,10 @@ def list_tasks(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.
 def train(
     task: Annotated[str, typer.Argument(help="A task's name, my_module:MyTask, or a run file (.toml).")],
     epochs: Annotated[int, typer.Option(min=1, help="Number of epochs.")] = EPOCHS,
-    data: Annotated[Path | None, typer.Option(help="A site's data directory, or its only file.")] = None,
+    data: _Data = None,
     seed: Annotated[int, typer.Option(min=0, help="Random seed.")] = 1,
     device: Annotated[str | None, typer.Option(help="cuda, xpu, mps or cpu; default: the first available.")] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    as_json: AsJson = False,
 ) -> None:
     """Train and evaluate a task locally, on all of its data.
 
@@ -120,11 +122,11 @@ def train(
 @app.command()
 def check(
     task: Annotated[str, typer.Argument(help="A run file (.toml), a task's name, or my_module:MyTask.")],
-    data: Annotated[Path | None, typer.Option(help="A site's data directory, or its only file.")] = None,
+    data: _Data = None,
     site: Annotated[
         Path | None, typer.Option(metavar="site.toml", help="Apply this file's column mapping (task.rename).")
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    as_json: AsJson = False,
 ) -> None:
     """Validate a site's data as a run would, without training.
 
@@ -163,8 +165,8 @@ def check(
 def sign(
     code: Annotated[str, typer.Argument(help="A run file (.toml), my_module:MyTask, or a Flower app's directory.")],
     key: Annotated[Path, typer.Option(help="The publisher's private key, created with fl secagg key.")],
-    password_file: Annotated[Path | None, typer.Option(help="File with the key's password.")] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    password_file: PasswordFile = None,
+    as_json: AsJson = False,
 ) -> None:
     """Sign a custom task or a Flower app, for sites that trust the key.
 

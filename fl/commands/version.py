@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import importlib.metadata
 import platform
-from typing import Annotated
 
-import typer
+from fl import __version__
+from fl.commands._options import AsJson
+from fl.commands._output import print_rows
 
-from fl import __version__, console
 
-
-def version(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False) -> None:
+def version(as_json: AsJson = False) -> None:
     """Show the installed versions and the training device."""
     facts = {
         "fedfleet": __version__,
@@ -28,12 +27,8 @@ def version(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
         facts["cuda"] = torch.version.cuda
         facts["device"] = str(choose("auto"))
-    if as_json:
-        console.print_json(facts)
-    else:
-        console.print_table(
-            ["component", "version"], [(part, value or "not available") for part, value in facts.items()]
-        )
+    rows = [(part, value or "not available") for part, value in facts.items()]
+    print_rows(facts, ["component", "version"], rows, as_json=as_json)
 
 
 def _installed(package: str) -> str | None:

@@ -58,8 +58,8 @@ class OldCall:
     def __init__(self, function: Function, rule: str, warn: Warn) -> None:
         self.function, self._warn = function, warn
         action, _, conditions = rule.partition(" if ")
-        code = inspect.unwrap(function).__code__
-        self._names = code.co_varnames[: code.co_argcount]
+        parameters = inspect.signature(function).parameters.values()
+        self._names = [parameter.name for parameter in parameters if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD]
         self.skipped = action.removeprefix("skip ").split(",") if action.startswith("skip ") else []
         self.adapter = "" if self.skipped else action
         pairs = (condition.split(":") for condition in conditions.split())

@@ -10,14 +10,16 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_rows
 from fl.errors import StorageError
 from fl.system.text import counted
-from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile, choose_home, optional_client
+from server.commands._options import Centre, ConnectedGroup
 
 if TYPE_CHECKING:
     from server.store import Store
 
-app = typer.Typer(help="List, verify and export the tamper-evident audit log.")
+app = ConnectedGroup(help="List, verify and export the tamper-evident audit log.")
 
 VERIFY_HINT = "record the last chain hash outside the centre, and check it later with fl audit verify --expect"
 
@@ -28,10 +30,7 @@ def list_rows(
     action: Annotated[str, typer.Option(help="Only this action, such as run.stop, or run for all run actions.")] = "",
     subject: Annotated[str, typer.Option(help="Only changes to this run, site or user.")] = "",
     limit: Annotated[int, typer.Option(min=1, help="Maximum number of entries.")] = 50,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """List audit log entries, newest first."""
@@ -40,15 +39,12 @@ def list_rows(
     from server.views import models
 
     filters = {"who": who, "action": action, "subject": subject}
-    with optional_client(choose_home(home), server, token_file, ca) as client:
+    with centre.optional_client() as client:
         if client is not None:
             found = client.audit(limit=limit, **filters)
         else:
-            with _store(home).read() as session:
+            with _store(centre.home).read() as session:
                 found = list(models.audit(session, limit=min(limit, 1000), **filters).items)
-    if as_json:
-        console.print_json(as_plain(found))
-        return
     rows = [
         (
             str(row.number),
@@ -61,16 +57,13 @@ def list_rows(
         )
         for row in found
     ]
-    console.print_table(["row", "time", "user", "from", "action", "subject", "changes"], rows)
+    print_rows(as_plain(found), ["row", "time", "user", "from", "action", "subject", "changes"], rows, as_json=as_json)
 
 
 @app.command()
 def verify(
     expect: Annotated[str | None, typer.Option(metavar="CHAIN", help="A previously recorded chain hash.")] = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Verify the audit log's hash chain.
@@ -79,14 +72,14 @@ def verify(
     """
     from server.store import audit
 
-    with optional_client(choose_home(home), server, token_file, ca) as client:
+    with centre.optional_client() as client:
         if client is not None:
             result = client.verify_audit(expect)
             if not result.holds:
                 raise audit.AuditError(result.problem)
             rows, chain = result.rows, result.chain
         else:
-            with _store(home).read() as session:
+            with _store(centre.home).read() as session:
                 rows, chain = audit.verify(audit.rows(session), expect=expect)
     if as_json:
         console.print_json({"holds": True, "rows": rows, "chain": chain})
@@ -99,14 +92,11 @@ def verify(
 def export(
     out: Annotated[Path | None, typer.Argument(metavar="FILE", help="Output file; default: stdout.")] = None,
     after: Annotated[int, typer.Option(min=0, help="Only rows after this number.")] = 0,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
 ) -> None:
     """Export the audit log as JSON Lines, with chain hashes."""
-    with optional_client(choose_home(home), server, token_file, ca) as client:
-        lines = client.export_audit(after) if client is not None else _lines(home, after)
+    with centre.optional_client() as client:
+        lines = client.export_audit(after) if client is not None else _lines(centre.home, after)
         if out is None:
             for line in lines:
                 console.out.print(line, markup=False, soft_wrap=True)

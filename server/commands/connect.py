@@ -44,7 +44,6 @@ CaFile = Annotated[
     Path | None,
     typer.Option("--ca", help="CA certificate of --server; default: system CAs. [dim]FEDFLEET_CA_FILE[/]"),
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Sites = Annotated[str, typer.Option(metavar="ID,ID…", help="Only these sites; default: all online sites.")]
 Dataset = Annotated[
     str | None, typer.Option("--dataset", metavar="NAME", help="The dataset to use at the sites; see fl data list.")

@@ -7,22 +7,12 @@ from typing import Annotated
 
 import typer
 
+from fl.commands._options import AsJson
 from fl.system import memory
-from server.commands.connect import (
-    AsJson,
-    CaFile,
-    Dataset,
-    Home,
-    Project,
-    Purpose,
-    Server,
-    Sites,
-    TokenFile,
-    required_client,
-    uses_local_federation,
-)
+from server.commands._options import Centre, ConnectedGroup
+from server.commands.connect import Dataset, Project, Purpose, Sites
 
-app = typer.Typer(help="Validate site data and compute federated statistics.", no_args_is_help=True)
+app = ConnectedGroup(help="Validate site data and compute federated statistics.", no_args_is_help=True)
 
 Masked = Annotated[
     bool,
@@ -42,16 +32,13 @@ def _before() -> None:
 @app.command("list")
 def list_datasets(
     project: Annotated[str | None, typer.Option(help="Only datasets that this project may use or ask for.")] = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """List the named datasets that sites offer."""
     from server.commands import data_client
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         data_client.list_datasets(client, project=project, as_json=as_json)
 
 
@@ -59,10 +46,7 @@ def list_datasets(
 def check(
     file: RunFile,
     sites: Sites = "",
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
     project: Project = None,
     dataset: Dataset = None,
@@ -75,9 +59,9 @@ def check(
     from server.commands import data_client
 
     config = data_client.query_config(
-        file, "readiness", sites=sites, dataset=dataset, purpose=purpose, is_local=uses_local_federation(home, server)
+        file, "readiness", sites=sites, dataset=dataset, purpose=purpose, is_local=centre.is_local_federation
     )
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         data_client.check(client, file, config, as_json=as_json, project=project)
 
 
@@ -86,10 +70,7 @@ def describe(
     file: RunFile,
     sites: Sites = "",
     secagg: Masked = False,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
     html: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Also write an HTML report with histograms.")
@@ -111,9 +92,9 @@ def describe(
         secagg=secagg,
         dataset=dataset,
         purpose=purpose,
-        is_local=uses_local_federation(home, server),
+        is_local=centre.is_local_federation,
     )
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         data_client.describe(client, file, config, as_json=as_json, html=html, project=project)
 
 
@@ -122,10 +103,7 @@ def scale(
     file: RunFile,
     sites: Sites = "",
     secagg: Masked = False,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     project: Project = None,
     dataset: Dataset = None,
     purpose: Purpose = None,
@@ -143,7 +121,7 @@ def scale(
         secagg=secagg,
         dataset=dataset,
         purpose=purpose,
-        is_local=uses_local_federation(home, server),
+        is_local=centre.is_local_federation,
     )
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         data_client.scale(client, file, config, project=project)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import tomli_w
 
 from fl import console
+from fl.commands._output import print_result, print_rows
 from fl.config.names import printable
 from fl.data.scaling import is_constant
 from fl.errors import ConfigError, RunError, SitesError
@@ -56,24 +57,19 @@ def list_datasets(client: Client, *, project: str | None, as_json: bool) -> None
         for offer in client.datasets()
         if not project or offer.projects is None or project in offer.projects or offer.accepts_requests
     ]
-    if as_json:
-        console.print_json(as_plain(found))
-    elif not found:
-        console.say("no site offers a named dataset; a site's owner registers one with fl site dataset add")
-    else:
-        rows = [
-            (
-                offer.dataset,
-                offer.site,
-                offer.allowed,
-                "all" if offer.columns is None else ", ".join(offer.columns),
-                offer.description,
-            )
-            for offer in found
-        ]
-        console.print_table(
-            ["dataset", "site", "projects", "columns", "description"], [tuple(map(printable, row)) for row in rows]
+    rows = [
+        (
+            offer.dataset,
+            offer.site,
+            offer.allowed,
+            "all" if offer.columns is None else ", ".join(offer.columns),
+            offer.description,
         )
+        for offer in found
+    ]
+    empty = "no site offers a named dataset; a site's owner registers one with fl site dataset add"
+    columns = ["dataset", "site", "projects", "columns", "description"]
+    print_rows(as_plain(found), columns, [tuple(map(printable, row)) for row in rows], as_json=as_json, empty=empty)
 
 
 def parse_sites(sites: str) -> tuple[str, ...]:
@@ -89,10 +85,7 @@ def check(client: Client, file: Path, config: RunConfig, *, as_json: bool, proje
     """
     found = run_query(client, config, beside=file.resolve().parent, project=project)
     ready, without = found["ready"], found["without"]
-    if as_json:
-        console.print_json(found)
-    else:
-        print_table(result.readiness_table(found))
+    print_result(found, lambda: print_table(result.readiness_table(found)), as_json=as_json)
     print_warnings(found)
     if without:
         raise SitesError(

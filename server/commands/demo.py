@@ -9,8 +9,10 @@ from typing import Annotated, Any
 import typer
 
 from fl import console
+from fl.commands._output import print_result
 from fl.system import fork_server, memory, portable
 from fl.system.text import counted
+from server.commands._options import NumSites
 from server.processes.discovery import choose_home
 
 ROUNDS = 4
@@ -18,7 +20,7 @@ SEED = 2
 
 
 def demo(
-    sites: Annotated[int, typer.Option(help="Number of sites.")] = 3,
+    sites: NumSites = 3,
     rounds: Annotated[int, typer.Option(help="Number of rounds.")] = ROUNDS,
     seed: Annotated[int, typer.Option(help="Random seed.")] = SEED,
     home: Annotated[Path | None, typer.Option(help="State directory. [dim]default: .fedfleet[/]")] = None,
@@ -41,10 +43,7 @@ def demo(
     result = run_demo(sites=sites, rounds=rounds, seed=seed, home=home, secagg=not no_secagg)
     memory.skip_gc_at_exit()
     fork_server.skip_torch_finalizers()
-    if as_json:
-        console.print_json(result)
-    else:
-        _print(result)
+    print_result(result, lambda: _print(result), as_json=as_json)
 
 
 def _print(result: dict[str, Any]) -> None:

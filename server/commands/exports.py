@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fl import __version__, console
+from fl.commands._output import print_result
 from fl.errors import ConfigError
 from fl.report import trackers
 from fl.report.csv_format import table_csv
@@ -110,10 +111,8 @@ def write(runs: Sequence[trackers.ExportedRun], to: str, out: Path | None, exper
     """Export runs and print their destination."""
     if to == "mlflow":
         ids = trackers.to_mlflow(runs, experiment)
-        if as_json:
-            console.print_json({"experiment": experiment, "mlflow_runs": ids})
-        else:
-            console.say(f"exported {plural(len(ids), 'run')} to the MLflow experiment {experiment}")
+        message = f"exported {plural(len(ids), 'run')} to the MLflow experiment {experiment}"
+        print_result({"experiment": experiment, "mlflow_runs": ids}, message, as_json=as_json)
         return
     path = out or Path("runs.csv" if to == "csv" else "tensorboard")
     if to == "csv":
@@ -125,10 +124,8 @@ def write(runs: Sequence[trackers.ExportedRun], to: str, out: Path | None, exper
 
 
 def _print_path(path: Path, runs: Sequence[str], *, as_json: bool) -> None:
-    if as_json:
-        console.print_json({"path": str(path), "runs": runs})
-    else:
-        console.out.print(str(path), markup=False, soft_wrap=True)
+    facts = {"path": str(path), "runs": runs}
+    print_result(facts, lambda: console.out.print(str(path), markup=False, soft_wrap=True), as_json=as_json)
 
 
 def _csv(runs: Sequence[trackers.ExportedRun]) -> str:

@@ -22,6 +22,7 @@ from fl.system import portable
 from fl.system.files import check_exists
 from fl.system.processes import interrupt_on_signals
 from fl.system.text import counted
+from server.commands._options import NumSites
 from server.processes.discovery import choose_home
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ Home = Annotated[Path | None, typer.Option(help="State directory of the federati
 
 
 def up(
-    sites: Annotated[int, typer.Option(help="Number of sites.")] = 3,
+    sites: NumSites = 3,
     task: Annotated[
         str | None, typer.Option(help="Task whose data the sites get: a name (fl task list), or a run file (.toml).")
     ] = None,

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import typer
 
 from fl import console
+from fl.commands._output import print_rows
 from fl.errors import AliasMovedError, ConfigError, RefusedError
 from fl.runfile import RunConfig, SecAggSection
 from server.client.errors import CentreTooOldError
@@ -86,13 +87,9 @@ def enforce(verdicts: list[Verdict], model: str, *, as_json: bool) -> None:
     Raises:
         RefusedError: If a threshold is not met.
     """
-    if as_json:
-        console.print_json([verdict.to_dict() for verdict in verdicts])
-    else:
-        rows = [
-            (item.where, item.metric, item.wanted, item.words, "pass" if item.holds else "fail") for item in verdicts
-        ]
-        console.print_table(["scope", "metric", "required", "actual", "result"], rows)
+    rows = [(item.where, item.metric, item.wanted, item.words, "pass" if item.holds else "fail") for item in verdicts]
+    columns = ["scope", "metric", "required", "actual", "result"]
+    print_rows([verdict.to_dict() for verdict in verdicts], columns, rows, as_json=as_json)
     _check(verdicts, model)
 
 

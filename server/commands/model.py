@@ -8,11 +8,14 @@ from typing import Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_result, print_rows
 from fl.errors import ConfigError, StorageError
 from server.commands import model_export, model_predict, model_release, model_serve, model_status, retention
-from server.commands.connect import AsJson, CaFile, Dataset, Home, Purpose, Server, Sites, TokenFile, required_client
+from server.commands._options import Centre, ConnectedGroup
+from server.commands.connect import Dataset, Purpose, Sites
 
-app = typer.Typer(help="Evaluate, promote and download registered models.", no_args_is_help=True)
+app = ConnectedGroup(help="Evaluate, promote and download registered models.", no_args_is_help=True)
 
 Reference = Annotated[str, typer.Argument(metavar="MODEL", help="A model's number, or an alias.")]
 AnyModel = Annotated[
@@ -34,10 +37,7 @@ Alias = Annotated[str, typer.Argument(metavar="NAME", help="The alias, such as p
 def list_models(
     run: Annotated[str, typer.Option(help="Only models of this run.")] = "",
     limit: Annotated[int, typer.Option(min=1, help="Maximum number of models.")] = 50,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
     project: Project = None,
 ) -> None:
@@ -45,15 +45,12 @@ def list_models(
     from fl.secagg.roster import iso
     from server.commands.run_client import as_plain, given
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         found = client.models(limit=limit, **given(run=run, project=project))
         if run and not found and not as_json:
             from server.commands.model_client import check_has_model
 
             check_has_model(client.run(run))
-    if as_json:
-        console.print_json(as_plain(found))
-        return
     rows = [
         (
             str(model.number),
@@ -67,26 +64,19 @@ def list_models(
         )
         for model in found
     ]
-    console.print_table(["model", "aliases", "run", "round", "parameters", "size", "created", "project"], rows)
+    columns = ["model", "aliases", "run", "round", "parameters", "size", "created", "project"]
+    print_rows(as_plain(found), columns, rows, as_json=as_json)
 
 
 @app.command()
-def show(
-    reference: Reference,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
-    as_json: AsJson = False,
-    project: Project = None,
-) -> None:
+def show(reference: Reference, centre: Centre = Centre(), as_json: AsJson = False, project: Project = None) -> None:
     """Show a model's card.
 
     Includes its data, metrics, privacy, evaluations, votes, lineage, aliases and releases.
     """
     from server.commands import model_card
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         model_card.show(client, reference, project=project, as_json=as_json)
 
 
@@ -94,17 +84,14 @@ def show(
 def download(
     reference: Reference,
     out: Annotated[Path, typer.Argument(metavar="FILE", help="Output file; must not exist.")],
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     project: Project = None,
 ) -> None:
     """Download a model as safetensors and verify its digest."""
     from fl.system.digests import is_intact
     from fl.system.files import storage_error
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         model = client.model(reference, project=project)
         part = out.with_name(f".{out.name}.part")
         if out.exists():
@@ -136,10 +123,7 @@ def evaluate(
     ] = None,
     sites: Sites = "",
     secagg: Masked = False,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
     project: QueryProject = None,
     dataset: Dataset = None,
@@ -148,7 +132,7 @@ def evaluate(
     """Evaluate a model on the sites' current data."""
     from server.commands import data_client, model_client
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         models, found = model_client.evaluate(
             client,
             [reference, *([beside] if beside else [])],
@@ -156,10 +140,7 @@ def evaluate(
             secagg=secagg,
             scope=model_client.Scope(project, dataset, purpose),
         )
-    if as_json:
-        console.print_json(found)
-    else:
-        model_client.show(models, found)
+    print_result(found, lambda: model_client.show(models, found), as_json=as_json)
 
 
 @app.command()
@@ -167,10 +148,7 @@ def vote(
     reference: AnyModel,
     sites: Sites = "",
     secagg: Masked = False,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
     project: QueryProject = None,
     dataset: Dataset = None,
@@ -182,7 +160,7 @@ def vote(
     """
     from server.commands import data_client, model_client
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         found = model_client.vote(
             client,
             reference,
@@ -190,10 +168,7 @@ def vote(
             secagg=secagg,
             scope=model_client.Scope(project, dataset, purpose),
         )
-    if as_json:
-        console.print_json(found)
-    else:
-        model_client.show_vote(found)
+    print_result(found, lambda: model_client.show_vote(found), as_json=as_json)
 
 
 @app.command()
@@ -201,10 +176,7 @@ def gate(
     reference: Reference,
     file: Annotated[Path, typer.Argument(metavar="GATE.toml", help="The thresholds to meet.")],
     against: Annotated[str | None, typer.Option(metavar="MODEL", help="A model to compare with.")] = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
     secagg: Masked = False,
     project: QueryProject = None,
@@ -219,7 +191,7 @@ def gate(
     from server.commands.model_client import Scope
 
     criteria = gates.read(file)
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         verdicts = gates.check_gate(
             client, reference, criteria, against=against, secagg=secagg, scope=Scope(project, dataset, purpose)
         )
@@ -237,10 +209,7 @@ def promote(
             "--gate", metavar="GATE.toml", help="Require this gate; the alias's current model is the baseline."
         ),
     ] = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     secagg: Masked = False,
     project: Project = None,
     dataset: Dataset = None,
@@ -261,27 +230,20 @@ def promote(
     if gate_file is None and (dataset is not None or purpose is not None):
         raise ConfigError("--dataset and --purpose apply to the queries of a gate", hint="add --gate GATE.toml")
     criteria, expected = gates.read(gate_file) if gate_file else None, gates.parse_expected(expect)
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         model, scope = client.model(reference, project=project), Scope(project, dataset, purpose)
         gates.promote(client, model, alias, criteria, expected=expected, secagg=secagg, scope=scope, as_json=as_json)
 
 
 @app.command()
-def rollback(
-    alias: Alias,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
-    project: Project = None,
-) -> None:
+def rollback(alias: Alias, centre: Centre = Centre(), project: Project = None) -> None:
     """Point an alias at its previous model.
 
     If the model that it leaves was released, that release is withdrawn, and sites return to the version they retained.
     """
     from server.commands import release_client
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         before = release_client.live_releases(client, alias, project)
         client.roll_back_alias(alias, project=project)
         model = client.model(alias, project=project)

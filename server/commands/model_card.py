@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from fl import console
+from fl.commands._output import print_rows
 from fl.config.names import printable
 from fl.report import formatting, result
 from fl.secagg.roster import iso
@@ -33,11 +34,9 @@ def show(client: Client, reference: str, *, project: str | None, as_json: bool) 
         model = card.model
     except CentreTooOldError:
         card, model = None, client.model(reference, project=project)
-    if as_json:
-        details = {key: value for key, value in as_plain(card).items() if key != "model"} if card else {}
-        console.print_json(as_plain(model) | details)
-    else:
-        console.print_table(["", ""], [(printable(key), printable(text)) for key, text in _rows(model, card)])
+    details = {key: value for key, value in as_plain(card).items() if key != "model"} if card else {}
+    rows = [(printable(key), printable(text)) for key, text in _rows(model, card)]
+    print_rows(as_plain(model) | details, ["", ""], rows, as_json=as_json)
 
 
 def _rows(model: ModelRow, card: ModelCard | None) -> Iterator[Row]:

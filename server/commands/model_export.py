@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
 from fl.errors import ConfigError, StorageError
-from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile, required_client
+from server.commands._options import Centre, connected
 
 if TYPE_CHECKING:
     from fl.tasks.export_file import Exported
@@ -31,6 +32,7 @@ TaskFile = Annotated[
 ]
 
 
+@connected
 def export(
     source: Annotated[
         str, typer.Argument(metavar="SOURCE", help="A model's number or alias, or the journal of a run or simulation.")
@@ -40,10 +42,7 @@ def export(
     code: Code = None,
     base: Base = None,
     task_file: TaskFile = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
     project: Annotated[str | None, typer.Option("--project", help="The project of the alias.")] = None,
 ) -> None:
@@ -61,7 +60,7 @@ def export(
     if out.exists() and not force:
         raise ConfigError(f"{out} already exists", hint="choose another name, or add --force")
     options = ExportOptions(code=code, base=base, task_file=task_file)
-    connection = contextlib.nullcontext() if _is_journal(source) else required_client(home, server, token_file, ca)
+    connection = contextlib.nullcontext() if _is_journal(source) else centre.client()
     with connection as client, console.busy(f"exporting {source}"):
         exported = export_model(client, source, out, project=project, options=options)
     if not exported.is_preprocessing_verified:

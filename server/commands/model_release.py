@@ -9,8 +9,9 @@ from typing import Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
 from fl.errors import ConfigError
-from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile, required_client
+from server.commands._options import Centre, connected
 from server.commands.model_export import Base, Code, TaskFile
 
 DEFAULT_SOAK = "1h"
@@ -52,6 +53,7 @@ def key(
     console.out.print(policy_table(project, alias, public), markup=False, soft_wrap=True)
 
 
+@connected
 def release(
     alias: Alias,
     key_file: Annotated[
@@ -101,10 +103,7 @@ def release(
     code: Code = None,
     base: Base = None,
     task_file: TaskFile = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
     project: Project = None,
 ) -> None:
@@ -148,7 +147,7 @@ def release(
         if key_file is None:
             raise ConfigError("a release needs --key FILE", hint=f"create a key with fl model key release.key {alias}")
         signer = read_identity(key_file, "release", read_password(password_file)).key
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         if signer is None:
             row = release_client.continue_rollout(client, alias, project)
         else:
@@ -160,15 +159,13 @@ def release(
         console.print_json(as_plain(row))
 
 
+@connected
 def withdraw(
     alias: Alias,
     version: Annotated[
         int | None, typer.Option(min=1, help="The release to withdraw. [dim]default: the newest[/]")
     ] = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     project: Project = None,
 ) -> None:
     """Withdraw a release without moving the alias.
@@ -177,7 +174,7 @@ def withdraw(
     """
     from server.commands import release_client
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         before = client.serving(alias, project=project)
         row = client.withdraw_release(alias, version or release_client.newest(before).number, project=before.project)
         if any(old.number == row.number and old.state in release_client.ENDED for old in before.releases):

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
 from fl.errors import BusyError, SitesError
-from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile, required_client
+from server.commands._options import Centre, connected
 
 if TYPE_CHECKING:
     from server.views.releases import Serving
@@ -25,12 +26,10 @@ EXIT_STATUS = {
 """By kind of problem. The values match those of ``fl model release``."""
 
 
+@connected
 def status(
     alias: Annotated[str, typer.Argument(metavar="ALIAS", help="Only this alias. [dim]default: all released[/]")] = "",
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
     project: Annotated[str | None, typer.Option("--project", help="Only this project.")] = None,
 ) -> None:
@@ -42,7 +41,7 @@ def status(
     from server.commands.run_client import as_plain
     from server.views import serving_status
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         found = (client.serving(alias, project=project),) if alias else client.releases(project=project)
     now_s = time.time()
     problems = [list(serving_status.problems(serving, now_s)) for serving in found]

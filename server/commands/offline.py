@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fl import console
+from fl.commands._output import print_rows
 from fl.config.names import printable
 from fl.errors import InputError
 from fl.report.formatting import plural
@@ -29,15 +30,12 @@ def list_runs(home: Path, *, state: str, project: str, limit: int, as_json: bool
     if project:
         raise InputError("--project needs the control plane, which is not running", hint="fl up, or fl server up")
     found = journals.listed(home.resolve() / "runs", status=states.states_named(state) if state else None, limit=limit)
-    if as_json:
-        console.print_json([journals.as_dict(run) for run in found])
-        return
     columns = ["run", "app", "status", "rounds", "started"]
     rows = [
         (run.id, run.app, run.label, "–" if run.rounds == "0/0" else run.rounds, run.started[:19].replace("T", " "))
         for run in found
     ]
-    console.print_table(columns, rows)
+    print_rows([journals.as_dict(run) for run in found], columns, rows, as_json=as_json)
 
 
 def is_simulation(reference: str) -> bool:

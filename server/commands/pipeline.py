@@ -8,11 +8,12 @@ from typing import Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
 from fl.errors import ConfigError
 from server.commands import pipeline_release
-from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile, required_client
+from server.commands._options import Centre, ConnectedGroup
 
-app = typer.Typer(help="Retrain, gate and promote models on a schedule.", no_args_is_help=True)
+app = ConnectedGroup(help="Retrain, gate and promote models on a schedule.", no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The pipeline.")]
 Project = Annotated[
@@ -36,10 +37,7 @@ def apply(
     revision: Annotated[
         str | None, typer.Option(metavar="TEXT", help="The revision to record. [dim]default: DIR's Git commit[/]")
     ] = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Create or update pipelines from files, and show the changes.
@@ -55,7 +53,7 @@ def apply(
         raise ConfigError(f"{path} has no pipeline files", hint="they end in .toml; subdirectories are not searched")
     files = [*map(Path, found.files.values()), *found.referenced]
     default_source, commit = pipeline_files.origin(path if path.is_dir() else path.parent, files)
-    with pipeline_client.reporting(found.problems), required_client(home, server, token_file, ca) as client:
+    with pipeline_client.reporting(found.problems), centre.client() as client:
         applied = client.apply_pipelines(
             found.definitions,
             project=project,
@@ -71,16 +69,13 @@ def apply(
 @app.command("list")
 def list_pipelines(
     project: Annotated[str | None, typer.Option("--project", help="Only this project's.")] = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """List pipelines with their next and latest executions."""
     from server.commands import pipeline_client
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         pipeline_client.print_list(client.pipelines(project=project), as_json=as_json)
 
 
@@ -89,16 +84,13 @@ def show(
     name: Name,
     number: Annotated[int | None, typer.Argument(metavar="[EXECUTION]", min=1, help="An execution's number.")] = None,
     project: Project = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Show a pipeline's status and definition, or one execution."""
     from server.commands import pipeline_client
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         if number is None:
             pipeline_client.print_pipeline(client.pipeline(name, project=project), as_json=as_json)
         else:
@@ -110,17 +102,14 @@ def history(
     name: Name,
     limit: Annotated[int, typer.Option(min=1, help="How many executions to list.")] = 20,
     project: Project = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """List a pipeline's executions, newest first."""
     from fl.config import names
     from server.commands import pipeline_client
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         rows = client.executions(names.PIPELINE.check(name), project=project, limit=limit)
     pipeline_client.print_history(name, rows, as_json=as_json)
 
@@ -136,16 +125,13 @@ def trigger(
         bool, typer.Option("--wait", help="Wait for the result; fail if it is rejected, failed or cancelled.")
     ] = False,
     project: Project = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Start an execution of a pipeline now."""
     from server.commands import pipeline_client
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         row = client.trigger_pipeline(name, project=project, idempotency_key=idempotency_key, force=force)
         pipeline_client.follow(client, row, wait=wait, as_json=as_json)
 
@@ -157,13 +143,10 @@ def cancel(
         int | None, typer.Argument(metavar="[EXECUTION]", min=1, help="By default, the unfinished execution.")
     ] = None,
     project: Project = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
 ) -> None:
     """Cancel a pipeline's execution, and stop its runs."""
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         row = client.cancel_execution(name, number, project=project)
     console.say(f"cancelled execution {row.number} of {name}")
 
@@ -173,60 +156,40 @@ def suspend(
     name: Name,
     reason: Annotated[str, typer.Option(metavar="TEXT", help="Why; shown with the pipeline.")] = "",
     project: Project = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
 ) -> None:
     """Disable a pipeline's schedule and triggers.
 
     A running execution continues.
     """
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         client.suspend_pipeline(name, project=project, reason=reason)
     console.say(f"suspended {name}")
 
 
 @app.command()
-def resume(
-    name: Name,
-    project: Project = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
-) -> None:
+def resume(name: Name, project: Project = None, centre: Centre = Centre()) -> None:
     """Enable a suspended pipeline again.
 
     Its author stays the same, and the scheduled times during the suspension are not caught up.
     """
     from server.commands import pipeline_client
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         client.resume_pipeline(name, project=project)
         row = client.pipeline(name, project=project).row
     console.say(f"resumed {name}; next execution: {pipeline_client.next_execution(row)}")
 
 
 @app.command()
-def delete(
-    name: Name,
-    project: Project = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
-) -> None:
+def delete(name: Name, project: Project = None, centre: Centre = Centre()) -> None:
     """Delete a pipeline, but not its runs and models."""
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         last = client.pipeline(name, project=project).row.last
         client.delete_pipeline(name, project=project)
     console.say(f"deleted {name}")
     if last and last.finished_s is None:
         console.say(f"execution {last.number} continues; to end it, run: fl pipeline cancel {name}")
-
-
-app.command()(pipeline_release.release)
 
 
 app.command()(pipeline_release.release)

@@ -11,6 +11,7 @@ from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any
 
 from fl import console
+from fl.commands._output import print_rows
 from fl.config.names import printable
 from fl.config.time_windows import find_zone
 from fl.errors import ConfigError, FLError, RefusedError, RunError, StorageError, UnreachableError
@@ -70,13 +71,10 @@ def print_applied(applied: Applied, unused: Sequence[Path], *, as_json: bool) ->
 
 def print_list(rows: Sequence[PipelineRow], *, as_json: bool) -> None:
     """Print one row per pipeline."""
-    if as_json:
-        console.print_json(as_plain(rows))
-    elif not rows:
-        console.say("no pipelines; create some with fl pipeline apply DIR")
-    else:
-        table = [(row.name, row.project, next_execution(row), _outcome(row.last) if row.last else "") for row in rows]
-        console.print_table(["pipeline", "project", "next", "latest execution"], table, prose=True)
+    table = ((row.name, row.project, next_execution(row), _outcome(row.last) if row.last else "") for row in rows)
+    empty = "no pipelines; create some with fl pipeline apply DIR"
+    columns = ["pipeline", "project", "next", "latest execution"]
+    print_rows(as_plain(rows), columns, table, as_json=as_json, prose=True, empty=empty)
 
 
 def print_pipeline(detail: PipelineDetail, *, as_json: bool) -> None:
@@ -106,15 +104,12 @@ def print_pipeline(detail: PipelineDetail, *, as_json: bool) -> None:
 
 def print_history(name: str, rows: Sequence[ExecutionRow], *, as_json: bool) -> None:
     """Print one row per execution."""
-    if as_json:
-        console.print_json(as_plain(rows))
-    elif not rows:
-        console.say(f"{name} has no executions; start one with fl pipeline trigger {name}")
-    else:
-        table = [
-            (str(row.number), _time(row.created_s), _trigger(row), str(row.model or ""), _outcome(row)) for row in rows
-        ]
-        console.print_table(["execution", "started", "trigger", "model", "result"], table, prose=True)
+    table = [
+        (str(row.number), _time(row.created_s), _trigger(row), str(row.model or ""), _outcome(row)) for row in rows
+    ]
+    empty = f"{name} has no executions; start one with fl pipeline trigger {name}"
+    columns = ["execution", "started", "trigger", "model", "result"]
+    print_rows(as_plain(rows), columns, table, as_json=as_json, prose=True, empty=empty)
 
 
 def print_execution(detail: ExecutionDetail, *, as_json: bool) -> None:

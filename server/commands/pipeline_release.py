@@ -8,14 +8,16 @@ from typing import Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
 from fl.errors import ConfigError
-from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile, required_client
+from server.commands._options import Centre, connected
 from server.commands.model_export import Base
 from server.commands.model_release import PasswordFile, read_password
 
 DEFAULT_ALIAS = "production"
 
 
+@connected
 def release(
     key_file: Annotated[Path, typer.Option("--key", metavar="FILE", help="The private key, from fl model key.")],
     name: Annotated[
@@ -34,10 +36,7 @@ def release(
     detach: Annotated[bool, typer.Option("--detach", "-d", help="Do not follow the rollouts.")] = False,
     password_file: PasswordFile = None,
     base: Base = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Sign and roll out the models that pipelines have promoted.
@@ -60,7 +59,7 @@ def release(
     )
     scope.read_definitions()  # so that invalid files fail now, not at the next promotion
     key = read_identity(key_file, "release", read_password(password_file)).key
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         releaser = pipeline_releaser.Releaser(client, key, scope, release_client.Source(base=base))
         if watch:
             with interrupt_on_signals():

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
 from fl.errors import ConfigError, RefusedError
-from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile, required_client
+from server.commands._options import Centre, connected
 
 if TYPE_CHECKING:
     from server.settings.retention import RetentionConfig
@@ -24,60 +25,54 @@ Yes = Annotated[bool, typer.Option("--yes", help="Delete without a prompt.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be deleted, and the space freed.")]
 
 
+@connected
 def delete_runs(
     references: Annotated[list[str], typer.Argument(metavar="RUN...", help="Names of finished runs.")],
     yes: Yes = False,
     dry_run: DryRun = False,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Delete finished runs; their registered models remain.
 
     If one of the runs cannot be deleted, none is.
     """
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         planned = [client.delete_run(Path(reference).name or reference, dry_run=True) for reference in references]
         _delete(planned, client.delete_run, yes=yes, dry_run=dry_run, as_json=as_json)
 
 
+@connected
 def delete_models(
     numbers: Annotated[list[int], typer.Argument(metavar="MODEL...", min=1, help="Model numbers.")],
     yes: Yes = False,
     dry_run: DryRun = False,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Delete models that never had an alias or a release.
 
     The ancestors of a model that had one cannot be deleted either. A model's number is never reused.
     """
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         planned = [client.delete_model(number, dry_run=True) for number in numbers]
         _delete(planned, lambda name: client.delete_model(int(name)), yes=yes, dry_run=dry_run, as_json=as_json)
 
 
+@connected
 def retention(
     max_age_days: Annotated[float | None, typer.Option(help="Try this retention.max_age_days.")] = None,
     keep_last: Annotated[int | None, typer.Option(help="Try this retention.keep_last.")] = None,
     model_max_age_days: Annotated[float | None, typer.Option(help="Try this retention.model_max_age_days.")] = None,
     limit: Annotated[int, typer.Option(min=1, max=1000, help="Maximum number of rows.")] = 50,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Preview what the retention policy would delete now.
 
     The options try other values than those in server.toml. This command deletes nothing.
     """
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         found = client.retention(
             max_age_days=max_age_days, keep_last=keep_last, model_max_age_days=model_max_age_days, limit=limit
         )

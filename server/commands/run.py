@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import os
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -16,27 +15,15 @@ import click
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
 from fl.config.overrides import parse_overrides
 from fl.errors import ConfigError, InputError
 from fl.system.files import check_exists
 from server.commands import offline, retention, run_forecast
-from server.commands.connect import (
-    SERVER_VARIABLE,
-    AsJson,
-    CaFile,
-    Dataset,
-    Home,
-    Project,
-    Purpose,
-    Server,
-    TokenFile,
-    choose_home,
-    optional_client,
-    required_client,
-    uses_local_federation,
-)
+from server.commands._options import Centre, ConnectedGroup, Labels
+from server.commands.connect import Dataset, Project, Purpose, choose_home
 
-app = typer.Typer(help="Submit, follow, list, compare, control and delete runs.", no_args_is_help=True)
+app = ConnectedGroup(help="Submit, follow, list, compare, control and delete runs.", no_args_is_help=True)
 
 FEDERATION = "@none/default"
 """The only federation of a SuperLink without Flower's enterprise edition."""
@@ -66,17 +53,12 @@ def start(
     ] = None,
     project: Project = None,
     priority: Annotated[int, typer.Option(help="Higher starts first, within a project.")] = 0,
-    sites: Annotated[
-        list[str] | None, typer.Option(metavar="KEY=VALUE", help="Only sites with this label; repeatable.")
-    ] = None,
+    sites: Labels = None,
     at: Annotated[
         str | None, typer.Option(metavar="TIME", help="Earliest start: 22:30, or 2026-01-31T22:30, local time.")
     ] = None,
     follow: Follow = True,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
     dataset: Dataset = None,
     purpose: Purpose = None,
@@ -112,11 +94,11 @@ def start(
     config, printed = None, []
     if file:
         loaded = RunConfig.from_file(file)
-        config = journals._prepare(loaded, file, for_centre=True, is_local=uses_local_federation(home, server))
+        config = journals._prepare(loaded, file, for_centre=True, is_local=centre.is_local_federation)
         config = journals.with_study(config, dataset, purpose)
         printed = _settings.review(loaded, file)
     parse_overrides(options)
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         if app_directory is not None:
             name = run_client.start_app(
                 client,
@@ -147,7 +129,7 @@ def start(
                 note=note,
                 idempotency_key=idempotency_key,
             )
-        run_client.follow(client, name, _journals(home, server), follow=follow, as_json=as_json, printed=printed)
+        run_client.follow(client, name, centre.journals, follow=follow, as_json=as_json, printed=printed)
 
 
 @app.command()
@@ -168,49 +150,32 @@ def check(
 def resume(
     reference: Annotated[str, typer.Argument(metavar="RUN", help="The run's name, or its journal.")],
     follow: Follow = True,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Resume a run from where it ended."""
     from server.commands import run_client
 
-    with required_client(home, server, token_file, ca) as client, _compatible_exit_status(home, server):
+    with centre.client() as client, _compatible_exit_status(centre):
         name = run_client.resume(client, Path(reference).name)
-        run_client.follow(client, name, _journals(home, server), follow=follow, as_json=as_json)
+        run_client.follow(client, name, centre.journals, follow=follow, as_json=as_json)
 
 
 @app.command()
-def pause(
-    reference: Reference,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
-    as_json: AsJson = False,
-) -> None:
+def pause(reference: Reference, centre: Centre = Centre(), as_json: AsJson = False) -> None:
     """Pause a run until fl run resume."""
     from server.commands import run_client
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         run_client.change(client, reference, "pause", as_json=as_json)
 
 
 @app.command()
-def stop(
-    reference: Reference,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
-    as_json: AsJson = False,
-) -> None:
+def stop(reference: Reference, centre: Centre = Centre(), as_json: AsJson = False) -> None:
     """Stop a run; fl run resume continues it."""
     from server.commands import run_client
 
-    with required_client(home, server, token_file, ca) as client, _compatible_exit_status(home, server):
+    with centre.client() as client, _compatible_exit_status(centre):
         run_client.change(client, Path(reference).name, "stop", as_json=as_json)
 
 
@@ -219,10 +184,7 @@ def list_runs(
     state: Annotated[str, typer.Option(help="Filter: active, waiting, finished, or a state.")] = "",
     project: Annotated[str, typer.Option(help="Only runs of this project.")] = "",
     limit: Annotated[int, typer.Option(help="Maximum number of runs.")] = 50,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
     category: Annotated[str, typer.Option(help="Filter: training, analysis, evaluation or query.")] = "",
     tags: Annotated[
@@ -243,24 +205,26 @@ def list_runs(
     """
     if limit < 1:
         raise InputError(f"--limit is {limit}, must be at least 1")
-    where = choose_home(home)
+    where = choose_home(centre.home)
     filters: dict[str, Any] = {"state": state, "project": project, "limit": limit}
-    with optional_client(where, server, token_file, ca) as client:
+    with centre.optional_client() as client:
         if client is None:
             options = {"category": category, "tag": tags, "sort": sort, "order": order, "metric": metrics, "best": best}
             if option := next((name for name, value in options.items() if value), None):
                 raise InputError(
                     f"--{option} needs the control plane, which is not running", hint="fl up, or fl server up"
                 )
-            if home is not None and not home.exists():  # only a warning: scripts poll before fl up creates it
-                console.warn(f"no such directory: {home}")
+            if (
+                centre.home is not None and not centre.home.exists()
+            ):  # only a warning: scripts poll before fl up creates it
+                console.warn(f"no such directory: {centre.home}")
             offline.list_runs(where, **filters, as_json=as_json)
             return
         from server.commands import run_list
 
         run_list.list_runs(
             client,
-            _journals(home, server),
+            centre.journals,
             **filters,
             as_json=as_json,
             category=category,
@@ -277,10 +241,7 @@ def tag(
     reference: Reference,
     tags: Annotated[list[str] | None, typer.Argument(metavar="[TAG]…", help="Tags to add.")] = None,
     remove: Annotated[list[str] | None, typer.Option(metavar="TAG", help="A tag to remove; repeatable.")] = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Show, add or remove a run's tags.
@@ -289,7 +250,7 @@ def tag(
     """
     from server.commands import run_list
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         run_list.tag(client, Path(reference).name, tags or [], remove or [], as_json=as_json)
 
 
@@ -297,42 +258,32 @@ def tag(
 def note(
     reference: Reference,
     text: Annotated[str | None, typer.Argument(metavar="[TEXT]", help='The new note; "" removes it.')] = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Show or replace a run's note."""
     from server.commands import run_list
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         run_list.note(client, Path(reference).name, text, as_json=as_json)
 
 
 @app.command()
-def show(
-    reference: Reference,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
-    as_json: AsJson = False,
-) -> None:
+def show(reference: Reference, centre: Centre = Centre(), as_json: AsJson = False) -> None:
     """Show a run's rounds, sites, metrics and usage, or its result."""
-    where = choose_home(home)
-    if server is None and offline.is_simulation(reference):
+    where = choose_home(centre.home)
+    if centre.server is None and offline.is_simulation(reference):
         offline.show(where, reference, as_json=as_json)
         return
-    with optional_client(where, server, token_file, ca) as client:
+    with centre.optional_client() as client:
         if client is None:
-            check_exists(home)
+            check_exists(centre.home)
             offline.show(where, reference, as_json=as_json)
             return
         from server.commands import run_client
 
-        folder = _journals(home, server)
-        local_runs = folder if uses_local_federation(home, server) else None
+        folder = centre.journals
+        local_runs = folder if centre.is_local_federation else None
         run_client.show(client, Path(reference).name, as_json=as_json, journals=folder, of_up=local_runs)
 
 
@@ -340,10 +291,7 @@ def show(
 def log(
     reference: Reference,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream until the run ends.")] = False,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     timestamps: Annotated[bool, typer.Option("--timestamps", help="Start each line with its time in UTC.")] = False,
 ) -> None:
     """Print the log of a run's ServerApp.
@@ -351,10 +299,9 @@ def log(
     If the centre is not running, prints the stored log. With --verbose, includes HTTP requests to SuperLink.
     """
     verbose = bool(click.get_current_context().find_root().params.get("verbose"))
-    where, name = choose_home(home), Path(reference).name
+    where, name = choose_home(centre.home), Path(reference).name
     has_runs = any((where / folder).is_dir() for folder in ("runs", "run-logs"))
-    options = server, token_file, ca
-    with optional_client(where, *options) if has_runs else required_client(home, *options) as client:
+    with centre.optional_client() if has_runs else centre.client() as client:
         if client is None:
             from server.commands.run_log import print_stored
 
@@ -368,16 +315,13 @@ def log(
 @app.command()
 def compare(
     references: Annotated[list[str], typer.Argument(metavar="RUN RUN …", help="Two to ten runs.")],
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Compare the settings, metrics and usage of runs."""
     from server.commands import run_client
 
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         run_client.compare(client, references, as_json=as_json)
 
 
@@ -400,10 +344,7 @@ def export(
         ),
     ] = None,
     experiment: Annotated[str, typer.Option(help="MLflow experiment name.")] = "fedfleet",
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
     table: Annotated[
         str | None, typer.Option(metavar="NAME", help="The table of an analysis, for csv. [dim]default: the first[/]")
@@ -416,7 +357,7 @@ def export(
     from server.commands import exports
 
     exports.check(to.value, out)
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         details = [client.run(reference) for reference in references]
         if exports.is_result_export(details, to.value, table):
             exports.write_results(client, details, table, out, as_json=as_json)
@@ -425,17 +366,11 @@ def export(
     exports.write(runs, to.value, out, experiment, as_json=as_json)
 
 
-def _journals(home: Path | None, server: str | None) -> Path | None:
-    """Return the directory of journals; ``None`` if the control plane is remote."""
-    is_elsewhere = server is not None or SERVER_VARIABLE in os.environ
-    return None if is_elsewhere else choose_home(home).resolve() / "runs"
-
-
-def _compatible_exit_status(home: Path | None, server: str | None) -> contextlib.AbstractContextManager[None]:
+def _compatible_exit_status(centre: Centre) -> contextlib.AbstractContextManager[None]:
     """Preserve the exit status of a rejected change, which differs between ``fl up`` and ``fl server up``."""
     from server.commands.run_client import refused_as_input
 
-    return refused_as_input() if uses_local_federation(home, server) else contextlib.nullcontext()
+    return refused_as_input() if centre.is_local_federation else contextlib.nullcontext()
 
 
 app.command()(run_forecast.forecast)

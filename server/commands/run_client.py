@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from pydantic import TypeAdapter
 
 from fl import console
+from fl.commands._output import print_result
 from fl.config import plugins, uploads
 from fl.config.names import printable
 from fl.errors import BusyError, ConfigError, RunError, StorageError, UnreachableError
@@ -272,10 +273,7 @@ def change(client: Client, reference: str, what: str, *, as_json: bool) -> None:
     """Pause or stop a run, and wait for the change to take effect."""
     name = client.change_run(reference, what)
     state = wait(client, name).state
-    if as_json:
-        console.print_json({"run": name, "status": state})
-    else:
-        console.say(f"run {name} is {state}")
+    print_result({"run": name, "status": state}, f"run {name} is {state}", as_json=as_json)
 
 
 @contextlib.contextmanager

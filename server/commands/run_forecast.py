@@ -8,20 +8,13 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_result
 from fl.errors import ConfigError
 from fl.system.files import check_exists
 from fl.system.text import counted
-from server.commands.connect import (
-    AsJson,
-    CaFile,
-    Dataset,
-    Home,
-    Project,
-    Server,
-    TokenFile,
-    required_client,
-    uses_local_federation,
-)
+from server.commands._options import Centre, Labels, connected
+from server.commands.connect import Dataset, Project
 
 if TYPE_CHECKING:
     from server.views.forecast.result import Backtest, Estimate, Forecast, LimitingSite
@@ -30,23 +23,19 @@ CAUSES = {"slow": "slow", "dropouts": "dropouts", "training_window": "training w
 MAX_OUTCOMES_SHOWN = 20
 
 
+@connected
 def forecast(
     file: Annotated[Path | None, typer.Argument(metavar="FILE.toml", help="A run file.")] = None,
     backtest: Annotated[
         bool, typer.Option("--backtest", help="Compare earlier forecasts with the runs' durations instead.")
     ] = False,
     project: Project = None,
-    sites: Annotated[
-        list[str] | None, typer.Option(metavar="KEY=VALUE", help="Only sites with this label; repeatable.")
-    ] = None,
+    sites: Labels = None,
     at: Annotated[
         str | None, typer.Option(metavar="TIME", help="Start: 22:30, or 2026-01-31T22:30, local time.")
     ] = None,
     dataset: Dataset = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Estimate a run's duration, traffic, energy and cost.
@@ -66,22 +55,16 @@ def forecast(
     from server.commands import run_client
 
     if file is None:
-        with required_client(home, server, token_file, ca) as client:
+        with centre.client() as client:
             tested = client.backtest(project=project or "")
-        if as_json:
-            console.print_json(run_client.as_plain(tested))
-        else:
-            _print_backtest(tested)
+        print_result(run_client.as_plain(tested), lambda: _print_backtest(tested), as_json=as_json)
         return
-    config = journals.read_run_file(file, for_centre=True, is_local=uses_local_federation(home, server))
+    config = journals.read_run_file(file, for_centre=True, is_local=centre.is_local_federation)
     tables = journals.with_study(config, dataset, None).to_dict()
     labels, start_s = run_client.parse_labels(sites or []), run_client.parse_start_time(at) if at else 0.0
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         found = client.forecast(config=tables, project=project or "", sites=labels, start_s=start_s)
-    if as_json:
-        console.print_json(run_client.as_plain(found))
-    else:
-        _print_forecast(found)
+    print_result(run_client.as_plain(found), lambda: _print_forecast(found), as_json=as_json)
 
 
 def _print_forecast(found: Forecast) -> None:

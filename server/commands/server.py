@@ -14,6 +14,7 @@ from typing import Annotated, Literal, cast
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
 from fl.config import unknown
 from fl.errors import ConfigError, UnreachableError
 from fl.secagg.identity import fingerprint
@@ -38,7 +39,6 @@ app = typer.Typer(help="Run and administer the centre.", no_args_is_help=True)
 HomeOption = Annotated[
     Path | None, typer.Option("--home", help="The centre's state directory. [dim]default: .fedfleet/server[/]")
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 JournalsOption = Annotated[
     str, typer.Option(help="The journals to include, with their checkpoints: none, unfinished or all.")
 ]

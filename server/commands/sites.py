@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_rows
 from fl.config.names import printable
 from fl.errors import ConfigError, StorageError
 from fl.link.report import from_json
@@ -20,8 +22,9 @@ from fl.link.token import JoinToken
 from fl.secagg.identity import fingerprint
 from fl.secagg.roster import iso
 from fl.system.files import write_atomic
+from server.commands._options import TokenOut
 from server.commands.local_actions import open_actions
-from server.commands.server import AsJson, HomeOption, age
+from server.commands.server import HomeOption, age
 from server.home import choose
 from server.registry import enrolment
 from server.registry.registrar import Registrar
@@ -36,7 +39,6 @@ app = typer.Typer(help="Run a site, or manage sites at the centre.", no_args_is_
 Site = Annotated[str, typer.Argument(metavar="ID", help="The site's id.")]
 Reason = Annotated[str, typer.Option(help="The reason, which is shown to the site's owner.")]
 Hours = Annotated[float | None, typer.Option(help="Validity of the join token. [dim]default: enrolment.token_hours[/]")]
-Out = Annotated[Path | None, typer.Option(help="Write the token to this file (mode 0600) instead of stdout.")]
 
 
 @app.callback()
@@ -45,14 +47,18 @@ def site() -> None:
 
 
 @app.command()
-def add(site: Site, hours: Hours = None, out: Out = None, home: HomeOption = None, as_json: AsJson = False) -> None:
+def add(
+    site: Site, hours: Hours = None, out: TokenOut = None, home: HomeOption = None, as_json: AsJson = False
+) -> None:
     """Invite a new site and print its single-use join token."""
     with open_actions(home) as (actions, actor):
         _output_token(actions.sites.invite(actor, site, hours=hours), out, as_json)
 
 
 @app.command()
-def rejoin(site: Site, hours: Hours = None, out: Out = None, home: HomeOption = None, as_json: AsJson = False) -> None:
+def rejoin(
+    site: Site, hours: Hours = None, out: TokenOut = None, home: HomeOption = None, as_json: AsJson = False
+) -> None:
     """Issue a new join token for an existing site.
 
     Use it if the site lost its keys, was offline until its certificate expired, or was revoked.
@@ -94,11 +100,9 @@ def approve(
 
 
 def _list_waiting(known: list[enrolment.WaitingSite], as_json: bool) -> None:
-    if as_json:
-        console.print_json([dataclasses.asdict(request) for request in known])
-        return
     rows = [(request.site, request.fingerprint, age(request.asked_s), request.version) for request in known]
-    console.print_table(["site", "fingerprint", "requested", "version"], rows)
+    facts = [dataclasses.asdict(request) for request in known]
+    print_rows(facts, ["site", "fingerprint", "requested", "version"], rows, as_json=as_json)
 
 
 def _confirmed_fingerprint(site: str, known: list[enrolment.WaitingSite]) -> str:
@@ -125,9 +129,6 @@ def list_sites(home: HomeOption = None, as_json: AsJson = False) -> None:
         with centre.registry.store.read() as session:
             found = {row.id: row for row in fleet.site_rows(session, time.time())}
     pairs = [(record, found[record.site]) for record in records if record.site in found]
-    if as_json:
-        console.print_json([_facts(record, row) for record, row in pairs])
-        return
     rows = [
         (
             record.site,
@@ -141,7 +142,8 @@ def list_sites(home: HomeOption = None, as_json: AsJson = False) -> None:
         )
         for record, row in pairs
     ]
-    console.print_table(["site", "state", "seen", "certificate", "release", "up", "down", "condition"], rows)
+    columns = ["site", "state", "seen", "certificate", "release", "up", "down", "condition"]
+    print_rows([_facts(record, row) for record, row in pairs], columns, rows, as_json=as_json)
 
 
 @app.command()
@@ -244,7 +246,7 @@ def label(
 def rename(
     site: Site,
     new: Annotated[str, typer.Argument(metavar="NEW", help="The new id.")],
-    out: Out = None,
+    out: TokenOut = None,
     home: HomeOption = None,
     as_json: AsJson = False,
 ) -> None:

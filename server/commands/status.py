@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
 from fl.errors import UnreachableError
 from fl.report.condition import headline
-from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile, required_client
+from server.commands._options import Centre, connected
 
 if TYPE_CHECKING:
     from server.views.health import Status
@@ -21,12 +22,10 @@ MAX_ROWS = 20
 """Maximum rows of problems and of runs, to fit one screen; ``--json`` has more."""
 
 
+@connected
 def status(
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Keep updating until Ctrl-C.")] = False,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Show the health of the sites, runs and released models.
@@ -35,7 +34,7 @@ def status(
     Times are UTC.
     """
     shown: Status | None = None
-    with required_client(home, server, token_file, ca) as client:
+    with centre.client() as client:
         while True:
             try:
                 found = client.status()

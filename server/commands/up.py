@@ -10,10 +10,11 @@ from typing import Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
 from fl.config import unknown
 from fl.system import log_stream, portable
 from fl.system.processes import Group, interrupt_on_signals
-from server.commands.server import AsJson, HomeOption
+from server.commands.server import HomeOption
 from server.home import choose
 from server.processes import discovery
 

@@ -8,11 +8,13 @@ from typing import Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_rows
 from fl.errors import StorageError
 from fl.system.files import write_atomic
-from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile
+from server.commands._options import Centre, ConnectedGroup, TokenOut
 
-app = typer.Typer(help="Manage users, roles and access tokens.", no_args_is_help=True)
+app = ConnectedGroup(help="Manage users, roles and access tokens.", no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The user's name.")]
 Projects = Annotated[
@@ -23,7 +25,6 @@ Permission = Annotated[
     str, typer.Argument(metavar="PERMISSION", help="submit-code: upload a custom task or a Flower app.")
 ]
 Days = Annotated[float, typer.Option(help="Validity of the token.")]
-Out = Annotated[Path | None, typer.Option(help="Write the token to this file (mode 0600) instead of stdout.")]
 
 
 @app.command()
@@ -32,11 +33,8 @@ def add(
     role: Annotated[str, typer.Option(help="viewer, operator or admin.")] = "viewer",
     projects: Projects = None,
     days: Days = 90.0,
-    out: Out = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    out: TokenOut = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Create a user and their first access token.
@@ -46,7 +44,7 @@ def add(
     _check_out(out)
     from server.commands.user_admin import user_admin
 
-    with user_admin(home, server, token_file, ca) as admin:
+    with user_admin(*centre) as admin:
         admin.add_user(name, role, projects or ["*"])
         new_token = admin.add_token(name, "first", days)
     _output_token(name, new_token.secret, new_token.expires_s, out, as_json)
@@ -58,11 +56,8 @@ def token(
     purpose: Annotated[str, typer.Option("--for", help="The token's purpose.")] = "",
     days: Days = 90.0,
     revoke: Annotated[str | None, typer.Option(metavar="ID", help="Revoke this token; see fl user list.")] = None,
-    out: Out = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    out: TokenOut = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Create or revoke an access token.
@@ -72,7 +67,7 @@ def token(
     _check_out(out)
     from server.commands.user_admin import user_admin
 
-    with user_admin(home, server, token_file, ca) as admin:
+    with user_admin(*centre) as admin:
         if revoke is not None:
             admin.revoke_token(name, revoke)
             console.say(f"token {revoke} of {name} is revoked")
@@ -82,23 +77,14 @@ def token(
 
 
 @app.command("list")
-def list_users(
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
-    as_json: AsJson = False,
-) -> None:
+def list_users(centre: Centre = Centre(), as_json: AsJson = False) -> None:
     """List users with their roles, projects and tokens."""
     from server.commands.run_client import as_plain
     from server.commands.server import age
     from server.commands.user_admin import user_admin
 
-    with user_admin(home, server, token_file, ca) as admin:
+    with user_admin(*centre) as admin:
         found = admin.users()
-    if as_json:
-        console.print_json(as_plain(found))
-        return
     rows = [
         (
             user.name,
@@ -112,7 +98,8 @@ def list_users(
         for user in found
         for access_token in (user.tokens or (None,))
     ]
-    console.print_table(["user", "role", "projects", "token", "purpose", "valid", "last used"], rows)
+    columns = ["user", "role", "projects", "token", "purpose", "valid", "last used"]
+    print_rows(as_plain(found), columns, rows, as_json=as_json)
 
 
 @app.command()
@@ -120,10 +107,7 @@ def role(
     name: Name,
     wanted: Annotated[str, typer.Argument(metavar="ROLE", help="viewer, operator or admin.")],
     projects: Projects = None,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
+    centre: Centre = Centre(),
 ) -> None:
     """Change a user's role and projects.
 
@@ -131,74 +115,56 @@ def role(
     """
     from server.commands.user_admin import user_admin
 
-    with user_admin(home, server, token_file, ca) as admin:
+    with user_admin(*centre) as admin:
         admin.set_role(name, wanted, projects)
     console.say(f"{name} is {wanted} now")
 
 
 @app.command()
-def grant(
-    name: Name,
-    permission: Permission,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
-) -> None:
+def grant(name: Name, permission: Permission, centre: Centre = Centre()) -> None:
     """Allow a user to upload custom tasks and Flower apps.
 
     No role includes it. The user must also be an operator or an admin.
     """
     from server.commands.user_admin import user_admin
 
-    with user_admin(home, server, token_file, ca) as admin:
+    with user_admin(*centre) as admin:
         admin.set_permission(name, permission, is_granted=True)
     console.say(f"{name} has the permission {permission}")
 
 
 @app.command()
-def revoke(
-    name: Name,
-    permission: Permission,
-    home: Home = None,
-    server: Server = None,
-    token_file: TokenFile = None,
-    ca: CaFile = None,
-) -> None:
+def revoke(name: Name, permission: Permission, centre: Centre = Centre()) -> None:
     """Revoke a user's permission.
 
     Their queued and active runs continue; stop them with fl run stop.
     """
     from server.commands.user_admin import user_admin
 
-    with user_admin(home, server, token_file, ca) as admin:
+    with user_admin(*centre) as admin:
         admin.set_permission(name, permission, is_granted=False)
     console.say(f"{name} no longer has the permission {permission}")
 
 
 @app.command()
-def disable(
-    name: Name, home: Home = None, server: Server = None, token_file: TokenFile = None, ca: CaFile = None
-) -> None:
+def disable(name: Name, centre: Centre = Centre()) -> None:
     """Disable a user and revoke their tokens and sessions."""
     from server.commands.user_admin import user_admin
 
-    with user_admin(home, server, token_file, ca) as admin:
+    with user_admin(*centre) as admin:
         admin.change_user(name, "disable")
     console.say(f"{name} is disabled")
 
 
 @app.command()
-def enable(
-    name: Name, home: Home = None, server: Server = None, token_file: TokenFile = None, ca: CaFile = None
-) -> None:
+def enable(name: Name, centre: Centre = Centre()) -> None:
     """Enable a disabled user.
 
     The user needs a new token from fl user token.
     """
     from server.commands.user_admin import user_admin
 
-    with user_admin(home, server, token_file, ca) as admin:
+    with user_admin(*centre) as admin:
         admin.change_user(name, "enable")
     console.say(f"{name} is enabled; next: fl user token {name}")
 

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsCsv, AsJson
 from fl.errors import ConfigError
+from simulations.commands._options import Overrides, Source
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_options
 from simulations.commands.sweep import SweepError, parse_seeds
 
@@ -24,9 +26,7 @@ MAX_WARNINGS = 10
 
 
 def baselines(
-    what: Annotated[
-        str, typer.Argument(metavar="FILE|NAME", help="A scenario file, or the name of a built-in scenario.")
-    ],
+    what: Source,
     out: Annotated[
         Path | None,
         typer.Option(
@@ -44,9 +44,7 @@ def baselines(
     ] = False,
     arms: Annotated[str, typer.Option(metavar="ARMS", help="The arms to train.")] = "federated,pooled,local",
     metric: Annotated[str | None, typer.Option(help="Metric to show by site. [dim]default: accuracy[/]")] = None,
-    options: Annotated[
-        list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a dotted key; repeatable.")
-    ] = None,
+    options: Overrides = None,
     baseline_options: Annotated[
         list[str] | None,
         typer.Option(
@@ -58,8 +56,8 @@ def baselines(
     ] = None,
     ray_address: RayAddress = None,
     ray_gpus: RayGpus = None,
-    as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    as_csv: AsCsv = False,
+    as_json: AsJson = False,
 ) -> None:
     """Compare local, federated and pooled training.
 

@@ -8,11 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
 
 if TYPE_CHECKING:
     from simulations.commands.sources import Source
-
-AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 def check(

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsCsv, AsJson
 from fl.errors import ConfigError
+from simulations.commands._options import Journals, Metric
 
 if TYPE_CHECKING:
     from simulations.report.comparison import Comparison
@@ -20,10 +22,8 @@ MAX_WARNINGS = 10
 
 
 def compare(
-    directories: Annotated[
-        list[Path], typer.Argument(metavar="DIR...", help="Journals or sweep directories, finished or not.")
-    ],
-    metric: Annotated[str | None, typer.Option(help="Metric to compare. [dim]default: accuracy, else loss[/]")] = None,
+    directories: Journals,
+    metric: Metric = None,
     to: Annotated[
         float | None,
         typer.Option(help="Report the cost to reach this value, e.g. 0.9. [dim]default: best reached by all runs[/]"),
@@ -31,8 +31,8 @@ def compare(
     plot: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Also write a plot: a .svg, .png or .html file.")
     ] = None,
-    as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    as_csv: AsCsv = False,
+    as_json: AsJson = False,
 ) -> None:
     """Compare variants by quality, fairness and cost.
 

@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
 from fl.system.files import check_exists
 
 DIGITS = 16
@@ -29,7 +30,7 @@ def parity(
         Path | None,
         typer.Option(metavar="DIR", help="Has one data directory per site. [dim]default: from the state directory[/]"),
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    as_json: AsJson = False,
 ) -> None:
     """Verify that a deployed run matches its simulation.
 

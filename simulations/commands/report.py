@@ -9,16 +9,16 @@ from typing import Annotated
 import typer
 
 from fl import console
+from fl.commands._options import OpenBrowser
+from simulations.commands._options import Journals, Metric
 
 
 def report(
-    directories: Annotated[
-        list[Path], typer.Argument(metavar="DIR...", help="Journals or sweep directories, finished or not.")
-    ],
+    directories: Journals,
     out: Annotated[
         Path | None, typer.Option(metavar="FILE|DIR", help="Output path. [dim]default: DIR/simulation.html[/]")
     ] = None,
-    metric: Annotated[str | None, typer.Option(help="Metric to compare. [dim]default: accuracy, else loss[/]")] = None,
+    metric: Metric = None,
     to: Annotated[float | None, typer.Option(help="Report the cost to reach this value, e.g. 0.9.")] = None,
     exports: Annotated[
         list[Path] | None,
@@ -31,7 +31,7 @@ def report(
     mlflow: Annotated[
         str | None, typer.Option(metavar="EXPERIMENT", help="Also log the runs to this MLflow experiment.")
     ] = None,
-    open_browser: Annotated[bool, typer.Option("--open", help="Open the page in the browser.")] = False,
+    open_browser: OpenBrowser = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the output paths as JSON.")] = False,
 ) -> None:
     """Write a self-contained HTML report of simulations.

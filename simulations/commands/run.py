@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_rows
 from fl.config import to_dict
 from fl.errors import ConfigError, FLError
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_arguments, ray_options, ray_output
@@ -22,8 +24,6 @@ if TYPE_CHECKING:
     from simulations.engine.ray.connection import RayOptions
     from simulations.outcome import Outcome
     from simulations.scenario import Scenario
-
-AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 class Mode(enum.StrEnum):
@@ -145,16 +145,12 @@ def list_scenarios(as_json: AsJson = False) -> None:
     from simulations import scenario as scenarios
 
     found = {name: scenarios.Scenario.from_file(path) for name, path in scenarios.shipped().items()}
-    if as_json:
-        console.print_json(
-            [{"name": name, **to_dict(shipped_scenario.scenario)} for name, shipped_scenario in found.items()]
-        )
-        return
     rows = [
         (name, shipped_scenario.scenario.teaches or shipped_scenario.scenario.title, _bounds(shipped_scenario))
         for name, shipped_scenario in found.items()
     ]
-    console.print_table(["scenario", "demonstrates", "expected"], rows, prose=True)
+    facts = [{"name": name, **to_dict(shipped_scenario.scenario)} for name, shipped_scenario in found.items()]
+    print_rows(facts, ["scenario", "demonstrates", "expected"], rows, as_json=as_json, prose=True)
 
 
 def execute(

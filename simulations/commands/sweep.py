@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
 from fl.errors import ConfigError, FLError, JournalError, UnreachableError
+from simulations.commands._options import Overrides, Source
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_arguments, ray_options, ray_output
 
 if TYPE_CHECKING:
@@ -28,9 +30,7 @@ class SweepError(FLError):
 
 
 def sweep(
-    what: Annotated[
-        str, typer.Argument(metavar="FILE|NAME", help="A scenario file, or the name of a built-in scenario.")
-    ],
+    what: Source,
     out: Annotated[
         Path | None,
         typer.Option(metavar="DIR", help="Parent directory of the journals. [dim]default: runs/<time>-<name>-sweep[/]"),
@@ -44,11 +44,8 @@ def sweep(
     seeds: Annotated[
         str | None, typer.Option(metavar="SEEDS", help="Override the file's seeds: 1,2,3 or 1-10.")
     ] = None,
-    options: Annotated[
-        list[str] | None,
-        typer.Option("--set", metavar="KEY=VALUE", help="Override a dotted key; repeatable."),
-    ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    options: Overrides = None,
+    as_json: AsJson = False,
     ray_address: RayAddress = None,
     ray_gpus: RayGpus = None,
 ) -> None:

@@ -32,8 +32,6 @@ from server.actions.users import digest
 from server.api.app import create_app
 from server.client import Client
 from server.commands import gate, model_client, offline, run_client
-from server.commands import model as model_command
-from server.commands import run as run_command
 from server.home import Home
 from server.notifications.notifier import Notifier
 from server.registry.registrar import Registrar
@@ -145,8 +143,7 @@ def test_the_offline_table_prefers_the_sites_evaluation_loss_and_has_no_site_cou
 
 
 def test_the_commands_compare_apps_and_download_their_model(play, capsys, monkeypatch, tmp_path):
-    for command in (run_command, model_command):
-        monkeypatch.setattr(command, "required_client", lambda *_: contextlib.nullcontext(play.client))
+    monkeypatch.setattr("server.commands.connect.required_client", lambda *_: contextlib.nullcontext(play.client))
     name, longer = train(play), train(play, 3)
     capsys.readouterr()
     assert cli.run(["run", "compare", name, longer]) == 0

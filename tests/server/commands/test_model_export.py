@@ -18,7 +18,6 @@ from fl.runfile import RunConfig
 from server.actions.users import digest
 from server.api.app import create_app
 from server.client import Client
-from server.commands import model_export
 from server.scheduler import models
 from server.scheduler.ingest import Ingest
 from server.settings.access import AccessConfig
@@ -52,7 +51,7 @@ def connected(control_plane, monkeypatch):
     with Client(
         "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=control_plane.client()._transport
     ) as client:
-        monkeypatch.setattr(model_export, "required_client", lambda *_: contextlib.nullcontext(client))
+        monkeypatch.setattr("server.commands.connect.required_client", lambda *_: contextlib.nullcontext(client))
         yield client
 
 

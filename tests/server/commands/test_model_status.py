@@ -8,7 +8,6 @@ import pytest
 
 from fl import cli
 from server.client import Client
-from server.commands import model_status, status
 from server.views.health import list_problems
 from tests.support import control_planes
 from tests.support.releases import NORTH, Fleet
@@ -31,8 +30,7 @@ def fleet(tmp_path, monkeypatch, capsys):
         made.stdout = output.out
         return exit_status, [" ".join(line.split()) for line in (output.out + output.err).splitlines()]
 
-    for command in (model_status, status):
-        monkeypatch.setattr(command, "required_client", connect)
+    monkeypatch.setattr("server.commands.connect.required_client", connect)
     made.fl = fl
     yield made
     made.store.close()

@@ -70,7 +70,7 @@ class Centre:
     def fl(self, name, line):
         group, *arguments = line.split()
         module = {"data": data, "model": model, "run": run, "user": user}[group]
-        for target in (connect, run, user_admin):
+        for target in (connect, user_admin):
             self._monkeypatch.setattr(target, "optional_client", lambda *_: contextlib.nullcontext(self.client(name)))
         return CliRunner().invoke(module.app, arguments, catch_exceptions=False).stdout
 

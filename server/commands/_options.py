@@ -1,0 +1,77 @@
+"""Options that the centre's commands share. One parameter, ``centre``, stands for the four connection options."""
+
+import functools
+import inspect
+import os
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+
+import typer
+
+from server.commands import connect
+
+if TYPE_CHECKING:
+    from server.client import Client
+
+Labels = Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="Only sites with this label; repeatable.")]
+NumSites = Annotated[int, typer.Option(help="Number of sites.")]
+TokenOut = Annotated[Path | None, typer.Option(help="Write the token to this file (mode 0600) instead of stdout.")]
+
+
+class Centre(NamedTuple):
+    """The options that select a control plane."""
+
+    home: connect.Home = None
+    server: connect.Server = None
+    token_file: connect.TokenFile = None
+    ca: connect.CaFile = None
+
+    @property
+    def is_local_federation(self) -> bool:
+        """Whether the options address the federation of ``fl up``."""
+        return connect.uses_local_federation(self.home, self.server)
+
+    @property
+    def journals(self) -> Path | None:
+        """The directory of journals; ``None`` if the control plane is remote."""
+        is_remote = self.server is not None or connect.SERVER_VARIABLE in os.environ
+        return None if is_remote else connect.choose_home(self.home).resolve() / "runs"
+
+    def client(self) -> AbstractContextManager["Client"]:
+        """Connect to the control plane; see ``connect.required_client``."""
+        return connect.required_client(*self)
+
+    def optional_client(self) -> AbstractContextManager["Client | None"]:
+        """Connect to the control plane if it is running; see ``connect.optional_client``."""
+        return connect.optional_client(connect.choose_home(self.home), self.server, self.token_file, self.ca)
+
+
+def connected(command: Callable[..., None]) -> Callable[..., None]:
+    """Replace a command's ``centre`` parameter, if any, with the fields of ``Centre``, for Typer and Python callers."""
+    declared = inspect.signature(command, eval_str=True)
+    if "centre" not in declared.parameters:
+        return command
+    parameters, place = list(declared.parameters.values()), list(declared.parameters).index("centre")
+    parameters[place : place + 1] = inspect.signature(Centre).parameters.values()
+    expanded = declared.replace(parameters=parameters)
+
+    @functools.wraps(command)
+    def call(*arguments: Any, **options: Any) -> None:
+        given = expanded.bind(*arguments, **options).arguments
+        centre = Centre(**{name: given.pop(name) for name in Centre._fields if name in given})
+        command(**given, centre=centre)
+
+    vars(call)["__signature__"] = expanded
+    call.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
+    return call
+
+
+class ConnectedGroup(typer.Typer):
+    """A group whose commands are all ``connected``."""
+
+    def command(self, *arguments: Any, **options: Any) -> Callable[[Callable[..., Any]], Any]:
+        """Return the decorator that adds a command; see ``typer.Typer.command``."""
+        register = super().command(*arguments, **options)
+        return lambda command: register(connected(command))

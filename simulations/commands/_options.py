@@ -1,0 +1,17 @@
+"""Options that the ``fl sim`` commands share."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+Source = Annotated[
+    str, typer.Argument(metavar="FILE|NAME", help="A scenario file, or the name of a built-in scenario.")
+]
+Overrides = Annotated[
+    list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a dotted key; repeatable.")
+]
+Journals = Annotated[
+    list[Path], typer.Argument(metavar="DIR...", help="Journals or sweep directories, finished or not.")
+]
+Metric = Annotated[str | None, typer.Option(help="Metric to compare. [dim]default: accuracy, else loss[/]")]
