@@ -34,6 +34,7 @@ from fl.cli import build
 from fl.commands.help import documented_names
 from fl.config import DOCUMENTED_KEYS, field_docs, names, toml
 from fl.config._bounds import field_ranges
+from fl.config._fields import default_of, is_required
 from fl.errors import FLError
 from fl.journal.events import KINDS
 from fl.policy.loader import Policy
@@ -307,7 +308,7 @@ def _keys(cls: type) -> str:
 def _key_rows(cls: type) -> Iterator[tuple[str, str, str, str, str]]:
     docs, hints, ranges = field_docs(cls), typing.get_type_hints(cls), _ranges(cls)
     for field in dataclasses.fields(cls):
-        default = "required" if _is_required(field) else _value(_default(field))
+        default = "required" if is_required(field) else _value(default_of(field))
         key = DOCUMENTED_KEYS.get(field.name, field.name)
         yield f"`{key}`", _type(hints[field.name]), default, ranges.get(key, ""), docs[field.name]
 
@@ -342,14 +343,6 @@ def _bound(node: ast.expr, names: Mapping[str, Any]) -> str:
 
 def _words(name: str | None) -> str:
     return (name or "").replace("_", " ")
-
-
-def _is_required(field: dataclasses.Field[Any]) -> bool:
-    return field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING
-
-
-def _default(field: dataclasses.Field[Any]) -> Any:
-    return field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
 
 
 def _value(value: Any) -> str:

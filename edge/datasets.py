@@ -16,7 +16,7 @@ from typing import Any
 from edge.dataset_paths import path_problem
 from edge.home import Home, SiteFile
 from fl import config
-from fl.config import names
+from fl.config import located, names
 from fl.config.names import printable
 from fl.config.toml import parse_toml, read_text
 from fl.data.access import DataAccess
@@ -118,10 +118,8 @@ def parse(text: str, path: Path) -> dict[str, Dataset]:
         raise ConfigError(f"{path}: each dataset must be a table", hint="begin each dataset with [datasets.NAME]")
     if len(declared) > MAX_DATASETS:
         raise ConfigError(f"{path} has {len(declared)} datasets, and the limit is {MAX_DATASETS}")
-    try:
+    with located(str(path)):
         return {name: from_table(name, table) for name, table in state_directory.expand(declared, path.parent).items()}
-    except ConfigError as err:
-        raise ConfigError(f"{path}: {err.message}", hint=err.hint, code=err.code, key=err.key) from err
 
 
 def from_table(name: str, table: Mapping[str, Any]) -> Dataset:
@@ -131,12 +129,10 @@ def from_table(name: str, table: Mapping[str, Any]) -> Dataset:
         ConfigError: With the dataset and the key.
     """
     check_dataset_name(name)
-    try:
+    with located(f"dataset {name}"):
         if "name" in table:
             raise ConfigError("unknown key name", hint="the name is in the table's header")
         return config.load(Dataset, {**table, "name": name})
-    except ConfigError as err:
-        raise ConfigError(f"dataset {name}: {err.message}", hint=err.hint, code=err.code, key=err.key) from err
 
 
 def declared(home: Home) -> Mapping[str, Dataset] | None:

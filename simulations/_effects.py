@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from fl.config._fields import field_values
 from fl.config._task_specs import spec_of
 from fl.runfile import _effects, privacy_defaults
 from fl.runfile._effects import Context, Rule
@@ -168,7 +169,7 @@ ALWAYS = {
 
 def warnings(scenario: Scenario, task: Task, *, is_on_ray: bool = False) -> list[str]:
     """Return all warnings about a scenario's settings and its task's class."""
-    tables = {**_effects.tables_of(scenario), "is_timed": scenario.is_timed, "is_on_ray": is_on_ray}
+    tables = {**field_values(scenario), "is_timed": scenario.is_timed, "is_on_ray": is_on_ray}
     written = written_of(scenario.defaulted)
     return _effects.warnings(scenario.config, _outline.of_task(task), written, tables=tables, rules=RULES)
 

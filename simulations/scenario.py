@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.aggregation import data_checks
-from fl.config import load, read_toml, to_dict, unknown
+from fl.config import load, located, read_toml, to_dict, unknown
 from fl.data.partitioning import SplitConfig
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS, load_config
@@ -326,10 +326,8 @@ class Scenario:
         for point in self.sweep.points():
             seed = self.config.run.seed if point.seed is None else point.seed
             name = f"{self.config.run.name}-{point.label}" if point.label else self.config.run.name
-            try:
+            with located("sweep"):
                 changed = base.changed({**point.settings, sweep_axes.SEED_KEY: seed, "run.name": name})
-            except ConfigError as err:
-                raise ConfigError(f"sweep: {err.message}", hint=err.hint, code=err.code, key=err.key) from err
             if not changed._is_seed_of(base):
                 changed = dataclasses.replace(changed, scenario=dataclasses.replace(changed.scenario, expect={}))
             found.append(Variant(point.name or name, point.label, point.settings, seed, changed))

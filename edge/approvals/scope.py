@@ -9,6 +9,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, Literal
 
+from fl.config._fields import field_values
 from fl.config._task_specs import spec_of
 
 ID_LENGTH = 12
@@ -61,7 +62,7 @@ class Scope:
         )
 
     def _fields(self) -> dict[str, Any]:
-        return {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
+        return field_values(self)
 
     def _value_lists(self) -> dict[tuple[str, ...], list[Any]]:
         """Return the non-empty lists that global standardisation may shorten, by their path in the settings."""

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import PurePosixPath
 from typing import Any
 
+from fl.config._fields import field_values
 from fl.errors import ConfigError
 
 _CHART_KEYS = {
@@ -77,7 +78,7 @@ class DatasetConfig:
         return {_CHART_KEYS.get(key, key): value for key, value in self._given().items()}
 
     def _given(self) -> dict[str, Any]:
-        values = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
+        values = field_values(self)
         return {key: _plain(value) for key, value in values.items() if value is not None}
 
 

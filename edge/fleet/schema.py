@@ -17,6 +17,7 @@ from edge.fleet.config import Fleet
 from edge.fleet.site_config import Site
 from fl.config import DOCUMENTED_KEYS, field_docs
 from fl.config._bounds import field_ranges
+from fl.config._fields import is_required
 from fl.system.files import write_atomic
 
 FILE = Path(__file__).parent / "fleet.schema.json"
@@ -53,7 +54,7 @@ def _object(cls: type) -> dict[str, Any]:
         properties[field.name] = {**value, "description": " ".join(docs[field.name].split())}
         if key := DOCUMENTED_KEYS.get(field.name):
             properties |= {key: properties[field.name], field.name: {**value, "deprecated": True}}
-        if field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
+        if is_required(field):
             required.append(field.name)
         elif isinstance(field.default, (str, int, float, bool)):
             properties[field.name]["default"] = field.default

@@ -1,8 +1,8 @@
 """Loads configuration: each TOML table is a frozen dataclass that validates itself on construction.
 
-A config class declares its keys as annotated fields, names its table in ``TABLE``, and checks ranges in
-``__post_init__`` with the helpers below. ``load`` builds such an object from a mapping, and rejects unknown keys with a
-suggestion. ``to_dict`` is its inverse, used to store a resolved configuration.
+A config class declares its keys as annotated fields, with the ranges of ``fl.config._bounds``, and checks them in
+``__post_init__``. ``load`` builds such an object from a mapping, and rejects unknown keys with a suggestion.
+``to_dict`` is its inverse, used to store a resolved configuration.
 """
 
 from __future__ import annotations
@@ -18,11 +18,12 @@ import re
 import sys
 import types
 import typing
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
 from fl.config import names
+from fl.config._fields import is_required
 from fl.config.toml import Retyped, RetypedBool, RetypedFloat, RetypedInt
 from fl.config.toml import read_toml as read_toml
 from fl.errors import ConfigError
@@ -86,11 +87,7 @@ def load(cls: type[T], values: Mapping[str, Any], *, table: str = "") -> T:
             )
         arguments[name] = _convert(hints[name], value, dotted(table, key))
     for name, field in fields.items():
-        if (
-            name not in arguments
-            and field.default is dataclasses.MISSING
-            and field.default_factory is dataclasses.MISSING
-        ):
+        if name not in arguments and is_required(field):
             raise ConfigError(
                 f"{dotted(table, name)} is missing",
                 hint=first_sentence(cls, name),
@@ -141,6 +138,15 @@ def _unknown_key(table: str, key: str, known: list[str]) -> ConfigError:
     )
 
 
+@contextlib.contextmanager
+def located(location: str) -> Iterator[None]:
+    """Prefix the message of a ``ConfigError`` with a file or key."""
+    try:
+        yield
+    except ConfigError as err:
+        raise ConfigError(f"{location}: {err.message}", hint=err.hint, code=err.code, key=err.key) from err
+
+
 def dotted(table: str, key: str) -> str:
     """Prefix ``key`` with its table's name."""
     return f"{table}.{key}" if table else key
@@ -163,16 +169,16 @@ def check_range(
     if value is None:
         return
     bounds = [
-        (f"at least {at_least}", at_least is None or value >= at_least),
-        (f"above {above}", above is None or value > above),
-        (f"at most {at_most}", at_most is None or value <= at_most),
-        (f"below {below}", below is None or value < below),
+        ("at least", at_least, at_least is None or value >= at_least),
+        ("above", above, above is None or value > above),
+        ("at most", at_most, at_most is None or value <= at_most),
+        ("below", below, below is None or value < below),
     ]
     if not math.isfinite(value):
         raise ConfigError(f"{name} is {value}, must be a finite number", code="not_finite", key=name)
-    for bound, is_satisfied in bounds:
+    for relation, bound, is_satisfied in bounds:
         if not is_satisfied:
-            raise ConfigError(f"{name} is {value}, must be {bound}", code="out_of_range", key=name)
+            raise ConfigError(f"{name} is {value}, must be {relation} {bound}", code="out_of_range", key=name)
 
 
 def check_share_or_count(name: str, value: int | float) -> None:

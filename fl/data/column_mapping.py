@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fl.config import check_range, load, read_toml, to_dict
+from fl.config import check_range, load, located, read_toml, to_dict
 from fl.errors import ConfigError
 
 
@@ -89,12 +89,10 @@ class SiteTask:
             ConfigError: If the table is invalid; the message names the file.
         """
         settings = read_toml(path).get("task", {})
-        try:
+        with located(str(path)):
             if not isinstance(settings, Mapping):
                 raise ConfigError(f"task is {settings!r}, must be a table")
             return load(cls, settings, table="task")
-        except ConfigError as err:
-            raise ConfigError(f"{path}: {err.message}", hint=err.hint, code=err.code, key=err.key) from err
 
     def encode(self) -> str:
         """Encode the settings as one base64 string, for Flower's node config."""

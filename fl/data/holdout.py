@@ -12,7 +12,7 @@ import functools
 import json
 from typing import Annotated, Any, ClassVar
 
-from fl.config import load
+from fl.config import load, to_dict
 from fl.config._bounds import NonNegativeInt, Range, Share, check_bounds
 from fl.errors import ConfigError
 
@@ -144,8 +144,7 @@ class Holdout:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the keys that are set, as plain data."""
-        keys = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
-        return {key: list(value) if key == "values" else value for key, value in keys.items() if value is not None}
+        return to_dict(self)
 
     def describe(self) -> str:
         """Return the holdout without its fold as an inline TOML table, as ``data.holdouts`` lists it."""

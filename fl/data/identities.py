@@ -23,6 +23,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.config import to_dict
+from fl.config._fields import default_of
 
 U64 = npt.NDArray[np.uint64]
 
@@ -94,10 +95,7 @@ def of_content(
 def _reading_options(task: Any) -> str:
     """Serialise the options that differ from their defaults, so that adding an option to a task moves no example."""
     task_options = to_dict(task)
-    fields = dataclasses.fields(task)
-    defaults = {
-        field.name: field.default_factory() if callable(field.default_factory) else field.default for field in fields
-    }
+    defaults = {field.name: default_of(field) for field in dataclasses.fields(task)}
     names = (name for name in task_options if name not in NON_READER_OPTIONS and getattr(task, name) != defaults[name])
     return json.dumps({name: task_options[name] for name in names}, sort_keys=True, default=str)
 

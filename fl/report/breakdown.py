@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
 
+from fl.config._fields import field_values
 from fl.journal import events
 from fl.journal.event_log import Reader
 from fl.journal.state import Record, RunState
@@ -91,7 +92,7 @@ class Breakdown:
         Raises:
             StorageError: If the disk is full or not writable.
         """
-        fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
+        fields = field_values(self)
         write_atomic(directory / FILE, json.dumps(fields, default=dataclasses.asdict), sync=False)
 
     @classmethod

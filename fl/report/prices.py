@@ -6,7 +6,8 @@ import dataclasses
 from pathlib import Path
 from typing import Any
 
-from fl.config import check_range, load, read_toml
+from fl.config import load, read_toml
+from fl.config._bounds import NonNegative, check_bounds
 from fl.errors import ConfigError
 
 J_PER_KWH = 3.6e6
@@ -19,24 +20,23 @@ GPUS = ("cuda", "xpu", "mps")
 class Prices:
     """The ``[prices]`` table of ``server.toml``: unit prices for cost estimates. Without it, only usage is shown."""
 
-    kwh: float = 0.0
+    kwh: NonNegative = 0.0
     """Price per kilowatt-hour of measured GPU energy."""
 
-    gpu_hour: float = 0.0
+    gpu_hour: NonNegative = 0.0
     """Price per hour of training on a GPU."""
 
-    cpu_hour: float = 0.0
+    cpu_hour: NonNegative = 0.0
     """Price per CPU core-hour."""
 
-    gib: float = 0.0
+    gib: NonNegative = 0.0
     """Price per GiB transferred in either direction."""
 
     currency: str = "EUR"
     """Currency of the prices."""
 
     def __post_init__(self) -> None:
-        for name in ("kwh", "gpu_hour", "cpu_hour", "gib"):
-            check_range(f"prices.{name}", getattr(self, name), at_least=0)
+        check_bounds(self, "prices.")
 
     @property
     def is_set(self) -> bool:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from fl.config import DOCUMENTED_KEYS
+from fl.config._fields import default_of, field_values
 from fl.config._task_specs import analysis_spec, spec_of
 from fl.metrics import _guess_warning, pooled
 from fl.runfile import RunConfig
@@ -303,11 +304,6 @@ ALWAYS = {
 """By table, the keys that are used wherever loading accepts them, although their effect may depend on the data."""
 
 
-def tables_of(config: Any) -> dict[str, Any]:
-    """Return the fields of a run file or scenario by name."""
-    return {field.name: getattr(config, field.name) for field in dataclasses.fields(config)}
-
-
 def ineffective(context: Context, written: Mapping[str, Any] | None, rules: Iterable[Rule]) -> list[str]:
     """Return a warning for each key that is set and has no effect.
 
@@ -339,7 +335,7 @@ def _is_changed(section: Any, key: str) -> bool:
         return bool(section and (not key or section.get(key)))
     field = next(field for field in dataclasses.fields(section) if DOCUMENTED_KEYS.get(field.name, field.name) == key)
     value = getattr(section, field.name)
-    default = field.default_factory() if callable(field.default_factory) else field.default
+    default = default_of(field)
     is_count_of_one = isinstance(default, float) and type(value) is int and key == "cohort"
     return is_count_of_one or (value != default and bool(value or default))
 
@@ -355,7 +351,7 @@ def warnings(
     """Return all warnings about a run's settings and its task's class. ``tables`` are those that a scenario adds."""
     if config.kind.is_query:
         return []
-    loaded = {**tables_of(config), **(tables or {})}
+    loaded = {**field_values(config), **(tables or {})}
     if config.evaluation.metrics == pooled.defaults(config.task):  # the task's default
         loaded["evaluation"] = dataclasses.replace(config.evaluation, metrics=None)
     found = [*ineffective(Context(loaded, task), written, rules), *task.warnings]

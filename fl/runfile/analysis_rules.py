@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from fl.config._fields import default_of
 from fl.config._task_specs import analysis_spec
 from fl.errors import ConfigError
 from fl.runfile.sections import AnalysisSection, RoundConfig
@@ -122,7 +123,7 @@ def _changed_keys(sections: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     for table in USED_KEYS:
         section = sections[table]
         for field in dataclasses.fields(section) if dataclasses.is_dataclass(section) else ():
-            default = field.default_factory() if callable(field.default_factory) else field.default
+            default = default_of(field)
             is_copy = (table, field.name) == ("training", "metrics")  # of evaluation.metrics
             if getattr(section, field.name) != default and not is_copy:
                 yield table, field.name

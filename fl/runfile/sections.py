@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Annotated, Any, Literal, TypeAlias
 
-from fl.config import check_range, check_share_or_count, check_site_name, names, unknown
+from fl.config import check_range, check_site_name, names, unknown
 from fl.config._bounds import (
     NonNegative,
     NonNegativeInt,
@@ -303,10 +303,10 @@ class MeasureSection:
     metrics: tuple[str, ...] = ("loss", "accuracy")
     """The task metrics that sites report, in addition to those in ``evaluation.metrics``."""
 
-    cohort: int | float | None = None
+    cohort: ShareOrCount | None = None
     """Number of sites to query: a fraction of the online sites (``0.5``) or a count (``20``). Unset: all."""
 
-    quorum: int | float | None = None
+    quorum: ShareOrCount | None = None
     """Minimum number of replies: a fraction of the queried sites, or a count. Unset: one."""
 
     model_options: tuple[dict[str, Any], ...] | None = None
@@ -346,6 +346,4 @@ class MeasureSection:
             raise ConfigError('measure.count_sites requires measure.counts = "rounded"')
         for site in self.count_sites or ():
             check_site_name(site)
-        for key, value in (("cohort", self.cohort), ("quorum", self.quorum)):
-            if value is not None:
-                check_share_or_count(f"measure.{key}", value)
+        check_bounds(self, "measure.")

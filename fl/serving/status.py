@@ -11,6 +11,7 @@ import json
 from typing import Any, Literal
 
 from fl.config import load
+from fl.config._fields import field_values
 from fl.errors import ConfigError
 
 PATH = "/status"
@@ -108,7 +109,7 @@ class Status:
 
     def to_json(self) -> str:
         """Serialise the document."""
-        return json.dumps(self, default=_fields, allow_nan=False)
+        return json.dumps(self, default=field_values, allow_nan=False)
 
     @classmethod
     def from_json(cls, text: str | bytes) -> Status:
@@ -127,11 +128,6 @@ class Status:
         except (ValueError, TypeError, AttributeError, RecursionError):
             raise ConfigError("the model server's status is not a status document") from None
         return load(cls, found, table="status")
-
-
-def _fields(value: Any) -> dict[str, Any]:
-    """Unlike ``dataclasses.asdict``, this does not copy the histograms, which would stall the event loop."""
-    return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
 
 
 def _known(cls: type, values: dict[str, Any]) -> dict[str, Any]:

@@ -97,10 +97,6 @@ class MultiKrum(Krum):
     num_selected_sites: PositiveInt | None = None
     """m, the number of updates to average. Unset: ``n − f − 2`` of n updates."""
 
-    def __post_init__(self) -> None:
-        Krum.__post_init__(self)
-        check_bounds(self, "strategy.")
-
     def minimum_updates(self) -> int:
         """Return ``2 f + 3`` or ``num_selected_sites``, whichever is larger."""
         return max(Krum.minimum_updates(self), self.num_selected_sites or 0)

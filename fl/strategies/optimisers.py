@@ -115,10 +115,6 @@ class _TwoMoments(AdaptiveStrategy):
     beta_2: Annotated[float, Range(at_least=0, below=1)] = 0.99
     """β₂, the decay rate of the second moment."""
 
-    def __post_init__(self) -> None:
-        AdaptiveStrategy.__post_init__(self)
-        check_bounds(self, "strategy.")
-
     def _update_moments(self, update_T: F32, state: Mapping[str, F32], scratch_T: F32) -> F32:
         first_T = state["first_moment"]
         np.multiply(first_T, np.float32(self.beta_1), out=first_T)
@@ -163,7 +159,7 @@ class FedYogi(_TwoMoments):
 
     name: ClassVar[str] = "fedyogi"
 
-    server_learning_rate: float = 0.01
+    server_learning_rate: Positive = 0.01
     """η, the server learning rate."""
 
     def _update_second_moment(self, second_T: F32, square_T: F32, scratch_T: F32) -> None:

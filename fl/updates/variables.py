@@ -10,10 +10,10 @@ import dataclasses
 import math
 import re
 from collections.abc import Iterable
-from typing import Literal
+from typing import Annotated, Literal
 
 from fl.arrays import Layout
-from fl.config import check_range
+from fl.config._bounds import Range, check_bounds
 from fl.errors import ConfigError
 
 PREFIX = "__strategy__/"
@@ -39,7 +39,7 @@ class Variable:
     shape: tuple[int, ...] | Literal["model"] = ()
     """The shape: ``()`` for a scalar, or ``"model"`` for one array per shared tensor of the model."""
 
-    initial: float = 0.0
+    initial: Annotated[float, Range(at_least=-1e30, at_most=1e30)] = 0.0
     """The value of every element in round 1."""
 
     read_only: bool = False
@@ -48,7 +48,7 @@ class Variable:
     weighting: Weighting = "examples"
     """The weight of a site's reply in the mean: its number of examples, or the same for all sites."""
 
-    clip: float | None = None
+    clip: Annotated[float | None, Range(above=0, at_most=1e30)] = None
     """Maximum absolute value of an element of a site's reply. Unset: ``secagg.clip``, or no limit without masking."""
 
     def __post_init__(self) -> None:
@@ -62,8 +62,7 @@ class Variable:
             raise ConfigError(f"{key} has shape {self.shape!r:.80}", hint='use a tuple of positive sizes, or "model"')
         if self.weighting not in ("examples", "uniform"):
             raise ConfigError(f"{key} has weighting {self.weighting!r:.80}", hint='use "examples" or "uniform"')
-        check_range(f"{key}: initial", self.initial, at_least=-1e30, at_most=1e30)
-        check_range(f"{key}: clip", self.clip, above=0, at_most=1e30)
+        check_bounds(self, f"{key}: ")
 
     def layout(self, model: Layout) -> Layout:
         """Return the variable's arrays as they are sent with a model of this layout."""

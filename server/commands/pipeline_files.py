@@ -11,13 +11,13 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config import names
+from fl.config import located, names
 from fl.config.toml import read_toml
 from fl.errors import ConfigError, InputError
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
 from server.settings.gate import Gate
-from server.settings.pipeline import MAX_SOURCE, PipelineConfig, located, to_json
+from server.settings.pipeline import MAX_SOURCE, PipelineConfig, to_json
 
 GIT_TIMEOUT_S = 30.0
 _GATE_KEYS = {field.name for field in dataclasses.fields(Gate)}

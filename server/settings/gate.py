@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config import check_share_or_count, load, to_dict
+from fl.config import load, to_dict
 from fl.config._bounds import ShareOrCount, check_bounds
 from fl.config.toml import read_toml
 from fl.errors import ConfigError
@@ -44,22 +44,21 @@ class Gate:
     votes: Votes | None = None
     """How many owners must accept the model."""
 
-    min_sites: int | float | None = None
+    min_sites: ShareOrCount | None = None
     """Selected sites that the evaluation and the vote must include: a fraction (``0.75``) or a count (``3``).
 
     Unset: ``worst_site`` needs all of them, pooled metrics need one, and an offline site's vote counts as no.
     """
 
     def __post_init__(self) -> None:
-        if self.min_sites is not None:
-            check_share_or_count("min_sites", self.min_sites)
-            if not (self.sites or self.worst_site or self.against or self.votes):
-                raise ConfigError(
-                    "min_sites is set, but no threshold of the gate asks the sites",
-                    hint="leave it out",
-                    code="conflict",
-                    key="min_sites",
-                )
+        check_bounds(self)
+        if self.min_sites is not None and not (self.sites or self.worst_site or self.against or self.votes):
+            raise ConfigError(
+                "min_sites is set, but no threshold of the gate asks the sites",
+                hint="leave it out",
+                code="conflict",
+                key="min_sites",
+            )
 
     def bounds(self) -> Iterator[tuple[str, str, Bound]]:
         """Yield the table, metric and bound of each threshold.

@@ -6,14 +6,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
-from fl.config import check_range, check_site_name, dotted, load, names, to_dict
+from fl.config import check_range, check_site_name, dotted, load, located, names, to_dict
 from fl.config._bounds import Range, check_bounds
 from fl.config.toml import MAX_DEPTH
 from fl.errors import ConfigError
@@ -227,15 +226,6 @@ def _check_values(value: Any, key: str, depth: int) -> None:
     elif isinstance(value, (list, tuple)):
         for item in value:
             _check_values(item, key, depth + 1)
-
-
-@contextlib.contextmanager
-def located(location: str) -> Iterator[None]:
-    """Prefix the message of a ``ConfigError`` with a file or key."""
-    try:
-        yield
-    except ConfigError as err:
-        raise ConfigError(f"{location}: {err.message}", hint=err.hint, code=err.code, key=err.key) from err
 
 
 def combined(problems: Sequence[ConfigError]) -> ConfigError:

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from fl.arrays import F32, Arrays, Layout
+from fl.config._fields import field_values
 from fl.protocol.operations import NOT_TRAINING
 from fl.protocol.port import Reply, Request
 from fl.protocol.rounding import Rounding
@@ -100,7 +101,7 @@ class ReplyWithState(Reply):
     @classmethod
     def of(cls, reply: Reply, **changes: Any) -> ReplyWithState:
         """Return a copy of a reply with some fields replaced."""
-        return cls(**{field.name: getattr(reply, field.name) for field in dataclasses.fields(reply)} | changes)
+        return cls(**field_values(reply) | changes)
 
 
 BLOCK = 8

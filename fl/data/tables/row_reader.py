@@ -27,11 +27,9 @@ import numpy.typing as npt
 from fl.arrays import F64, I64
 from fl.data.tables import cells, days, notation
 from fl.data.tables.batches import Batch
-from fl.data.tables.rules import ColumnRules
+from fl.data.tables.rules import ColumnRules, _mask
 from fl.data.tables.table import Table
 from fl.errors import TaskError
-
-_Mask = npt.NDArray[np.bool_]
 
 
 @dataclasses.dataclass(kw_only=True)
@@ -201,7 +199,3 @@ def _buffers(texts: Any) -> tuple[bytes, npt.NDArray[np.int32]]:
     _, offsets, content = texts.buffers()
     bounds = np.frombuffer(offsets, np.int32)[texts.offset : texts.offset + len(texts) + 1]
     return bytes(memoryview(content or b"")[bounds[0] : bounds[-1]]), bounds[1:] - bounds[0]
-
-
-def _mask(booleans: Any) -> _Mask:
-    return np.asarray(booleans.fill_null(False).to_numpy(zero_copy_only=False), np.bool_)

@@ -24,6 +24,7 @@ from typing import Any, NoReturn
 from flwr.app import Message
 
 from fl import errors
+from fl.config._fields import field_values
 from fl.errors import FLError, JournalError, RunError, StorageError
 from fl.flower.apps.call_log import Entry
 from fl.flower.apps.divergence import Description, DivergenceError, describe, difference, round_of
@@ -217,7 +218,7 @@ class Replay(GridLayer):
             with self._turn():
                 self._append("raised", error=err.as_dict())
             raise
-        fields = {field.name: getattr(summed, field.name) for field in dataclasses.fields(summed)}
+        fields = field_values(summed)
         content = fields.pop("content")
         with self._turn():
             self._append("sum", [] if content is None else [app_messages.content_to_bytes(content)], sum=fields)

@@ -14,7 +14,8 @@ import numpy as np
 from flwr.app import ConfigRecord, RecordDict
 
 from fl.aggregation._ranges import Ranges
-from fl.config import check_range, load, to_dict
+from fl.config import load, to_dict
+from fl.config._bounds import NonNegativeInt, check_bounds
 from fl.errors import ConfigError, JournalError
 from fl.flower.apps.grid import SecureSum
 from fl.privacy.terms import Terms
@@ -35,13 +36,13 @@ class Counters:
 
     run: str = ""
     """The run id in the sites' ledgers. It is chosen in the first round, and kept when the run is resumed."""
-    sums: int = 0
+    sums: NonNegativeInt = 0
     """The number of completed rounds."""
-    round: int = 0
+    round: NonNegativeInt = 0
     """The last round number that the sites have seen."""
-    attempt: int = 0
+    attempt: NonNegativeInt = 0
     """The last attempt at the unfinished round; 0 between rounds."""
-    answers: int = 0
+    answers: NonNegativeInt = 0
     """The number of times that the sites were asked to train, each of which spends privacy budget."""
     unmasking: bool = False
     """Whether the sites were asked to reveal shares for ``round``."""
@@ -59,8 +60,7 @@ class Counters:
     def __post_init__(self) -> None:
         if self.run and not self.run.startswith(RUN_PREFIX):
             raise ConfigError(f"the run id of a secure round must start with {RUN_PREFIX!r}")
-        for name in ("sums", "round", "attempt", "answers"):
-            check_range(name, getattr(self, name), at_least=0)
+        check_bounds(self)
 
     def to_json(self) -> str:
         """Serialise the counters."""
