@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
-from edge import datasets, ledger_guard
-from edge.egress import ledgers, unprotected_datasets
+from edge import ledger_guard
+from edge._privacy_budget import HYPOTHETICAL_EPSILONS as HYPOTHETICAL_EPSILONS
+from edge._privacy_budget import BudgetSummary, budget_summary, dataset_budgets, has_logged_unprotected
+from edge.egress import ledgers
 from edge.egress.log import read_head
 from edge.home import Home
 from fl.config import check_range, unknown
+from fl.config._records import as_dict, as_record
 from fl.config.names import printable
-from fl.errors import ConfigError, FLError, InputError, RefusedError
+from fl.errors import ConfigError, FLError, RefusedError
 from fl.policy.loader import Policy
-from fl.privacy.cost import attack_tpr_percent, epsilon_of, rho_of
-from fl.privacy.ledger import Ledger, ledger_path, ledger_paths, unit_cost_factor
-from fl.privacy.terms import UNITS
-
-HYPOTHETICAL_EPSILONS = (1.0, 2.0, 4.0)
-"""The ε values of hypothetical further runs, for which the resulting total is shown."""
-
+from fl.privacy.cost import rho_of
+from fl.privacy.ledger import Ledger, ledger_path, ledger_paths
 
 MAX_EPSILON = 1e6
 """The largest total that an owner can state after a rollback."""
@@ -39,7 +36,7 @@ def ledger(home: Home, population: str = "") -> Ledger:
 
 def populations(home: Home) -> list[str]:
     """Return the budgets that have a ledger or a dataset. The common budget is ``""``."""
-    in_use = {*_budgets(home).values()} or {""}
+    in_use = {*dataset_budgets(home).values()} or {""}
     return sorted({*ledger_paths(home.secagg), *in_use, *_rolled_back(home)})
 
 
@@ -48,7 +45,7 @@ def statement(home: Home, policy: Policy) -> list[str]:
     lines = []
     for population in populations(home):
         try:
-            line = describe(facts(home, population, policy))
+            line = describe(budget_summary(home, population, policy))
         except RefusedError as err:
             line = f"no privacy bound holds: {err.message}"
         except (FLError, OSError):
@@ -57,16 +54,17 @@ def statement(home: Home, policy: Policy) -> list[str]:
     return lines
 
 
-def describe(summary: Mapping[str, Any]) -> str:
-    """Return the privacy statement for the result of ``facts``."""
-    spent, budget = summary["epsilon"], summary["budget"]
-    if summary["why_unbounded"]:
-        return f"no privacy bound holds: {summary['why_unbounded']}"
-    if not summary["needs_noise"] or summary["allows_any_code"]:
-        exempt = "any custom code" if summary["needs_noise"] else "work without noise"
+def describe(summary: BudgetSummary | Mapping[str, Any]) -> str:
+    """Return the privacy statement for a summary, or the result of ``facts``."""
+    summary = as_record(BudgetSummary, summary)
+    spent, budget = summary.epsilon, summary.budget
+    if summary.why_unbounded:
+        return f"no privacy bound holds: {summary.why_unbounded}"
+    if not summary.needs_noise or summary.allows_any_code:
+        exempt = "any custom code" if summary.needs_noise else "work without noise"
         limit = "without a limit" if budget is None else f"of {budget:g}"
         return f"{exempt} is accepted, and has no bound; private runs have spent ε = {spent:.2f} {limit}"
-    unit = f"per {summary['protects']} at δ = {summary['delta']:g}"
+    unit = f"per {summary.protects} at δ = {summary.delta:g}"
     if budget is None:
         return f"noise in every run; ε = {spent:.2f} so far {unit}, without a limit"
     if spent > budget * (1 + 1e-9):
@@ -83,68 +81,25 @@ def facts(home: Home, population: str = "", owner_policy: Policy | None = None) 
         RefusedError: If the ledger is incomplete or damaged.
         ConfigError: If the policy is invalid.
     """
-    owner_policy = owner_policy or Policy.from_file(home.policy)
-    policy = owner_policy.privacy
-    if owner_policy.secagg.privacy_required:
-        policy = dataclasses.replace(policy, required=True, allow_unprotected=False)
-    state = policy.ledger(ledger_path(home.secagg, population)).read()
-    rho, why_unbounded = state.rho_of(policy.protects), ""
-    if rollback := ledger_guard.rollback(home):
-        why_unbounded = f"{rollback.message}; run {ledger_guard.RECOVER}"
-    elif state.unprotected:
-        first = state.unprotected[0]
-        why_unbounded = f"results left without noise, first on {first.time[:10]} ({printable(first.reason)})"
-    elif has_logged_unprotected(home, population, state.began):
-        why_unbounded = "the egress log has replies without noise, or from custom code whose noise is not verified"
-    return {
-        "population": population,
-        "why_unbounded": why_unbounded,
-        "unprotected": [dataclasses.asdict(work) for work in state.unprotected],
-        "needs_noise": policy.needs_noise(owner_policy.version),
-        "allows_any_code": owner_policy.allows_any_code,
-        "data": state.data,
-        "epsilon": epsilon_of(rho, policy.delta),
-        "delta": policy.delta,
-        "rho": rho,
-        "protects": policy.protects,
-        "hid_less": [run.run for run in state.runs.values() if run.protects in UNITS[: UNITS.index(policy.protects)]],
-        "budget": policy.epsilon,
-        "found_of_100": 100.0 if why_unbounded else attack_tpr_percent(rho),
-        "runs": [
-            {
-                "run": run.run,
-                "protects": run.protects,
-                "answers": run.answers,
-                "rho": run.rho,
-                "epsilon": epsilon_of(run.rho * unit_cost_factor(run.protects, policy.protects), policy.delta),
-                "first": run.first,
-                "last": run.last,
-            }
-            for run in state.runs.values()
-        ],
-        "after_another": {
-            f"{epsilon:g}": epsilon_of(rho + rho_of(epsilon, policy.delta), policy.delta)
-            for epsilon in HYPOTHETICAL_EPSILONS
-        },
-    }
+    return as_dict(budget_summary(home, population, owner_policy))
 
 
-def rows(summary: dict[str, Any]) -> list[tuple[str, str, str, str]]:
+def rows(summary: BudgetSummary | Mapping[str, Any]) -> list[tuple[str, str, str, str]]:
     """Return the rows of ``fl site privacy``."""
-    found = [
-        (printable(run["run"]), f"{run['answers']:,}", f"{run['epsilon']:.2f}", _minute(run["last"]))
-        for run in summary["runs"]
-    ]
-    if summary.get("why_unbounded"):
+    summary = as_record(BudgetSummary, summary)
+    found = [(printable(run.run), f"{run.answers:,}", f"{run.epsilon:.2f}", _minute(run.last)) for run in summary.runs]
+    if summary.why_unbounded:
         found += [
-            (printable(work["run"]), printable(work["reason"]), "no noise", f"since {_minute(work['time'])}")
-            for work in summary["unprotected"]
+            (printable(work.run), printable(work.reason), "no noise", f"since {_minute(work.time)}")
+            for work in summary.unprotected
         ]
         return [*found, ("total", "", "no bound", "")]
-    budget = summary["budget"]
-    found.append(("total", "", f"{summary['epsilon']:.2f}", "no limit" if budget is None else f"of {budget:g}"))
-    found += [(run, "", "", f"protected a smaller unit than a {summary['protects']}") for run in summary["hid_less"]]
-    for epsilon, projected in summary["after_another"].items():
+    budget = summary.budget
+    found.append(("total", "", f"{summary.epsilon:.2f}", "no limit" if budget is None else f"of {budget:g}"))
+    found += [
+        (run, "", "", f"protected a smaller unit than a {summary.protects}") for run in summary.runs_with_smaller_unit
+    ]
+    for epsilon, projected in summary.projected_epsilons.items():
         exceeds_budget = budget is not None and projected > budget * (1 + 1e-9)
         found.append((f"and a run of ε = {epsilon}", "", f"{projected:.2f}", "refused" if exceeds_budget else ""))
     return found
@@ -210,23 +165,6 @@ def recover(home: Home, because: str, spent: Mapping[str, float], *, only_privat
         totals[population] = restored.epsilon_spent()
     ledger_guard.resolve(home, because)
     return totals
-
-
-def has_logged_unprotected(home: Home, population: str, since: str) -> bool:
-    """Whether the egress log has a reply without noise that may belong to a budget, at or after an ISO time."""
-    budgets = _budgets(home)
-    return any(
-        budgets.get(name, population) == population and time[:19] >= since[:19]
-        for name, time in unprotected_datasets(home).items()
-    )
-
-
-def _budgets(home: Home) -> dict[str, str]:
-    """The budget of each declared dataset."""
-    try:
-        return {name: dataset.access().budget for name, dataset in (datasets.declared(home) or {}).items()}
-    except InputError:  # the ledgers are worth showing anyway, and fl site dataset check reports the error
-        return {}
 
 
 def _positions(home: Home) -> Mapping[str, ledgers.Position]:

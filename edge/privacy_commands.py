@@ -24,13 +24,15 @@ def privacy_spent(context: typer.Context, home: HomeOption = None, as_json: AsJs
     if context.invoked_subcommand:
         context.obj = home
         return
-    from edge.privacy import describe, facts, populations, rows
+    from edge._privacy_budget import budget_summary
+    from edge.privacy import describe, populations, rows
+    from fl.config._records import as_dict
 
     site = home_of(home)
-    reports = {population: facts(site, population) for population in populations(site)}
+    reports = {population: budget_summary(site, population) for population in populations(site)}
     if as_json:
-        common = reports.pop("", None) or facts(site)
-        console.print_json({**common, "populations": reports})
+        common = reports.pop("", None) or budget_summary(site)
+        console.print_json({**as_dict(common), "populations": {name: as_dict(it) for name, it in reports.items()}})
         return
     for number, (population, report) in enumerate(reports.items()):
         if number:

@@ -14,6 +14,7 @@ from typing import Any
 from markupsafe import Markup
 
 from edge import datasets, ledger_guard, policy_report, privacy
+from edge._privacy_budget import budget_summary
 from edge.egress import summary
 from edge.egress.export import Selection, describe
 from edge.egress.reader import Finding, Progress, Reader
@@ -123,18 +124,16 @@ def _budget(home: Home, population: str, *, has_gap: bool) -> Budget:
         if names := [key for key, dataset in datasets.load(home).items() if dataset.population == population]:
             name += f" ({', '.join(names)})"
     try:
-        facts = privacy.facts(home, population)
+        spent = budget_summary(home, population)
     except FLError as err:
         return Budget(name=name, no_bound=err.message)
-    if facts["why_unbounded"]:
-        return Budget(name=name, no_bound=facts["why_unbounded"])
+    if spent.why_unbounded:
+        return Budget(name=name, no_bound=spent.why_unbounded)
     if has_gap:
         return Budget(name=name, no_bound="the log has a gap, so replies without noise may be missing from it")
-    if facts["hid_less"]:
-        return Budget(name=name, no_bound=f"some runs protected a smaller unit than a {facts['protects']}")
-    return Budget(
-        name=name, epsilon=facts["epsilon"], limit=facts["budget"], delta=facts["delta"], unit=facts["protects"]
-    )
+    if spent.runs_with_smaller_unit:
+        return Budget(name=name, no_bound=f"some runs protected a smaller unit than a {spent.protects}")
+    return Budget(name=name, epsilon=spent.epsilon, limit=spent.budget, delta=spent.delta, unit=spent.protects)
 
 
 def _time(text: str) -> str:
