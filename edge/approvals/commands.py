@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import sys
 import time
@@ -31,10 +32,11 @@ _Reason = Annotated[str, typer.Option(help="The reason, which the researcher rec
 def list_studies(home: HomeOption = None, as_json: AsJson = False) -> None:
     """List the studies that reached this site, pending ones first."""
     from edge.approvals import review, store
+    from edge.approvals._summary import study_summary
 
     site, policy = _open(home)
-    studies = [review.summary(entry, policy, time.time()) for entry in store.entries(site)]
-    studies.sort(key=lambda study: study["state"] not in ("pending", "expired"))
+    studies = [study_summary(entry, policy, time.time()) for entry in store.entries(site)]
+    studies.sort(key=lambda study: not study.needs_decision)
     if as_json:
         _print_json(studies)
         return
@@ -43,13 +45,13 @@ def list_studies(home: HomeOption = None, as_json: AsJson = False) -> None:
         return
     rows = [
         (
-            study["id"],
-            f"approved until {study['until'][:10]}" if study["state"] == "approved" else study["state"],
-            study["project"],
-            study["submitter"],
-            study["dataset"],
-            study["name"],
-            study["purpose"][:LISTED_PURPOSE_CHARS] + "…" * (len(study["purpose"]) > LISTED_PURPOSE_CHARS),
+            study.id,
+            f"approved until {study.until[:10]}" if study.state == "approved" and study.until else study.state,
+            study.project,
+            study.submitter,
+            study.dataset,
+            study.name,
+            study.purpose[:LISTED_PURPOSE_CHARS] + "…" * (len(study.purpose) > LISTED_PURPOSE_CHARS),
         )
         for study in studies
     ]
@@ -68,20 +70,21 @@ def show(
 ) -> None:
     """Show a study, with its custom code and what has changed."""
     from edge.approvals import review, store
+    from edge.approvals._summary import study_summary
 
     site, policy = _open(home)
     entry = store.find(site, study)
-    facts = review.summary(entry, policy, time.time())
+    facts = study_summary(entry, policy, time.time())
     code = review.code(site, entry, policy) if entry.scope.app else None
     if as_json:
-        _print_json({**facts, "code": code})
+        _print_json({**dataclasses.asdict(facts), "code": code})
         return
     _print_lines(review.describe(facts))
     if code:
         _print_lines(review.describe_code(code, changes_only=diff))
-    if facts["state"] in ("pending", "expired"):
+    if facts.needs_decision:
         console.say(f"to approve: fl site study approve {entry.id} --until DATE")
-    elif facts["state"] == "refused" and entry.scope.app not in ("", *(policy.apps.allow or ())):
+    elif facts.state == "refused" and entry.scope.app not in ("", *(policy.apps.allow or ())):
         console.say(f'to allow this code, add "{entry.scope.app}" to apps.allow in {site.policy}')
 
 
@@ -141,8 +144,9 @@ def _open(option: Path | None) -> tuple[Home, Policy]:
 
 def _print_decision(home: Home, policy: Policy, entry: Entry, *, as_json: bool) -> None:
     from edge.approvals import review, store
+    from edge.approvals._summary import study_summary
 
-    facts = review.summary(store.find(home, entry.scope.digest), policy, time.time())
+    facts = study_summary(store.find(home, entry.scope.digest), policy, time.time())
     if as_json:
         _print_json(facts)
     else:
@@ -157,4 +161,4 @@ def _print_lines(lines: Iterable[str]) -> None:
 
 def _print_json(value: object) -> None:
     """Print ASCII only, because ``console.print_json`` passes bidirectional characters on to the terminal."""
-    sys.stdout.write(json.dumps(value, indent=2) + "\n")
+    sys.stdout.write(json.dumps(value, indent=2, default=dataclasses.asdict) + "\n")

@@ -6,7 +6,6 @@ Nothing here imports or runs that code. Everything in a study is untrusted text;
 from __future__ import annotations
 
 import dataclasses
-import datetime
 import difflib
 import hashlib
 import importlib.util
@@ -16,18 +15,14 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from edge.approvals import store
+from edge.approvals._summary import CLAIMS, StudySummary, study_summary
 from edge.approvals.store import Entry
 from edge.home import Home
-from fl.config.time_windows import find_zone
+from fl.config._records import as_dict, as_record
 from fl.errors import ConfigError
 from fl.flower import signing
-from fl.policy.analyses import DISCLOSES
 from fl.policy.loader import Policy
-from fl.protocol.protection import MinimumProtection
-from fl.tasks.registry import ANALYSES
 
-CLAIMS = ("project", "submitter", "purpose", "run")
-"""The fields that the site cannot verify."""
 MAX_DIFF_LINES = 5000
 """A longer file is shown as replaced entirely, because comparing lines can take quadratic time."""
 
@@ -66,36 +61,7 @@ def visible(text: str) -> str:
 
 def summary(entry: Entry, policy: Policy, now_s: float) -> dict[str, Any]:
     """Return a study as plain data, without its code."""
-    scope, decision, zone = entry.scope, entry.decision, find_zone(policy.hours.time_zone)
-
-    def timestamp(at_s: float) -> str | None:
-        return datetime.datetime.fromtimestamp(at_s, zone).isoformat(timespec="seconds") if at_s else None
-
-    is_app = scope.kind == "Flower app"
-    return {
-        "id": entry.id,
-        "digest": scope.digest,
-        "state": entry.state(now_s),
-        "project": scope.project,
-        "submitter": entry.study.submitter,
-        "purpose": scope.purpose,
-        "run": entry.study.run,
-        "claimed_by_centre": list(CLAIMS),
-        "dataset": scope.dataset,
-        "columns": scope.columns,
-        "protection": None if is_app else MinimumProtection.decode(scope.protection).describe(),
-        "kind": scope.kind,
-        "name": entry.name,
-        "discloses": DISCLOSES[entry.name] if not is_app and entry.name in ANALYSES else None,
-        "app": scope.app,
-        "settings": scope.settings,
-        "not_covered": list(entry.gaps),
-        "first_requested": timestamp(entry.first_s),
-        "last_requested": timestamp(entry.last_s),
-        "decided": timestamp(decision.at_s) if decision else None,
-        "until": timestamp(decision.until_s) if decision else None,
-        "reason": decision.reason if decision else "",
-    }
+    return as_dict(study_summary(entry, policy, now_s))
 
 
 def code(home: Home, entry: Entry, policy: Policy) -> dict[str, Any]:
@@ -132,31 +98,32 @@ def read_code(home: Home, digest: str) -> dict[str, bytes]:
     return signing.read_bundle(bundle)
 
 
-def describe(facts: Mapping[str, Any]) -> Iterator[str]:
+def describe(facts: StudySummary | Mapping[str, Any]) -> Iterator[str]:
     """Yield the lines that show the result of ``summary``."""
-    is_builtin, columns = facts["kind"] == "built-in task", facts["columns"]
-    state = facts["state"] + (f": {facts['reason']}" if facts["reason"] else "")
-    if facts["state"] in ("approved", "expired"):
-        state += f"{',' if facts['state'] == 'expired' else ''} until {facts['until']}"
-    protection = facts["protection"] or "whatever the app's code applies; the site cannot enforce any"
-    if facts["kind"] == "custom task":
+    facts = as_record(StudySummary, facts)
+    is_builtin, columns = facts.kind == "built-in task", facts.columns
+    state = facts.state + (f": {facts.reason}" if facts.reason else "")
+    if facts.state in ("approved", "expired"):
+        state += f"{',' if facts.state == 'expired' else ''} until {facts.until}"
+    protection = facts.protection or "whatever the app's code applies; the site cannot enforce any"
+    if facts.kind == "custom task":
         protection += "; custom code can bypass it"
-    yield f"study {facts['id']}: {state}"
-    yield f"requested from {facts['first_requested']} to {facts['last_requested']}"
-    yield from (f"needs a decision because {gap}" for gap in facts["not_covered"])
+    yield f"study {facts.id}: {state}"
+    yield f"requested from {facts.first_requested} to {facts.last_requested}"
+    yield from (f"needs a decision because {gap}" for gap in facts.not_covered)
     yield from ("", "Stated by the centre, which this site cannot verify:")
-    yield from (f"  {key:<11} {facts[key] or '(not stated)'}" for key in CLAIMS)
+    yield from (f"  {key:<11} {getattr(facts, key) or '(not stated)'}" for key in CLAIMS)
     yield from ("", "Checked by this site for every request:")
-    yield f"  dataset     {facts['dataset'] or 'data_dir'}"
+    yield f"  dataset     {facts.dataset or 'data_dir'}"
     unnamed = "none named; the task reads files" if is_builtin else "any that the code reads"
     yield f"  columns     {unnamed if columns is None else ', '.join(columns)}"
     yield f"  protection  {protection}"
-    yield f"  code        {facts['kind']} {facts['name']}"
-    if facts["discloses"] and not any(facts["discloses"] in gap for gap in facts["not_covered"]):
-        yield f"  discloses   {facts['discloses']}"
-    if facts["app"]:
-        yield f"  digest      {facts['app']}"
-    for number, (key, value) in enumerate(facts["settings"].items()):
+    yield f"  code        {facts.kind} {facts.name}"
+    if facts.discloses and not any(facts.discloses in gap for gap in facts.not_covered):
+        yield f"  discloses   {facts.discloses}"
+    if facts.app:
+        yield f"  digest      {facts.app}"
+    for number, (key, value) in enumerate(facts.settings.items()):
         yield f"  {'' if number else 'settings':<11} {key} = {json.dumps(value, ensure_ascii=False)}"
 
 

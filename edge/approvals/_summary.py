@@ -1,0 +1,85 @@
+"""The description of a study for its owner. Its text is untrusted; print it only through ``review.visible``."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+from collections.abc import Mapping
+from typing import Any
+
+from edge.approvals.store import Entry
+from fl.config.time_windows import find_zone
+from fl.policy.analyses import DISCLOSES
+from fl.policy.loader import Policy
+from fl.protocol.protection import MinimumProtection
+from fl.tasks.registry import ANALYSES
+
+CLAIMS = ("project", "submitter", "purpose", "run")
+"""The fields that the site cannot verify."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class StudySummary:
+    """A study and its decision. Times are in ISO format, in the policy's time zone."""
+
+    id: str
+    digest: str
+    state: str
+    project: str
+    submitter: str
+    purpose: str
+    run: str
+    claimed_by_centre: list[str]
+    dataset: str
+    columns: tuple[str, ...] | None
+    protection: str | None
+    kind: str
+    name: str
+    discloses: str | None
+    app: str
+    settings: Mapping[str, Any]
+    not_covered: list[str]
+    first_requested: str | None
+    last_requested: str | None
+    decided: str | None
+    until: str | None
+    reason: str
+
+    @property
+    def needs_decision(self) -> bool:
+        """Whether the study cannot run until the owner approves it."""
+        return self.state in ("pending", "expired")
+
+
+def study_summary(entry: Entry, policy: Policy, now_s: float) -> StudySummary:
+    """Describe a study, without its code."""
+    scope, decision, zone = entry.scope, entry.decision, find_zone(policy.hours.time_zone)
+
+    def timestamp(at_s: float) -> str | None:
+        return datetime.datetime.fromtimestamp(at_s, zone).isoformat(timespec="seconds") if at_s else None
+
+    is_app = scope.kind == "Flower app"
+    return StudySummary(
+        id=entry.id,
+        digest=scope.digest,
+        state=entry.state(now_s),
+        project=scope.project,
+        submitter=entry.study.submitter,
+        purpose=scope.purpose,
+        run=entry.study.run,
+        claimed_by_centre=list(CLAIMS),
+        dataset=scope.dataset,
+        columns=scope.columns,
+        protection=None if is_app else MinimumProtection.decode(scope.protection).describe(),
+        kind=scope.kind,
+        name=entry.name,
+        discloses=DISCLOSES[entry.name] if not is_app and entry.name in ANALYSES else None,
+        app=scope.app,
+        settings=scope.settings,
+        not_covered=list(entry.gaps),
+        first_requested=timestamp(entry.first_s),
+        last_requested=timestamp(entry.last_s),
+        decided=timestamp(decision.at_s) if decision else None,
+        until=timestamp(decision.until_s) if decision else None,
+        reason=decision.reason if decision else "",
+    )
