@@ -10,13 +10,16 @@ import dataclasses
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from edge import probe
 from fl.console import human_bytes
 from fl.errors import FLError
 from fl.system import installing
 from fl.system.extras import import_torch
+
+if TYPE_CHECKING:
+    from fl.tasks.trainer._hardware import TorchBuild
 
 MIN_DRIVERS = {11: 450, 12: 525, 13: 580}
 """The oldest Linux driver branch for each major version of CUDA."""
@@ -78,15 +81,15 @@ def _checks(require_gpu: bool) -> Iterator[Check]:
         fix += "; a site that only takes part in analyses needs no torch: fl site selftest --analyses-only"
         yield Check("torch", "failed", _first_line(err), fix)
         return
-    from fl.tasks.trainer import selftest
+    from fl.tasks.trainer import _hardware
 
-    build = selftest.describe_build()
-    runtime = f" for CUDA {build['cuda']}" if build["cuda"] else f" for ROCm {build['rocm']}" if build["rocm"] else ""
-    yield Check("torch", "ok", f"{build['version']}{runtime}", values=build)
+    build = _hardware.torch_build()
+    runtime = f" for CUDA {build.cuda}" if build.cuda else f" for ROCm {build.rocm}" if build.rocm else ""
+    yield Check("torch", "ok", f"{build.version}{runtime}", values=dataclasses.asdict(build))
     gpus, problem = probe.nvidia_gpus()
     if gpus:
         yield Check("driver", "ok", f"NVIDIA {gpus[0]['driver']}", values={"version": gpus[0]["driver"]})
-    device = build["device"]
+    device = build.device
     if device == "cpu":
         cause, fix = _explain_missing_gpu(build, gpus, problem)
         if require_gpu or gpus:
@@ -100,11 +103,11 @@ def _checks(require_gpu: bool) -> Iterator[Check]:
     yield from _training_checks(device)
 
 
-def _explain_missing_gpu(build: Mapping[str, Any], gpus: Sequence[Mapping[str, Any]], problem: str) -> tuple[str, str]:
+def _explain_missing_gpu(build: TorchBuild, gpus: Sequence[Mapping[str, Any]], problem: str) -> tuple[str, str]:
     """Return why torch finds no GPU, and the fix."""
-    if not (build["cuda"] or build["rocm"]):
-        return f"torch {build['version']} is not built for {gpus[0]['name'] if gpus else 'CUDA or ROCm'}", _IMAGE_FIX
-    if build["rocm"]:
+    if not (build.cuda or build.rocm):
+        return f"torch {build.version} is not built for {gpus[0]['name'] if gpus else 'CUDA or ROCm'}", _IMAGE_FIX
+    if build.rocm:
         return "torch finds no AMD GPU", "give this user or pod access to /dev/kfd and /dev/dri (the group render)"
     if not gpus:
         return f"torch finds no GPU: {problem}", _DRIVER_FIX
@@ -114,41 +117,42 @@ def _explain_missing_gpu(build: Mapping[str, Any], gpus: Sequence[Mapping[str, A
     )
 
 
-def _explain_old_driver(build: Mapping[str, Any], gpus: Sequence[Mapping[str, Any]]) -> tuple[str, str] | None:
+def _explain_old_driver(build: TorchBuild, gpus: Sequence[Mapping[str, Any]]) -> tuple[str, str] | None:
     """Explain a failure by the driver's version. An old driver may work, with NVIDIA's forward compatibility."""
-    if not (gpus and build["cuda"]):
+    if not (gpus and build.cuda):
         return None
-    needed, branch = MIN_DRIVERS.get(int(build["cuda"].partition(".")[0]), 0), gpus[0]["driver"].partition(".")[0]
+    needed, branch = MIN_DRIVERS.get(int(build.cuda.partition(".")[0]), 0), gpus[0]["driver"].partition(".")[0]
     if not branch.isdecimal() or int(branch) >= needed:
         return None
     other_image = ", or use the image fl-site-cuda12" if int(branch) >= MIN_DRIVERS[12] else ""
     return (
-        f"the driver {gpus[0]['driver']} is too old for CUDA {build['cuda']}",
+        f"the driver {gpus[0]['driver']} is too old for CUDA {build.cuda}",
         f"install driver {needed} or newer{other_image}",
     )
 
 
-def _cuda_checks(build: Mapping[str, Any], gpus: Sequence[Mapping[str, Any]]) -> Iterator[Check]:
-    from fl.tasks.trainer import selftest
+def _cuda_checks(build: TorchBuild, gpus: Sequence[Mapping[str, Any]]) -> Iterator[Check]:
+    from fl.tasks.trainer import _hardware, selftest
 
     try:
-        gpu = selftest.describe_cuda_device()
+        gpu = _hardware.cuda_device()
     except RuntimeError as err:
         explanation = _explain_old_driver(build, gpus) or (f"CUDA does not start: {_first_line(err)}", _FAULT_FIX)
         yield Check("device", "failed", *explanation)
         return
-    capability = f"compute capability {gpu['compute_capability']}"
-    detail = f"{gpu['name']}, {capability}, {human_bytes(gpu['memory_bytes'])}"
-    if gpu["count"] > 1:
+    capability = f"compute capability {gpu.compute_capability}"
+    detail = f"{gpu.name}, {capability}, {human_bytes(gpu.memory_bytes)}"
+    values = dataclasses.asdict(gpu)
+    if gpu.count > 1:
         fix = "request one GPU per task pod, or select one with CUDA_VISIBLE_DEVICES"
-        yield Check("device", "warning", f"{detail}; a task uses only the first of {gpu['count']} GPUs", fix, gpu)
+        yield Check("device", "warning", f"{detail}; a task uses only the first of {gpu.count} GPUs", fix, values)
     else:
-        yield Check("device", "ok", detail, values=gpu)
+        yield Check("device", "ok", detail, values=values)
     try:
         selftest.run_kernel("cuda")
     except RuntimeError as err:
         if "no kernel image" in str(err) or "invalid device function" in str(err):
-            cause = f"this build of torch has no kernels for {capability}, only for {' '.join(gpu['architectures'])}"
+            cause = f"this build of torch has no kernels for {capability}, only for {' '.join(gpu.architectures)}"
             yield Check("kernels", "failed", cause, _IMAGE_FIX)
         else:
             yield Check("kernels", "failed", _first_line(err), _FAULT_FIX)

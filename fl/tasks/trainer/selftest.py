@@ -14,7 +14,7 @@ from torch.utils.data import Dataset, TensorDataset
 
 from fl.arrays import F32
 from fl.tasks.base import Site, Task
-from fl.tasks.trainer import loop, parameters
+from fl.tasks.trainer import _hardware, loop, parameters
 from fl.tasks.trainer.device import choose, choose_precision
 from fl.tasks.training import TrainingConfig
 
@@ -52,12 +52,7 @@ class _SyntheticImages(Task):
 
 def describe_build() -> dict[str, Any]:
     """Return the versions of torch, its CUDA and its ROCm, and the device type that tasks would select."""
-    return {
-        "version": str(torch.__version__),
-        "cuda": torch.version.cuda,
-        "rocm": torch.version.hip,
-        "device": choose("auto").type,
-    }
+    return dataclasses.asdict(_hardware.torch_build())
 
 
 def describe_cuda_device() -> dict[str, Any]:
@@ -66,14 +61,7 @@ def describe_cuda_device() -> dict[str, Any]:
     Raises:
         RuntimeError: If CUDA cannot be initialised.
     """
-    properties = torch.cuda.get_device_properties(torch.cuda.current_device())
-    return {
-        "name": properties.name,
-        "compute_capability": f"{properties.major}.{properties.minor}",
-        "memory_bytes": properties.total_memory,
-        "count": torch.cuda.device_count(),
-        "architectures": torch.cuda.get_arch_list(),
-    }
+    return dataclasses.asdict(_hardware.cuda_device())
 
 
 def run_kernel(device: str) -> None:
