@@ -31,8 +31,9 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.errors import JournalError
+from fl.system._file_errors import writing
 from fl.system.digests import DIGESTS, Algorithm, FollowingHasher
-from fl.system.files import storage_error, sync_directory
+from fl.system.files import sync_directory
 
 F32 = npt.NDArray[np.float32]
 F64 = npt.NDArray[np.float64]
@@ -260,7 +261,7 @@ class FileArrays(VectorArrays):
         Raises:
             StorageError: If the write fails.
         """
-        try:
+        with writing(path):
             try:
                 os.rename(self.file.path, path)
             except OSError as err:
@@ -270,8 +271,6 @@ class FileArrays(VectorArrays):
                 self.file.path.unlink()
             if durable:
                 sync_directory(path.parent)
-        except OSError as err:
-            raise storage_error(path, err) from err
 
 
 def _copy(path: Path, destination: Path) -> None:
@@ -380,10 +379,8 @@ class ArrayWriter:
 
     @contextlib.contextmanager
     def _storage(self) -> Iterator[None]:
-        try:
+        with writing(self.path):
             yield
-        except OSError as err:
-            raise storage_error(self.path, err) from err
 
 
 def write_arrays(

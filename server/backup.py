@@ -34,6 +34,7 @@ from fl import __version__
 from fl.errors import ConfigError, FLError, JournalError, StorageError
 from fl.journal import run_log, snapshot
 from fl.journal.event_log import load_state
+from fl.system._file_errors import writing
 from fl.system.files import storage_error, sync_directory, write_atomic
 from server import run_logs
 from server.home import Home
@@ -147,10 +148,8 @@ def restore(
     facts = read(file)
     part = home.path.with_name(f".{home.path.name}.part")
     shutil.rmtree(part, ignore_errors=True)  # left by a restore that was killed
-    try:
+    with writing(part):
         part.mkdir(mode=0o700, parents=True)
-    except OSError as err:
-        raise storage_error(part, err) from err
     try:
         with _opened(file) as tar:
             _extract(tar, part.resolve(), file)

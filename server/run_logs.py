@@ -20,6 +20,7 @@ from fl.flower.wire import database
 from fl.journal import run_log
 from fl.journal.run_log import Line
 from fl.system import log_rotation, state_directory
+from fl.system._file_errors import reading
 from server.flower.runs import JOURNAL_KEY
 from server.home import Home
 
@@ -55,13 +56,11 @@ def read(home: Home, name: str, *, after_us: int = 0, flower_runs: Sequence[int]
         StorageError: If the log cannot be read.
     """
     files = stored_files(home, name)
-    try:
+    with reading(f"the log of run {name}", StorageError):
         lines = run_log.read(files, after_us)
         if files and not is_noexec(home):
             return lines
         stored_us = run_log.last_time_us(files)
-    except OSError as err:
-        raise StorageError(f"cannot read the log of run {name}: {err.strerror}") from err
     attempts = flower_runs_by_name(home).get(name, []) if flower_runs is None else flower_runs
     return lines + [line for line in _in_superlink(home, name, attempts) if line.at_us > max(after_us, stored_us)]
 

@@ -22,6 +22,7 @@ from fl.config._records import as_dict, as_record
 from fl.errors import ConfigError
 from fl.flower import signing
 from fl.policy.loader import Policy
+from fl.system._file_errors import reading
 
 MAX_DIFF_LINES = 5000
 """A longer file is shown as replaced entirely, because comparing lines can take quadratic time."""
@@ -89,10 +90,8 @@ def read_code(home: Home, digest: str) -> dict[str, bytes]:
         ConfigError: If it is missing or does not match its digest.
     """
     path = store.bundle_path(home, digest)
-    try:
+    with reading(f"the study's code in {path}"):
         bundle = path.read_bytes()
-    except OSError as err:
-        raise ConfigError(f"cannot read the study's code in {path}: {err.strerror}") from err
     if hashlib.sha256(bundle).hexdigest() != digest:
         raise ConfigError(f"{path} does not match its digest", hint="delete it; the study's next request restores it")
     return signing.read_bundle(bundle)

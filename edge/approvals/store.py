@@ -31,7 +31,8 @@ from fl.protocol.study import Study
 from fl.secagg.errors import SignatureError
 from fl.secagg.identity import Identity, verify
 from fl.secagg.storage import read_public_key
-from fl.system.files import storage_error, write_atomic
+from fl.system._file_errors import writing
+from fl.system.files import write_atomic
 
 MAX_UNDECIDED = 100
 """The limit on studies that need a decision, and separately on those that the policy allows."""
@@ -242,10 +243,8 @@ def _decision_path(home: Home, scope: Scope) -> Path:
 
 
 def _write(path: Path, content: bytes) -> None:
-    try:
+    with writing(path):
         path.parent.mkdir(parents=True, exist_ok=True)
-    except OSError as err:
-        raise storage_error(path, err) from err
     write_atomic(path, content)
 
 

@@ -15,7 +15,7 @@ from typing import Any
 from edge.home import Home
 from fl.config.toml import parse_toml, read_toml
 from fl.errors import ConfigError
-from fl.system.files import storage_error
+from fl.system._file_errors import writing
 
 MOUNTED_POLICY = Path("/etc/fedfleet/policy/policy.toml")
 """The policy in the owner's ConfigMap; see ``helm/CONTRACT.md``."""
@@ -86,9 +86,7 @@ def link(path: Path, target: Path) -> None:
     if path.is_symlink() and path.readlink() == target:
         return
     part = path.with_name(f".{path.name}.link")
-    try:
+    with writing(path):
         part.unlink(missing_ok=True)
         part.symlink_to(target)
         os.replace(part, path)
-    except OSError as err:
-        raise storage_error(path, err) from err

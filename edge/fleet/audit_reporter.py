@@ -11,7 +11,7 @@ import httpx
 from edge.fleet.config import CentreSection
 from edge.fleet.state import RolloutState
 from fl import __version__
-from fl.errors import ConfigError
+from fl.system._file_errors import reading
 from fl.system.files import read_secret
 
 RolloutEvent = Literal["begin", "resume", "wave", "end", "rollback"]
@@ -45,10 +45,8 @@ class AuditReporter:
             return
         verify: ssl.SSLContext | bool = True
         if config.ca_file is not None:
-            try:
+            with reading(f"centre.ca_file {config.ca_file}"):
                 verify = ssl.create_default_context(cafile=str(config.ca_file))
-            except OSError as err:
-                raise ConfigError(f"cannot read centre.ca_file {config.ca_file}: {err.strerror or err}") from err
         self._http = httpx.Client(
             base_url=f"{config.room.rstrip('/')}/api/v1/",
             verify=verify,

@@ -9,6 +9,7 @@ import subprocess
 
 from edge.fleet.site_config import Site
 from fl.errors import ProcessError, StorageError, UnreachableError
+from fl.system._file_errors import reading
 from fl.system.files import write_atomic
 
 TYPES = "ed25519,ecdsa,rsa"
@@ -73,10 +74,8 @@ def pin(site: Site, keys: list[HostKey]) -> None:
     """Pin these keys for a host, replacing its previous keys."""
     path = site.ssh.known_hosts
     path.parent.mkdir(parents=True, exist_ok=True)
-    try:
+    with reading(path, StorageError):
         lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
-    except OSError as err:
-        raise StorageError(f"cannot read {path}: {err.strerror}") from err
     other_hosts = [line for line in lines if line.split()[:1] != [_name(site)]]
     write_atomic(path, "\n".join([*other_hosts, *(key.line for key in keys)]) + "\n")
 

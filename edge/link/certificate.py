@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from edge.home import Home
 from fl.errors import ConfigError, RefusedError
+from fl.system._file_errors import reading
 from fl.system._formatting import format_utc
 
 
@@ -45,10 +46,8 @@ def read_authorities(home: Home) -> bytes:
     Raises:
         ConfigError: If the file cannot be read.
     """
-    try:
+    with reading(home.authorities, hint="fl site join TOKEN"):
         return home.authorities.read_bytes()
-    except OSError as err:
-        raise ConfigError(f"cannot read {home.authorities}: {err.strerror}", hint="fl site join TOKEN") from err
 
 
 def read_key(path: Path) -> ec.EllipticCurvePrivateKey:
@@ -57,10 +56,8 @@ def read_key(path: Path) -> ec.EllipticCurvePrivateKey:
     Raises:
         ConfigError: If the file is missing, accessible to other users, or not an EC key.
     """
-    try:
+    with reading(path, hint="fl site join TOKEN"):
         data, mode = path.read_bytes(), stat.S_IMODE(path.stat().st_mode)
-    except OSError as err:
-        raise ConfigError(f"cannot read {path}: {err.strerror}", hint="fl site join TOKEN") from err
     if mode & 0o077:
         raise ConfigError(f"the private key {path} is open to other users", hint=f"chmod 600 {path}")
     for load in (serialization.load_pem_private_key, serialization.load_ssh_private_key):

@@ -12,6 +12,7 @@ from edge.home import SiteFile, split_address
 from fl.errors import ConfigError
 from fl.link import keepalive
 from fl.link.identity import GATEWAY_NAME, sni_names
+from fl.system._file_errors import reading
 
 SERVER_NAME = "grpc.ssl_target_name_override"
 """Sets both the SNI and the name that the gateway's certificate must contain; gRPC cannot separate them."""
@@ -78,10 +79,8 @@ def proxy_login(site: SiteFile) -> bytes:
     path = site.proxy_credentials_file
     if path is None:
         return b""
-    try:
+    with reading(path):
         login, mode = path.read_bytes().removeprefix(codecs.BOM_UTF8).strip(), stat.S_IMODE(path.stat().st_mode)
-    except OSError as err:
-        raise ConfigError(f"cannot read {path}: {err.strerror}") from err
     if mode & 0o077:
         raise ConfigError(f"{path} is open to other users", hint=f"chmod 600 {path}")
     if b":" not in login or b"\n" in login:

@@ -45,8 +45,8 @@ from fl.link.files import (
     reuse,
     size_of,
 )
+from fl.system._file_errors import writing
 from fl.system.digests import file_digest
-from fl.system.files import storage_error
 
 log = logging.getLogger(__name__)
 
@@ -161,12 +161,10 @@ class Files:
         if path.exists():
             return
         self._evict(path)
-        try:  # not synced: the link verifies it again after a restart
+        with writing(path):  # not synced: the link verifies it again after a restart
             with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
                 file.write(content)
             temporary.rename(path)
-        except OSError as err:
-            raise storage_error(path, err) from err
         if download := self._downloads.get(digest):
             download.cancel()
         datagrams.send(self._runner, {"here": digest})

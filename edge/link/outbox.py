@@ -44,8 +44,8 @@ from fl.errors import FLError, RefusedError, StorageError
 from fl.flower.wire import fleet
 from fl.link.report import RUN_OVER
 from fl.system._backoff import backoff_s
+from fl.system._file_errors import writing
 from fl.system.digests import is_intact
-from fl.system.files import storage_error
 
 log = logging.getLogger(__name__)
 
@@ -397,14 +397,12 @@ class Outbox:
 
     def _write(self, path: Path, content: bytes) -> None:
         part = path.with_name(f".{path.name}.part")
-        try:
+        with writing(path):
             path.parent.mkdir(mode=0o700, exist_ok=True)
             # Not synced: after a power failure the content is checked against its name.
             with os.fdopen(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
                 file.write(content)
             part.replace(path)
-        except OSError as err:
-            raise storage_error(path, err) from err
 
     def _remove(self, reply: OutgoingReply) -> None:
         if self.waiting.pop(reply.head.message_id, None) is None:

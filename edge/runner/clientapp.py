@@ -37,7 +37,7 @@ from fl.link.files import DIGEST
 from fl.protocol.port import Request
 from fl.protocol.release import Release
 from fl.protocol.requirements import REPORT_KEY, Report
-from fl.system.files import storage_error
+from fl.system._file_errors import writing
 
 OBJECT = "object/"
 MAX_FAILURE_REPLY_BYTES = 1 << 20
@@ -192,11 +192,8 @@ def embed_objects(received: Path) -> None:
     """
     objects = objects_path(received)
     if objects.exists():
-        try:
-            with objects.open("rb") as source, received.open("ab") as target:
-                shutil.copyfileobj(source, target, 1 << 20)
-        except OSError as err:
-            raise storage_error(received, err) from err
+        with writing(received), objects.open("rb") as source, received.open("ab") as target:
+            shutil.copyfileobj(source, target, 1 << 20)
         objects.unlink()
 
 

@@ -27,7 +27,7 @@ from fl.flower.wire.task import Task, ids_of
 from fl.link import envelope, task_file
 from fl.link import link_pb2 as link
 from fl.link.files import DIGEST
-from fl.system.files import storage_error
+from fl.system._file_errors import writing
 
 POLL_S = 1.0
 """Interval at which the inbox is read without a notification."""
@@ -159,12 +159,10 @@ class InboxSource:
         task, path_of = claimed.task, functools.partial(upload_path, self._home, reply)
         if reply.context:
             self._inbox.store_context(task.run_id, reply.context)
-        try:
+        with writing(path_of("")):
             path_of("").parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             packed, _ = envelope.pack(reply.head, reply.pieces, path_of)
             queue_attachment(self._home, reply, answered)
-        except OSError as err:
-            raise storage_error(path_of(""), err) from err
         if not self._inbox.has_message(task.message_id):
             for digest in filter(None, (packed.object_file.digest, reply.file)):
                 path_of(digest).unlink(missing_ok=True)

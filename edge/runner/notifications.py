@@ -11,7 +11,7 @@ from pathlib import Path
 
 from edge import datagrams
 from edge.home import Home
-from fl.system.files import storage_error
+from fl.system._file_errors import writing
 
 DOWNLOAD_REQUEST_INTERVAL_S = 2.0
 """Interval at which the download request for a file is repeated to the link."""
@@ -63,12 +63,9 @@ class Notifications:
         """
         self._missing, ask_at = ("", ""), 0.0
         while True:
-            try:
-                with contextlib.suppress(FileNotFoundError):
-                    os.link(self._home.files / digest, target)
-                    return
-            except OSError as err:
-                raise storage_error(target, err) from err
+            with writing(target), contextlib.suppress(FileNotFoundError):
+                os.link(self._home.files / digest, target)
+                return
             if time.monotonic() > ask_at:  # the link is already downloading, unless it was restarted
                 datagrams.send(self._home.link_socket, {"wanted": digest, "message": message_id})
                 ask_at = time.monotonic() + DOWNLOAD_REQUEST_INTERVAL_S

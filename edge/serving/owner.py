@@ -18,7 +18,8 @@ from edge.serving.servers import read_server_file, url_of
 from fl.config import names, unknown
 from fl.errors import ConfigError
 from fl.serving.drift import THRESHOLD, WINDOW_ROWS
-from fl.system.files import storage_error, sync_directory
+from fl.system._file_errors import writing
+from fl.system.files import sync_directory
 from fl.system.text import counted
 
 WAIT_S = 15.0
@@ -144,11 +145,9 @@ def request_reset(home: Home, model: ModelOverview, *, is_running: bool) -> bool
 
 def _request(home: Home, model: ModelOverview, name: str, is_running: bool) -> bool:
     path = directory_of(home.serving, model.served.project, model.served.alias) / name
-    try:
+    with writing(path):
         path.touch(mode=0o600)  # an empty file needs no free block
         sync_directory(path.parent)
-    except OSError as err:
-        raise storage_error(path, err) from err
     with contextlib.suppress(OSError):  # after sudo, the file should belong to the site's user
         os.chown(path, path.parent.stat().st_uid, path.parent.stat().st_gid)
     deadline = time.monotonic() + (WAIT_S if is_running else 0)

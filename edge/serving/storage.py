@@ -13,7 +13,8 @@ from pathlib import Path
 from fl.errors import ConfigError, StorageError
 from fl.serving import directory
 from fl.serving.drift import BINS_FILE
-from fl.system.files import storage_error, sync_directory, write_atomic
+from fl.system._file_errors import writing
+from fl.system.files import sync_directory, write_atomic
 
 RESERVE, RESERVE_BYTES = ".reserve", 128 * 1024
 STAGING = ".staging"
@@ -51,11 +52,9 @@ def make_directory(path: Path, mode: int = 0o755) -> None:
     if path.is_dir():
         return
     make_directory(path.parent, mode)
-    try:
+    with writing(path):
         path.mkdir(mode=mode, exist_ok=True)
         sync_directory(path.parent)
-    except OSError as err:
-        raise storage_error(path, err) from err
 
 
 class ModelVolume:

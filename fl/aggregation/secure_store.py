@@ -18,7 +18,8 @@ from fl.config import load, to_dict
 from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.encoding import complete_prefix_length
 from fl.secagg.replay import replay
-from fl.system.files import storage_error, write_atomic
+from fl.system._file_errors import writing
+from fl.system.files import write_atomic
 
 
 class SessionStore:
@@ -60,7 +61,7 @@ class SessionStore:
         """
         if not self._stored_events:
             return
-        try:
+        with writing(self._events):
             descriptor = os.open(self._events, os.O_WRONLY | os.O_APPEND)
             try:
                 view = memoryview(session.dump(since=self._stored_events))
@@ -70,8 +71,6 @@ class SessionStore:
                     os.fsync(descriptor)
             finally:
                 os.close(descriptor)
-        except OSError as err:
-            raise storage_error(self._events, err) from err
         self._stored_events = session.events
 
     def restore(self, session: AggregatorSession) -> None:

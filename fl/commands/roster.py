@@ -23,6 +23,7 @@ from fl.secagg.errors import RosterSiteError
 from fl.secagg.identity import Identity, fingerprint
 from fl.secagg.roster import Entry, Roster, iso, parse_roster, read_roster, sign_roster
 from fl.secagg.storage import read_identity, read_public_key, read_roster_file, write_private_key
+from fl.system._file_errors import reading
 from fl.system.files import write_atomic
 from fl.system.text import counted
 
@@ -146,10 +147,8 @@ def show(
 def _password(path: Path | None) -> bytes | None:
     if path is None:
         return None
-    try:
+    with reading(path):
         return path.read_bytes().strip()
-    except OSError as err:
-        raise ConfigError(f"cannot read {path}: {err.strerror}") from err
 
 
 def _write_draft(path: Path, roster: Roster) -> None:

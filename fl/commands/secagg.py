@@ -10,11 +10,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from fl import console
 from fl.commands._options import AsJson
-from fl.errors import ConfigError
 from fl.secagg.identity import Identity, fingerprint
 from fl.secagg.receipt import verify_receipt
 from fl.secagg.roster import parse_roster, read_roster
 from fl.secagg.storage import read_identity, read_public_key, read_roster_file, write_private_key
+from fl.system._file_errors import reading
 
 app = typer.Typer(no_args_is_help=True, help="Create keys and verify receipts of secure aggregation.")
 
@@ -46,10 +46,8 @@ def verify(
     as_json: AsJson = False,
 ) -> None:
     """Verify a round's receipt offline, and list what it proves."""
-    try:
+    with reading(receipt):
         data = receipt.read_bytes()
-    except OSError as err:
-        raise ConfigError(f"cannot read {receipt}: {err.strerror}") from err
     roster_data = read_roster_file(roster)
     pinned = read_public_key(authority) if authority else parse_roster(roster_data).authority
     findings = verify_receipt(data, read_roster(roster_data, authority=pinned), roster_data)

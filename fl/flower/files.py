@@ -22,8 +22,8 @@ from fl.errors import JournalError
 from fl.link.files import MIN_SPARE_BYTES, SPARE
 from fl.protocol.port import Reply
 from fl.protocol.rounding import Rounding
+from fl.system._file_errors import writing
 from fl.system.digests import file_digest
-from fl.system.files import storage_error
 from fl.updates.half_precision import DTYPES, HalfArrays
 from fl.worker.error_feedback import DIRECTORY, ErrorFeedback
 from fl.worker.state_store import DirectoryStore
@@ -60,15 +60,13 @@ class ServerBlobStore:
         digest = digest or self._digests.get(model.path) or file_digest(model.path)
         self._directory, self._digests = directory, {model.path: digest}
         destination = directory / digest
-        try:
+        with writing(destination):
             directory.mkdir(mode=0o700, exist_ok=True)
             for old in self._published.difference(in_use, [digest]):
                 (directory / old).unlink(missing_ok=True)
                 self._published.remove(old)
             if not destination.exists():
                 _link(model.path, destination)
-        except OSError as err:
-            raise storage_error(destination, err) from err
         self._published.add(digest)
         return digest
 
@@ -204,10 +202,7 @@ def write_attachment(reply: Reply) -> tuple[str, str]:
         return write_arrays(_store.reply, layout, flat_blocks(reply.arrays), durable=False), UPDATE
     if isinstance(reply.vector, np.ndarray):
         vector = np.ascontiguousarray(reply.vector, reply.vector.dtype.newbyteorder("<"))
-        try:
-            with _store.reply.open("wb", buffering=0) as file:
-                vector.tofile(file)
-        except OSError as err:
-            raise storage_error(_store.reply, err) from err
+        with writing(_store.reply), _store.reply.open("wb", buffering=0) as file:
+            vector.tofile(file)
         return file_digest(_store.reply), VECTOR
     return "", ""

@@ -50,6 +50,7 @@ from fl.journal.events import Event
 from fl.journal.state import Record, RunState
 from fl.metrics.diagnostic import Tables
 from fl.system import state_directory
+from fl.system._file_errors import writing
 from fl.system.files import Lock, storage_error, sync_directory, write_atomic
 from fl.system.hash_chain import decode_line, encode_line
 
@@ -205,10 +206,8 @@ class Journal:
             fedfleet=__version__,
         )
         now = datetime.datetime.fromtimestamp((clock or Clock()).wall(), datetime.UTC)
-        try:
+        with writing(directory):
             (directory / "rounds").mkdir(parents=True)
-        except OSError as err:
-            raise storage_error(directory, err) from err
         write_atomic(directory / "config.json", text)
         write_atomic(directory / "environment.json", json.dumps(environment(), indent=2) + "\n")
         # Written last, because the journal exists only once its first line does.
@@ -289,12 +288,10 @@ class Journal:
         """Return the directory of a round's files, creating it if necessary."""
         path = round_directory(self.directory, number)
         if not path.is_dir():
-            try:
+            with writing(path):
                 path.mkdir(parents=True)
                 if self.durable:
                     sync_directory(path.parent)
-            except OSError as err:
-                raise storage_error(path, err) from err
         return path
 
     def close(self) -> None:
@@ -427,14 +424,12 @@ def round_directory(directory: Path, number: int) -> Path:
 
 def _sync_files(paths: Collection[Path]) -> None:
     for path in (*paths, *{path.parent for path in paths}):
-        try:
+        with writing(path):
             descriptor = os.open(path, os.O_RDONLY)
             try:
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
-        except OSError as err:
-            raise storage_error(path, err) from err
 
 
 def _is_torn_group(tail: bytes) -> bool:

@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fl.system import log_rotation, state_directory
-from fl.system.files import storage_error, write_atomic
+from fl.system._file_errors import writing
+from fl.system.files import write_atomic
 
 DIRECTORY, FILE, LOCK = "logs", "serverapp.log", "lock"
 DEFAULT_MAX_BYTES = 8 * log_rotation.MIB
@@ -108,10 +109,8 @@ def replace(journal: Path, lines: Sequence[Line]) -> None:
     path, bounds, content = path_of(journal), rotation(), encode(lines)
     if (excess := len(content) - bounds.max_bytes * (1 + bounds.backups)) > 0:
         content = content[content.find(b"\n", excess) + 1 :]
-    try:
+    with writing(path):
         path.parent.mkdir(exist_ok=True)
-    except OSError as err:
-        raise storage_error(path, err) from err
     write_atomic(path, content, mode=0o600)
 
 

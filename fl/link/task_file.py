@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
-from fl.system.files import storage_error
+from fl.system._file_errors import writing
 
 _HEAD = struct.Struct(">HQ")
 _Data = TypeVar("_Data", bound=bytes | memoryview)
@@ -28,28 +28,22 @@ class Writer:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._part = path.with_suffix(path.suffix + ".part")
-        try:
+        with writing(self._part):
             self._file: BinaryIO = os.fdopen(os.open(self._part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb")
-        except OSError as err:
-            raise storage_error(self._part, err) from err
 
     def add(self, name: str, data: bytes | memoryview) -> None:
         """Append an entry."""
-        try:
+        with writing(self._part):
             self._file.writelines(encode(name, data))
-        except OSError as err:
-            raise storage_error(self._part, err) from err
 
     def finish(self) -> None:
         """Close the file and rename it to its final name.
 
         It is not synced. It must survive a process crash, but after a reboot the SuperNode has lost the task anyway.
         """
-        try:
+        with writing(self._part):
             self._file.close()
             self._part.rename(self._path)
-        except OSError as err:
-            raise storage_error(self._part, err) from err
 
     def close(self) -> None:
         """Discard the file, unless it is finished."""

@@ -20,6 +20,7 @@ from fl.predict.manifest import KEY, TOKENIZER_KEY, Manifest
 from fl.predict.options import ReadOptions
 from fl.predict.runtime import Arrays, Session
 from fl.predict.schema import TOKEN_INPUTS, Schema
+from fl.system._file_errors import reading
 
 MAX_MODEL_BYTES = 2**31 - 1
 """The limit of a protobuf message."""
@@ -35,13 +36,11 @@ def load(path: str | os.PathLike[str], *, threads: int = 1) -> Predictor:
     Raises:
         InputError: If the file is unreadable, damaged or not from ``fl model export``, or fails its self-test.
     """
-    try:
+    with reading(f"the model {path}", InputError):
         found = Path(path).stat()
         if not stat.S_ISREG(found.st_mode) or found.st_size > MAX_MODEL_BYTES:
             raise InputError(f"{path} is not an ONNX file of at most 2 GB", hint=onnx_file.EXPORT_HINT)
         content = Path(path).read_bytes()
-    except OSError as err:
-        raise InputError(f"cannot read the model {path}: {err.strerror}") from err
     try:
         return Predictor(content, threads=threads)
     except InputError as err:

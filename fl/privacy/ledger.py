@@ -35,7 +35,8 @@ from typing import Any, Protocol
 
 from fl.errors import ConfigError, RefusedError
 from fl.privacy.cost import epsilon_of
-from fl.system.files import storage_error, sync_directory, write_atomic
+from fl.system._file_errors import writing
+from fl.system.files import sync_directory, write_atomic
 from fl.system.hash_chain import decode_line, encode_line
 
 FILE, HEAD, LOCK, ANSWERS = "privacy.jsonl", "privacy.head", "privacy.lock", "privacy-answers"
@@ -394,10 +395,8 @@ class Ledger:
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:
         """Hold the ledger's exclusive lock."""
-        try:
+        with writing(self.path):
             descriptor = os.open(self.path.with_name(LOCK), os.O_RDWR | os.O_CREAT, 0o600)
-        except OSError as err:
-            raise storage_error(self.path, err) from err
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX)
             yield
@@ -490,7 +489,7 @@ class Ledger:
         line, check = encode_line(
             {"seq": state.lines, "format": FORMAT, "time": _now().isoformat(timespec="seconds"), **fields}, state.check
         )
-        try:
+        with writing(self.path):
             is_new = not self.path.exists()
             descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT, 0o600)
             try:
@@ -504,8 +503,6 @@ class Ledger:
                 os.close(descriptor)
             if is_new:
                 sync_directory(self.path.parent)
-        except OSError as err:
-            raise storage_error(self.path, err) from err
         write_atomic(self._head, f"{state.lines + 1} {check}", mode=0o600)
 
     def _store_answer(self, state: LedgerState, charge: Charge, answer: bytes) -> None:
@@ -521,14 +518,12 @@ class Ledger:
             _answer_prefix(self.path),
             tuple(filter(None, map(_answer_prefix, ledger_paths(self.path.parent).values()))),
         )
-        try:
+        with writing(self._answers):
             self._answers.mkdir(mode=0o700, exist_ok=True)
             for path in self._answers.iterdir():
                 is_own = path.name.startswith(own) if own else not path.name.startswith(named)
                 if is_own and path not in retained_paths:
                     path.unlink()
-        except OSError as err:
-            raise storage_error(self._answers, err) from err
         write_atomic(answer_path(self.path, charge.run), content, mode=0o600)
 
     def _stored_answer(self, state: LedgerState, charge: Charge) -> bytes | None:

@@ -16,6 +16,7 @@ from fl.console import Table
 from fl.errors import ConfigError, JournalError
 from fl.metrics import _guessed_direction
 from fl.report import data, formatting
+from fl.system._file_errors import reading
 from fl.system.text import counted
 
 if TYPE_CHECKING:
@@ -50,12 +51,8 @@ def read_result(directory: Path, state: RunState | None = None) -> dict[str, Any
         )
     from fl.workflows.analytics import RESULT  # imported late: it loads the engine
 
-    try:
+    with reading(f"the result of run {directory.name}", JournalError, hint="repeat the run"):
         content = (directory / RESULT).read_bytes()
-    except OSError as err:
-        raise JournalError(
-            f"cannot read the result of run {directory.name}: {err.strerror}", hint="repeat the run"
-        ) from err
     if hashlib.sha256(content).hexdigest() != event.digest:
         raise JournalError(f"{directory / RESULT} is corrupt: its digest does not match the journal")
     found: dict[str, Any] = json.loads(content)

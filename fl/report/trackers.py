@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.errors import ConfigError, StorageError
-from fl.system.files import storage_error
+from fl.system._file_errors import writing
 
 OPTIONAL_PACKAGES = {
     "matplotlib": ("a PNG", "pip install matplotlib"),
@@ -90,7 +90,7 @@ def to_tensorboard(run: ExportedRun, directory: Path) -> None:
     from tensorboard.compat.proto.summary_pb2 import Summary
     from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
-    try:
+    with writing(directory):
         directory.mkdir(parents=True, exist_ok=True)
         for old in directory.glob(f"events.out.tfevents.*{EVENT_FILE_SUFFIX}"):
             old.unlink()
@@ -99,8 +99,6 @@ def to_tensorboard(run: ExportedRun, directory: Path) -> None:
             summary = Summary(value=[Summary.Value(tag=scalar.tag, simple_value=scalar.value)])
             writer.add_event(Event(wall_time=scalar.at_s, step=scalar.round, summary=summary))
         writer.close()
-    except OSError as err:
-        raise storage_error(directory, err) from err
 
 
 def to_mlflow(runs: Sequence[ExportedRun], experiment: str, *, tracking_uri: str | None = None) -> list[str]:

@@ -18,6 +18,7 @@ from fl.secagg.errors import RosterError
 from fl.secagg.identity import Identity
 from fl.secagg.ledger import Ledger
 from fl.secagg.roster import Roster, read_roster
+from fl.system._file_errors import reading
 from fl.system.files import write_atomic
 
 AGGREGATOR_KEY, IDENTITY, ROSTER, AUTHORITY = "aggregator.key", "identity.key", "roster.json", "authority.pub"
@@ -96,10 +97,8 @@ def read_roster_file(path: Path) -> bytes:
     Raises:
         RosterError: If the file is missing.
     """
-    try:
+    with reading(f"the roster {path}", RosterError, hint="run fl roster init"):
         return path.read_bytes()
-    except OSError as err:
-        raise RosterError(f"cannot read the roster {path}: {err.strerror}", hint="run fl roster init") from err
 
 
 def load_ledger(path: Path) -> Ledger:
@@ -121,7 +120,5 @@ def save_ledger(path: Path, ledger: Ledger) -> None:
 
 
 def _read(path: Path) -> bytes:
-    try:
+    with reading(path):
         return path.read_bytes()
-    except OSError as err:
-        raise ConfigError(f"cannot read {path}: {err.strerror}") from err

@@ -18,7 +18,8 @@ from typing import Protocol
 
 from fl.arrays import SMALL_BYTES
 from fl.errors import StorageError
-from fl.system.files import open_atomic, storage_error, sync_directory
+from fl.system._file_errors import writing
+from fl.system.files import open_atomic, sync_directory
 
 Content = bytes | memoryview | mmap.mmap
 Changes = Mapping[str, bytes | memoryview | None]
@@ -90,22 +91,18 @@ class DirectoryStore:
 
     def write(self, key: str, chunks: Iterable[bytes | memoryview]) -> None:  # noqa: D102
         path = self._file(key)
-        try:
+        with writing(path):
             self._make_directory(path.parent)
             for name in os.listdir(path.parent):
                 if name.endswith(".part") and name.startswith("."):  # left by a process that was killed
                     (path.parent / name).unlink(missing_ok=True)
-        except OSError as err:
-            raise storage_error(path, err) from err
         with open_atomic(path, mode=0o600, sync=self.durable) as file:
             for chunk in chunks:
                 file.write(chunk)
 
     def delete(self, key: str) -> None:  # noqa: D102
-        try:
+        with writing(self._file(key)):
             self._file(key).unlink(missing_ok=True)
-        except OSError as err:
-            raise storage_error(self._file(key), err) from err
 
     def _file(self, key: str) -> Path:
         return self.path / _checked(key)

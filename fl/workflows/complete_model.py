@@ -24,7 +24,8 @@ from fl.journal import checkpoint, events, spool
 from fl.journal.event_log import Journal
 from fl.protocol.operations import FetchBase
 from fl.protocol.port import FROZEN_BASE, Reply
-from fl.system.files import storage_error, sync_directory
+from fl.system._file_errors import writing
+from fl.system.files import sync_directory
 from fl.tasks.frozen import base_of, local_names
 
 log = logging.getLogger(__name__)
@@ -113,11 +114,9 @@ def install_pending(journal: Journal) -> None:
     for number in journal.state.completed_models:
         path = checkpoint.model_path(journal.directory, number)
         if path.with_name(PENDING).is_file():
-            try:
+            with writing(path):
                 path.with_name(PENDING).replace(path)
                 sync_directory(path.parent)
-            except OSError as err:
-                raise storage_error(path, err) from err
             journal.model = None
 
 

@@ -11,6 +11,7 @@ import typer
 from fl import console
 from fl.commands._options import AsJson
 from fl.errors import ConfigError, StorageError
+from fl.system._file_errors import writing
 from server.commands._options import Centre, connected
 
 if TYPE_CHECKING:
@@ -136,12 +137,8 @@ def _fetch(client: Client, number: int, digest: str, path: Path) -> None:
         StorageError: If the file cannot be written, or differs from the digest.
     """
     from fl.system.digests import is_intact
-    from fl.system.files import storage_error
 
-    try:
-        with path.open("wb") as file:
-            file.writelines(client.download(str(number)))
-    except OSError as err:
-        raise storage_error(path, err) from err
+    with writing(path), path.open("wb") as file:
+        file.writelines(client.download(str(number)))
     if not is_intact(path, digest):
         raise StorageError("the downloaded file does not match the model's digest", hint="try again")

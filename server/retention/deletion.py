@@ -17,8 +17,8 @@ from sqlalchemy.orm import Session
 
 from fl.errors import BusyError
 from fl.journal.checkpoint import model_path
+from fl.system._file_errors import writing
 from fl.system.disk import size_bytes
-from fl.system.files import storage_error
 from server.home import Home
 from server.retention import kept_files, references, reserve
 from server.retention.references import UnfinishedRuns
@@ -155,10 +155,8 @@ class Deleter:
     @contextlib.contextmanager
     def _writing(self) -> Iterator[None]:
         reserve.release_if_full(self._home)
-        try:
+        with writing(self._home.models):
             yield
-        except OSError as err:
-            raise storage_error(self._home.models, err) from err
 
 
 def describe_run(home: Home, run: Run, models: Sequence[Model]) -> Deletion:

@@ -23,7 +23,7 @@ from sqlalchemy import select
 
 from fl.errors import ConfigError, FLError, InputError, UnreachableError
 from fl.journal.app_run import BUNDLE, FILES
-from fl.system.files import storage_error
+from fl.system._file_errors import reading, writing
 from server.store import Store
 from server.store.tables import Run
 
@@ -58,7 +58,7 @@ class AppSubmissions:
         """
         bundle, files, pending = self._bundle(run), self._runs / run.name / FILES, self._folders / PENDING / run.name
         self.stop_orphans()
-        try:
+        with writing(pending):
             files.mkdir(exist_ok=True)
             self._folders.mkdir(mode=0o700, parents=True, exist_ok=True)
             pending.parent.mkdir(exist_ok=True)
@@ -66,8 +66,6 @@ class AppSubmissions:
             pending.symlink_to(os.path.relpath(files, self._folders.resolve()))
             flower_run = self._superlink().start_run(bundle, json.loads(run.config))
             pending.rename(self._folders / str(flower_run))
-        except OSError as err:
-            raise storage_error(pending, err) from err
         return flower_run
 
     def is_linked(self, run: Run, flower_run: int) -> bool:
@@ -107,10 +105,8 @@ class AppSubmissions:
         ]
 
     def _bundle(self, run: Run) -> bytes:
-        try:
+        with reading(f"its {BUNDLE}"):
             bundle = (self._runs / run.name / BUNDLE).read_bytes()
-        except OSError as err:
-            raise ConfigError(f"cannot read its {BUNDLE}: {err.strerror or err}") from err
         if hashlib.sha256(bundle).hexdigest() != run.app_digest:
             raise ConfigError(f"its {BUNDLE} was changed after the run was submitted")
         return bundle

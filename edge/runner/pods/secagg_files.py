@@ -20,7 +20,8 @@ from fl.errors import RefusedError, StorageError
 from fl.link import task_file
 from fl.policy import loader
 from fl.privacy.ledger import FILE, HEAD, LOCK, Ledger, is_ledger_file
-from fl.system.files import storage_error, write_atomic
+from fl.system._file_errors import writing
+from fl.system.files import write_atomic
 
 LEDGER = "ledger.json"
 LEDGERS = (LEDGER, FILE, HEAD)
@@ -93,17 +94,14 @@ def keep(path: Path, directory: Path) -> None:
     uploaded = dict(task_file.read(path))
     if (name := next((name for name in uploaded if not _may_change(name)), None)) is not None:
         raise StorageError(f"a pod uploaded the file {name[:80]!r}, which it may not change")
-    try:
-        with (directory / LOCK).open("a") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)  # the owner's commands write the ledgers too
-            for ledger in {(directory / name).with_suffix(".jsonl") for name in uploaded if is_ledger_file(name)}:
-                _check_appended(ledger, uploaded, path.parent)
-            # Write a ledger before the head that counts its entries, so that a crash does not look like truncation.
-            for name in sorted(uploaded, key=lambda name: name.endswith(".head")):
-                (directory / name).parent.mkdir(mode=0o700, exist_ok=True)
-                write_atomic(directory / name, uploaded[name], mode=0o600)
-    except OSError as err:
-        raise storage_error(directory, err) from err
+    with writing(directory), (directory / LOCK).open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # the owner's commands write the ledgers too
+        for ledger in {(directory / name).with_suffix(".jsonl") for name in uploaded if is_ledger_file(name)}:
+            _check_appended(ledger, uploaded, path.parent)
+        # Write a ledger before the head that counts its entries, so that a crash does not look like truncation.
+        for name in sorted(uploaded, key=lambda name: name.endswith(".head")):
+            (directory / name).parent.mkdir(mode=0o700, exist_ok=True)
+            write_atomic(directory / name, uploaded[name], mode=0o600)
     for old in sorted((directory / "receipts").glob("*.json"))[:-RECEIPTS_KEPT]:
         old.unlink()
 

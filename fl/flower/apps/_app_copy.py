@@ -17,7 +17,7 @@ from flwr.serverapp import Grid, ServerApp
 from fl.errors import RunError
 from fl.flower.apps._exits import handling_exit
 from fl.flower.wire import apps
-from fl.system.files import storage_error
+from fl.system._file_errors import writing
 
 APP, HOME = "_app", "_home"
 """Subdirectories of the run's files: the copy, and the home directory of an uploaded app."""
@@ -27,12 +27,10 @@ _UNPACKED = ".unpacked"
 
 def serve(bundle: bytes, directory: Path, grid: Grid, context: Context) -> Context:
     """Unpack a bundle over any earlier copy, and run its ServerApp in this process."""
-    try:
+    with writing(directory):
         with zipfile.ZipFile(io.BytesIO(bundle)) as archive:  # Flower's installer needs chmod
             archive.extractall(directory)
         (directory / _UNPACKED).write_bytes(b"\n")
-    except OSError as err:
-        raise storage_error(directory, err) from err
     reference = apps.read_project(directory).serverapp
     with handling_exit(is_import=True):
         app = apps.load_object(reference, directory)

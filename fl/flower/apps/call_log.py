@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from fl.errors import JournalError
+from fl.system._file_errors import reading, writing
 from fl.system.files import storage_error, sync_directory
 
 _MAGIC = b"flc1"
@@ -74,13 +75,11 @@ class CallLog:
             JournalError: If the file is damaged or unreadable.
         """
         entries: list[Entry] = []
-        try:
+        with reading(self.path, JournalError):
             self._part.unlink(missing_ok=True)
             if self.path.exists() and self.path.stat().st_size:
                 with self.path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
                     entries = self._scan(data)
-        except OSError as err:
-            raise JournalError(f"cannot read {self.path}: {err.strerror}") from err
         self.truncate(entries[-1].end if entries else 0)
         return entries
 
@@ -90,12 +89,9 @@ class CallLog:
         Raises:
             JournalError: If it is damaged or unreadable.
         """
-        try:
-            with self.path.open("rb") as file:
-                file.seek(entry.payload_start)
-                data = file.read(entry.end - entry.payload_start)
-        except OSError as err:
-            raise JournalError(f"cannot read {self.path}: {err.strerror}") from err
+        with reading(self.path, JournalError), self.path.open("rb") as file:
+            file.seek(entry.payload_start)
+            data = file.read(entry.end - entry.payload_start)
         if zlib.crc32(data) != entry.payload_check:
             raise self._damaged(entry.start)
         return data
@@ -146,13 +142,11 @@ class CallLog:
         Raises:
             StorageError: If that fails.
         """
-        try:
+        with writing(self.path):
             if self.path.exists() and self.path.stat().st_size > offset:
                 with _open(self.path) as file:
                     file.truncate(offset)
                     self._write(file, ())
-        except OSError as err:
-            raise storage_error(self.path, err) from err
         self.size = offset
 
     def _write(self, file: BinaryIO, pieces: Iterable[bytes]) -> None:

@@ -28,7 +28,7 @@ from fl.flower.apps.confined_calls import GridService
 from fl.flower.apps.grid import AppGrid
 from fl.journal.app_run import BUNDLE, FILES, REPLAY
 from fl.system import confinement, quotas
-from fl.system.files import storage_error
+from fl.system._file_errors import reading, writing
 from fl.workflows.confined import load_grants
 
 SCRATCH = Path(REPLAY, "scratch")
@@ -74,10 +74,8 @@ def run_confined(
         Exception: Any exception of ``grid`` that the app does not catch.
     """
     directory = journal_directory.resolve()
-    try:
+    with reading(directory / BUNDLE, JournalError, hint="submit the app again"):
         bundle = (directory / BUNDLE).read_bytes()
-    except OSError as err:
-        raise JournalError(f"cannot read {directory / BUNDLE}: {err.strerror}", hint="submit the app again") from err
     readable, service = load_grants(directory), GridService(grid, directory)
     with _directories(directory) as (files, scratch), contextlib.ExitStack() as stack:
         stack.callback(_app_copy.remove_sources, bundle, files)  # after the child has ended
@@ -123,13 +121,11 @@ def run_confined(
 def _directories(run: Path) -> Iterator[tuple[Path, Path]]:
     """Create the output and scratch directories. The latter has a fixed path, because messages may contain it."""
     files, scratch = run / FILES, run / SCRATCH
-    try:
+    with writing(scratch):
         files.mkdir(exist_ok=True)
         scratch.parent.mkdir(mode=0o700, exist_ok=True)
         scratch.mkdir(mode=0o700, exist_ok=True)
         quotas.clear(scratch)
-    except OSError as err:
-        raise storage_error(scratch, err) from err
     try:
         yield files, scratch
     finally:

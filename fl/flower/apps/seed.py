@@ -28,7 +28,8 @@ from fl.errors import JournalError
 from fl.flower.wire.jitter import own_jitter
 from fl.journal.app_run import CALLS, REPLAY, SEED
 from fl.system import random_state
-from fl.system.files import storage_error, sync_directory, write_atomic
+from fl.system._file_errors import writing
+from fl.system.files import sync_directory, write_atomic
 
 SEED_BYTES = 32
 _MT_WORDS = 624
@@ -46,13 +47,11 @@ def load_or_create(journal_directory: Path) -> bytes:
     """
     directory = journal_directory / REPLAY
     path = directory / SEED
-    try:
+    with writing(path):
         if not path.exists() and not (directory / CALLS).exists():
             directory.mkdir(mode=0o700, exist_ok=True)
             sync_directory(journal_directory)
             write_atomic(path, secrets.token_bytes(SEED_BYTES), mode=0o600)
-    except OSError as err:
-        raise storage_error(path, err) from err
     try:
         seed = path.read_bytes()
     except OSError as err:

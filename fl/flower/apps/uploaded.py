@@ -9,7 +9,8 @@ from __future__ import annotations
 import hashlib
 from pathlib import Path
 
-from fl.system.files import storage_error, write_atomic
+from fl.system._file_errors import writing
+from fl.system.files import write_atomic
 
 _MARKS = "uploaded"
 """Subdirectory of the run folders with one empty file for each uploaded bundle, named by its SHA-256."""
@@ -21,12 +22,10 @@ def mark(run_folders: Path, bundle: Path) -> None:
     Raises:
         StorageError: If the mark cannot be written.
     """
-    try:
+    with writing(run_folders / _MARKS):
         run_folders.mkdir(mode=0o700, parents=True, exist_ok=True)
         (run_folders / _MARKS).mkdir(exist_ok=True)
         write_atomic(run_folders / _MARKS / hashlib.sha256(bundle.read_bytes()).hexdigest(), b"")
-    except OSError as err:
-        raise storage_error(run_folders / _MARKS, err) from err
 
 
 def is_uploaded(run_folders: Path, fab_hash: str) -> bool:

@@ -20,7 +20,7 @@ from fl.flower.wire import objects
 from fl.link import link_pb2 as link
 from fl.link import task_file
 from fl.link.envelope import INLINE_OBJECT_BYTES, ObjectFile, write_objects
-from fl.system.files import storage_error
+from fl.system._file_errors import writing
 
 MAX_OBJECTS = 1_000_000
 """Maximum number of objects in a reply's object file."""
@@ -83,10 +83,8 @@ class ObjectFiles:
         shared = self._files.get(record_ids)
         if shared is None:
             self._replace_spare(None)
-            try:
+            with writing(directory):
                 directory.mkdir(mode=0o700, exist_ok=True)
-            except OSError as err:
-                raise storage_error(directory, err) from err
             seen: set[str] = set()
             pieces = (piece for key in record_ids for piece in objects.deflate_all(key, records[key], seen))
             file = write_objects(pieces, lambda digest: directory / (digest or "unnamed"))

@@ -22,7 +22,8 @@ from fl.privacy.terms import Terms
 from fl.runfile import SecAggSection
 from fl.secagg.masked_sum import RoundSum
 from fl.secagg.sidevector import SideSum
-from fl.system.files import storage_error, sync_directory, write_atomic
+from fl.system._file_errors import writing
+from fl.system.files import sync_directory, write_atomic
 
 RUN_PREFIX = "flower "
 """Starts the run id of every workflow, so that an app cannot use a run file's entries in the sites' ledgers."""
@@ -150,11 +151,9 @@ class Progress:
             StorageError: If that fails.
         """
         if self._path and self._path.exists():
-            try:
+            with writing(self._path):
                 self._path.unlink()
                 sync_directory(self._path.parent)
-            except OSError as err:
-                raise storage_error(self._path, err) from err
 
 
 def encode_sum(result: RoundSum) -> ConfigRecord:

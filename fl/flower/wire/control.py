@@ -29,6 +29,7 @@ from flwr.supercore.fab import Fab
 from flwr.supercore.protobuf.client import ProtobufCall, ProtobufRequestContext
 
 from fl.errors import FLError, InputError, UnreachableError
+from fl.system._file_errors import reading
 from fl.system.processes import without_proxy
 
 TIMEOUT_S = 30.0
@@ -94,10 +95,8 @@ class Control:
         self.address = address
         # The client reads proxies from the environment, and a proxy cannot reach this machine's loopback.
         os.environ["NO_PROXY"] = os.environ["no_proxy"] = without_proxy(os.environ)
-        try:
+        with reading(ca, UnreachableError, hint="fl up"):
             context = ssl.create_default_context(cafile=str(ca))
-        except OSError as err:
-            raise UnreachableError(f"cannot read {ca}: {err.strerror or err}", hint="fl up") from err
         self._stream_timeout = _StreamTimeout()
         self._client = ControlHttpClient(
             f"https://{address}", interceptors=[self._stream_timeout], verify=context, timeout=TIMEOUT_S

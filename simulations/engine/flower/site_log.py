@@ -6,7 +6,7 @@ import logging
 import os
 from pathlib import Path
 
-from fl.system.files import storage_error
+from fl.system._file_errors import writing
 from simulations.engine.flower.client import Failure
 
 NAME = "sites.log"
@@ -41,9 +41,7 @@ class SiteLog:
             text += failure.text if failure.code else ""
         if self._path is None:
             return
-        try:
+        with writing(self._path):
             descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
             with os.fdopen(descriptor, "a", encoding="utf-8", errors="backslashreplace") as file:
                 file.write(text)
-        except OSError as err:
-            raise storage_error(self._path, err) from err
