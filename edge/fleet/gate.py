@@ -27,23 +27,20 @@ def objects_of(answers: Mapping[str, Any]) -> set[str]:
 
 def release_of(answers: Mapping[str, Any], wanted: DesiredState) -> dict[str, Any] | None:
     """The latest revision of the site's release, if there is one."""
-    name = f"release={wanted.site.release_name})"
-    for key, value in answers.items():
-        if key.startswith("HelmRelease(") and key.endswith(name) and value:
-            return dict(value["revisions"][-1])
-    return None
+    revisions = _revisions(answers, wanted)
+    return dict(revisions[-1]) if revisions else None
 
 
 def good_revision(answers: Mapping[str, Any], wanted: DesiredState) -> int | None:
     """Return the deployed revision, or the last one before a failure, or ``None`` if none was ever deployed."""
+    numbers = {entry["status"]: int(entry["revision"]) for entry in _revisions(answers, wanted)}
+    return numbers.get("deployed", numbers.get("superseded"))
+
+
+def _revisions(answers: Mapping[str, Any], wanted: DesiredState) -> list[dict[str, Any]]:
     name = f"release={wanted.site.release_name})"
-    for key, value in answers.items():
-        if key.startswith("HelmRelease(") and key.endswith(name) and value:
-            for status in ("deployed", "superseded"):
-                good = [int(entry["revision"]) for entry in value["revisions"] if entry["status"] == status]
-                if good:
-                    return good[-1]
-    return None
+    releases = (value for key, value in answers.items() if key.startswith("HelmRelease(") and key.endswith(name))
+    return next((release["revisions"] for release in releases if release), [])
 
 
 def restarts(answers: Mapping[str, Any]) -> dict[str, int]:

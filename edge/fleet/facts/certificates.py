@@ -9,8 +9,10 @@ import shlex
 
 from pyinfra.api.facts import FactBase
 
+from edge.fleet.facts._base import MappingFact
 
-class CertificateEnds(FactBase[dict[str, datetime.datetime]]):
+
+class CertificateEnds(MappingFact[datetime.datetime]):
     """Expiry times of certificates, by path. Missing files are omitted."""
 
     def command(self, paths: str) -> str:
@@ -18,11 +20,6 @@ class CertificateEnds(FactBase[dict[str, datetime.datetime]]):
         files = " ".join(shlex.quote(path) for path in paths.split())
         print_expiry = 'openssl x509 -noout -enddate -in "$f" 2>/dev/null'
         return f'for f in {files}; do [ -r "$f" ] && echo "$f $({print_expiry})"; done; true'
-
-    @staticmethod
-    def default() -> dict[str, datetime.datetime]:
-        """Return no certificates."""
-        return {}
 
     def process(self, output: list[str]) -> dict[str, datetime.datetime]:
         """Parse ``/path notAfter=Nov 25 10:11:12 2027 GMT``."""

@@ -15,6 +15,7 @@ from pyinfra.api.facts import FactBase
 
 from edge.devices import count_of, is_device
 from edge.fleet.distros import k3s, microk8s
+from edge.fleet.facts._base import MappingFact, TextFact
 from edge.fleet.gpu import nvidia
 
 
@@ -199,7 +200,7 @@ class ServingPods(Pods):
     """The model servers' pods. They are a separate fact, because the health gate tolerates changes in their number."""
 
 
-class Objects(FactBase[dict[str, str]]):
+class Objects(MappingFact[str]):
     """The digest annotation (or an empty string) of each existing object, keyed by ``kind/name``.
 
     A Secret counts only if it has data other than ``joining.*`` keys, because the chart creates the identity Secret
@@ -212,11 +213,6 @@ class Objects(FactBase[dict[str, str]]):
         return (
             f"{kubectl} get -n {shlex.quote(namespace)} {quoted_names} --ignore-not-found -o json 2>/dev/null || true"
         )
-
-    @staticmethod
-    def default() -> dict[str, str]:
-        """Return no objects."""
-        return {}
 
     def process(self, output: list[str]) -> dict[str, str]:
         """Parse one object, a list, or empty output."""
@@ -270,7 +266,7 @@ class Storage(FactBase[Volumes | None]):
         return Volumes(tuple(classes), default, has_claim, node)
 
 
-class SecretDigest(FactBase[str]):
+class SecretDigest(TextFact):
     """SHA-256 of a Secret's base64-encoded value; empty if there is none. The value stays on the host."""
 
     def command(self, kubectl: str, namespace: str, secret: str, key: str) -> str:
@@ -278,28 +274,18 @@ class SecretDigest(FactBase[str]):
         value = secret_value_command(kubectl, namespace, secret, key)
         return f'v=$({value}); [ -z "$v" ] || printf %s "$v" | sha256sum'
 
-    @staticmethod
-    def default() -> str:
-        """Return no digest."""
-        return ""
-
     def process(self, output: list[str]) -> str:
         """Return the first column."""
         return output[0].partition(" ")[0]
 
 
-class JoiningKeys(FactBase[str]):
+class JoiningKeys(TextFact):
     """Fingerprint of the keys in a site's join request, from its pod's log; empty once it has joined."""
 
     def command(self, kubectl: str, namespace: str, selector: str) -> str:
         """Print the log of the ``enrol`` init container."""
         chosen = f"-n {shlex.quote(namespace)} -l {shlex.quote(selector)} -c enrol --tail=50"
         return f"{kubectl} logs {chosen} 2>/dev/null || true"
-
-    @staticmethod
-    def default() -> str:
-        """Return no fingerprint."""
-        return ""
 
     def process(self, output: list[str]) -> str:
         """Parse ``this site's keys: 3f9c…; compare them with the operator``."""

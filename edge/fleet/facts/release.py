@@ -11,6 +11,7 @@ from typing import Any
 from pyinfra.api.facts import FactBase
 
 from edge.fleet import tools
+from edge.fleet.facts._base import MappingFact
 
 PENDING = ("pending-install", "pending-upgrade", "pending-rollback")
 
@@ -92,17 +93,12 @@ class HelmVersion(FactBase[str | None]):
         return output[0].strip() or None
 
 
-class Images(FactBase[dict[str, str]]):
+class Images(MappingFact[str]):
     """Images that containerd has: digest by reference."""
 
     def command(self, ctr: str) -> str:
         """Print the full table, because ``ls -q`` omits the digests."""
         return f"{ctr} images ls 2>/dev/null || true"
-
-    @staticmethod
-    def default() -> dict[str, str]:
-        """Return no images."""
-        return {}
 
     def process(self, output: list[str]) -> dict[str, str]:
         """Parse rows of ``REF TYPE DIGEST SIZE …``."""
@@ -110,17 +106,12 @@ class Images(FactBase[dict[str, str]]):
         return {row[0]: row[2] for row in rows if len(row) > 3 and row[2].startswith("sha256:")}
 
 
-class Blobs(FactBase[dict[str, int]]):
+class Blobs(MappingFact[int]):
     """Sizes of the complete and partial bundle files on the host, by name."""
 
     def command(self) -> str:
         """List names and sizes. Partial files end in ``.part``."""
         return f"cd {tools.BLOBS} 2>/dev/null && stat -c '%n %s' -- * 2>/dev/null; true"
-
-    @staticmethod
-    def default() -> dict[str, int]:
-        """Return no files."""
-        return {}
 
     def process(self, output: list[str]) -> dict[str, int]:
         """Parse lines of name and size."""

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 
-from pyinfra.api.facts import FactBase
+from edge.fleet.facts._base import MappingFact
 
 PROGRAMS = ("containerd", "dockerd", "crio", "podman")
 
 
-class ContainerRuntimes(FactBase[dict[str, str]]):
+class ContainerRuntimes(MappingFact[str]):
     """Versions by program name. The version is empty if it could not be parsed."""
 
     def command(self) -> str:
@@ -18,11 +18,6 @@ class ContainerRuntimes(FactBase[dict[str, str]]):
         return (
             f'for p in {programs}; do command -v $p >/dev/null && echo "$p $($p --version 2>&1 | head -1)"; done; true'
         )
-
-    @staticmethod
-    def default() -> dict[str, str]:
-        """Return no runtimes."""
-        return {}
 
     def process(self, output: list[str]) -> dict[str, str]:
         """Take the first version number on each line."""

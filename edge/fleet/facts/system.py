@@ -8,6 +8,8 @@ import shlex
 
 from pyinfra.api.facts import FactBase
 
+from edge.fleet.facts._base import MappingFact, TextFact
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Os:
@@ -156,17 +158,12 @@ class Mtu(FactBase[int | None]):
         return None
 
 
-class BootId(FactBase[str]):
+class BootId(TextFact):
     """The kernel's boot id, which Kubernetes also records in the Node."""
 
     def command(self) -> str:
         """Print the boot id."""
         return "cat /proc/sys/kernel/random/boot_id"
-
-    @staticmethod
-    def default() -> str:
-        """Return no boot id."""
-        return ""
 
     def process(self, output: list[str]) -> str:
         """Return the first line."""
@@ -199,18 +196,13 @@ class FileOf(FactBase[FileState | None]):
         return FileState("" if digest == "-" else digest, mode, owner)
 
 
-class Units(FactBase[dict[str, str]]):
+class Units(MappingFact[str]):
     """States of systemd units: ``active``, ``inactive``, ``failed``, ``activating``, ``unknown`` and so on."""
 
     def command(self, names: str) -> str:
         """Print the space-separated ``names``, then one state per unit (none without systemd)."""
         units = " ".join(shlex.quote(name) for name in names.split())
         return f"echo {shlex.quote(names)}; systemctl is-active {units} 2>/dev/null || true"
-
-    @staticmethod
-    def default() -> dict[str, str]:
-        """Return no units."""
-        return {}
 
     def process(self, output: list[str]) -> dict[str, str]:
         """Return the states by unit name."""
@@ -219,17 +211,12 @@ class Units(FactBase[dict[str, str]]):
         return dict(zip(names, states, strict=False))
 
 
-class TextOf(FactBase[str]):
+class TextOf(TextFact):
     """Content of a small file; empty if there is none."""
 
     def command(self, path: str) -> str:
         """Print the first 64 KiB."""
         return f"head -c 65536 {shlex.quote(path)} 2>/dev/null || true"
-
-    @staticmethod
-    def default() -> str:
-        """Return no content."""
-        return ""
 
     def process(self, output: list[str]) -> str:
         """Return the text with a final newline."""
