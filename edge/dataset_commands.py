@@ -98,18 +98,19 @@ def list_datasets(home: HomeOption = None, as_json: AsJson = False) -> None:
     state = home_of(home)
     state.site()
     rules = policy.current(state.policy)
-    found = [dataset_check.describe(*entry, rules) for entry in policy_report.offered_data(state).items()]
+    offered = policy_report.offered_data(state)
+    found = [dataset_check.describe(*entry, rules) for entry in offered.items()]
     rows = [
         (
-            entry["name"],
-            entry["path"],
-            policy_report.listed(entry["projects"]),
-            policy_report.listed(entry["columns"]),
-            entry["id_column"] or "",
-            entry["population"] or "(common)",
-            entry["description"] if entry["declared"] else "(data_dir in site.toml)",
+            name,
+            str(dataset.path),
+            policy_report.listed(dataset.projects),
+            policy_report.listed(dataset.access(rules).columns),
+            dataset.access(rules).id_column or "",
+            dataset.population or "(common)",
+            dataset.description if dataset.name else "(data_dir in site.toml)",
         )
-        for entry in found
+        for name, dataset in offered.items()
     ]
     empty = "this site offers no dataset; declare one: fl site dataset add NAME PATH"
     columns = ("dataset", "path", "projects", "columns", "id column", "population", "description")
