@@ -12,6 +12,7 @@ from typing import Any
 
 from edge.home import Home
 from fl.config import load, to_dict
+from fl.config._records import as_record
 from fl.errors import FLError
 from fl.system.files import write_atomic
 from fl.system.text import counted
@@ -58,10 +59,11 @@ def write(home: Home, runs: Iterable[RunUsage]) -> None:
     write_atomic(home.pod_usage, json.dumps([to_dict(run) for run in runs]), mode=0o600, sync=False)
 
 
-def describe(run: Mapping[str, Any]) -> str:
+def describe(run: RunUsage | Mapping[str, Any]) -> str:
     """Format an entry of the file for ``fl site status``."""
-    if run["reverted"]:
-        return f"run {run['run']}: {run['status']}"
-    requests = ", ".join(f"{name} {amount}" for name, amount in run["recommended"].items()) or "none"
-    measured = f"peak {run['peak_memory_mib']:.0f} MiB in {counted(run['rounds'], 'round')}"
-    return f"run {run['run']}: recommended {requests} ({measured}); {run['status']}"
+    run = as_record(RunUsage, run)
+    if run.reverted:
+        return f"run {run.run}: {run.status}"
+    requests = ", ".join(f"{name} {amount}" for name, amount in run.recommended.items()) or "none"
+    measured = f"peak {run.peak_memory_mib:.0f} MiB in {counted(run.rounds, 'round')}"
+    return f"run {run.run}: recommended {requests} ({measured}); {run.status}"

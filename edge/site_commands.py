@@ -52,14 +52,18 @@ def status(
     pods, and warnings about its policy and ledgers. Exits with status 0 if connected and 4 otherwise, for use in
     probes.
     """
+    from edge.link._site_status import SiteStatus
     from edge.link.show import rows, status_now
     from edge.serving import owner
+    from edge.serving._summary import serving_summary
+    from fl.config._records import as_record
 
-    report = status_now(home_of(home))
-    report["serving"] = owner.facts(home_of(home), is_running=report["state"] != "stopped")
-    cells = rows(report, time.time()) + owner.summary_rows(report["serving"])
-    print_rows(report, ("", ""), cells, as_json=as_json)
-    return 0 if report["state"] == "connected" else 4
+    document = status_now(home_of(home))  # the JSON output has exactly the keys that the link wrote
+    report = as_record(SiteStatus, document)
+    serving = serving_summary(home_of(home), is_running=report.is_running)
+    cells = rows(report, time.time()) + owner.summary_rows(serving)
+    print_rows(document | {"serving": serving.as_dict() if serving else None}, ("", ""), cells, as_json=as_json)
+    return 0 if report.state == "connected" else 4
 
 
 def selftest(

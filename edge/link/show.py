@@ -9,8 +9,10 @@ from typing import Any
 
 from edge import crashes, devices, pod_usage, policy_report, probe
 from edge.home import Home
+from edge.link._site_status import SiteStatus
 from edge.link.status import read
 from fl.config import to_dict
+from fl.config._records import as_record
 from fl.console import human_bytes, human_seconds
 from fl.system.text import counted
 
@@ -44,65 +46,65 @@ def status_now(home: Home, now_s: float | None = None) -> dict[str, Any]:
     return {**status, "gpus": gpus, "gpu_problem": problem, "warnings": policy_report.warnings(home)}
 
 
-def rows(status: Mapping[str, Any], now_s: float) -> list[tuple[str, str]]:
+def rows(status: SiteStatus | Mapping[str, Any], now_s: float) -> list[tuple[str, str]]:
     """Return the rows of ``fl site status``."""
+    status = as_record(SiteStatus, status)
     found = [
-        ("site", str(status["site"])),
+        ("site", status.site),
         ("state", _state(status, now_s)),
-        ("waits for", status.get("waits_for") or "nothing"),
+        ("waits for", status.waits_for or "nothing"),
     ]
-    if status.get("route") and status["state"] == "connected":
-        found.append(("route", "direct" if status["route"] == "direct" else "through SuperLink"))
-    if status.get("message"):
-        found.append(("centre's message", status["message"]))
-    if status.get("clock"):
-        found.append(("clock", status["clock"]))
-    if status.get("last_contact_s"):
-        found.append(("last contact", f"{human_seconds(max(0.0, now_s - status['last_contact_s']))} ago"))
-    if status.get("certificate_ends_s"):
-        found.append(("certificate", _days(status["certificate_ends_s"] - now_s)))
-    if status.get("run_id"):
-        found.append(("current run", str(status["run_id"])))
-    if ends_s := status.get("transfer_ends_s"):
+    if status.route and status.state == "connected":
+        found.append(("route", "direct" if status.route == "direct" else "through SuperLink"))
+    if status.message:
+        found.append(("centre's message", status.message))
+    if status.clock:
+        found.append(("clock", status.clock))
+    if status.last_contact_s:
+        found.append(("last contact", f"{human_seconds(max(0.0, now_s - status.last_contact_s))} ago"))
+    if status.certificate_ends_s:
+        found.append(("certificate", _days(status.certificate_ends_s - now_s)))
+    if status.run_id:
+        found.append(("current run", str(status.run_id)))
+    if ends_s := status.transfer_ends_s:
         left = human_seconds(max(0.0, ends_s - now_s))
         found.append(("transfer", f"needs at least {left} more, because of the policy's limits"))
-    if pending := status.get("pending"):
+    if pending := status.pending:
         found.append(("pending studies", f"{', '.join(pending)}; see fl site study list"))
-    if outbox := status.get("outbox"):
+    if outbox := status.outbox:
         found.append(
             (
                 "outbox",
-                f"{counted(outbox['replies'], 'reply', 'replies')}, "
-                f"{human_bytes(outbox['bytes'])}; {outbox['sent']} sent",
+                f"{counted(outbox.replies, 'reply', 'replies')}, {human_bytes(outbox.bytes)}; {outbox.sent} sent",
             )
         )
-        found += [("abandoned", text) for text in outbox["given_up"]]
-    if today := status.get("today"):
-        found.append(("today", f"{human_bytes(today['up_bytes'])} up, {human_bytes(today['down_bytes'])} down"))
-        if status.get("bytes_left") is not None:
-            found.append(("left today", human_bytes(status["bytes_left"])))
-        if status.get("gpu_left_s") is not None:
-            found.append(("GPU time left today", human_seconds(status["gpu_left_s"])))
-    for entry in status.get("refused", ()):
-        found.append(("refused", f"{entry['count']} × {entry['reason']}"))
-    for entry in status.get("failed", ()):
-        ago = human_seconds(max(0.0, now_s - entry["at_s"]))
-        found.append(("failed", f"{ago} ago, run {entry['run_id']}: {entry['reason']}"))
-    for entry in status.get("crashes", ()):
-        ago = human_seconds(max(0.0, now_s - entry["at_s"]))
-        times = f" ({entry['count']} times)" if entry["count"] > 1 else ""
-        log = f"; see {crashes.LOGS[entry['process']]}" if entry["process"] in crashes.LOGS else ""
-        found.append(("crashed", f"{ago} ago, the {entry['process']} {entry['reason']}{times}{log}"))
-    found += [("pod requests", pod_usage.describe(run)) for run in status.get("pod_usage", ())[: pod_usage.RUNS_SHOWN]]
-    found += [("GPU", _gpu(gpu)) for gpu in status["gpus"]] or [("GPU", f"none: {status['gpu_problem']}")]
-    return found + [("warning", text) for text in status.get("warnings", ())]
+        found += [("abandoned", text) for text in outbox.given_up]
+    if today := status.today:
+        found.append(("today", f"{human_bytes(today.up_bytes)} up, {human_bytes(today.down_bytes)} down"))
+        if status.bytes_left is not None:
+            found.append(("left today", human_bytes(status.bytes_left)))
+        if status.gpu_left_s is not None:
+            found.append(("GPU time left today", human_seconds(status.gpu_left_s)))
+    for refusal in status.refused:
+        found.append(("refused", f"{refusal.count} × {refusal.reason}"))
+    for failure in status.failed:
+        ago = human_seconds(max(0.0, now_s - failure.at_s))
+        found.append(("failed", f"{ago} ago, run {failure.run_id}: {failure.reason}"))
+    for crash in status.crashes:
+        ago = human_seconds(max(0.0, now_s - crash.at_s))
+        times = f" ({crash.count} times)" if crash.count > 1 else ""
+        log = f"; see {crashes.LOGS[crash.process]}" if crash.process in crashes.LOGS else ""
+        found.append(("crashed", f"{ago} ago, the {crash.process} {crash.reason}{times}{log}"))
+    found += [("pod requests", pod_usage.describe(run)) for run in status.pod_usage[: pod_usage.RUNS_SHOWN]]
+    found += [("GPU", _gpu(gpu)) for gpu in status.gpus] or [("GPU", f"none: {status.gpu_problem}")]
+    return found + [("warning", text) for text in status.warnings]
 
 
-def _state(status: Mapping[str, Any], now_s: float) -> str:
-    if status["state"] == "connected" and status.get("connected_since_s"):
-        since = human_seconds(max(0.0, now_s - status["connected_since_s"]))
-        return f"connected to {status['gateway']} for {since}"
-    return str(status["state"])
+def _state(status: SiteStatus, now_s: float) -> str:
+    if status.state == "connected" and status.connected_since_s:
+        since = human_seconds(max(0.0, now_s - status.connected_since_s))
+        return f"connected to {status.gateway} for {since}"
+    return status.state
 
 
 def _days(left_s: float) -> str:

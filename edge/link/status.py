@@ -16,6 +16,7 @@ from typing import Any
 from edge import approvals, crashes, datasets, devices, ledger_guard
 from edge.home import Home, SiteFile
 from edge.link import certificate
+from edge.link._site_status import Failure, LinkStatus, OutboxStatus, UsageToday
 from edge.link.centre import CentreClient
 from edge.link.channel import LostError
 from edge.link.outbox import Outbox
@@ -88,7 +89,7 @@ class Status:
         """When the SuperNode last called, by the wall clock."""
         self.started_s = time.time()
         self._refused: dict[str, Refused] = {}
-        self._failed: list[dict[str, Any]] = []
+        self._failed: list[Failure] = []
         self._task_crashes: dict[str, Crash] = {}
         self._pending: tuple[approvals.Entry, ...] = ()
         self._pending_key: tuple[int, ...] = ()
@@ -135,7 +136,7 @@ class Status:
 
     def fail(self, reason: str, run_id: int) -> None:
         """Record why an app failed, for the site's owner only. The reason is never sent to the centre."""
-        self._failed = [*self._failed[1 - FAILURES_KEPT :], {"reason": reason, "at_s": time.time(), "run_id": run_id}]
+        self._failed = [*self._failed[1 - FAILURES_KEPT :], Failure(reason=reason, at_s=time.time(), run_id=run_id)]
 
     def crash(self, process: str, reason: str) -> None:
         """Record that the runner has lost a task's pod. The reason is sent to the centre."""
@@ -204,53 +205,45 @@ class Status:
         usage, now = limits.usage, channel.connection
         ends_s = certificate.ends_s(self.home)
         today = usage.today()
-        return {
-            "version": VERSION,
-            "site": self.site.id,
-            "pid": os.getpid(),
-            "at_s": time.time(),
-            "started_s": self.started_s,
-            "state": "refused" if channel.refused else "connected" if now else "away",
-            "waits_for": self.waits_for(private=True),
-            "gateway": now.address if now else None,
-            "connected_since_s": now.since_s if now else None,
-            "last_contact_s": channel.last_contact_s or None,
-            "message": channel.message,
-            "clock": describe_clock_skew(-channel.clock_offset_s),
-            "clock_offset_s": round(channel.clock_offset_s, 3),
-            "certificate_ends_s": ends_s,
-            "node_seen_s": self.node_seen_s or None,
-            "run_id": self.current_run_id or None,
-            "route": None if now is None else "direct" if now.hello.protocol >= DIRECT_PROTOCOL else "superlink",
-            "transfer_ends_s": limits.transfer_ends_s(),
-            "outbox": {
-                "replies": len(self.outbox.waiting) + len(self.outbox.direct),
-                "bytes": self.outbox.size_bytes,
-                "sent": self.outbox.sent + self.outbox.sent_directly,
-                "given_up": self.outbox.given_up,
-            },
-            "today": {"up_bytes": today.up_bytes, "down_bytes": today.down_bytes, "gpu_s": round(today.gpu_s, 1)},
-            "bytes_left": usage.bytes_left(),
-            "gpu_left_s": usage.gpu_left_s(),
-            "refused": [
-                {
-                    "reason": refusal.reason,
-                    "count": refusal.count,
-                    "last_s": refusal.last_s,
-                    "run_id": refusal.run_id,
-                    "until_s": refusal.until_s,
-                }
-                for refusal in self._refused.values()
-            ],
-            "failed": self._failed,
-            "crashes": [dataclasses.asdict(crash) for crash in self._crashes()],
-            "facts": self.facts,
-            "datasets": [dataclasses.asdict(dataset) for dataset in self._datasets()],
-            "approvals": limits.policy.now().approvals.enabled,
-            "pending": [entry.id for entry in self._pending_studies()],
-            "policy_changed_s": self._policy_changed_s(),
-            "alerts": ledger_guard.alerts(self.home),
-        }
+        status = LinkStatus(
+            version=VERSION,
+            site=self.site.id,
+            pid=os.getpid(),
+            at_s=time.time(),
+            started_s=self.started_s,
+            state="refused" if channel.refused else "connected" if now else "away",
+            waits_for=self.waits_for(private=True),
+            gateway=now.address if now else None,
+            connected_since_s=now.since_s if now else None,
+            last_contact_s=channel.last_contact_s or None,
+            message=channel.message,
+            clock=describe_clock_skew(-channel.clock_offset_s),
+            clock_offset_s=round(channel.clock_offset_s, 3),
+            certificate_ends_s=ends_s,
+            node_seen_s=self.node_seen_s or None,
+            run_id=self.current_run_id or None,
+            route=None if now is None else "direct" if now.hello.protocol >= DIRECT_PROTOCOL else "superlink",
+            transfer_ends_s=limits.transfer_ends_s(),
+            outbox=OutboxStatus(
+                replies=len(self.outbox.waiting) + len(self.outbox.direct),
+                bytes=self.outbox.size_bytes,
+                sent=self.outbox.sent + self.outbox.sent_directly,
+                given_up=self.outbox.given_up,
+            ),
+            today=UsageToday(up_bytes=today.up_bytes, down_bytes=today.down_bytes, gpu_s=round(today.gpu_s, 1)),
+            bytes_left=usage.bytes_left(),
+            gpu_left_s=usage.gpu_left_s(),
+            refused=list(self._refused.values()),
+            failed=self._failed,
+            crashes=list(self._crashes()),
+            facts=self.facts,
+            datasets=list(self._datasets()),
+            approvals=limits.policy.now().approvals.enabled,
+            pending=[entry.id for entry in self._pending_studies()],
+            policy_changed_s=self._policy_changed_s(),
+            alerts=ledger_guard.alerts(self.home),
+        )
+        return dataclasses.asdict(status)
 
     def report(self) -> SiteReport:
         """Return the report for the centre."""

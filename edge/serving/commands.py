@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -27,25 +28,26 @@ def status(
 ) -> None:
     """Show the server's address, and each model's versions and drift."""
     from edge.serving import owner
+    from edge.serving._summary import serving_summary
 
     site = home_of(home)
-    found = owner.facts(site, is_running=_is_running(site))
+    found = serving_summary(site, is_running=_is_running(site))
     if alias is not None:
         owner.find(site, alias)
         assert found is not None
-        found["models"] = [model for model in found["models"] if model["alias"] == alias]
+        found = dataclasses.replace(found, models=[model for model in found.models if model.served.alias == alias])
     if as_json:
-        console.print_json(found or {"models": []})
+        console.print_json(found.as_dict() if found else {"models": []})
     elif found is None:
         typer.echo(f"this site serves no model; opt in with [serving] in {site.policy}, and start the site")
     else:
-        token = [("token file", found["token_file"])] if found["token_file"] else []
+        token = [("token file", found.token_file)] if found.token_file else []
         server, *models = owner.summary_rows(found)
         console.print_table(("", ""), [server, *token, *models])
         if alias is not None:
             for columns, rows in (
-                (("feature", "PSI", "drift"), owner.drift_rows(found["models"][0])),
-                (("time", "version", "state", "reason"), owner.event_rows(found["models"][0])),
+                (("feature", "PSI", "drift"), owner.drift_rows(found.models[0])),
+                (("time", "version", "state", "reason"), owner.event_rows(found.models[0])),
             ):
                 if rows:
                     typer.echo()
@@ -91,6 +93,8 @@ def reset_baseline(alias: AliasArgument, home: HomeOption = None) -> None:
 
 
 def _is_running(home: Home) -> bool:
+    from edge.link._site_status import SiteStatus
     from edge.link.show import status_now
+    from fl.config._records import as_record
 
-    return bool(status_now(home)["state"] != "stopped")
+    return as_record(SiteStatus, status_now(home)).is_running

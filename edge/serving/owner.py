@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import datetime
 import os
 import time
@@ -12,11 +11,13 @@ from typing import Any
 
 from edge.home import Home
 from edge.serving import overview
+from edge.serving._summary import ServingSummary, serving_summary
 from edge.serving.model import RESET_REQUEST, ROLLBACK_REQUEST, directory_of
 from edge.serving.overview import ModelOverview
-from edge.serving.servers import read_server_file, url_of
 from fl.config import names, unknown
+from fl.config._records import as_record
 from fl.errors import ConfigError
+from fl.link.serving_report import ServedModel
 from fl.serving.drift import THRESHOLD, WINDOW_ROWS
 from fl.system._file_errors import writing
 from fl.system.files import sync_directory
@@ -32,63 +33,45 @@ def facts(home: Home, *, is_running: bool) -> dict[str, Any] | None:
         home: The state directory.
         is_running: Whether the link runs. Otherwise the models are as it last recorded them.
     """
-    site, found, server = home.site(), overview.read(home), read_server_file(home)
-    if not found.models:
-        return None
-    is_external = bool(site.serving.servers)
-    if not is_running:
-        problem = "the site is not running; start it with fl site run"
-    else:
-        problem = server.problem or ("" if found.servers else "no model server answers")
-    return {
-        "url": server.url or url_of(site.serving),
-        "token_file": None if is_external else str(home.serving_token(site)),
-        "servers": found.servers if is_running else 0,
-        "problem": problem,
-        "models": [
-            {
-                **dataclasses.asdict(model.served),
-                "candidate": model.candidate,
-                "features": [dataclasses.asdict(feature) for feature in model.features],
-                "events": [dataclasses.asdict(event) for event in model.events],
-            }
-            for model in found.models
-        ],
-    }
+    summary = serving_summary(home, is_running=is_running)
+    return summary.as_dict() if summary else None
 
 
-def summary_rows(found: Mapping[str, Any] | None) -> list[tuple[str, str]]:
+def summary_rows(found: ServingSummary | Mapping[str, Any] | None) -> list[tuple[str, str]]:
     """Return one row for the server, and one for each model."""
     if found is None:
         return []
-    rows = [("model server", found["url"] + (f": {found['problem']}" if found["problem"] else ""))]
-    return rows + [(f"model {model['alias']}", names.printable(_describe(model), 2000)) for model in found["models"]]
+    if isinstance(found, Mapping):
+        found = as_record(ServingSummary, {**found, "models": [_overview(model) for model in found["models"]]})
+    models = [model.served for model in found.models]
+    rows = [("model server", found.url + (f": {found.problem}" if found.problem else ""))]
+    return rows + [(f"model {model.alias}", names.printable(_describe(model), 2000)) for model in models]
 
 
-def drift_rows(model: Mapping[str, Any]) -> list[tuple[str, str, str]]:
+def drift_rows(model: ModelOverview | Mapping[str, Any]) -> list[tuple[str, str, str]]:
     """Return the name, PSI and state of each feature."""
     rows = []
-    for feature in model["features"]:
-        psi, name = feature["psi"], names.printable(feature["name"], 100)
+    for feature in _overview(model).features:
+        psi, name = feature.psi, names.printable(feature.name, 100)
         if psi is not None:
             rows.append((name, f"{psi:.2f}", "drifted" if psi > THRESHOLD else "stable"))
-        elif feature["baseline_rows"] < WINDOW_ROWS:
-            rows.append((name, "", f"baseline has {feature['baseline_rows']} of {WINDOW_ROWS} rows"))
+        elif feature.baseline_rows < WINDOW_ROWS:
+            rows.append((name, "", f"baseline has {feature.baseline_rows} of {WINDOW_ROWS} rows"))
         else:
             rows.append((name, "", "collecting the first window"))
     return rows
 
 
-def event_rows(model: Mapping[str, Any]) -> list[tuple[str, str, str, str]]:
+def event_rows(model: ModelOverview | Mapping[str, Any]) -> list[tuple[str, str, str, str]]:
     """Return the time, version, state and reason of each recent transition."""
     return [
         (
-            datetime.datetime.fromtimestamp(event["at_s"]).strftime("%Y-%m-%d %H:%M:%S"),
-            f"v{event['number']}",
-            event["state"].replace("_", " "),
-            names.printable(event["reason"], 1000),
+            datetime.datetime.fromtimestamp(event.at_s).strftime("%Y-%m-%d %H:%M:%S"),
+            f"v{event.number}",
+            event.state.replace("_", " "),
+            names.printable(event.reason, 1000),
         )
-        for event in model["events"]
+        for event in _overview(model).events
     ]
 
 
@@ -156,19 +139,24 @@ def _request(home: Home, model: ModelOverview, name: str, is_running: bool) -> b
     return not path.exists()
 
 
-def _describe(model: Mapping[str, Any]) -> str:
+def _overview(model: ModelOverview | Mapping[str, Any]) -> ModelOverview:
+    """Also accept one of the models in the result of ``facts``."""
+    return as_record(ModelOverview, {**model, "served": model}) if isinstance(model, Mapping) else model
+
+
+def _describe(model: ServedModel) -> str:
     parts = []
-    if model["active"]:
-        details = [f"v{model['active']} active", *([f"v{model['previous']} retained"] if model["previous"] else [])]
-        details += [counted(model["requests"], "request"), counted(model["errors"], "error")]
-        details += [f"p95 {model['p95_ms']:g} ms"] if model["p95_ms"] else []
-        details += [f"drift: {', '.join(model['drift'])}"] if model["drift"] else []
+    if model.active:
+        details = [f"v{model.active} active", *([f"v{model.previous} retained"] if model.previous else [])]
+        details += [counted(model.requests or 0, "request"), counted(model.errors or 0, "error")]
+        details += [f"p95 {model.p95_ms:g} ms"] if model.p95_ms else []
+        details += [f"drift: {', '.join(model.drift)}"] if model.drift else []
         parts.append(", ".join(details))
-    elif not model["latest"]:
+    elif not model.latest:
         parts.append("no release yet")
     else:
         parts.append("not served")
-    if model["latest"] and (model["latest"], "active") != (model["active"], model["state"]):
-        parts.append(f"v{model['latest']} {model['state'].replace('_', ' ')}")
-        return "; ".join(parts) + (f": {model['reason']}" if model["reason"] else "")
-    return "; ".join(filter(None, [*parts, model["reason"]]))
+    if model.latest and (model.latest, "active") != (model.active, model.state):
+        parts.append(f"v{model.latest} {model.state.replace('_', ' ')}")
+        return "; ".join(parts) + (f": {model.reason}" if model.reason else "")
+    return "; ".join(filter(None, [*parts, model.reason]))
