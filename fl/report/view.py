@@ -70,7 +70,7 @@ class Tile:
 
     label: str
     value: str
-    under: str = ""
+    caption: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

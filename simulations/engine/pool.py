@@ -162,7 +162,7 @@ class Pool:
                 job = group.jobs[group.taken]
                 reason = f"its worker died {ATTEMPTS} times, possibly because it ran out of memory"
                 return Reply(site=job.site.id, request=job.request, failure=Failure(code="site_lost", reason=reason))
-            if group.worker and (reply := group.worker.take(group)):
+            if group.worker and (reply := group.worker.pop_reply(group)):
                 return reply
             for worker, message in self._workers.receive(worker for worker in self._workers if worker.pending):
                 if isinstance(message, Crash):
@@ -210,7 +210,7 @@ class _Worker:
         self.pending.append(group)
         self._send(_Group(list(group.jobs), group.layout))
 
-    def take(self, group: _Group) -> Reply | None:
+    def pop_reply(self, group: _Group) -> Reply | None:
         """Return a group's next reply, if received. This invalidates the arrays of the previous reply."""
         if not self._received or self._received[0][0] is not group:
             return None

@@ -83,8 +83,8 @@ def tiles(comparison: Comparison) -> list[Tile]:
             _tile(f"{'best ' if best_label else ''}{comparison.label(metric)}", best.final[metric], share, best_label)
         )
         found += [
-            _tile(label, stat, text, under)
-            for label, stat, text, under in (
+            _tile(label, stat, text, caption)
+            for label, stat, text, caption in (
                 ("worst decile of sites", best.worst_decile, share, best_label),
                 ("simulated time", best.simulated_s, formatting.seconds, "per run"),
                 ("traffic", best.size_bytes, formatting.size, "training, per run"),
@@ -99,9 +99,9 @@ def tiles(comparison: Comparison) -> list[Tile]:
     return found
 
 
-def _tile(label: str, stat: Stat, text: Callable[[float | None], str], under: str) -> Tile:
+def _tile(label: str, stat: Stat, text: Callable[[float | None], str], caption: str) -> Tile:
     deviation = f"± {text(stat.std)}" if stat.low < stat.high else ""
-    return Tile(label, text(stat.mean), ", ".join(filter(None, [deviation, under])))
+    return Tile(label, text(stat.mean), ", ".join(filter(None, [deviation, caption])))
 
 
 def plotted_variants(comparison: Comparison) -> PlottedVariants:

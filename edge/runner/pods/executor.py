@@ -100,7 +100,7 @@ class _Pod:
 
     name: str
     workload: _Workload
-    seat: PodSession
+    session: PodSession
     dies_at: float
     """Monotonic time at which Kubernetes stops the pod."""
     requests: Requests
@@ -336,7 +336,7 @@ class PodExecutor:
             self._delete_pod()
             pod = self._pod = self._start_pod(workload, beat, began)
         pod.free_at = None
-        pod.seat.offer(job)
+        pod.session.offer(job)
         try:
             outcome = self._wait_for_outcome(pod, job, workload, beat, began)
             self._record_usage(pod, job, workload, outcome)
@@ -346,7 +346,7 @@ class PodExecutor:
             if job.outputs["secagg"].exists():
                 secagg_files.keep(job.outputs["secagg"], self._home / "secagg")
         except BaseException as err:
-            pod.seat.withdraw()
+            pod.session.withdraw()
             if self._config.has_gpu and job.taken_at is not None:
                 self.gpu_s = time.monotonic() - job.taken_at
             if isinstance(err, MessageCancelledError):
@@ -368,7 +368,7 @@ class PodExecutor:
         start_kind = "warm" if is_warm else "new"
         self._say(f"the task started in the {start_kind} pod {pod.name} after {job.taken_at - began:.2f} s")
         pod.free_at = time.monotonic()
-        pod.seat.withdraw()
+        pod.session.withdraw()
         return outcome
 
     def _job(self, app: App, message_file: Path, reply_file: Path, gpu_left_s: float | None, began: float) -> Job:
@@ -434,7 +434,7 @@ class PodExecutor:
                 self._delete_pod()
 
     def _is_ready(self, pod: _Pod) -> bool:
-        return pod.seat.last_request_at is not None and failures.diagnose(self._read_pod(pod)) is None
+        return pod.session.last_request_at is not None and failures.diagnose(self._read_pod(pod)) is None
 
     def _record_usage(self, pod: _Pod, job: Job, workload: _Workload, outcome: Outcome) -> None:
         if workload.step is None or job.taken_at is None:
@@ -537,7 +537,7 @@ class PodExecutor:
         poll_at = offered + POLL_STARTING_S
         image_bad_since: float | None = None
         while job.outcome is None:
-            pod.seat.wait(job, TICK_S)
+            pod.session.wait(job, TICK_S)
             beat()
             now = time.monotonic()
             if job.outcome is not None or now < poll_at:
@@ -593,8 +593,8 @@ class PodExecutor:
             return {"status": {"phase": "Unknown"}}
 
     def _check_heartbeat(self, pod: _Pod, now: float) -> None:
-        heard_at = pod.seat.last_request_at
-        if heard_at is not None and now - heard_at > HEARTBEAT_TIMEOUT_S:
+        last_request_at = pod.session.last_request_at
+        if last_request_at is not None and now - last_request_at > HEARTBEAT_TIMEOUT_S:
             raise _LostError(
                 f"its pod sent no heartbeat for {HEARTBEAT_TIMEOUT_S:g} s: its node or the network has failed"
             )
@@ -613,7 +613,7 @@ class PodExecutor:
         """Delete a pod and revoke its token."""
         if pod is None:
             return
-        self._endpoint.unregister(pod.seat)
+        self._endpoint.unregister(pod.session)
         tick, self._cluster.tick = self._cluster.tick, _nothing  # a cancelled task must not abort the deletion
         try:
             self._cluster.delete_pod(pod.name, grace_s=spec.STOP_WITHIN_S)

@@ -217,7 +217,7 @@ def test_wrongly_typed_resource_usage_from_a_site_is_ignored(tmp_path: Path) -> 
     (site,) = [one for one in facts.sites if one.name == "site-1"]
     assert (answer.cpu_s, site.cpu_s) == (0.5, 0.5)
     (tile,) = [one for one in tiles(facts) if one.label == "training CPU time"]
-    assert (tile.value, tile.under) == (
+    assert (tile.value, tile.caption) == (
         formatting.seconds(0.5 * len(facts.sites)),
         f"at {formatting.plural(len(facts.sites), 'site')}",
     )
@@ -236,7 +236,7 @@ def test_the_cost_of_a_run_is_computed_from_energy_time_and_traffic(tmp_path: Pa
     file.write_text('addresses = ["a:1"]\n[prices]\nkwh = 0.5\ngpu_hour = 2.0\ncpu_hour = 0.2\ncurrency = "CHF"\n')
     facts = gather(directory, prices=read_prices(file))
     assert facts.cost == pytest.approx(10 * (0.01 * 0.5 + 0.01 * 2.0 + 0.005 * 0.2))
-    assert [(tile.value, tile.under) for tile in tiles(facts) if tile.label == "cost"] == [
+    assert [(tile.value, tile.caption) for tile in tiles(facts) if tile.label == "cost"] == [
         ("0.26 CHF", "0.5 per kWh, 2 per GPU-hour, 0.2 per core-hour")
     ]
     assert gather(directory).cost is None
