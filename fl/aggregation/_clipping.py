@@ -42,7 +42,28 @@ def unreported(warnings: Iterable[str], reported: Iterable[str]) -> list[str]:
     return [warning for warning in warnings if warning.partition(": ")[0] not in causes]
 
 
-def of_values(number: int, result: RoundSum, section: SecAggSection, ranges: Ranges, keys: str) -> Iterator[str]:
+def of_sum(
+    number: int,
+    result: RoundSum,
+    section: SecAggSection,
+    config: RoundConfig,
+    layout: Layout,
+    ranges: Ranges,
+    keys: str,
+    withheld: Collection[str],
+    *,
+    is_uniform: bool = False,
+) -> list[str]:
+    """Return all warnings about a round's sum. With ``is_uniform``, an unmasked run gives equal weights too."""
+    return [
+        *_of_values(number, result, section, ranges, keys),
+        *(() if is_uniform else _of_weights(number, result, section.weight_cap)),
+        *_of_rounding(number, result, config, layout),
+        *_of_metrics(number, result, section.metrics, withheld),
+    ]
+
+
+def _of_values(number: int, result: RoundSum, section: SecAggSection, ranges: Ranges, keys: str) -> Iterator[str]:
     """Yield the warnings about clipped updates; ``keys`` names the settings of the ranges."""
     side, effect = result.side, "so the model differs from that of an unmasked run"
     if side.clipped:
@@ -75,7 +96,7 @@ def of_values(number: int, result: RoundSum, section: SecAggSection, ranges: Ran
         )
 
 
-def of_weights(number: int, result: RoundSum, cap: int) -> Iterator[str]:
+def _of_weights(number: int, result: RoundSum, cap: int) -> Iterator[str]:
     """Yield a warning unless each site's weight was proportional to its number of examples."""
     total = result.side.num_examples
     if not cap:
@@ -91,7 +112,7 @@ def of_weights(number: int, result: RoundSum, cap: int) -> Iterator[str]:
         )
 
 
-def of_rounding(number: int, result: RoundSum, config: RoundConfig, layout: Layout) -> Iterator[str]:
+def _of_rounding(number: int, result: RoundSum, config: RoundConfig, layout: Layout) -> Iterator[str]:
     """Yield a warning if the ranges are so wide, or the weights so small, that rounding drowns the updates."""
     size, signal, ranges, wide = 0, 0.0, 0.0, set(config.wide or ())
     for index, (name, mean) in enumerate(layout.split(result.mean_P).items()):
@@ -108,7 +129,7 @@ def of_rounding(number: int, result: RoundSum, config: RoundConfig, layout: Layo
         )
 
 
-def of_metrics(number: int, result: RoundSum, metrics: Sequence[str], withheld: Collection[str]) -> Iterator[str]:
+def _of_metrics(number: int, result: RoundSum, metrics: Sequence[str], withheld: Collection[str]) -> Iterator[str]:
     """Yield the warnings about clipped and withheld metrics; ``metrics`` is ``secagg.metrics``."""
     side = result.side
     fix = "the values of such rounds and the choice of the best round are unreliable, but training is not affected"

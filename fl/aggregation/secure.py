@@ -262,12 +262,10 @@ class SecureCollector:
         """Journal how the sum differs from an unmasked one. This precedes the sum, so that a crash loses no warning."""
         section, state = self.section, self.journal.state
         withheld = self._withheld.difference(self.config.evaluation.metrics or (), section.metrics)
-        warnings = [
-            *_clipping.of_values(number, result, section, self._ranges, self._broadcast.range_keys),
-            *(() if self._broadcast.is_uniform else _clipping.of_weights(number, result, section.weight_cap)),
-            *_clipping.of_rounding(number, result, session.config, layout),
-            *_clipping.of_metrics(number, result, section.metrics, withheld),
-        ]
+        keys, is_uniform = self._broadcast.range_keys, self._broadcast.is_uniform
+        warnings = _clipping.of_sum(
+            number, result, section, session.config, layout, self._ranges, keys, withheld, is_uniform=is_uniform
+        )
         if self.config.round.work == "equal_time" and number > 1:
             warnings.append(
                 'secure aggregation divides the work differently: round.work = "equal_time" sees only when each update '
@@ -280,7 +278,7 @@ class SecureCollector:
             if (rounds := sum(map(bool, counts))) > int(is_reported):
                 warnings.append(
                     f"secure aggregation clipped updates in {rounds} of {counted(number, 'round')}: "
-                    f"{counted(sum(counts), 'value')} in all; raise {self._broadcast.range_keys}"
+                    f"{counted(sum(counts), 'value')} in all; raise {keys}"
                 )
         for warning in _clipping.unreported(warnings, state.warnings):
             self.exchange.warn(warning)

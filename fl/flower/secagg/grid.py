@@ -191,12 +191,9 @@ class SecAggWorkflow:
         keys = "secagg.clip"
         if not self._ranges.limited_by and set(_ranges.possible_buffers(self._layout)).difference(self._ranges.wide):
             keys += ", and name any running statistics in SecureGrid(…, buffers=[…])"
-        warnings = [
-            *_clipping.of_values(number, result, section, self._ranges, keys),
-            *_clipping.of_weights(number, result, section.weight_cap),
-            *_clipping.of_rounding(number, result, self._config, self._layout),
-            *_clipping.of_metrics(number, result, section.metrics, self._withheld),
-        ]
+        warnings = _clipping.of_sum(
+            number, result, section, self._config, self._layout, self._ranges, keys, self._withheld
+        )
         for warning in _clipping.unreported(warnings, reported):
             reported += (f"{warning} (an app sets these keys in its SecAggSection)",)
             log.warning("%s", reported[-1])
