@@ -18,6 +18,7 @@ MIB = 1024 * 1024
 SLACK_MIB = 4096
 GPU_DEVICES = ("/dev/nvidia-uvm", "/dev/kfd", "/dev/dri/render")
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_SYS_PIDFD_OPEN = 434
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -156,6 +157,14 @@ def _oom_kills() -> int:
     except (OSError, ValueError):
         return 0
     return 0
+
+
+def _pidfd_open(pid: int) -> int:
+    """As ``os.pidfd_open``, which conda-forge's Python 3.11 lacks because it is built with old kernel headers."""
+    descriptor: int = _libc.syscall(_SYS_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 def _prctl(option: int, value: int) -> None:

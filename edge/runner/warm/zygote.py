@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import ctypes
 import faulthandler
 import functools
 import gc
@@ -33,7 +32,6 @@ from fl.config import resolve_types
 from fl.system import random_state
 from fl.system.fork_server import skip_torch_finalizers
 
-_SYS_PIDFD_OPEN = 434
 MAX_MODULES = 6000
 MAX_TASKS_PER_PROCESS = 500
 MAX_GROWTH_MIB = 128
@@ -93,7 +91,7 @@ class Zygote:
 
     def watch(self, pid: int) -> None:
         """Register a child process."""
-        self._children[pid] = _pidfd_open(pid)
+        self._children[pid] = limits._pidfd_open(pid)
 
     def _import(self, order: dict[str, Any], _: list[int]) -> None:
         gc.disable()  # imports make many objects and little garbage
@@ -271,14 +269,6 @@ def _task_main(
         order = following[0]
     # Run the app's exit handlers. Any process that is still running afterwards is killed.
     atexit._run_exitfuncs()
-
-
-def _pidfd_open(pid: int) -> int:
-    """As ``os.pidfd_open``, which conda-forge's Python 3.11 lacks because it is built with old kernel headers."""
-    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_OPEN, pid, 0)
-    if descriptor < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return descriptor
 
 
 def _child_pids() -> list[int]:
