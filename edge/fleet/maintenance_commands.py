@@ -14,6 +14,7 @@ from fl import console
 from fl.commands._options import AsJson
 from fl.commands._output import print_rows
 from fl.errors import InputError, SitesError, UnreachableError
+from fl.system._formatting import join_names
 from fl.system.text import counted
 
 if TYPE_CHECKING:
@@ -55,9 +56,8 @@ def remove(
     """
     session = open_session(file, home, names, labels)
     if not yes:
-        listed = ", ".join(site.id for site in session.sites[:5])
-        more = f" and {len(session.sites) - 5} more" if len(session.sites) > 5 else ""
-        typer.confirm(f"Remove {listed}{more}, with their keys?", abort=True, err=True)
+        listed = join_names([site.id for site in session.sites])
+        typer.confirm(f"Remove {listed}, with their keys?", abort=True, err=True)
     with session.store.lock:
         answers = run_on_sites(session, "remove", parallel)
     if as_json:

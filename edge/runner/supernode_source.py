@@ -21,6 +21,7 @@ from edge.runner.source import queue_attachment
 from fl.flower.wire import messages, metadata
 from fl.flower.wire.runtime import RuntimeApi, SuperNodeUnreachableError, Task, TaskGoneError
 from fl.link import task_file
+from fl.system._backoff import backoff_s
 
 FAST_POLL_S = 0.05
 """Poll interval while a task is expected."""
@@ -124,11 +125,11 @@ class SuperNodeSource:
         """Write the message's objects to the input file as they arrive."""
         configs = {}
         for object_id in self._api.pieces(task):
-            delay_s = 0.01
+            polls = 0
             while (piece := self._api.pull(task, object_id)) is None:
-                self._notifications.wait(delay_s)
+                self._notifications.wait(backoff_s(polls, 0.01, 0.5, factor=1.2))  # a fifth of the time so far
                 self.check_waiting(task)
-                delay_s = min(1.2 * delay_s, 0.5)  # about a fifth of the time waited so far
+                polls += 1
             writer.add(clientapp.OBJECT + object_id, piece)
             if messages.holds_config(piece):
                 configs[object_id] = piece

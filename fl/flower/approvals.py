@@ -8,7 +8,6 @@ run can be suspended even if it could not be resumed later.
 from __future__ import annotations
 
 import contextlib
-import datetime
 import time
 from collections.abc import Callable, Mapping
 
@@ -24,6 +23,7 @@ from fl.flower.gateway_client import GatewayClient
 from fl.journal.event_log import Journal
 from fl.protocol.approval import PROBE_MESSAGE_TYPE, is_pending, probe_interval_s
 from fl.protocol.hours import first_overlap_s
+from fl.system._formatting import format_utc
 
 WINDOW_POLL_S = 2.0
 
@@ -44,8 +44,8 @@ def await_sites(grid: Grid, journal: Journal) -> None:
             if opens_s is None or not now_s < opens_s < ends_s:
                 break
             if opens_s != logged_s:
-                until = datetime.datetime.fromtimestamp(logged_s := opens_s, datetime.UTC)
-                console.say(f"waiting for the sites' training windows, until {until:%Y-%m-%d %H:%M} UTC")
+                logged_s = opens_s
+                console.say(f"waiting for the sites' training windows, until {format_utc(opens_s)}")
             suspender.suspend("training_window", sites, until_s=opens_s, left_s=ends_s - now_s, online=len(sites))
             clock.sleep(min(WINDOW_POLL_S, opens_s - now_s))
 

@@ -38,6 +38,7 @@ from fl.queries.noised import NoisedEvaluation, NoisedStatistics
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
 from fl.secagg.vectors import vector_digest
+from fl.system._formatting import join_names
 from fl.system.files import write_atomic
 from fl.system.text import counted
 from fl.tasks import comparison
@@ -225,8 +226,7 @@ def _stable_split(
 
 
 def _upgrade_hint(sites: Sequence[str]) -> str:
-    more = f" and {len(sites) - 5} more" if len(sites) > 5 else ""
-    return f"upgrade {', '.join(sites[:5])}{more} to fedfleet 0.3.0, or set task.group"
+    return f"upgrade {join_names(sites)} to fedfleet 0.3.0, or set task.group"
 
 
 def _is_hashed(split: str) -> bool:

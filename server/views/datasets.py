@@ -120,7 +120,8 @@ def check_app_dataset(session: Session, dataset: str, project: str) -> None:
     sites_offering(session, dataset, project)
     if dataset != DEFAULT_DATASET and (old := [site for site, datasets in _reported(session) if datasets is None]):
         raise ConfigError(
-            f"{join_names(old, NAMES_SHOWN)} cannot select a dataset, and would run the app on other data than {dataset}",
+            f"{join_names(old, NAMES_SHOWN)} cannot select a dataset, "
+            f"and would run the app on other data than {dataset}",
             hint="upgrade those sites, or use a run file, which leaves them out",
         )
 
