@@ -12,6 +12,7 @@ import tomli_w
 
 from fl import console
 from fl.commands._output import print_result, print_rows
+from fl.config._task_specs import spec_of
 from fl.config.names import printable
 from fl.data.scaling import is_constant
 from fl.errors import ConfigError, RunError, SitesError
@@ -129,7 +130,7 @@ def scale(client: Client, file: Path, config: RunConfig, *, project: str | None 
     Raises:
         ConfigError: If the task is not tabular.
     """
-    if config.task["name"] != "tabular":
+    if not spec_of(config.task).standardises:
         raise ConfigError(f"task.name is {config.task['name']}, but only the tabular task supports standardisation")
     found, lines = run_query(client, config, beside=file.resolve().parent, project=project), ["[task.scale]"]
     for column in found["columns"]:
