@@ -193,19 +193,15 @@ def _status_display(federation: LocalFederation, client: Client) -> RenderableTy
         return error.message
     tables = [site_table(sites)]
     if runs:
-        table = Table("run", "state", "", box=None, header_style="bold", pad_edge=False)
-        for run in runs:
-            table.add_row(run.name, run.label, run.words)
-        tables.append(table)
+        tables.append(console.Table(("run", "state", ""), [(run.name, run.label, run.words) for run in runs]).to_rich())
     return Group(*tables)
 
 
 def site_table(sites: list[SiteStatus]) -> Table:
     """Return a table with one row per site."""
-    table = Table("site", "node", "status", "examples", "starts", box=None, header_style="bold", pad_edge=False)
-    colours = {"online": "green", "registered": "yellow"}
-    for site in sites:
-        status = f"[{colours.get(site.status, 'red')}]{site.status}[/]"
-        examples = "" if site.examples is None else str(site.examples)
-        table.add_row(site.name, str(site.node_id), status, examples, str(site.lives))
-    return table
+    rows = [
+        (it.name, str(it.node_id), it.status, "" if it.examples is None else str(it.examples), str(it.lives))
+        for it in sites
+    ]
+    colours = {site.status: "red" for site in sites} | {"online": "green", "registered": "yellow"}
+    return console.Table(("site", "node", "status", "examples", "starts"), rows).to_rich(colours=colours)
