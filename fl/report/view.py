@@ -24,7 +24,6 @@ from fl.report.breakdown import LETTERS as LETTERS
 from fl.report.breakdown import NOT_SELECTED, SiteRow
 from fl.report.charts import Band, Chart, Series
 from fl.report.facts import SEVERITY, Facts, Outcome, Place, Round, SiteSummary
-from fl.report.noise import moving_average
 from fl.report.prices import Prices
 from fl.runfile import RunConfig
 
@@ -248,6 +247,21 @@ def metric_chart(
     series += moving_average(series) if is_private else []
     unit = " (per cent of examples)" if formatting.is_share(name) and not is_app else ""
     return charts.lines(name + unit, numbers, series, partial(format_metric, name))
+
+
+def moving_average(series: Sequence[Series]) -> list[Series]:
+    """Return the five-round trailing moving average of the ``sites`` series, if there is one.
+
+    The per-round values of a differentially private run are too noisy to read.
+    """
+    return [Series("folding", "mean of five rounds", _means(curve.values)) for curve in series if curve.key == "sites"]
+
+
+def _means(values: Sequence[float | None]) -> list[float | None]:
+    windows = (
+        [value for value in values[max(0, end - 4) : end + 1] if value is not None] for end in range(len(values))
+    )
+    return [statistics.fmean(window) if len(window) == 5 else None for window in windows]
 
 
 def round_charts(facts: Facts) -> list[Chart]:
