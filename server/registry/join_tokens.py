@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import secrets
 
-from sqlalchemy import select, update
+from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from fl.config import check_site_name
@@ -15,7 +15,7 @@ from fl.secagg.roster import iso
 from server.registry.ca import DAY_S
 from server.registry.enrolment import Enrolment
 from server.store.rows import find, record_site_event
-from server.store.tables import Key, Request, Site, Token
+from server.store.tables import Key, Site, Token
 
 HOUR_S = 3600.0
 CERTIFICATE_GRACE_S = 14 * DAY_S
@@ -74,13 +74,7 @@ def withdraw(enrolment: Enrolment, site: str) -> str:
 
 def _token(enrolment: Enrolment, session: Session, row: Site, *, new_keys: bool) -> JoinToken:
     now_s = enrolment.registry.now()
-    open_ones = update(Token).where(Token.site == row.number, Token.withdrawn_s.is_(None))
-    session.execute(open_ones.values(withdrawn_s=now_s))
-    session.execute(
-        update(Request)
-        .where(Request.site == row.number, Request.state == "waiting")
-        .values(state="refused", reason="a newer token was issued for this site", decided_s=now_s)
-    )
+    enrolment.registry.withdraw_tokens(session, row, "a newer token was issued for this site", now_s)
     token_id, expires_s = secrets.token_hex(8), int(now_s + enrolment.token_hours * HOUR_S)
     issued, key = enrolment.ca.issue_enrolment(token_id, until_s=expires_s + CERTIFICATE_GRACE_S, now_s=now_s)
     digest = hashlib.sha256(issued.der).hexdigest()

@@ -340,14 +340,15 @@ class Registry:
             .values(**revocation)
         )
         session.execute(update(Key).where(Key.site == row.number, Key.until_s.is_(None)).values(until_s=now_s))
+        self.withdraw_tokens(session, row, words, now_s)
+        bump_revision(session)
+
+    def withdraw_tokens(self, session: Session, row: Site, reason: str, now_s: float) -> None:
+        """Withdraw a site's join tokens, and refuse its pending requests with this reason."""
         open_tokens = update(Token).where(Token.site == row.number, Token.withdrawn_s.is_(None))
         session.execute(open_tokens.values(withdrawn_s=now_s))
-        session.execute(
-            update(Request)
-            .where(Request.site == row.number, Request.state == "waiting")
-            .values(state="refused", reason=words, decided_s=now_s)
-        )
-        bump_revision(session)
+        pending = update(Request).where(Request.site == row.number, Request.state == "waiting")
+        session.execute(pending.values(state="refused", reason=reason, decided_s=now_s))
 
     def _set_state(self, site: str, allowed: set[str], state: str, reason: str) -> None:
         with self.store.write() as session:

@@ -35,6 +35,7 @@ from server.store.tables import (
 )
 from server.store.tables.runs import OUTSTANDING
 from server.views import condition
+from server.views._rows import from_row
 from server.views.condition import Condition, Level
 from server.views.datasets import Offer, offers_of
 from server.views.page import NotFoundError, Page, Visible, check_limit, restrict
@@ -514,21 +515,7 @@ def _replies(session: Session, site: str, visible: Visible, *, only_bad: bool) -
     )
     if only_bad:
         query = query.where(RoundReply.outcome.in_(("failed", "late", "missing")))
-    return tuple(
-        SiteReply(
-            run=run,
-            round=reply.round,
-            attempt=reply.attempt,
-            phase=reply.phase,
-            outcome=reply.outcome,
-            code=reply.code,
-            reason=reply.reason,
-            at_s=reply.at_s,
-            waited_s=reply.waited_s,
-            size_bytes=reply.size_bytes,
-        )
-        for reply, run in session.execute(restrict(query, visible))
-    )
+    return tuple(from_row(SiteReply, reply, run=run) for reply, run in session.execute(restrict(query, visible)))
 
 
 def _matches(row: SiteRow, text: str, state: str, labels: Mapping[str, str]) -> bool:

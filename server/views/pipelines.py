@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session
 from fl.errors import ConfigError, InputError
 from server.store.pipelines import EXECUTOR, STATES, UNFINISHED
 from server.store.tables import Execution, Pipeline, Run, StageRun
+from server.views._rows import from_row
 from server.views.page import NotFoundError, Page, Visible, check_limit, number_of
 
 
@@ -262,25 +263,13 @@ def _execution_rows(session: Session, wanted: ColumnElement[bool]) -> tuple[Exec
         runs.setdefault(execution_id, []).append(StageRunRow(stage=stage, run=run, state=state))
     query = select(Execution, Pipeline.project, Pipeline.name).join(Pipeline, Pipeline.number == Execution.pipeline)
     return tuple(
-        ExecutionRow(
+        from_row(
+            ExecutionRow,
+            row,
             project=project,
             pipeline=name,
-            number=row.number,
-            state=row.state,
-            stage=row.stage,
-            reason=row.reason,
-            triggered_by=row.triggered_by,
-            scheduled_s=row.scheduled_s,
-            author=row.author,
-            generation=row.generation,
-            revision=row.revision,
-            model=row.model,
-            previous_model=row.previous_model,
-            release=row.release,
             metrics=json.loads(row.metrics),
             runs=tuple(runs.get(row.id, ())),
-            created_s=row.created_s,
-            finished_s=row.finished_s,
         )
         for row, project, name in session.execute(query.where(wanted).order_by(Execution.id.desc()))
     )
@@ -296,25 +285,14 @@ def _pipeline_rows(session: Session, wanted: ColumnElement[bool]) -> tuple[Pipel
 
 def _pipeline_row(row: Pipeline, last: ExecutionRow | None) -> PipelineRow:
     definition = json.loads(row.definition)
-    return PipelineRow(
-        project=row.project,
-        name=row.name,
+    return from_row(
+        PipelineRow,
+        row,
         description=definition.get("description", ""),
         schedule=definition.get("schedule"),
         time_zone=definition.get("time_zone", "UTC"),
-        next_s=row.next_s,
-        generation=row.generation,
-        source=row.source,
-        revision=row.revision,
-        author=row.author,
-        is_suspended=row.is_suspended,
-        suspended_by=row.suspended_by,
-        suspended_reason=row.suspended_reason,
-        failures=row.failures,
         conditions=tuple(_conditions(row, last)),
         last=last,
-        created_s=row.created_s,
-        changed_s=row.changed_s,
     )
 
 

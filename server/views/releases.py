@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session
 from fl.serving.release import Limits
 from server.store import releases
 from server.store.tables import Rollout, Served, Site
+from server.views._rows import from_row
 from server.views.models import find_alias
 from server.views.page import NotFoundError, Visible
 
@@ -136,26 +137,17 @@ def release_row(release: Rollout, *, current: int = 0) -> ReleaseRow:
     """Convert a stored release to its read model. ``current`` is as in ``Serving``."""
     document = json.loads(release.document)
     is_superseded = release.state in releases.ROLLED_OUT and release.number < current
-    return ReleaseRow(
-        project=release.project,
-        alias=release.alias,
-        number=release.number,
-        model=release.model,
-        digest=release.digest,
+    return from_row(
+        ReleaseRow,
+        release,
         size_bytes=document["size_bytes"],
-        key=release.key,
         shadow_s=document.get("shadow_s", 0.0),
         limits=Limits(**document.get("limits", {})),
         sites=release.site_ids,
         canary_labels=json.loads(release.canary_labels),
         canaries=release.canary_ids,
-        soak_s=release.soak_s,
-        soak_ends_s=release.soak_ends_s,
         state="superseded" if is_superseded else cast("State", release.state),
         reason="" if is_superseded else release.reason,
-        by=release.by,
-        created_s=release.created_s,
-        changed_s=release.changed_s,
     )
 
 
@@ -180,25 +172,14 @@ def _serving(session: Session, project: str, alias: str, now_s: float, site: str
 def _site_row(
     site: Site, served: Served, audiences: Sequence[tuple[int, frozenset[str] | None]], is_canary: bool, now_s: float
 ) -> ServingSite:
-    return ServingSite(
+    return from_row(
+        ServingSite,
+        served,
         site=site.id,
-        project=served.project,
-        alias=served.alias,
         assigned=next((number for number, sites in audiences if sites is None or site.id in sites), 0),
         is_canary=is_canary,
         is_stale=not releases.is_online(site, now_s),
         is_quarantined=site.state == "quarantined",
         reported_s=site.seen_s,
-        active=served.active,
-        previous=served.previous,
-        latest=served.latest,
-        state=served.state,
-        reason=served.reason,
-        since_s=served.since_s,
-        has_traffic=served.has_traffic,
-        requests=served.requests,
-        errors=served.errors,
-        p95_ms=served.p95_ms,
         drift=None if served.drift is None else tuple(json.loads(served.drift)),
-        drift_since_s=served.drift_since_s,
     )

@@ -16,6 +16,7 @@ from fl.protocol.approval import is_pending
 from fl.report._outcomes import unanswered_outcome
 from fl.system.text import counted
 from server.store.tables import Metric, Round, RoundReply
+from server.views._rows import from_row
 from server.views.page import Page, Visible, check_limit, find_run, number_of
 
 MAX_REPLIES = 20_000
@@ -235,26 +236,12 @@ def _is_closed_early(row: Round, phase: str) -> bool:
 def _row(
     row: Round, metrics: Mapping[str, Mapping[str, float | None]], outcomes: Mapping[str, int], reason: str
 ) -> RoundRow:
-    return RoundRow(
-        number=row.number,
-        state=row.state,
+    return from_row(
+        RoundRow,
+        row,
         words=_words(row, outcomes) + (f"; {reason}" if reason else ""),
         why=reason,
-        attempts=row.attempts,
-        stage=row.stage,
-        opened_s=row.opened_s,
-        closed_s=row.closed_s,
-        committed_s=row.committed_s,
         took_s=None if row.committed_s is None else row.committed_s - row.opened_s,
-        online=row.online,
-        cohort=row.cohort,
-        wanted=row.wanted,
-        quorum=row.quorum,
-        survivors=row.survivors,
-        because=row.because,
-        received_bytes=row.received_bytes,
-        fold_s=row.fold_s,
-        model_digest=row.model_digest,
         metrics=metrics,
         outcomes=outcomes,
     )
@@ -279,16 +266,10 @@ def _words(row: Round, outcomes: Mapping[str, int]) -> str:
 
 def _span(reply: RoundReply) -> Span:
     is_open = reply.outcome == "asked"
-    return Span(
-        round=reply.round,
-        attempt=reply.attempt,
-        phase=reply.phase,
-        outcome=reply.outcome,
-        code=reply.code,
-        reason=reply.reason,
+    return from_row(
+        Span,
+        reply,
         from_s=reply.at_s if is_open else reply.at_s - (reply.waited_s or 0.0),
         to_s=None if is_open else reply.at_s,
-        size_bytes=reply.size_bytes,
-        num_examples=reply.num_examples,
         report=json.loads(reply.report) if reply.report else {},
     )

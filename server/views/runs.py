@@ -19,6 +19,7 @@ from fl.system import state_directory
 from server.scheduler.states import State, allowed_actions
 from server.store.tables import Metric, Model, Round, Run
 from server.views import run_condition
+from server.views._rows import from_row
 from server.views.condition import Level
 from server.views.forecast.completion import completion_s
 from server.views.page import Visible, find_run, restrict
@@ -212,14 +213,9 @@ def row_with_completion(session: Session, run: Run, now_s: float, waits: Waits |
 def run_row(run: Run, now_s: float, waits: Waits | None = None) -> RunRow:
     """Convert a stored run to its read model."""
     found = run_condition.of(run, now_s, waits)
-    return RunRow(
-        number=run.number,
-        name=run.name,
-        title=run.title,
-        project=run.project,
-        priority=run.priority,
-        kind=run.kind,
-        state=run.state,
+    return from_row(
+        RunRow,
+        run,
         condition=found.condition,
         level=found.level,
         label=found.label,
@@ -227,23 +223,15 @@ def run_row(run: Run, now_s: float, waits: Waits | None = None) -> RunRow:
         advice=found.advice,
         missing_sites=found.missing_sites,
         can=tuple(_allowed_actions(run)),
-        rounds_done=run.rounds_done,
-        rounds_wanted=run.rounds_wanted,
-        submitted_by=run.submitted_by,
-        submitted_s=run.submitted_s,
-        start_s=run.start_s,
-        changed_s=run.changed_s,
-        finished_s=run.finished_s,
-        lives=run.lives,
         dataset=run.dataset or "",
         purpose=run.purpose or "",
         flower_run=run.flower_run or "",
         waits=waits,
-        has_journal=run.has_journal,
-        resume_disabled=run.resume_disabled,
         category=run.category or "training",
         tags=tuple(run.tag_list),
         note=run.note or "",
+        metrics={},
+        completes_s=None,
     )
 
 
