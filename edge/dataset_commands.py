@@ -93,11 +93,12 @@ def add(
 @app.command("list")
 def list_datasets(home: HomeOption = None, as_json: AsJson = False) -> None:
     """List the datasets that this site offers."""
-    from edge import dataset_check, policy, policy_report
+    from edge import dataset_check, policy_report
+    from fl.policy import reloading
 
     state = home_of(home)
     state.site()
-    rules = policy.current(state.policy)
+    rules = reloading.current(state.policy)
     offered = policy_report.offered_data(state)
     found = [dataset_check.describe(*entry, rules) for entry in offered.items()]
     rows = [

@@ -41,15 +41,16 @@ def check(
     app given with --app.
     """
     from edge import dataset_check, ledger_guard, policy_report, privacy
-    from edge import policy as rules
     from edge.usage import Usage
     from fl.config import time_windows
+    from fl.policy import signatures, site_checks
+    from fl.policy.loader import Policy
 
     state = home_of(home)
     path = file or state.policy
     if not path.exists() and (file is not None or not state.site_file.exists()):
         raise ConfigError(f"no such file: {path}", hint="fl site policy template prints a safe policy")
-    found = rules.Policy.from_file(path)
+    found = Policy.from_file(path)
     zone = time_windows.find_zone(found.hours.time_zone)
     now = at.replace(tzinfo=zone) if at else datetime.datetime.now(zone)
     try:
@@ -69,14 +70,14 @@ def check(
         for gap in gaps:
             console.warn(gap.message)
     if app_digest is not None:
-        rules.check_app(found, app_digest)
-        rules.check_work_hours(found, now)
+        site_checks.check_app(found, app_digest)
+        site_checks.check_work_hours(found, now)
         console.say(f"the app {app_digest} may run")
     if as_json:
         console.print_json(
             {
                 "file": path if path.exists() else None,
-                "signed": rules.pinned_key(path) is not None,
+                "signed": signatures.pinned_key(path) is not None,
                 "policy": policy_report.settings(found),
                 "allows_any_code": found.allows_any_code,
                 "datasets": [dataset_check.describe(name, dataset, found) for name, dataset in offered.items()],
@@ -103,24 +104,26 @@ def upgrade(
     none. The change applies without a restart.
     """
     from edge import owner_files, policy_report, policy_upgrade
-    from edge import policy as rules
     from fl.config.toml import parse_toml, read_text
+    from fl.policy import signatures
+    from fl.policy.loader import VERSION, Policy
+    from fl.policy.templates import FIRST_POLICY
 
     state = home_of(home)
     path = file or state.policy
     if file is None and not path.exists():
         state.site()  # a mistyped --home must not create a policy
     # An upgrade must not sign a file that someone else has changed, so this also verifies the signature.
-    if rules.Policy.from_file(path).version >= rules.VERSION:
-        console.say(f"{path} already has version {rules.VERSION}")
+    if Policy.from_file(path).version >= VERSION:
+        console.say(f"{path} already has version {VERSION}")
         if output is None:
             return
         text = read_text(path)
     else:
-        text = policy_upgrade.upgraded(read_text(path) if file or path.exists() else rules.FIRST_POLICY, path)
-        found = rules.Policy.from_tables(parse_toml(text, str(path)))
+        text = policy_upgrade.upgraded(read_text(path) if file or path.exists() else FIRST_POLICY, path)
+        found = Policy.from_tables(parse_toml(text, str(path)))
         offered = policy_report.offered_data(state)
-        console.say(f"version {rules.VERSION} is stricter:")
+        console.say(f"version {VERSION} is stricter:")
         for change in policy_upgrade.changes(found, has_data=bool(offered) or not state.site_file.exists()):
             console.say(f"  {change}")
         if not found.apps.builtin:
@@ -140,16 +143,16 @@ def upgrade(
     elif output.exists():
         raise ConfigError(f"{output} already exists", hint="choose another name for --output")
     backup = policy_upgrade.back_up(path) if output is None and path.exists() else None
-    owner_files.replace(target, text, signer, rules.SIGNING_CONTEXT)
+    owner_files.replace(target, text, signer, signatures.SIGNING_CONTEXT)
     console.say(f"wrote {target}" + (f"; the old policy is in {backup}" if backup else ""))
-    if signer is None and rules.signature_path(path).exists():
+    if signer is None and signatures.signature_path(path).exists():
         console.warn(f"the new policy is not signed yet: fl site policy sign {target} --key FILE")
 
 
 @policy.command()
 def template() -> None:
     """Print the safe policy, as fl site join --policy safe installs it."""
-    from edge.policy import SAFE_POLICY
+    from fl.policy.templates import SAFE_POLICY
 
     sys.stdout.write(SAFE_POLICY)
 
@@ -165,9 +168,9 @@ def sign(
     Copy the public key to HOME/keys/policy.pub at the site. The site then refuses all work without a valid signature.
     """
     from edge import datasets, owner_files
-    from edge import policy as rules
     from fl.config import read_toml
+    from fl.policy import loader
 
     signer = owner_files.read_key(key, password_file)
     is_datasets = file.name == datasets.FILE or "datasets" in read_toml(file)
-    console.say(f"wrote {(datasets.sign if is_datasets else rules.sign)(file, signer)}")
+    console.say(f"wrote {(datasets.sign if is_datasets else loader.sign)(file, signer)}")

@@ -83,7 +83,7 @@ def recover(
     Raises each budget's total to the last value in the egress log, or to the value of --spent if that is higher.
     """
     from edge import privacy as ledgers
-    from edge.policy import Policy
+    from fl.policy.loader import Policy
 
     site = home_of(home or context.obj)
     ledgers.recover(site, reason, dict(map(_parse_spent, spent or ())), only_private=only_private)

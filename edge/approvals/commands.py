@@ -19,7 +19,7 @@ from fl.commands._options import AsJson, PasswordFile
 if TYPE_CHECKING:
     from edge.approvals.store import Entry
     from edge.home import Home
-    from edge.policy import Policy
+    from fl.policy.loader import Policy
 
 app = typer.Typer(help="Review, approve, reject and revoke studies.", no_args_is_help=True)
 
@@ -135,7 +135,7 @@ def revoke(study: StudyArgument, reason: _Reason = "", home: HomeOption = None, 
 
 
 def _open(option: Path | None) -> tuple[Home, Policy]:
-    from edge.policy import Policy
+    from fl.policy.loader import Policy
 
     home: Home = home_of(option)
     home.site()  # so that a mistyped --home is an error instead of an empty list

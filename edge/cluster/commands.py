@@ -51,8 +51,9 @@ def enrol(
     from edge.cluster.secret import ClusterSecret
     from edge.home import DEFAULT_HOME, Home
     from edge.join_command import read_token
-    from edge.policy import SAFE_POLICY, Policy
     from fl.config.toml import read_text
+    from fl.policy.loader import Policy
+    from fl.policy.templates import SAFE_POLICY
 
     is_missing = token is not None and token.startswith("@") and not Path(token[1:]).exists()
     text = "" if token is None or is_missing else read_token(token)

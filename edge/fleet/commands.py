@@ -305,9 +305,9 @@ def _print_initial_policies(session: Session) -> None:
     """Summarise each version 2 policy that the rollout gives to sites without a policy."""
     desired = session.wanted.values()
     for path, text in {one.site.policy: one.policy or "" for one in desired if one.has_versioned_policy}.items():
-        from edge.policy import Policy
         from edge.policy_report import protection_rows
         from fl.config.toml import parse_toml
+        from fl.policy.loader import Policy
 
         console.say(f"a site that has no policy yet gets {path}:")
         console.print_table(("", ""), protection_rows(Policy.from_tables(parse_toml(text, str(path))), None))

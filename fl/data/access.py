@@ -43,7 +43,7 @@ class DataAccess:
     approved_analysis: str | None = None
     """The kind of analysis that the owner has approved for this study, whatever ``analyses.allow`` lists."""
 
-    # ``fl.queries.policy.DataPolicy.restrict`` sets the following fields under a version 2 policy.
+    # ``fl.policy.data.DataPolicy.restrict`` sets the following fields under a version 2 policy.
     is_strict: bool = False
     """Whether only the owner may identify people, and a private task must declare the source row of each example."""
 

@@ -11,10 +11,10 @@ from edge.usage import Usage
 from fl.errors import ConfigError, NotNowError, RefusedError
 from fl.policy import loader, reloading, site_checks, templates
 from fl.policy.loader import UNUSABLE, Policy
+from fl.policy.owner_policy import OwnerPolicy
 from fl.policy.signatures import PINNED
 from fl.policy.templates import FIRST_POLICY, SAFE_POLICY
 from fl.protocol.study import Study
-from fl.secagg.policy import SitePolicy
 from tests.support.errors import raises_error
 
 DIGEST = "ab" * 32
@@ -193,7 +193,7 @@ def test_an_empty_or_truncated_policy_forbids_work_and_one_with_only_comments_al
         Policy.from_file(tmp_path / "policy.toml")
     (tmp_path / "policy.toml").write_text("")
     with raises_error(ConfigError, "policy_empty"):
-        SitePolicy.from_file(tmp_path / "policy.toml")
+        OwnerPolicy.read(tmp_path)
 
 
 # ---- version 2 ----

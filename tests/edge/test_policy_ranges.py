@@ -3,7 +3,8 @@
 import pytest
 
 from fl.errors import ConfigError
-from fl.policy.loader import Policy, read_policy
+from fl.policy.loader import Policy
+from fl.policy.owner_policy import OwnerPolicy
 from tests.support.errors import raises_error
 
 
@@ -53,7 +54,7 @@ def test_a_number_is_accepted_up_to_the_end_of_its_range(tmp_path, key, inside, 
 def test_no_table_is_read_from_a_policy_of_an_unknown_version(tmp_path, version):
     (tmp_path / "policy.toml").write_text(f"version = {version}\n")
     with raises_error(ConfigError, "invalid_value", key="version"):
-        read_policy(tmp_path / "policy.toml")
+        OwnerPolicy.read(tmp_path)
 
 
 def test_a_long_unknown_kind_of_analysis_is_quoted_in_part():

@@ -4,7 +4,8 @@ import pytest
 
 from edge import policy_report
 from fl.errors import ConfigError
-from fl.policy.loader import Policy, read_policy
+from fl.policy.loader import Policy
+from fl.policy.owner_policy import OwnerPolicy
 
 KEY = "ab" * 32
 
@@ -15,7 +16,7 @@ def test_serving_is_opt_in_by_project_and_alias_under_any_version(tmp_path, vers
     path = tmp_path / "policy.toml"
     path.write_text(f'version = {version}\n[serving]\nmodels = ["production", "icu/sepsis"]\nkeys = ["{KEY}"]\n')
     assert Policy.from_file(path).serving.allowed == (("default", "production"), ("icu", "sepsis"))
-    assert "serving" in read_policy(path)  # tasks read the same file
+    assert OwnerPolicy.read(path.parent).serving.models  # tasks read the same file
 
 
 @pytest.mark.parametrize(

@@ -9,10 +9,10 @@ import pytest
 from fl.cli import main
 from fl.errors import ConfigError, RefusedError
 from fl.policy.loader import Policy
+from fl.policy.owner_policy import OwnerPolicy
 from fl.policy.privacy import PrivacyPolicy
 from fl.privacy.cost import Cost, rho_of
 from fl.privacy.ledger import FILE, BudgetSpentError, Charge
-from fl.secagg.policy import SitePolicy
 from tests.support.errors import raises_error
 
 
@@ -20,13 +20,13 @@ from tests.support.errors import raises_error
 def policy(tmp_path):
     def write(text):
         (tmp_path / "policy.toml").write_text(text)
-        return PrivacyPolicy.from_file(tmp_path / "policy.toml")
+        return OwnerPolicy.read(tmp_path).privacy
 
     return write
 
 
 def test_without_a_policy_spending_is_recorded_but_not_limited(policy, tmp_path):
-    for found in (PrivacyPolicy.from_file(tmp_path / "none.toml"), policy("[hours]\n# any")):
+    for found in (OwnerPolicy.read(tmp_path / "none").privacy, policy("[hours]\n# any")):
         found.check_non_private()
         found.check(Cost.of(50.0, 1e-5, 10), "local")
 
@@ -35,7 +35,7 @@ def test_required_can_be_set_in_either_table(policy, tmp_path):
     for text in ("[privacy]\nrequired = true", "[secagg]\nprivacy_required = true"):
         with pytest.raises(RefusedError, match=r"policy has privacy.required = true; the run has no \[privacy\]"):
             policy(text).check_non_private()
-        assert SitePolicy.from_file(tmp_path / "policy.toml").privacy_required
+        assert OwnerPolicy.read(tmp_path).secagg.privacy_required
 
 
 def test_a_run_above_epsilon_per_run_is_refused(policy):

@@ -305,27 +305,27 @@ def test_a_side_vector_of_noise_is_refused() -> None:
 def test_an_invalid_policy_file_is_reported_with_the_cause(tmp_path: Path) -> None:
     path = tmp_path / "site.toml"
     path.write_text("[secagg]\nmin_sites = 5\nprofiles = ['standard']\n")
-    assert SitePolicy.from_file(path) == SitePolicy(min_sites=5, profiles=("standard",))
+    assert Policy.from_file(path).secagg == SitePolicy(min_sites=5, profiles=("standard",))
     path.write_text("[secagg]\nmin_site = 5\n")
     with raises_error(ConfigError, "unknown_key", key="secagg.min_site") as caught:
-        SitePolicy.from_file(path)
+        Policy.from_file(path)
     assert caught.value.hint == "did you mean secagg.min_sites?"
     path.write_text("[secagg]\nmin_sites = 2\n")
     with pytest.raises(ConfigError, match="must be at least 3"):
-        SitePolicy.from_file(path)
+        Policy.from_file(path)
     path.write_text("[secag]\nrequired = true\n")
-    with pytest.raises(ConfigError, match="unknown table secag") as caught:
-        SitePolicy.from_file(path)
+    with raises_error(ConfigError, "unknown_key", key="secag") as caught:
+        Policy.from_file(path)
     assert caught.value.hint == "did you mean secagg?"
     path.write_text("required = true\n")
-    with pytest.raises(ConfigError, match="unknown table required"):
-        SitePolicy.from_file(path)
+    with raises_error(ConfigError, "unknown_key", key="required"):
+        Policy.from_file(path)
 
 
 def test_the_secagg_table_is_read_from_a_complete_policy_file(tmp_path: Path) -> None:
     path = tmp_path / "policy.toml"
     path.write_text("[apps]\nallow = []\n[secagg]\nrequired = true\n[limits]\nmib_per_day = 10.0\n")
-    assert SitePolicy.from_file(path).required
+    assert Policy.from_file(path).secagg.required
     assert {"version", *TABLES} == {field.name for field in dataclasses.fields(Policy)}
 
 

@@ -6,10 +6,10 @@ import pytest
 from torch.utils.data import TensorDataset
 
 from fl.arrays import vector_of
-from fl.config import site_policy
 from fl.data.access import BLANK_ROWS_WARNING, DataAccess
 from fl.errors import TooFewSitesError
 from fl.metrics import pooled
+from fl.policy import loader
 from fl.privacy.ledger import Ledger, ledger_path, ledger_paths
 from fl.protocol.operations import CheckData, CountClasses, Evaluate, Initialise, Ping, RunQuery, Train
 from fl.queries import Vote
@@ -64,9 +64,8 @@ def test_a_restriction_of_version_2_is_not_silently_ignored_without_the_version(
 
 
 def test_the_policy_is_parsed_once_for_a_request(tmp_path, monkeypatch):
-    site, parsed, parse = PolicySite(tmp_path, V2 + BUDGET + FLOORS), [], site_policy.parse_toml
-    monkeypatch.setattr(site_policy, "parse_toml", lambda *arguments: parsed.append(1) or parse(*arguments))
-    monkeypatch.setattr("fl.privacy.policy.read_toml", lambda path: pytest.fail("parsed again"))
+    site, parsed, parse = PolicySite(tmp_path, V2 + BUDGET + FLOORS), [], loader.parse_toml
+    monkeypatch.setattr(loader, "parse_toml", lambda *arguments: parsed.append(1) or parse(*arguments))
     assert site.ask(Train(), private=privacy()).failure is None
     assert len(parsed) == 1
 

@@ -27,6 +27,7 @@ GUARANTEES = (
     "tests/fl/secagg/test_secagg_fuzz.py::test_mutated_messages_*",
     "tests/e2e/test_secure_federation.py",
     # The site owner's policy, and no record's content leaving a site
+    "tests/fl/policy/*",
     "tests/fl/worker/*",
     "tests/edge/test_policy*.py",
     "tests/edge/test_datasets.py",
