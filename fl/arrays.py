@@ -316,7 +316,7 @@ class ArrayWriter:
         self.path, self.layout, self._durable = path, layout, durable
         self._part = f"{path}.part"
         self._left_bytes = layout.size * ITEM_BYTES[dtype]
-        with self._storage():
+        with writing(self.path):
             self._file = open(self._part, "w+b", buffering=0)  # noqa: SIM115  # closed by finish or abandon
         self._hasher = FollowingHasher(self._file.fileno(), DIGESTS[algorithm]())
         try:
@@ -346,7 +346,7 @@ class ArrayWriter:
         """
         if self._left_bytes:
             raise ValueError(f"{self._left_bytes} of {self.layout.size_bytes} bytes are missing")
-        with self._storage():
+        with writing(self.path):
             if self._durable:
                 os.fsync(self._file.fileno())
             digest = self._hasher.finish()
@@ -371,16 +371,11 @@ class ArrayWriter:
             self.abandon()
 
     def _put(self, view: memoryview) -> None:
-        with self._storage():
+        with writing(self.path):
             while view:  # a signal or a nearly full disk may cause a short write
                 written = os.write(self._file.fileno(), view)
                 self._hasher.follow(written)
                 view = view[written:]
-
-    @contextlib.contextmanager
-    def _storage(self) -> Iterator[None]:
-        with writing(self.path):
-            yield
 
 
 def write_arrays(

@@ -22,7 +22,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 from fl.errors import RefusedError
-from fl.system.files import storage_error, sync_directory
+from fl.system._file_errors import writing
+from fl.system.files import sync_directory
 
 PIECE_BYTES = 1 << 20
 """Maximum chunk size of a transfer."""
@@ -111,14 +112,12 @@ class PartialFile:
         """Number of bytes received."""
         reused_bytes = _reused_bytes(self._part)
         self._is_reused = reused_bytes is not None
-        try:
+        with writing(path):
             self._file: int | None = os.open(self._part, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             end = os.fstat(self._file).st_size if reused_bytes is None else reused_bytes
             while piece := os.read(self._file, min(READ_BYTES, end - self.size_bytes)):
                 self._hash.update(piece)
                 self.size_bytes += len(piece)
-        except OSError as err:
-            raise storage_error(path, err) from err
 
     def write(self, piece: bytes) -> None:
         """Append a chunk.
@@ -128,7 +127,7 @@ class PartialFile:
         """
         with self._lock:
             view = memoryview(piece)
-            try:
+            with writing(self.path):
                 while view:
                     written = os.write(self._descriptor(), view)
                     self._hash.update(view[:written])
@@ -141,8 +140,6 @@ class PartialFile:
                     length = self.size_bytes - self._behind_bytes
                     os.posix_fadvise(self._descriptor(), self._behind_bytes, length, os.POSIX_FADV_DONTNEED)
                     self._behind_bytes = self.size_bytes
-            except OSError as err:
-                raise storage_error(self.path, err) from err
 
     @contextlib.asynccontextmanager
     async def appending(
@@ -153,24 +150,24 @@ class PartialFile:
         Args:
             count: Called with the size of each chunk after it is written.
         """
-        writing: asyncio.Future[None] | None = None
+        last_write: asyncio.Future[None] | None = None
 
         def count_written(size_bytes: int, write: asyncio.Future[None]) -> None:
             if not write.cancelled() and write.exception() is None:
                 count(size_bytes)
 
         async def append(piece: bytes) -> None:
-            nonlocal writing
-            if writing:
-                await asyncio.shield(writing)
-            writing = asyncio.get_running_loop().run_in_executor(None, self.write, piece)
-            writing.add_done_callback(functools.partial(count_written, len(piece)))
+            nonlocal last_write
+            if last_write:
+                await asyncio.shield(last_write)
+            last_write = asyncio.get_running_loop().run_in_executor(None, self.write, piece)
+            last_write.add_done_callback(functools.partial(count_written, len(piece)))
 
         try:
             yield append
         finally:
-            if writing:
-                await asyncio.shield(writing)
+            if last_write:
+                await asyncio.shield(last_write)
                 await asyncio.sleep(0)  # for its callback
 
     def finish(self, *, durable: bool = True) -> None:
@@ -182,7 +179,7 @@ class PartialFile:
         """
         with self._lock:
             descriptor = self._descriptor()
-            try:
+            with writing(self.path):
                 if self._hash.hexdigest() != self.digest:
                     self._part.unlink(missing_ok=True)
                     raise DamagedError(
@@ -196,8 +193,6 @@ class PartialFile:
                 self._part.rename(self.path)
                 if durable:
                     sync_directory(self.path.parent)
-            except OSError as err:
-                raise storage_error(self.path, err) from err
 
     def close(self) -> None:
         """Close the file, keeping the data received so far."""

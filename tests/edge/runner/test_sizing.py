@@ -232,7 +232,7 @@ class Site:
         outcome = self.executor.run(app, folder / "received", folder / "answered", beat=lambda: None, step=step)
         self.executor.settle()
         if (pod := self.executor._replacement) and self.cluster.statuses[pod.name].get("phase"):
-            wait_until(lambda: pod.seat.last_request_at, 60, "the replacement did not start")
+            wait_until(lambda: pod.session.last_request_at, 60, "the replacement did not start")
         return outcome
 
     def run(self, *steps):
