@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import datetime
-import fcntl
 import json
 import os
 from collections.abc import Iterator
@@ -19,6 +18,7 @@ from fl.errors import NotNowError
 from fl.policy.loader import Policy
 from fl.policy.site_checks import allows_work_s
 from fl.policy.site_tables import MIB
+from fl.system._handles import open_descriptor
 from fl.system.files import write_atomic
 
 FILE = "usage.json"
@@ -136,9 +136,5 @@ class Usage:
 
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:
-        fd = os.open(self.path.with_name(self.path.name + ".lock"), os.O_RDWR | os.O_CREAT, 0o600)
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX)
+        with open_descriptor(self.path.with_name(self.path.name + ".lock"), os.O_RDWR | os.O_CREAT, lock=True):
             yield
-        finally:
-            os.close(fd)

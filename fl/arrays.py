@@ -32,6 +32,7 @@ import numpy.typing as npt
 
 from fl.errors import JournalError
 from fl.system._file_errors import writing
+from fl.system._handles import Closing
 from fl.system.digests import DIGESTS, Algorithm, FollowingHasher
 from fl.system.files import sync_directory
 
@@ -165,7 +166,7 @@ SMALL_BYTES = 1 << 16
 """Files up to this size are read, because that is faster than mapping them."""
 
 
-class ArrayFile:
+class ArrayFile(Closing):
     """A safetensors file in layout order, memory-mapped read-only or, if small, read into memory.
 
     Attributes:
@@ -222,12 +223,6 @@ class ArrayFile:
             del self.vector_P
             with contextlib.suppress(BufferError):  # a view is still alive: the map is freed with it
                 self._map.close()
-
-    def __enter__(self) -> ArrayFile:
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        self.close()
 
 
 class FileArrays(VectorArrays):

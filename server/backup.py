@@ -35,6 +35,7 @@ from fl.errors import ConfigError, FLError, JournalError, StorageError
 from fl.journal import run_log, snapshot
 from fl.journal.event_log import load_state
 from fl.system._file_errors import writing
+from fl.system._handles import open_descriptor
 from fl.system.files import storage_error, sync_directory, write_atomic
 from server import run_logs
 from server.home import Home
@@ -317,11 +318,8 @@ def _mark_restored(folder: Path) -> set[str]:
 def _sync_tree(directory: Path) -> None:
     """Sync all files to disk, so that a power failure cannot leave a complete-looking directory of empty files."""
     for path in (*directory.rglob("*"), directory):
-        descriptor = os.open(path, os.O_RDONLY)
-        try:
+        with open_descriptor(path, os.O_RDONLY) as descriptor:
             os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
 
 
 def _exclude_transient(member: tarfile.TarInfo) -> tarfile.TarInfo | None:

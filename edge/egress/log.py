@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import datetime
-import fcntl
 import logging
 import os
 import re
@@ -27,6 +26,7 @@ from typing import Any, BinaryIO
 
 from edge.egress.state import FORMAT, HEAD, PAGE_BYTES, Entry, Head, Summary
 from fl.errors import StorageError
+from fl.system._handles import open_descriptor, write_all
 from fl.system.files import storage_error, sync_directory, write_atomic
 from fl.system.hash_chain import FULL, decode_line, encode_line
 
@@ -70,9 +70,7 @@ class Log:
         try:
             if os.fstat(descriptor).st_size > before.size_bytes:  # a crash left an incomplete line
                 os.ftruncate(descriptor, before.size_bytes)
-            while line:
-                line = line[os.write(descriptor, line) :]
-            os.fsync(descriptor)
+            write_all(descriptor, line)
             recent = before.refusals if refusals is None else refusals
             self._save(dataclasses.replace(after, mtime_ns=os.fstat(descriptor).st_mtime_ns, refusals=recent))
         except (OSError, StorageError):
@@ -189,12 +187,8 @@ def open_log(directory: Path) -> Iterator[Log]:
 @contextlib.contextmanager
 def locked(directory: Path) -> Iterator[None]:
     """Hold the log's lock. It is on the directory, so it needs no disk space and no write permission."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+    with open_descriptor(directory, os.O_RDONLY | os.O_DIRECTORY, lock=True):
         yield
-    finally:
-        os.close(descriptor)
 
 
 def read_head(directory: Path) -> tuple[Head, str]:

@@ -19,6 +19,7 @@ from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.encoding import complete_prefix_length
 from fl.secagg.replay import replay
 from fl.system._file_errors import writing
+from fl.system._handles import open_descriptor, write_all
 from fl.system.files import write_atomic
 
 
@@ -61,16 +62,8 @@ class SessionStore:
         """
         if not self._stored_events:
             return
-        with writing(self._events):
-            descriptor = os.open(self._events, os.O_WRONLY | os.O_APPEND)
-            try:
-                view = memoryview(session.dump(since=self._stored_events))
-                while view:
-                    view = view[os.write(descriptor, view) :]
-                if sync:
-                    os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+        with writing(self._events), open_descriptor(self._events, os.O_WRONLY | os.O_APPEND) as descriptor:
+            write_all(descriptor, session.dump(since=self._stored_events), sync=sync)
         self._stored_events = session.events
 
     def restore(self, session: AggregatorSession) -> None:

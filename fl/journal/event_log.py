@@ -51,6 +51,7 @@ from fl.journal.state import Record, RunState
 from fl.metrics.diagnostic import Tables
 from fl.system import state_directory
 from fl.system._file_errors import writing
+from fl.system._handles import Closing, open_descriptor, write_all
 from fl.system.files import Lock, storage_error, sync_directory, write_atomic
 from fl.system.hash_chain import decode_line, encode_line
 
@@ -98,7 +99,7 @@ class Clock:
         return (self.hours or self.wall)()
 
 
-class Journal:
+class Journal(Closing):
     """A journal opened for writing. A file lock ensures a single writer.
 
     Attributes:
@@ -273,9 +274,7 @@ class Journal:
             self._unsynced.clear()
         descriptor = self._file.fileno()
         try:
-            written = os.write(descriptor, lines)
-            while written < len(lines):
-                written += os.write(descriptor, lines[written:])
+            write_all(descriptor, lines, sync=False)
             if self.durable:
                 os.fsync(descriptor)
         except OSError as err:
@@ -303,12 +302,6 @@ class Journal:
             self._deferred = []
             self._file.close()
             self._lock.release()
-
-    def __enter__(self) -> Journal:
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        self.close()
 
 
 class Reader:
@@ -424,12 +417,8 @@ def round_directory(directory: Path, number: int) -> Path:
 
 def _sync_files(paths: Collection[Path]) -> None:
     for path in (*paths, *{path.parent for path in paths}):
-        with writing(path):
-            descriptor = os.open(path, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+        with writing(path), open_descriptor(path, os.O_RDONLY) as descriptor:
+            os.fsync(descriptor)
 
 
 def _is_torn_group(tail: bytes) -> bool:

@@ -36,6 +36,7 @@ from typing import Any, Protocol
 from fl.errors import ConfigError, RefusedError
 from fl.privacy.cost import epsilon_of
 from fl.system._file_errors import writing
+from fl.system._handles import write_all
 from fl.system.files import sync_directory, write_atomic
 from fl.system.hash_chain import decode_line, encode_line
 
@@ -495,7 +496,7 @@ class Ledger:
             try:
                 os.ftruncate(descriptor, state.whole_bytes)  # drop a line left incomplete by a crash
                 os.lseek(descriptor, 0, os.SEEK_END)
-                _write(descriptor, line)
+                write_all(descriptor, line)
             except OSError:
                 os.ftruncate(descriptor, state.whole_bytes)
                 raise
@@ -565,13 +566,6 @@ def _apply_line(state: LedgerState, fields: dict[str, Any]) -> None:
     run.answers, run.last = run.answers + 1, fields["time"]
     state.given[fields["run"]] = fields.get("given", "")
     state.questions[fields["run"]] = fields["question"]
-
-
-def _write(descriptor: int, data: bytes) -> None:
-    """Write all the data and sync it."""
-    while data:
-        data = data[os.write(descriptor, data) :]
-    os.fsync(descriptor)
 
 
 def _digest(answer: bytes) -> str:

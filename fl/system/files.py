@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import BinaryIO
 
 from fl.errors import BusyError, ConfigError, StorageError
+from fl.system._handles import open_descriptor
 
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
@@ -115,11 +116,8 @@ def timestamped_path(parent: Path, name: str) -> Path:
 
 def sync_directory(path: Path) -> None:
     """Sync a directory, so that the creation, renaming and removal of its files is durable."""
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
+    with open_descriptor(path, os.O_RDONLY | os.O_DIRECTORY) as fd:
         os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 class Lock:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from fl.errors import InputError
+from fl.system._handles import open_descriptor
 
 MAX_SOCKET_PATH_BYTES = 103
 """The limit of macOS; that of Linux is 107."""
@@ -92,11 +93,8 @@ def glibc_function(name: str) -> Callable[..., int] | None:
 def socket_name(path: Path) -> Iterator[str]:
     """Yield a short name for a Unix socket, because the kernel limits the length of socket paths."""
     if hasattr(os, "O_PATH"):
-        descriptor = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
-        try:
+        with open_descriptor(path.parent, os.O_PATH | os.O_DIRECTORY) as descriptor:
             yield f"/proc/self/fd/{descriptor}/{path.name}"
-        finally:
-            os.close(descriptor)
     elif len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:
         yield str(path)
     else:

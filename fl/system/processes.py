@@ -20,11 +20,11 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from types import TracebackType
 
 from fl.errors import ProcessError
 from fl.system import log_rotation, watchdog
 from fl.system._backoff import backoff_s
+from fl.system._handles import Closing
 
 MAX_LOG_BYTES = 32 * 1024 * 1024
 """The size at which a log is rotated, unless ``FEDFLEET_LOG_MAX_MIB`` is set."""
@@ -86,7 +86,7 @@ class Child:
         return self.again_at is None and self.process.returncode is None
 
 
-class Group:
+class Group(Closing):
     """Child processes that are terminated when this object is closed, or when this process exits for any reason.
 
     Args:
@@ -237,14 +237,6 @@ class Group:
             child.process.kill()  # does nothing, unless it left the group
             child.process.wait()
         self.children.clear()
-
-    def __enter__(self) -> Group:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
     def _spawn(self, name: str, argv: Sequence[str], env: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:
         fd = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)

@@ -11,12 +11,12 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
-from types import TracebackType
 
 from fl.errors import ConfigError, FLError, RefusedError, UnreachableError
 from fl.link import link_pb2 as link
 from fl.link.bundle import check_no_secrets
 from fl.link.identity import describe_clock_skew
+from fl.system._handles import Closing
 from server.home import Home
 from server.registry import enrolment, flower_nodes, lost_renewals
 from server.registry.ca import TransportCA
@@ -61,7 +61,7 @@ def init_home(home: Home, config: ServerConfig, *, roster_authority: bytes | Non
     home.write_config(config)  # last, because this file marks the directory as initialised
 
 
-class Registrar:
+class Registrar(Closing):
     """Manages the membership of one centre, and implements the gateway's ``SiteRegistry``.
 
     Args:
@@ -212,11 +212,6 @@ class Registrar:
         self.refresh()
         self._thread.start()
         return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
     def _maintain(self) -> None:
         """Run the periodic maintenance jobs until closed."""

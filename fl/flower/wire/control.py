@@ -9,7 +9,6 @@ import ssl
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 import httpx
@@ -30,6 +29,7 @@ from flwr.supercore.protobuf.client import ProtobufCall, ProtobufRequestContext
 
 from fl.errors import FLError, InputError, UnreachableError
 from fl.system._file_errors import reading
+from fl.system._handles import Closing
 from fl.system.processes import without_proxy
 
 TIMEOUT_S = 30.0
@@ -78,7 +78,7 @@ class FlowerRun:
         return self.sub_status or self.status
 
 
-class Control:
+class Control(Closing):
     """The Control API of one SuperLink. Close it, or use it in a ``with`` block.
 
     Args:
@@ -192,14 +192,6 @@ class Control:
     def close(self) -> None:
         """Close the connection."""
         self._client.close()
-
-    def __enter__(self) -> Control:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
     @contextmanager
     def _errors(self, action: str) -> Iterator[None]:
