@@ -274,14 +274,12 @@ class Journal(Closing):
             self._unsynced.clear()
         descriptor = self._file.fileno()
         try:
-            write_all(descriptor, lines, sync=False)
-            if self.durable:
-                os.fsync(descriptor)
+            write_all(descriptor, lines, sync=self.durable)
         except OSError as err:
             self._file.seek(self._end)
             self._file.truncate()
             raise storage_error(self._events_path, err) from err
-        self._end += written
+        self._end += len(lines)
 
     def round_directory(self, number: int) -> Path:
         """Return the directory of a round's files, creating it if necessary."""
