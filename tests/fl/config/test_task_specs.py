@@ -87,4 +87,4 @@ def test_a_declaration_agrees_with_its_class(name):
     if name in ANALYSES:
         assert cls.kind == name
         assert spec.has_model == (cls.predict is not Analysis.predict)
-        assert bool(spec.why_not_private) == (cls.private_query is Analysis.private_query)
+        assert bool(spec.why_not_private) == (cls.private_estimates is Analysis.private_estimates)
