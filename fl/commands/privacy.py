@@ -55,7 +55,7 @@ def plan(
     config, section = _read(file, sites)
     terms, unit = terms_of(config), section.protects
     assert terms
-    if config.analysis:
+    if config.kind.has_estimates:
         _plan_analysis(config, file, sites, examples, as_json=as_json, trial=trial)
         return
     import_torch()
@@ -259,7 +259,7 @@ def audit(
     from fl.system.extras import import_torch
 
     config, section = _read(file, sites)
-    if config.analysis:
+    if config.kind.has_estimates:
         raise ConfigError("the audit trains with canaries, but the task is an analysis", hint="use fl privacy plan")
     import_torch()
     from fl.simulation.privacy import audit as audited
@@ -314,7 +314,7 @@ def spent(directory: JournalDirectory, as_json: AsJson = False) -> None:
     if terms is None:
         raise ConfigError(f"the run in {directory} has no [privacy] table, so its privacy loss is unbounded")
     epsilon = epsilon_so_far(terms, state, state.committed_rounds + 1)
-    if config.analysis or (config.measure and config.measure.question != "readiness"):
+    if config.kind.has_result and not (config.measure and config.measure.question == "readiness"):
         epsilon = terms.epsilon
     facts = {
         "epsilon": epsilon,
@@ -323,11 +323,11 @@ def spent(directory: JournalDirectory, as_json: AsJson = False) -> None:
         "protects": terms.protects,
         "mode": terms.mode,
         "committed_rounds": state.committed_rounds,
-        "rounds": 0 if config.analysis else config.run.rounds,
+        "rounds": config.run.rounds if config.kind.has_rounds or config.kind.is_query else 0,
     }
     cells = [
         (f"each {terms.protects}", f"ε = {epsilon:.2f} of {terms.epsilon:g} at δ = {_short(terms.delta)}"),
-        *([] if config.analysis else [("rounds", f"{state.committed_rounds} of {config.run.rounds}")]),
+        *([("rounds", f"{state.committed_rounds} of {config.run.rounds}")] if config.kind.has_rounds else []),
     ]
     print_rows(facts, ("", ""), cells, as_json=as_json)
 

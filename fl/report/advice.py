@@ -158,8 +158,9 @@ def _status_concerns(facts: Facts) -> Iterator[Concern]:
         else "No round completed"
     )
     kept = ", and all received updates are kept"
-    if facts.summary.sums is not None:
-        done, kept = f"{plural(facts.summary.sums, 'sum')} completed", ""
+    if not (kind := facts.kind).has_rounds:
+        done = f"{plural(facts.summary.sums or 0, kind.step)} completed" if kind.step else "There is no result"
+        kept = ""
     if run.resume_disabled and run.status in ("failed", "interrupted", "stopped"):
         yield Concern(
             level="note" if run.status == "stopped" else "error",

@@ -13,6 +13,7 @@ from typing import Any
 from fl import __version__
 from fl.errors import ConfigError
 from fl.report import formatting, plot, view
+from fl.report._kinds import RESULT_FORMATS
 from fl.report.analysis import AnalysisResult
 from fl.report.csv_format import table_csv
 from fl.report.facts import Answer, Facts, Format, Round
@@ -34,6 +35,7 @@ def write_files(
         formats: The formats to write.
         directory: Receives ``report.html``, ``report.json``, ``report-rounds.csv``, ``report-sites.csv`` and
             ``report.png``. An analysis has one CSV file per table instead, such as ``report-coefficients.csv``.
+            The main numbers of any other result are in ``report-result.csv``.
         file: Overrides the output path if there is a single format. The CSV files are named after it.
 
     Returns:
@@ -50,7 +52,7 @@ def write_files(
         "csv": [("-rounds", rounds_csv), ("-sites", sites_csv)],
         "png": [("", plot.draw)],
     }
-    if facts.summary.sums is not None:
+    if facts.kind.has_estimates:
         makers["csv"] = _result_tables(AnalysisResult(facts.result)) if facts.result else []
         makers["png"] = [("", plot.draw_analysis)] if facts.result and plot.has_figure(facts.result) else []
         if not any(makers[name] for name in formats):
@@ -59,6 +61,10 @@ def write_files(
                 f"no {' or '.join(formats)} file can be written for the analysis {facts.run.name}: {cause}",
                 hint=f"fl run show {facts.run.directory}",
             )
+    elif facts.kind.has_result:
+        figures = RESULT_FORMATS[facts.kind].figures(facts.result) if facts.result else {}
+        makers["csv"].append(("-result", lambda _: table_csv(("figure", "value"), figures.items(), is_exact=True)))
+        makers["png"] = [("", lambda _: plot._draw_figures(facts, figures))]
     assert file is None or len(formats) == 1
     if "png" in formats and makers["png"]:
         plot.require_matplotlib()

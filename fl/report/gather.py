@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.aggregation import suspension
+from fl.config._run_kinds import kind_of
 from fl.errors import JournalError
 from fl.journal import events, stored_paths
 from fl.journal.app_run import AppRun
@@ -67,7 +68,7 @@ def gather(directory: Path, records: Sequence[Record] | None = None, *, prices: 
         config=config,
         environment=_environment(directory),
         summary=summary,
-        result=read_result(directory, state) if summary.sums is not None and state.measured else None,
+        result=read_result(directory, state) if kind_of(config).has_result and state.measured else None,
         prices=prices,
         cost=prices.cost(
             energy_j=sum(site.energy_j or 0.0 for site in sites),

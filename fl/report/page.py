@@ -7,10 +7,23 @@ that it cannot close its element, and a Content Security Policy allows only the 
 from __future__ import annotations
 
 import functools
+from typing import Any
 
 import jinja2
 
-from fl.report import advice, analysis_charts, analysis_tables, diagnostics, formatting, templates, timeline, view
+from fl.report import (
+    advice,
+    analysis_charts,
+    analysis_tables,
+    data,
+    diagnostics,
+    formatting,
+    result,
+    templates,
+    timeline,
+    view,
+)
+from fl.report._kinds import RESULT_FORMATS, model_labels
 from fl.report.facts import Facts
 from fl.report.templates import asset as asset
 from fl.report.templates import policy as policy
@@ -24,23 +37,24 @@ ANALYSIS_SETTINGS = ("run", "task", "analysis", "holdout", "round", "secagg", "p
 
 def render(facts: Facts) -> str:
     """Return the page, which is at most a few MB for any number of rounds and sites."""
-    is_analysis = facts.summary.sums is not None
+    kind = facts.kind
     return _render(
-        "analysis_page.html" if is_analysis else "page.html",
+        RESULT_FORMATS[kind].template if kind.has_result else "page.html",
+        more_style=data.STYLE if kind.is_query else "",
         facts=facts,
         run=facts.run,
         condition=facts.condition,
         concerns=advice.concerns(facts),
-        **(_analysis_variables(facts) if is_analysis else _training_variables(facts)),
+        **(_result_variables(facts) if kind.has_result else _training_variables(facts)),
     )
 
 
-def _analysis_variables(facts: Facts) -> dict[str, object]:
-    tables = [table for table in view.config_tables(facts) if table[0] in ANALYSIS_SETTINGS]
-    return {"found": facts.result, "config_tables": tables}
+def _result_variables(facts: Facts) -> dict[str, Any]:
+    tables = [table for table in view.config_tables(facts) if table[0] in (*ANALYSIS_SETTINGS, facts.kind.table)]
+    return {"kind": facts.kind, "found": facts.result, "labels": model_labels(facts.config), "config_tables": tables}
 
 
-def _training_variables(facts: Facts) -> dict[str, object]:
+def _training_variables(facts: Facts) -> dict[str, Any]:
     timelines = timeline.timelines(facts)
     sites = view.sites_shown(facts)
     return {
@@ -90,15 +104,16 @@ def truncation_notes(facts: Facts, num_timelines: int) -> dict[str, str]:
 
 
 def environment(package: str = "fl.report") -> jinja2.Environment:
-    """Create the Jinja environment for a package's templates, with the globals that ``analysis.html`` needs."""
+    """Create the Jinja environment for a package's templates, with the globals that the shared macros need."""
     environment = templates.environment(package)
     environment.globals |= {"analysis_format": analysis_tables, "analysis_charts": analysis_charts}
+    environment.globals |= {"data_format": data, "result_format": result}
     return environment
 
 
-def _render(name: str, package: str = "fl.report", /, **variables: object) -> str:
+def _render(name: str, package: str = "fl.report", /, more_style: str = "", **variables: Any) -> str:
     """Render a page. Another package's ``page.css`` follows that of this one."""
-    shared = templates._page_variables("" if package == "fl.report" else asset("page.css", package))
+    shared = templates._page_variables(more_style if package == "fl.report" else asset("page.css", package))
     return _template(name, package).render(shared, **variables).lstrip()  # the macro definitions leave blank lines
 
 

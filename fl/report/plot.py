@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import textwrap
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
@@ -116,6 +116,20 @@ def draw_analysis(facts: Facts) -> bytes:
             _row_plot(figure, rows)
         else:
             _survival(figure, found)
+        return _png(figure)
+
+
+def _draw_figures(facts: Facts, figures: Mapping[str, float], limit: int = 40) -> bytes:
+    """List the first numbers of a result that has no curves."""
+    import matplotlib
+    from matplotlib.figure import Figure
+
+    lines = [f"{_shorten(name, 40):42}{value:.8g}" for name, value in figures.items()] or ["no result"]
+    lines[limit:] = [f"and {len(lines) - limit} more"] if len(lines) > limit else []
+    with matplotlib.rc_context(SETTINGS):
+        figure = Figure(figsize=(7, 0.8 + 0.2 * len(lines)), dpi=150)
+        figure.suptitle(f"{facts.run.name}: {facts.kind.name}, {facts.condition.label}", fontweight="bold")
+        figure.text(0.1, 0.45, "\n".join(lines), family="monospace", va="center", parse_math=False)
         return _png(figure)
 
 

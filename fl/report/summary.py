@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl import console
+from fl.config._run_kinds import kind_of
 from fl.errors import RunError
 from fl.metrics import _guessed_direction
 from fl.metrics.diagnostic import Tables
@@ -237,13 +238,13 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
         not_finite=tuple(state.not_finite),
         personalisation=personalisation(state, config),
         tables={place: event.tables for place, event in last.items() if event.tables},
-        sums=sums_done(state) if is_analysis(config) and not state.is_app else None,
+        sums=sums_done(state) if kind_of(config).step == "sum" and not state.is_app else None,
     )
 
 
 def is_analysis(config: Mapping[str, Any]) -> bool:
     """Return whether a resolved run file fits an analysis, as opposed to training or to a query about its data."""
-    return config.get("analysis") is not None and not config.get("measure")
+    return kind_of(config).has_estimates
 
 
 def sums_done(state: RunState) -> int:

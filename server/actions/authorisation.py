@@ -79,7 +79,7 @@ def run_of_model(session: Session, home: Home, model: Path) -> Run | None:
     if run is None or _is_replay(home, model):
         return None
     # A journal also holds the updates of single sites, which a warm start would make downloadable.
-    return run if model.name == MODEL or (run.kind == "app" and inside[:1] == [FILES]) else None
+    return run if model.name == MODEL or (run.is_app and inside[:1] == [FILES]) else None
 
 
 def _is_replay(home: Home, path: Path) -> bool:

@@ -96,11 +96,13 @@ def _check_supported(config: PipelineConfig, run: RunConfig, gate: Gate | None) 
             f"run: task.name is {run.task['name'][:200]!r}, but a pipeline cannot store a custom task's code",
             hint=f"use a built-in task ({', '.join(registry.BUILT_IN)}), or schedule fl run start in CI",
         )
-    if run.measure:
-        raise ConfigError("run: [measure] trains no model", hint="to monitor a model, set model instead of run")
-    if run.analysis and (reason := _why_no_model(run.task)):
+    if not (run.kind.has_rounds or run.kind.has_estimates):
+        raise ConfigError(
+            f"run: [{run.kind.table}] trains no model", hint="to monitor a model, set model instead of run"
+        )
+    if run.kind.has_estimates and (reason := _why_no_model(run.task)):
         raise ConfigError(f"run: {reason}, but a pipeline needs one", hint="schedule fl run start in CI")
-    if run.analysis and config.warm_start:
+    if run.kind.has_estimates and config.warm_start:
         raise ConfigError(
             f"warm_start is set, but the task {run.task['name']} is always fitted from the beginning", hint="remove it"
         )

@@ -48,6 +48,12 @@ class PausedRun:
     name: str
     rounds: int | None
     """The committed rounds in its journal, 0 for a Flower app without one, or ``None`` if its directory is missing."""
+    has_rounds: bool = dataclasses.field(default=True, kw_only=True)
+
+    @property
+    def position(self) -> str:
+        """Where the run continues, as the end of a sentence."""
+        return f" after round {self.rounds}" if self.has_rounds else ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -113,7 +119,9 @@ def unconfirmed(registry: Registry, home: Home) -> Unconfirmed | None:
             for user in _suspended_users(session)
         }
         paused = session.scalars(select(Run).where(Run.state == "paused", Run.reason == REASON).order_by(Run.number))
-        runs = [PausedRun(run.name, _rounds_in(home.runs / run.name)) for run in paused]
+        runs = [
+            PausedRun(run.name, _rounds_in(home.runs / run.name), has_rounds=run.run_kind.has_rounds) for run in paused
+        ]
     sites = {site.site: site.fingerprint for site in registry.all() if site.reason == REASON}
     return Unconfirmed(facts["backup_s"], row.at_s, sites, users, runs, facts["withdrawn"])
 
@@ -170,7 +178,7 @@ def confirm(
 def _end_started_apps(home: Home, store: Store, actor: Actor) -> None:
     """Fail the Flower apps that had started, after ingesting their journals if the backup has them."""
     with store.read() as session:
-        apps = session.scalars(select(Run).where(Run.kind == "app", Run.state.not_in(("completed", DELETED)))).all()
+        apps = session.scalars(select(Run).where(Run.is_app, Run.state.not_in(("completed", DELETED)))).all()
     for app in (app for app in apps if app.has_journal):
         has_started = app.lives > 0
         with contextlib.suppress(JournalError):
@@ -217,7 +225,7 @@ def _suspend_users(session: Session, actor: Actor) -> None:
 def _pause_runs(session: Session, actor: Actor, backup_s: float) -> None:
     session.execute(update(Use).where(Use.to_s.is_(None), Use.from_s < backup_s).values(to_s=backup_s))
     # A Flower app that is still active has completed in its journal, or has none; the run controller ends it.
-    has_journal = (Run.kind != "app") & Run.state.in_(("starting", "running", "interrupted"))
+    has_journal = ~Run.is_app & Run.state.in_(("starting", "running", "interrupted"))
     for run in session.scalars(select(Run).where(has_journal | (Run.state == "queued")).order_by(Run.number)).all():
         audit.append(session, actor, "run.pause", run.name, before={"state": run.state}, after={"state": "paused"})
         run.state, run.reason, run.changed_s, run.flower_run = "paused", REASON, time.time(), None
@@ -279,4 +287,4 @@ def _resume(actions: Actions, actor: Actor, run: PausedRun) -> str:
         actions.runs.resume(actor, run.name)
     except ConfigError as err:
         return f"run {run.name} stays paused: {err.message}"
-    return f"run {run.name} resumes after round {run.rounds}"
+    return f"run {run.name} resumes{run.position}"

@@ -140,7 +140,7 @@ class RunActions:
                 config=json.dumps(stored_paths.contract(config.to_dict(), root), sort_keys=True),
                 sites=json.dumps(dict(sites or {}), sort_keys=True),
                 start_s=start_s,
-                rounds_wanted=0 if config.measure or config.analysis else config.run.rounds,
+                rounds_wanted=config.run.rounds if config.kind.has_rounds else 0,
                 dataset=config.run.dataset or "",
                 purpose=config.run.purpose or "",
                 tags=tags_json,
@@ -444,7 +444,7 @@ class RunActions:
         for path in filter(None, (config.run.initial_model, *(config.measure.models if config.measure else ()))):
             with self._context.store.read() as session:
                 run = run_of_model(session, self._context.home, Path(path))
-            if run is None or run.kind != "app":
+            if run is None or not run.is_app:
                 continue
             try:
                 with ArrayFile(Path(path)):
@@ -466,9 +466,9 @@ class RunActions:
         self._check_may_upload(actor, "task")
         task, strategy = str(config.task["name"]), str(config.strategy["name"])
         uploads.check(task, upload)
-        if config.analysis:
+        if config.kind.runs_task_at_centre:
             raise ConfigError(
-                f"task.name is {task[:200]!r}, but an analysis cannot be uploaded, because it runs unconfined",
+                f"task.name is {task[:200]!r}, but {config.kind.noun} cannot be uploaded, because it runs unconfined",
                 hint="ask an admin to review it and to submit it on the centre's host, with fl run start FILE",
             )
         if ":" in strategy and _top_level_module(strategy) == _top_level_module(task):
@@ -505,11 +505,11 @@ class RunActions:
             submitter, requester = permissions_of(session, run.submitted_by), permissions_of(session, actor.who)
             if submitter is None or submitter.is_admin or (requester and requester.is_admin):
                 return
-            if run.kind == "app":  # a remote user's app was uploaded; the scheduler applies the current grants
+            if run.is_app:  # a remote user's app was uploaded; the scheduler applies the current grants
                 if not submitter.may_submit_code:
                     raise _may_not_submit_code(run.submitted_by, "app")
                 return
-            is_query = "measure" in json.loads(run.config)  # may reuse the upload of the model's run
+            is_query = run.run_kind.is_query  # may reuse the upload of the model's run
             if (home.runs / name / uploads.FILE).exists() and not is_query and not submitter.may_submit_code:
                 raise _may_not_submit_code(run.submitted_by, "task")
             try:
@@ -522,7 +522,7 @@ class RunActions:
 
 def _check_models_are_complete(config: RunConfig) -> None:
     """Refuse to evaluate a global model whose local tensors stayed at the sites, or to train an analysis's."""
-    if config.run.initial_model and not config.measure:
+    if config.run.initial_model and config.kind.has_rounds:
         with contextlib.suppress(JournalError):
             data_checks.check_initial_model(config.run.initial_model)
     for path in config.measure.models if config.measure else ():

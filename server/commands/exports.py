@@ -15,7 +15,7 @@ from fl.report.csv_format import table_csv
 from fl.report.export import stacked_csv
 from fl.report.formatting import plural
 from fl.system.files import write_atomic
-from server.commands.query_result import is_analysis_run
+from server.commands.query_result import _figures
 from server.views.runs import flatten
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ def is_result_export(runs: Sequence[RunDetail], to: str, table: str | None) -> b
     Raises:
         ConfigError: If the runs or ``--table`` do not suit the format.
     """
-    analyses = [run.row.name for run in runs if is_analysis_run(run)] if to == "csv" else []
+    analyses = [run.row.name for run in runs if run.run_kind.has_estimates] if to == "csv" else []
     if analyses and len(analyses) < len(runs):
         raise ConfigError(
             f"run {analyses[0]} is an analysis, whose CSV file has other columns than that of the other runs",
@@ -88,9 +88,8 @@ def fetch_run(client: Client, reference: str | RunDetail) -> trackers.ExportedRu
             scalars.append(trackers.Scalar(number, at_s, f"{metric}/{place}", math.nan if value is None else value))
     last = max(rounds, default=0)
     scalars += _of_usage(detail.usage, last, _time(rounds[last]) if rounds else began_s)
-    if is_analysis_run(detail) and row.state == "completed":
-        figures = client.analysis_result(row.name).figures.items()
-        scalars += [trackers.Scalar(0, row.finished_s or began_s, f"{name}/result", value) for name, value in figures]
+    figures = _figures(client, detail).items()
+    scalars += [trackers.Scalar(0, row.finished_s or began_s, f"{name}/result", value) for name, value in figures]
     return trackers.ExportedRun(
         name=row.name,
         id=row.name,

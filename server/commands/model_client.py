@@ -85,9 +85,9 @@ def find(client: Client, reference: str, project: str | None = None) -> ModelRow
     if not match:
         return client.model(reference, project=None if reference.isdigit() else project)
     run, number = client.run(match[1]), int(match[2])
-    if run.row.kind == "app":
+    if run.row.is_app:
         raise queries.has_no_task(f"run {run.row.name} is")
-    if query_result.is_analysis_run(run):
+    if run.run_kind.has_estimates:
         check_has_model(run)
         raise ConfigError(
             f"run {run.row.name} is an analysis, which has no rounds", hint=f"its model is {run.models[0]}"
@@ -118,7 +118,7 @@ def check_has_model(run: RunDetail) -> None:
     Raises:
         ConfigError: If it has none.
     """
-    if query_result.is_analysis_run(run) and not run.models:
+    if run.run_kind.has_estimates and not run.models:
         if run.row.state != "completed":
             raise ConfigError(
                 f"run {run.row.name} has no model: it is {run.row.state}", hint=f"fl run show {run.row.name}"

@@ -9,8 +9,10 @@ from typing import Any
 
 from fl import console
 from fl.commands._output import print_rows
+from fl.config._run_kinds import kind_of
 from fl.config.names import printable
 from fl.errors import InputError
+from fl.report._kinds import model_labels
 from fl.report.formatting import plural
 from fl.report.result import read_result
 from fl.report.summary import summarise
@@ -59,17 +61,18 @@ def show(home: Path, reference: str, *, as_json: bool) -> None:
     else:
         run = journals.find_in(home.resolve() / "runs", reference)
     assert run.journal
-    state = load_state(run.journal)
-    summary = summarise(state, load_config(run.journal), run.journal)
-    result = read_result(run.journal, state) if summary.sums is not None and state.measured else None
+    state, config = load_state(run.journal), load_config(run.journal)
+    kind, summary = kind_of(config), summarise(state, config, run.journal)
+    result = read_result(run.journal, state) if kind.has_result and state.measured else None
     if as_json:
         more = {"resume_disabled": state.resume_disabled} if state.is_app else {"result": result} if result else {}
         console.print_json(facts(run) | summary.as_dict() | more)
-    elif summary.sums is not None:
+    elif kind.has_result:
         reason = f": {state.ended.reason}" if state.ended and not result else ""
-        console.print_text(printable(f"{run.id}: {run.label} after {plural(summary.sums, 'sum')}{reason}"))
+        done = f" after {plural(summary.sums or 0, kind.step)}" if kind.step else ""
+        console.print_text(printable(f"{run.id}: {run.label}{done}{reason}"))
         if result:
-            query_result.print_analysis(result)
+            query_result._PRINTERS[kind.question(config)](result, model_labels(config))
         else:
             progress.print_warnings(summary)
     else:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fl import console
+from fl.errors import JournalError
 from fl.report import data, result
+from fl.report._kinds import RESULT_FORMATS
 from fl.report.analysis import AnalysisResult
-from fl.report.summary import is_analysis
 from server.client.errors import CentreTooOldError
 
 if TYPE_CHECKING:
@@ -19,19 +20,19 @@ if TYPE_CHECKING:
 
 def is_analysis_run(run: RunDetail) -> bool:
     """Return whether a run fits an analysis."""
-    return run.row.kind == "run" and is_analysis(run.config)
+    return run.run_kind.has_estimates
 
 
 def has_rounds(run: RunDetail) -> bool:
     """Return whether a run has rounds, unlike a query or an analysis."""
-    return not (is_analysis_run(run) or (run.row.kind == "run" and run.config.get("measure")))
+    return run.run_kind.has_rounds
 
 
 def fetch(client: Client, run: RunDetail) -> QueryResult | None:
     """Return the result of a completed query or analysis; ``None`` for any other run."""
     from server.views.run_results import QueryModel, QueryResult
 
-    if has_rounds(run) or run.row.state != "completed":
+    if not run.run_kind.has_result or run.row.state != "completed":
         return None
     try:
         return client.query_result(run.row.name)
@@ -41,21 +42,26 @@ def fetch(client: Client, run: RunDetail) -> QueryResult | None:
         return QueryResult(question=measure["question"], models=models, result=found)
 
 
+def _figures(client: Client, run: RunDetail) -> dict[str, float]:
+    """Return the main numbers of a run's result, if it has one. A query's unreadable result is only a warning."""
+    try:
+        answer = fetch(client, run)
+    except JournalError as err:
+        if not run.run_kind.is_query:
+            raise
+        console.warn(err.message)
+        return {}
+    return RESULT_FORMATS[run.run_kind].figures(answer.result) if answer else {}
+
+
 def show(query: QueryResult) -> None:
     """Print a result."""
-    found = query.result
-    match query.question:
-        case "readiness":
-            print_table(result.readiness_table(found))
-            print_warnings(found)
-        case "evaluation":
-            print_evaluation(found, [model.label for model in query.models])
-        case "vote":
-            print_vote(found, f"a vote on {query.models[0].label}")
-        case "analysis":
-            print_analysis(found)
-        case _:
-            print_statistics(found)
+    _PRINTERS[query.question](query.result, [model.label for model in query.models])
+
+
+def _print_readiness(found: Mapping[str, Any]) -> None:
+    print_table(result.readiness_table(found))
+    print_warnings(found)
 
 
 def print_analysis(found: Mapping[str, Any]) -> None:
@@ -129,6 +135,16 @@ def print_warnings(found: Mapping[str, Any]) -> None:
     """Print the warnings of a result on stderr."""
     for warning in found.get("warnings", ()):
         console.warn(warning)
+
+
+_PRINTERS: Mapping[str, Callable[[Mapping[str, Any], Sequence[str]], None]] = {
+    "analysis": lambda found, _: print_analysis(found),
+    "evaluation": print_evaluation,
+    "vote": lambda found, labels: print_vote(found, f"a vote on {labels[0]}"),
+    "statistics": lambda found, _: print_statistics(found),
+    "readiness": lambda found, _: _print_readiness(found),
+}
+"""For each question of each kind of run: prints a result, given the labels of the models that it is about."""
 
 
 def _values(column: Mapping[str, Any], rows: int) -> Iterator[tuple[str, str, str, str]]:

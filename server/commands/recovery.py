@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 def as_facts(pending: Unconfirmed) -> dict[str, Any]:
     """Convert what a restore has suspended to a JSON-compatible dictionary."""
-    facts = dataclasses.asdict(pending)
+    facts = dataclasses.asdict(pending) | {"runs": [{"name": run.name, "rounds": run.rounds} for run in pending.runs]}
     return {"backup": iso(facts.pop("backup_s")), "restored": iso(facts.pop("restored_s")), **facts}
 
 
@@ -26,7 +26,7 @@ def print_rollback(pending: Unconfirmed, registrar: Registrar) -> None:
     rows = [("site", site, f"quarantined; keys {keys}") for site, keys in pending.sites.items()]
     rows += [("user", user, f"disabled; tokens: {', '.join(ids) or 'none'}") for user, ids in pending.users.items()]
     rows += [
-        ("run", run.name, "paused; no journal" if run.rounds is None else f"paused after round {run.rounds}")
+        ("run", run.name, "paused; no journal" if run.rounds is None else f"paused{run.position}")
         for run in pending.runs
     ]
     if rows:

@@ -16,6 +16,7 @@ import typer
 
 from fl import console
 from fl.commands._options import AsJson
+from fl.config._run_kinds import CATEGORY_TITLES
 from fl.config.overrides import parse_overrides
 from fl.errors import ConfigError, InputError
 from fl.system.files import check_exists
@@ -186,7 +187,7 @@ def list_runs(
     limit: Annotated[int, typer.Option(help="Maximum number of runs.")] = 50,
     centre: Centre = Centre(),
     as_json: AsJson = False,
-    category: Annotated[str, typer.Option(help="Filter: training, analysis, evaluation or query.")] = "",
+    category: Annotated[str, typer.Option(help=f"Filter: {', '.join(CATEGORY_TITLES)}.")] = "",
     tags: Annotated[
         list[str] | None, typer.Option("--tag", metavar="TAG", help="Only runs with this tag; repeatable.")
     ] = None,

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from server.client import Client, RunState
     from server.views.rounds import RoundRow
     from server.views.runs import RunDetail, RunRow
+    from server.views.usage import Amount
 
 ENDED = FINISHED | {"paused"}
 CONTINUING_STATES = frozenset({"queued", "starting", "running", "interrupted"})
@@ -181,7 +182,7 @@ def _follow(
     row, summary, result = run.row, _summary(run, None), {}
     if follow:
         shown = _Progress(client, name, printed)
-        if row.kind == "app":
+        if row.is_app:
             stream = sys.stderr if as_json else sys.stdout
 
             def write(text: str) -> None:
@@ -202,7 +203,7 @@ def _follow(
             console.say(f"model: {kept}")
         for warning in summary.failure_lines():
             console.warn(warning)
-        if query_result.is_analysis_run(run) and row.state == "completed":
+        if run.run_kind.has_estimates and row.state == "completed":
             analysis = _retrying(lambda: client.analysis_result(name))
             result = {"result": analysis.data}
             if not as_json:
@@ -243,7 +244,7 @@ def _check_metrics(run: RunRow, summary: RunSummary, rounds: Iterable[RoundRow],
 
 def _summary(run: RunDetail, journals: Path | None) -> RunSummary:
     """The stored summary; for a run of an earlier release, that of its journal if it is on this machine."""
-    if run.summary or not (journals and run.row.kind == "run" and (journals / run.row.name).is_dir()):
+    if run.summary or not (journals and not run.row.is_app and (journals / run.row.name).is_dir()):
         return run.summary or RunSummary()
     from fl.journal.event_log import load_state
 
@@ -322,7 +323,7 @@ def show(
     if answer:  # it includes the warnings
         query_result.show(answer)
         return
-    if query_result.has_rounds(run):
+    if run.run_kind.has_rounds:
         console.print_table(*run_tables.rounds_table(run, summary, found))
     progress.print_warnings(summary)
     _check_metrics(run.row, summary, reversed(found), as_json=False)
@@ -335,8 +336,8 @@ def compare(client: Client, references: list[str], *, as_json: bool) -> None:
         console.warn(warning)
     analyses = {
         run.name: client.analysis_result(run.name).data
-        for run, summary in zip(found.runs, found.summaries or (), strict=False)
-        if summary and summary.sums is not None and run.state == "completed"
+        for run in found.runs
+        if run.run_kind.has_estimates and run.state == "completed"
     }
     if as_json:
         console.print_json(as_plain(found) | ({"results": analyses} if analyses else {}))
@@ -362,16 +363,21 @@ def compare(client: Client, references: list[str], *, as_json: bool) -> None:
     for key in ("best round", "never trained"):
         if any(key in column for column in findings):
             rows.append((key, *(column.get(key, formatting.NOTHING) for column in findings)))
-    used = [
-        {} if run.name in analyses else dict(run_tables.usage_rows(amount))
-        for run, amount in zip(found.runs, found.usage, strict=False)
-    ]
-    for key in dict.fromkeys(key for column in used for key in column):
-        rows.append((key, *(column.get(key, formatting.NOTHING) for column in used)))
+    totals = [_totals(client, run, amount) for run, amount in zip(found.runs, found.usage, strict=False)]
+    for key in dict.fromkeys(key for column in totals for key in column):
+        rows.append((key, *(column.get(key, formatting.NOTHING) for column in totals)))
     console.print_table(columns, rows)
     if analyses:
         table = analysis_tables.side_by_side(analyses)
         console.print_text("\n".join(["", *analysis_tables.text_table(table, console.out.width)]))
+
+
+def _totals(client: Client, run: RunRow, usage: Amount) -> dict[str, str]:
+    """Return a compared run's resource usage, or the numbers of its result. Estimates have a table of their own."""
+    if run.run_kind.has_rounds:
+        return dict(run_tables.usage_rows(usage))
+    figures = {} if run.run_kind.has_estimates else query_result._figures(client, client.run(run.name))
+    return {f"{printable(name)}, result": f"{value:.8g}" for name, value in figures.items()}
 
 
 def log(client: Client, reference: str, *, follow: bool, everything: bool = False, timestamps: bool = False) -> None:
@@ -560,7 +566,7 @@ def journal_fields(run: RunRow, journals: Path | None) -> dict[str, Any]:
 
 
 def _rounds(run: RunRow, journals: Path) -> dict[str, Any]:
-    if run.kind != "run" and not run.has_journal:
+    if run.is_app and not run.has_journal:
         return {}
     from fl.journal.event_log import load_state
 
@@ -572,12 +578,12 @@ def _files(run: RunRow, journals: Path | None) -> Path | None:
     """Return the directory of the files that a Flower app's ServerApp wrote, if any."""
     from fl.journal.app_run import FILES
 
-    folder = journals / run.name / FILES if journals and run.kind == "app" else None
+    folder = journals / run.name / FILES if journals and run.is_app else None
     return folder if folder and folder.is_dir() and any(folder.iterdir()) else None
 
 
 def _journal(run: RunRow, journals: Path | None) -> str | None:
-    return str(journals / run.name) if journals and (run.kind == "run" or run.has_journal) else None
+    return str(journals / run.name) if journals and (not run.is_app or run.has_journal) else None
 
 
 def flower_run_id(run: RunRow) -> int | None:

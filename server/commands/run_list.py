@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fl import console
+from fl.config._run_kinds import CATEGORY_TITLES
 from fl.config.names import printable
 from fl.errors import InputError
 from fl.report import formatting
@@ -38,8 +39,8 @@ def list_runs(
     metrics: Sequence[str] = (),
 ) -> None:
     """List runs, with columns for ``sort`` and ``metrics``, and for tags and notes if there are any."""
-    if category not in ("", "training", "analysis", "evaluation", "query"):
-        raise InputError(f"--category is {category[:40]!r}", hint="one of training, analysis, evaluation, query")
+    if category and category not in CATEGORY_TITLES:
+        raise InputError(f"--category is {category[:40]!r}", hint=f"one of {', '.join(CATEGORY_TITLES)}")
     if order not in ("", "asc", "desc"):
         raise InputError(f"--order is {order[:40]!r}", hint="asc or desc")
     value = "best" if best else "last"

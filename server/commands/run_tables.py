@@ -12,7 +12,6 @@ from fl.config.names import printable
 from fl.report import formatting
 from fl.report.condition import headline
 from fl.report.summary import RunSummary
-from server.commands.query_result import has_rounds
 
 if TYPE_CHECKING:
     from server.views.rounds import RoundRow
@@ -35,10 +34,10 @@ def overview(run: RunDetail, summary: RunSummary, journal: Path | None, files: P
         ("completes", completion(run.row)),
         ("sites", selected_sites(run)),
         ("started by", f"{run.row.submitted_by}, {format_time(run.row.submitted_s)}"),
-        *(_app_rows(run) if run.row.kind == "app" else _privacy(run.config, run.newest)),
+        *(_app_rows(run) if run.row.is_app else _privacy(run.config, run.newest)),
         *summary.rows(journal),
         # The usage totals cover the replies of rounds, which queries and analyses do not have.
-        *(usage_rows(run.usage) if has_rounds(run) else []),
+        *(usage_rows(run.usage) if run.run_kind.has_rounds else []),
         ("model", kept_model(run)),
         ("files", str(files or "")),
         ("next", run.row.advice),
@@ -48,7 +47,7 @@ def overview(run: RunDetail, summary: RunSummary, journal: Path | None, files: P
 
 def kept_model(run: RunDetail) -> str:
     """Say how to get the model of a Flower app that did not complete; empty for other runs."""
-    if run.row.kind != "app" or run.row.state == "completed" or not run.models:
+    if not run.row.is_app or run.row.state == "completed" or not run.models:
         return ""
     return f"kept although the run did not complete: fl model download {max(run.models)} model.safetensors"
 
@@ -63,7 +62,7 @@ def completion(run: RunRow) -> str:
 def selected_sites(run: RunDetail) -> str:
     """Describe the sites that may take part: the labels that selected them, and ``round.sites``."""
     labels = ", ".join(f"{key}={value}" for key, value in run.sites.items())
-    named = run.config.get("round", {}).get("sites", ()) if run.row.kind == "run" else ()
+    named = () if run.row.is_app else run.config.get("round", {}).get("sites", ())
     names = formatting.names(named, MAX_NAMED_SITES)
     return f"{names} ({labels})" if names and labels else names or labels or "all"
 
@@ -74,7 +73,7 @@ def rounds_table(
     """Return the columns and rows of a run's rounds."""
     names = [(place, name) for place in formatting.PLACES for name in run.places.get(place, ())]
     shown = [key for key in names if key[1] in ("loss", "accuracy")] or names[:2]
-    if run.row.kind == "app":
+    if run.row.is_app:
         from server.views.runs import headline_metrics
 
         shown = [key for key in names if key[1] in headline_metrics(run.places)]

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from fl.arrays import ArrayFile
 from fl.config import load
+from fl.config._run_kinds import kind_of
 from fl.errors import ConfigError
 from fl.runfile import MeasureSection, RunConfig
 from fl.tasks.comparison import _split_categories, with_overrides
@@ -67,7 +68,7 @@ def plan(
     """
     if gate.worst_site and (secagg or model.is_secure):
         raise _needs_site_metrics()
-    if model.run_file.get("analysis"):
+    if kind_of(model.run_file).has_estimates:
         _check_analysis(gate, RunConfig.from_dict(model.run_file), model.label)
     if not gate.against or (baseline and baseline.row.number == model.row.number):
         baseline = None
@@ -144,7 +145,7 @@ def check_fit(gate: Gate, config: RunConfig) -> None:
     """
     if gate.worst_site and config.secagg:
         raise _needs_site_metrics()
-    if config.analysis:
+    if config.kind.has_estimates:
         _check_analysis(gate, config, "the run's model")
     if gate.centre and not config.evaluation.centre_every:
         raise ConfigError(

@@ -141,7 +141,7 @@ def model_query(
     tasks = [config.task, *(other.run_file["task"] for other in others)]
     keys = sorted({key for task in tasks[1:] for key in comparison.differences(config.task, task)})
     known = {name for values in first.row.metrics.values() for name in values} - {*(config.evaluation.metrics or ())}
-    if config.analysis:
+    if config.kind.has_estimates:
         known |= {*pooled.MEAN_METRICS}
     elif config.secagg:
         known |= {*config.secagg.metrics}
@@ -165,7 +165,7 @@ def check_has_test_set(config: RunConfig, subject: str) -> None:
     Raises:
         ConfigError: Naming ``subject``, the model.
     """
-    if config.analysis and holdout_of(config.analysis_split()).is_empty:
+    if config.kind.has_estimates and holdout_of(config.analysis_split()).is_empty:
         raise ConfigError(
             f"{subject} has no test set, because its fit uses all rows",
             hint="fit it with a [holdout] table in the run file, such as fraction = 0.2",
@@ -218,7 +218,7 @@ def has_no_task(subject: str) -> ConfigError:
 
 
 def _split_of(config: RunConfig) -> str | None:
-    if config.analysis:
+    if config.kind.has_estimates:
         return config.analysis_split()
     if config.run.initial_model and not config.holdout:
         return None

@@ -222,7 +222,7 @@ class Ingest:
             session.merge(Metric(run=self.run, place=place, name=name, round=number, value=value))
         metric_summaries.update(session, self.run, points)
         summary = summarise(self._state, run.run_file, self._journal).as_dict()
-        if run.kind == "app":
+        if run.is_app:
             summary |= {key: getattr(self.seen, key) for key in APP_SUMMARY}
             run.category = "query" if self.seen.phases == {"query"} else "training"
         run.summary = json.dumps(summary)

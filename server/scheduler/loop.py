@@ -435,8 +435,8 @@ class Controller:
         if watched is None or watched.ingest.lines != run.lines:
             config, journal = run.run_file, self._journal(run)
             ingest = Ingest(run.number, journal, run.lines, is_secure=bool(config.get("secagg")))
-            answer = journal / RESULT if config.get("measure") else None
-            app = AppRun.load(journal) if run.kind == "app" else None
+            answer = journal / RESULT if run.run_kind.is_query else None
+            app = AppRun.load(journal) if run.is_app else None
             watched = self._watched[run.number] = _Watched(ingest, answer, app)
         return watched
 

@@ -66,11 +66,11 @@ def detach(model: Model, journal: Path) -> None:
 
 
 def _register_models(session: Session, run: Run, journal: Path, seen: JournalSummary, now_s: float) -> Model | None:
-    if run.kind != "app" and seen.final_model:  # an analysis, which has no rounds
+    if not run.run_kind.has_rounds and seen.final_model:
         return _register_round(session, run, journal, seen, seen.final_model, now_s)
     if seen.committed is None:
         return None
-    if run.kind == "app":
+    if run.is_app:
         if seen.final_model is None:
             return None
         _record_lineage(session, run, journal)
@@ -104,7 +104,7 @@ def _register_round(
 ) -> Model | None:
     number, path = committed.round, model_path(journal, committed.round)
     same = select(Model).where(Model.run == run.number, Model.round == number)
-    if run.kind == "app":  # a failed run that is resumed may repeat its last round with another result
+    if run.is_app:  # a failed run that is resumed may repeat its last round with another result
         same = same.where(Model.digest == committed.model_digest[:64])
     found = session.scalar(same)
     if found is not None or not path.is_file():

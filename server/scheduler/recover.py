@@ -95,5 +95,5 @@ def _fill(store: Store, run: Run, journal: Path) -> None:
         row = session.get_one(Run, run.number)
         if run.state == "completed":
             register(session, row, journal, seen, now_s=run.changed_s)
-        elif run.kind == "app":
+        elif run.is_app:
             row.update_app_summary(resume_disabled="its journal was imported without its project, dataset and state ID")

@@ -36,7 +36,7 @@ def expected(session: Session, run: Run) -> int:
     A Flower app does its own sampling, so it is counted as using all sites.
     """
     active = session.scalars(select(Site.id).where(Site.state == "active").order_by(Site.id)).all()
-    if run.kind != "run":
+    if run.is_app:
         return max(1, len(active))
     config = load(RoundConfig, json.loads(run.config).get("round", {}))
     eligible = [site for site in active if not config.sites or site in config.sites]

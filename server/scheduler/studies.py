@@ -35,8 +35,8 @@ def study_of(store: Store, flower_run: int) -> Study | None:
             submitter=run.submitted_by,
             purpose=run.purpose,
             dataset=run.dataset,
-            protection=protection.declared(run.run_file) if run.kind == "run" else "",
-            state_id=_state_id(run) if run.kind == "app" and run.has_journal else "",
+            protection="" if run.is_app else protection.declared(run.run_file),
+            state_id=_state_id(run) if run.is_app and run.has_journal else "",
         )
 
 

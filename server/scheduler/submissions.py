@@ -103,7 +103,7 @@ class Submissions:
     def unfinished(self, run: Run) -> list[int]:
         """Return the IDs of the unfinished Flower runs that use this run's journal."""
         found = [flower_run for flower_run in self.superlink().runs() if not flower_run.is_finished]
-        if run.kind == "app":
+        if run.is_app:
             return [flower_run.run_id for flower_run in found if self.apps.is_linked(run, flower_run.run_id)]
         journal = (self._runs / run.name).resolve()
         return [

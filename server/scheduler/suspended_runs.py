@@ -126,7 +126,7 @@ class SuspendedRuns:
         if event is None:
             return None
         selected = run.run_file.get("round", {}).get("sites") or None
-        eligible = app_sites.load(self._runs / run.name) if run.kind == "app" else selected
+        eligible = app_sites.load(self._runs / run.name) if run.is_app else selected
         suspended_s = run.changed_s if run.wait else self._now()
         condition = self._conditions[run.number] = WaitCondition(event, suspended_s, eligible)
         return condition

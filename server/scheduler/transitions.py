@@ -61,7 +61,7 @@ class Transitions:
         Returns:
             Whether the transition was applied.
         """
-        if run.kind == "app":  # the text of an app's exception
+        if run.is_app:  # the text of an app's exception
             reason = printable(reason, MAX_APP_REASON_CHARS)
         with self.store.write() as session:
             row = session.get_one(Run, run.number)

@@ -36,7 +36,7 @@ def rebuild(session: Session, run: int) -> None:
 
 def _add(session: Session, run: int, known: dict[tuple[str, str], MetricSummary], points: list[Point]) -> None:
     # As in fl.journal.best_round, a Flower app's evaluation of its initial model is never the best.
-    first_round = 1 if session.get_one(Run, run).kind == "app" else 0
+    first_round = 1 if session.get_one(Run, run).is_app else 0
     for place, name, number, value in sorted(points, key=lambda point: point[2]):
         row = known.get((place, name))
         if row is None:

@@ -76,7 +76,7 @@ def remaining_bytes(session: Session, run: Run, journal: Path) -> int:
     updates_bytes = int(received or 0) if run.rounds_done else max(int(received or 0), model_bytes * (cohort or 1))
     rounds = max(run.rounds_wanted - run.rounds_done, 1)
     events_bytes = rounds * disk.size_bytes(journal / EVENTS) // max(run.rounds_done, 1)
-    if run.kind == "app":
+    if run.is_app:
         return events_bytes + model_bytes + min(rounds * updates_bytes, _replay_limit_bytes(journal, updates_bytes))
     settings = JournalConfig(**run.run_file.get("journal", {}))
     # A new checkpoint is written before the oldest one and the strategy's previous state are removed.

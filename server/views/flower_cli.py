@@ -90,7 +90,7 @@ def describe(session: Session, run: Run, runs_directory: Path, now_s: float) -> 
     """Describe a run for ``flwr list``."""
     from fl.flower.wire.control_server import ListedRun
 
-    usage, is_app = of_run(session, run), run.kind == "app"
+    usage, is_app = of_run(session, run), run.is_app
     row = run_row(run, now_s, waits(session, now_s, [run]).get(run.number))
     version = _app_version(runs_directory / run.name / BUNDLE) if is_app else "run-file"
     return ListedRun(

@@ -439,7 +439,7 @@ def _row(session: Session, home: Home, model: Model, run: Run, names: Mapping[in
         metrics=metrics,
         base=base.digest if base and base.size_bytes else "",
         local_tensors=len(local_names(names_in_file)),
-        app=_app_lineage(run) if run.kind == "app" else None,
+        app=_app_lineage(run) if run.is_app else None,
         is_run_deleted=run.state == DELETED,
     )
 

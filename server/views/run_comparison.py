@@ -72,8 +72,8 @@ def compare(
         )
     found = list(dict.fromkeys(find_run(session, name, visible) for name in names))
     stored = [json.loads(run.config or "{}") for run in found]
-    run_files = iter(with_defaults([run.run_file for run in found if run.kind == "run"]))
-    flat = [_settings(run, next(run_files) if run.kind == "run" else None) for run in found]
+    run_files = iter(with_defaults([run.run_file for run in found if not run.is_app]))
+    flat = [_settings(run, None if run.is_app else next(run_files)) for run in found]
     shared = set.intersection(*(set(flatten(config)) for config in stored))
     # As in earlier releases, this includes a key that one run omits and another sets to its default.
     differing = {key for config in stored for key, _ in set(flatten(config)) - shared}
@@ -85,7 +85,7 @@ def compare(
     methods = {
         run.name: summary.split_method if summary else POSITION
         for run, summary in zip(found, summaries, strict=True)
-        if run.rounds_done and run.kind == "run"
+        if run.rounds_done and not run.is_app
     }
     return Compared(
         runs=rows_with_metrics(session, now_s, found),
@@ -111,7 +111,7 @@ def _settings(run: Run, run_file: Mapping[str, Any] | None) -> dict[str, str]:
 
 def _readable(run: Run, settings: Mapping[str, str]) -> dict[str, str]:
     """Shorten the paths of models, and add the choices of a submission that an app's run config does not have."""
-    if run.kind == "app":
+    if run.is_app:
         chosen = {"dataset": run.dataset, "site_labels": json.loads(run.sites or "{}")}
         return {**dict(flatten({"run": {key: value for key, value in chosen.items() if value}})), **settings}
     shortened = dict(settings)
@@ -136,8 +136,7 @@ def _differences(found: Sequence[Run], settings: Mapping[str, tuple[str, ...]]) 
     if not any("" in values for values in differing.values()):
         return tuple(differing)
     defaults = [
-        dict(flatten(features({})) + flatten(default_settings(run.run_file))) if run.kind == "run" else {}
-        for run in found
+        {} if run.is_app else dict(flatten(features({})) + flatten(default_settings(run.run_file))) for run in found
     ]
     return tuple(
         key

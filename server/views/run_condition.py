@@ -83,19 +83,20 @@ def _condition(run: Run, now_s: float, waits: Waits | None, summary: RunSummary 
 
 def _progress(run: Run, now_s: float, summary: RunSummary | None) -> str:
     since = span(now_s - run.changed_s)
-    is_open_ended = run.kind == "app" and run.rounds_done > run.rounds_wanted  # it did not state its number of rounds
+    is_open_ended = run.is_app and run.rounds_done > run.rounds_wanted  # it did not state its number of rounds
     planned = 0 if is_open_ended else run.rounds_wanted
     rounds = progress(run.rounds_done, planned) if planned or is_open_ended else "no rounds"
-    sums = summary.sums if summary else None
-    rounds = rounds if sums is None else plural(sums, "sum")
+    kind = run.run_kind
+    counts_sums = kind.step == "sum"
+    rounds = plural((summary.sums if summary else 0) or 0, kind.step) if counts_sums else rounds
     reason_suffix = f": {run.reason}" if run.reason else ""
     match run.state:
         case "queued" if run.start_s > now_s:
             return f"starts in {span(run.start_s - now_s)}"
         case "queued":
             return f"waiting for a free slot, {since} so far{reason_suffix}"
-        case "running" if sums is not None:
-            return f"analysis, {rounds} so far"
+        case "running" if counts_sums:
+            return f"{kind.name}, {rounds} so far"
         case "running" if is_open_ended:
             return f"running, {rounds} so far"
         case "running" if planned:
@@ -105,12 +106,12 @@ def _progress(run: Run, now_s: float, summary: RunSummary | None) -> str:
         case "interrupted":
             return f"interrupted {ago(now_s - run.changed_s)}, resumes automatically{reason_suffix}"
         case "failed" | "paused" | "stopped":
-            return f"{run.state} after {rounds}{reason_suffix}"
+            return f"{run.state} {f'after {rounds}' if kind.step else 'without a result'}{reason_suffix}"
         case "completed":
             took = f" in {span(run.finished_s - run.submitted_s)}" if run.finished_s else ""
-            if sums is not None:
-                return f"analysis, {rounds}{took}"
-            return f"{rounds if run.rounds_wanted or run.kind == 'app' else 'sites have answered'}{took}"
+            if counts_sums:
+                return f"{kind.name}, {rounds}{took}"
+            return f"{rounds if kind.has_rounds else 'sites have answered'}{took}"
         case _:
             return f"{run.state} for {since}{reason_suffix}"
 
@@ -120,7 +121,7 @@ def _advice(run: Run, condition: Condition, summary: RunSummary | None) -> str:
     if run.state in ("failed", "paused", "stopped") and run.has_journal and run.resume_disabled:
         return log
     if run.state == "failed" and run.has_journal:
-        fix = remedy(run.reason, run.rounds_done, summary, is_app=run.kind == "app")
+        fix = remedy(run.reason, run.rounds_done, summary, is_app=run.is_app)
         if fix.first_step:
             return f"{fix.first_step}, then: {resume if fix.resumes else 'fl run start'}"
         return resume if fix.resumes else log

@@ -17,6 +17,7 @@ from typing import Any
 from sqlalchemy import Select, case, func, select
 from sqlalchemy.orm import Session
 
+from fl.config._run_kinds import CATEGORY_TITLES
 from fl.errors import InputError
 from fl.metrics import _declared_directions
 from fl.report.formatting import names
@@ -29,7 +30,7 @@ from server.views.run_tags import MAX_TAGS, normalise_tags
 from server.views.runs import RunRow, row_with_completion
 from server.views.waits import waits
 
-CATEGORIES = ("training", "analysis", "evaluation", "query")
+CATEGORIES = tuple(CATEGORY_TITLES)
 """See ``server.store.tables.Run.category``."""
 
 RECENT_RUNS = 50
@@ -232,7 +233,7 @@ def _best_first(session: Session, key: str, wanted: RunFilter) -> str:
 def _declares(key: str, direction: str) -> Any:
     """Match the text of the stored run file, because the two databases have different JSON operators."""
     pair = json.dumps({run_metrics.name_of(key): direction})[1:-1]
-    return (Run.kind == "run") & Run.config.contains('"directions": {') & Run.config.contains(pair, autoescape=True)
+    return ~Run.is_app & Run.config.contains('"directions": {') & Run.config.contains(pair, autoescape=True)
 
 
 def _by_submission(is_descending: bool, after: str) -> Select[*tuple[Any, ...]]:

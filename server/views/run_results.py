@@ -15,11 +15,9 @@ from typing import Any
 from sqlalchemy.orm import Session
 
 from fl.errors import ConfigError, FLError
-from fl.report.analysis import QUESTION
 from fl.report.breakdown import Breakdown as Breakdown
 from fl.report.breakdown import rebuild
 from fl.report.result import read_result
-from fl.report.summary import is_analysis
 from server.home import Home
 from server.scheduler.states import ACTIVE
 from server.store.model_files import origin_of
@@ -61,12 +59,12 @@ def query_result(session: Session, home: Home, run: Run, visible: Visible = None
         ConfigError: If the run is neither, or has no result yet.
         JournalError: If the journal or the result is missing or corrupt.
     """
-    measure = {"question": QUESTION} if is_analysis(run.run_file) else run.run_file.get("measure")
-    if not measure:
+    kind, tables = run.run_kind, run.run_file
+    if not kind.has_result:
         raise ConfigError(f"run {run.name} is not a query or an analysis", hint=f"fl run show {run.name}")
     found = read_result(home.runs / run.name)
-    models = tuple(_model(session, path, visible) for path in measure.get("models", ()))
-    return QueryResult(question=measure["question"], models=models, result=found)
+    models = tuple(_model(session, path, visible) for path in tables[kind.table].get("models", ()))
+    return QueryResult(question=kind.question(tables), models=models, result=found)
 
 
 def breakdown(home: Home, run: Run, *, timeout_s: float | None = None) -> Breakdown | None:

@@ -60,7 +60,7 @@ def waits(session: Session, now_s: float, runs: Iterable[Run]) -> Mapping[int, W
     found: dict[int, Waits | None] = {}
     for run in runs:
         if run.state == "running":
-            found[run.number] = _waits(session, now_s, run) if run.kind == "run" else _app_waits(session, now_s, run)
+            found[run.number] = _app_waits(session, now_s, run) if run.is_app else _waits(session, now_s, run)
         elif stored := wait_of(run):
             found[run.number] = _suspended(now_s, run, stored)
     return {number: wait for number, wait in found.items() if wait is not None}
@@ -223,7 +223,7 @@ def _until(until_s: float | None, now_s: float) -> str:
 def _for_sites(session: Session, now_s: float, run: Run, newest: Round | None, released_s: float) -> Waits | None:
     """Return the waiting state of a run that has no open round because too few sites are online."""
     since_s = max(run.changed_s, released_s, (newest.committed_s or newest.until_s or 0.0) if newest else 0.0)
-    if now_s - since_s < MAX_ROUND_GAP_S or run.kind == "app":  # an app may compute for any time between rounds
+    if now_s - since_s < MAX_ROUND_GAP_S or run.is_app:  # an app may compute for any time between rounds
         return None
     from fl.aggregation.cohort import min_sites_online  # imported late: clients do not need the engine
     from fl.runfile import RoundConfig

@@ -62,7 +62,7 @@ def compare(request: Request, run: Annotated[list[str] | None, Query()] = None, 
         else:
             stored = dict.fromkeys(find_run(session, name, visible) for name in names[:MAX_OFFERED])
             selected = run_list.rows_with_metrics(session, now_s, list(stored))
-        analyses = [row for row in selected if row.category == "analysis"]
+        analyses = [row for row in selected if row.run_kind.has_estimates]
         category = "" if text else "analysis" if analyses else "training"
         offered = run_list.runs(session, now_s, text=text, category=category, limit=MAX_OFFERED, visible=visible)
     if len(names) > MAX_RUNS:
@@ -79,7 +79,7 @@ def compare(request: Request, run: Annotated[list[str] | None, Query()] = None, 
         error=error,
         compared=found,
         estimates=analysis_tables.side_by_side(results) if results else None,
-        has_rounds=len(analyses) < len(selected),
+        has_rounds=any(row.run_kind.has_rounds for row in selected),
         selected=selected,
         offered=[row for row in offered.items if row.number not in numbers],
         has_more=offered.next is not None,
@@ -120,9 +120,9 @@ def _setting(key: str, found: Compared) -> Row:
     """Return a setting's row, in which the values that differ from the first run's are marked."""
     values = found.all_settings[key]
     # A Flower app's stored run config has only its overrides.
-    apps = {row.title for row, value in zip(found.runs, values, strict=True) if value and row.kind == "app"}
+    apps = {row.title for row, value in zip(found.runs, values, strict=True) if value and row.is_app}
     cells = [
-        _value(value) if value else "default" if row.title in apps and row.kind == "app" else formatting.NOTHING
+        _value(value) if value else "default" if row.title in apps and row.is_app else formatting.NOTHING
         for row, value in zip(found.runs, values, strict=True)
     ]
     if len(set(cells)) < len(set(values)):  # such as the number 1 and the text "1"

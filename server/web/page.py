@@ -17,7 +17,7 @@ from fastapi.responses import HTMLResponse, RedirectResponse, Response
 from fl import __version__
 from fl.console import human_seconds
 from fl.errors import FLError, InputError
-from fl.report import data, formatting, result
+from fl.report import formatting
 from fl.report.page import asset
 from fl.report.page import environment as report_environment
 from server.api.auth import SAFE_METHODS, CurrentUser, check_csrf, current_user
@@ -129,7 +129,7 @@ def _environment() -> jinja2.Environment:
         "pretty": lambda value: json.dumps(value, indent=2, sort_keys=True, ensure_ascii=False),
         "query": lambda value: urllib.parse.urlencode({k: v for k, v in value.items() if v not in ("", None)}),
     }
-    environment.globals |= {"nothing": formatting.NOTHING, "data_format": data, "result_format": result}
+    environment.globals |= {"nothing": formatting.NOTHING}
     return environment
 
 

@@ -6,12 +6,13 @@ import dataclasses
 import time
 import urllib.parse
 from collections.abc import Callable, Mapping, Sequence
-from typing import Annotated
+from typing import Annotated, Any
 
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
 
 from fl.aggregation.private import describe_guarantee
+from fl.config._run_kinds import ANALYSIS, APP, EVALUATION, QUERY, TRAINING, RunKind
 from fl.errors import FLError, InputError
 from fl.report import charts, diagnostics, formatting, view
 from fl.report.advice import summary_concerns
@@ -19,13 +20,13 @@ from fl.report.analysis import AnalysisResult
 from fl.report.breakdown import Breakdown, SiteRow
 from fl.report.export import table_file_names
 from fl.report.facts import Outcome
-from fl.report.summary import RunSummary, is_analysis
+from fl.report.summary import RunSummary
 from server.api import run_output
-from server.api.auth import CurrentUser
-from server.api.context import context_of
+from server.api.context import Context, context_of
+from server.store.tables import Run
 from server.views import run_results, stage_runs
 from server.views import runs as views
-from server.views.page import find_run
+from server.views.page import Visible, find_run
 from server.views.rounds import RoundRow, Span, Timeline, rounds, timeline
 from server.views.run_log import readable
 from server.views.usage import of_run
@@ -78,6 +79,19 @@ class Grid:
     metrics: Sequence[tuple[formatting.Place, str]]
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _PageRequest:
+    """The run that a page shows, for whom, and which of its rounds."""
+
+    context: Context
+    visible: Visible
+    run: Run
+    detail: views.RunDetail
+    now_s: float
+    before: str
+    round: int | None
+
+
 @router.get("/runs/{name}")
 def show_run(request: Request, name: str, before: str = "", round: str = "") -> Response:
     """Render a run's details."""
@@ -88,62 +102,65 @@ def show_run(request: Request, name: str, before: str = "", round: str = "") -> 
         run = find_run(session, name, visible)
         found = views.run(session, now_s, name, visible=visible, prices=context.prices, with_usage=False)
         origin = stage_runs.origin(session, run.number)
-    if run.run_file.get("measure") or is_analysis(run.run_file):
-        return _show_query(request, current, name, found, origin)
-    with context.store.read() as session:
-        curves = views.curves(session, name, visible=visible)
-        table = rounds(session, name, limit=ROUNDS, after=before, visible=visible)
-        last = selected_round or (table.items[0].number if table.items else None)
-        shown = timeline(session, name, first=last, last=last, now_s=now_s, visible=visible)
-    by_site = run_results.breakdown(context.home, run, timeout_s=REBUILD_WAIT_S)
+    template, variables_of = _PAGES[found.run_kind]
+    variables = variables_of(_PageRequest(context, visible, run, found, now_s, before, selected_round))
+    concerns = list(summary_concerns(found.summary or RunSummary()))
+    return render(request, template, current, run=found, origin=origin, concerns=concerns, **variables)
+
+
+def _round_variables(page: _PageRequest) -> dict[str, Any]:
+    run, found, visible = page.run, page.detail, page.visible
+    with page.context.store.read() as session:
+        curves = views.curves(session, run.name, visible=visible)
+        table = rounds(session, run.name, limit=ROUNDS, after=page.before, visible=visible)
+        last = page.round or (table.items[0].number if table.items else None)
+        shown = timeline(session, run.name, first=last, last=last, now_s=page.now_s, visible=visible)
+    by_site = run_results.breakdown(page.context.home, run, timeout_s=REBUILD_WAIT_S)
     summary = found.summary or RunSummary()
-    return render(
-        request,
-        "run.html",
-        current,
-        run=found,
-        origin=origin,
-        promise=describe_guarantee(found.config) if found.row.kind == "run" else "",
-        cards=_cards(found.newest, is_app=found.row.kind == "app"),
-        summary=summary,
-        concerns=list(summary_concerns(summary)),
-        metric=summary.format_metric,
-        charts=curve_charts(curves, summary.format_metric, by_site, is_app=found.row.kind == "app"),
-        personalisation=summary.personalisation,
-        panels=diagnostics.panels(summary.tables, found.config),
-        grid=site_grid(by_site) if by_site else None,
-        tooltips=view.TOOLTIPS,
-        reported=formatting.reported,
-        rounds=table,
-        durations=_durations(table.items),
-        timeline=shown,
-        lanes=lanes(shown, now_s),
-        before=before,
-    )
+    return {
+        "promise": describe_guarantee(run.run_file),
+        "cards": _cards(found.newest, is_app=run.is_app),
+        "summary": summary,
+        "metric": summary.format_metric,
+        "charts": curve_charts(curves, summary.format_metric, by_site, is_app=run.is_app),
+        "personalisation": summary.personalisation,
+        "panels": diagnostics.panels(summary.tables, found.config),
+        "grid": site_grid(by_site) if by_site else None,
+        "tooltips": view.TOOLTIPS,
+        "reported": formatting.reported,
+        "rounds": table,
+        "durations": _durations(table.items),
+        "timeline": shown,
+        "lanes": lanes(shown, page.now_s),
+        "before": page.before,
+    }
 
 
-def _show_query(
-    request: Request, current: CurrentUser, name: str, found: views.RunDetail, origin: stage_runs.RunOrigin | None
-) -> Response:
-    """Render the page of a query or an analysis, which has a result instead of rounds."""
+def _result_variables(page: _PageRequest) -> dict[str, Any]:
     answer, error = None, None
-    context = context_of(request)
-    if found.row.state == "completed":
+    if page.run.state == "completed":
         try:
-            with context.store.read() as session:
-                run = find_run(session, name, current.visible)
-                answer = run_results.query_result(session, context.home, run, current.visible)
+            with page.context.store.read() as session:
+                answer = run_results.query_result(session, page.context.home, page.run, page.visible)
         except FLError as err:
             error = err
-    if is_analysis(found.config):
-        summary = found.summary or RunSummary()
-        progress = {"sums": summary.sums or 0, "concerns": list(summary_concerns(summary))}
-        facts = {"run": found, "answer": answer, "error": error, **progress}
-        return render(request, "analysis.html", current, status=200, origin=origin, **facts)
-    question = QUESTIONS.get(found.config["measure"].get("question"), "Query")
-    promise = describe_guarantee(found.config) if found.config["measure"].get("question") != "readiness" else ""
-    facts = {"run": found, "question": question, "answer": answer, "error": error, "promise": promise}
-    return render(request, "query.html", current, status=200, origin=origin, **facts)
+    return {"answer": answer, "error": error, "sums": (page.detail.summary or RunSummary()).sums or 0}
+
+
+def _query_variables(page: _PageRequest) -> dict[str, Any]:
+    question = page.detail.run_kind.question(page.detail.config)
+    promise = describe_guarantee(page.detail.config) if question != "readiness" else ""
+    return _result_variables(page) | {"question": QUESTIONS.get(question, "Query"), "promise": promise}
+
+
+_PAGES: Mapping[RunKind, tuple[str, Callable[[_PageRequest], dict[str, Any]]]] = {
+    TRAINING: ("run.html", _round_variables),
+    APP: ("run.html", _round_variables),
+    ANALYSIS: ("analysis.html", _result_variables),
+    EVALUATION: ("query.html", _query_variables),
+    QUERY: ("query.html", _query_variables),
+}
+"""The template of each kind of run, and the function that returns its variables."""
 
 
 @router.get("/runs/{name}/result.csv")

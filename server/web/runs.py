@@ -11,6 +11,7 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Query, Request
 from fastapi.responses import Response
 
+from fl.config._run_kinds import CATEGORY_TITLES
 from fl.config.toml import parse_toml
 from fl.errors import FLError, InputError
 from fl.runfile import RunConfig
@@ -36,7 +37,7 @@ LongField = Annotated[str, Form(max_length=100_000)]
 """Longer than any valid value, so that the action reports the limit and the form keeps the input."""
 Repeated = Annotated[list[str] | None, Query()]
 
-TABS = {"training": "Training", "analysis": "Analyses", "evaluation": "Evaluations", "query": "Queries", "all": "All"}
+TABS = CATEGORY_TITLES | {"all": "All"}
 MAX_COLUMNS = 8
 """Maximum number of metric columns."""
 MAX_QUEUED = 10

@@ -60,7 +60,7 @@ def _scenario(source: Source) -> dict[str, Any]:
     first = source.scenario.config
     preview_warnings(first, source.directory)
     sweep = {"runs": len(variants)} if len(variants) > 1 else {}
-    if first.analysis:
+    if not (first.kind.has_rounds or first.kind.is_query):
         return {"task": first.task["name"], "sites": len(world.population.names)}
     sizes = {"sites": len(world.population.names), "rounds": first.run.rounds}
     return {"task": first.task["name"], "strategy": first.strategy["name"], **sizes, **sweep}

@@ -190,7 +190,7 @@ def execute(
             contextlib.nullcontext() if scenario.config.privacy else without_site_warnings(),
             ray_output(ray, quiet=quiet),
             show_progress(
-                scenario.config.run.name, quiet=quiet, is_analysis=bool(scenario.config.analysis)
+                scenario.config.run.name, quiet=quiet, is_analysis=scenario.config.kind.step == "sum"
             ) as progress,
         ):
             state = simulate(

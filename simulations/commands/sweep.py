@@ -200,7 +200,7 @@ def _execute_with_progress(
     from simulations.run import Progress
 
     names, results = list(runs), {}
-    rounds = {name: 0 if run.scenario.config.analysis else run.scenario.config.run.rounds for name, run in runs.items()}
+    rounds = {name: run.scenario.config.run.rounds * run.scenario.config.kind.has_rounds for name, run in runs.items()}
     if ray:
         from simulations.commands.sweep_ray import execute_runs_on_ray
 

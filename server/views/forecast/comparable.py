@@ -36,7 +36,7 @@ def find(session: Session, config: RunConfig, project: str, visible: Visible, be
     Runs that also have the same speed settings are preferred. Runs without secure aggregation are used for secure ones
     only if there are none.
     """
-    query = select(Run).where(Run.kind == "run", Run.category == "training", Run.rounds_done > 0)
+    query = select(Run).where(~Run.is_app, Run.category == "training", Run.rounds_done > 0)
     # Matching the stored text keeps other tasks from using up the candidates. Stored paths may be abbreviated.
     options = (json.dumps({key: value}, sort_keys=True, default=str)[1:-1] for key, value in config.task.items())
     texts = [text for text in options if "/" not in text and len(text) < 1000][:20]

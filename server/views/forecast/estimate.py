@@ -60,15 +60,11 @@ def forecast(
         prices: Prices for the cost.
 
     Raises:
-        ConfigError: If the run file is a query.
+        ConfigError: If its kind of run cannot be forecast.
     """
-    if config.measure:
-        raise ConfigError("the run file has [measure], but only training can be forecast", hint="remove [measure]")
-    if config.analysis:
-        raise ConfigError(
-            f"the task {config.task['name']} is an analysis, but only training can be forecast",
-            hint="fl sim run shows how many sums it needs",
-        )
+    if not (kind := config.kind).can_forecast:
+        hint = f"fl sim run shows how many {kind.step}s it needs" if kind.step else f"remove [{kind.table}]"
+        raise ConfigError(f"the run file describes {kind.noun}, but only training can be forecast", hint=hint)
     blank = Forecast(start_s=now_s if start_s is None else start_s, rounds=config.run.rounds)
     runs = comparable.find(session, config, project, visible, now_s)
     if not runs:

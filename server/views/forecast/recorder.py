@@ -34,7 +34,7 @@ _NEWEST_USE = select(func.max(Use.number))
 _RECENT_RUNS = select(Use.run).where(Use.number > bindparam("after"), Use.from_s > bindparam("since_s"))
 _WITHOUT_FORECAST = (
     select(Run)
-    .where(Run.number.in_(_RECENT_RUNS), Run.forecast.is_(None), Run.kind == "run", Run.category == "training")
+    .where(Run.number.in_(_RECENT_RUNS), Run.forecast.is_(None), ~Run.is_app, Run.category == "training")
     .order_by(Run.number)
 )
 _FORECASTS = select(Run.number, Run.forecast).where(Run.state.in_(("running", "queued")), Run.forecast.is_not(None))
