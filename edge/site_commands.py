@@ -12,7 +12,7 @@ import typer
 from edge.options import HomeOption, PolicyOption, home_of
 from fl import console
 from fl.commands._options import AsJson
-from fl.commands._output import print_rows
+from fl.commands._output import print_result
 from fl.system import portable
 
 
@@ -61,8 +61,11 @@ def status(
     document = status_now(home_of(home))  # the JSON output has exactly the keys that the link wrote
     report = as_record(SiteStatus, document)
     serving = serving_summary(home_of(home), is_running=report.is_running)
-    cells = rows(report, time.time()) + owner.summary_rows(serving)
-    print_rows(document | {"serving": serving.as_dict() if serving else None}, ("", ""), cells, as_json=as_json)
+
+    def show() -> None:
+        console.print_table(("", ""), rows(report, time.time()) + owner.summary_rows(report["serving"]))
+
+    print_result(report, show, as_json=as_json)
     return 0 if report.state == "connected" else 4
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
-import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -16,9 +15,8 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from fl.errors import InputError
+from server.settings._submission import check_idempotency_key
 from server.store.tables import Run
-
-MAX_KEY_LENGTH = 255
 
 
 class AlreadySubmittedError(Exception):
@@ -41,13 +39,9 @@ class Idempotency:
         """Bind a key to a request. The order of the request's fields does not matter.
 
         Raises:
-            InputError: If the key is empty, too long, or has other characters than visible ASCII.
+            InputError: If the key is empty, too long, or not printable.
         """
-        if not re.fullmatch(rf"[!-~]{{1,{MAX_KEY_LENGTH}}}", key):
-            raise InputError(
-                f"the idempotency key {key[:40]!r} is not 1 to {MAX_KEY_LENGTH} visible ASCII characters",
-                hint="use a UUID, or the ID of your CI job",
-            )
+        check_idempotency_key(key)
         return cls(key, hashlib.sha256(json.dumps(request, sort_keys=True).encode()).hexdigest())
 
     def check_unused(self, session: Session, user: str) -> None:

@@ -21,6 +21,7 @@ from server.actions import pipeline_checks
 from server.actions.context import ActionContext
 from server.actions.projects import check_not_archived
 from server.actions.users import check_project, person
+from server.settings._submission import check_idempotency_key
 from server.settings.pipeline import MAX_PIPELINES, MAX_SOURCE, PipelineConfig, combined, flattened
 from server.store import audit
 from server.store import pipelines as stored
@@ -130,7 +131,7 @@ class PipelineActions:
             InputError: If the key is invalid, or was used with another value of ``force``.
         """
         if idempotency_key is not None:
-            _check_text("the idempotency key", idempotency_key, may_be_empty=False)
+            check_idempotency_key(idempotency_key)
         with self._context.store.write() as session:
             row = views.find_pipeline(session, name, project=project, visible=visible)
             execution, is_new = stored.start_execution(
@@ -326,8 +327,6 @@ def lost_access(session: Session, author: str, via: str, project: str) -> str:
     return "" if projects is None or project in projects else f"no longer has access to project {project}"
 
 
-def _check_text(key: str, text: str, *, may_be_empty: bool = True) -> None:
-    if len(text) > MAX_SOURCE or not text.isprintable() or not (text or may_be_empty):
-        raise InputError(
-            f"{key} is {text[:40]!r}, must be {int(not may_be_empty)} to {MAX_SOURCE} printable characters"
-        )
+def _check_text(key: str, text: str) -> None:
+    if len(text) > MAX_SOURCE or not text.isprintable():
+        raise InputError(f"{key} is {text[:40]!r}, must be 0 to {MAX_SOURCE} printable characters")

@@ -20,7 +20,7 @@ KeyHeader = Annotated[
     str | None,
     Header(
         alias="Idempotency-Key",
-        description="Up to 255 visible ASCII characters. Repeating a request with its key returns the same run.",
+        description="Up to 255 printable ASCII characters. Repeating a request with its key returns the same run.",
     ),
 ]
 KeyField = Annotated[str | None, Field(description="The same as the header `Idempotency-Key`.")]

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import abc
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from fl.config import names
-from fl.errors import InputError
 from server import views
-
-T = TypeVar("T")
+from server.client._connection import Connection, T
+from server.settings._submission import check_idempotency_key
 
 APPLY_TIMEOUT_S = 300.0
 """The centre validates the run file of each of up to 500 pipelines."""
 
 
-class PipelineMethods(abc.ABC):
+class PipelineMethods(Connection):
     """Pipelines and their executions. ``project`` is needed only if several of the user's projects have the name."""
 
     def pipelines(self, *, project: str | None = None) -> tuple[views.pipelines.PipelineRow, ...]:
@@ -31,17 +29,10 @@ class PipelineMethods(abc.ABC):
         self, name: str | None = None, *, project: str | None = None, state: str | None = None, limit: int | None = None
     ) -> list[views.pipelines.ExecutionRow]:
         """List the executions of one pipeline or of all, newest first."""
-        found: list[views.pipelines.ExecutionRow] = []
-        page_type, after = views.page.Page[views.pipelines.ExecutionRow], None
-        while limit is None or len(found) < limit:
-            size = 1000 if limit is None else min(1000, limit - len(found))
-            page = self._pipeline_request(
-                page_type, "GET", "/executions", pipeline=name, project=project, state=state, limit=size, after=after
-            )
-            found += page.items
-            if (after := page.next) is None:
-                break
-        return found
+        query = {"pipeline": name, "project": project, "state": state}
+        params = {key: value for key, value in query.items() if value is not None}
+        with self._needs_route("run pipelines"):
+            return self._pages(views.pipelines.ExecutionRow, "/executions", limit, **params)
 
     def execution(self, name: str, number: int, *, project: str | None = None) -> views.pipelines.ExecutionDetail:
         """Return an execution with its snapshot of the definition, and its gate's verdict."""
@@ -92,10 +83,8 @@ class PipelineMethods(abc.ABC):
             BusyError: If the pipeline is suspended, or an execution is running.
         """
         key, path = idempotency_key, f"{_path(name)}/trigger"
-        if key is not None and not (key and key.isascii() and key.isprintable() and key == key.strip()):
-            raise InputError(
-                f"{key[:40]!r} is not a valid idempotency key", hint="use printable ASCII, without spaces at its ends"
-            )
+        if key is not None:
+            check_idempotency_key(key, for_header=True)
         headers = {"Idempotency-Key": key} if key else None
         return self._pipeline_request(
             views.pipelines.ExecutionRow, "POST", path, headers=headers, project=project, force=force
@@ -128,11 +117,8 @@ class PipelineMethods(abc.ABC):
     ) -> T:
         params = {key: value for key, value in query.items() if value is not None}
         upload = {"json": body, "timeout": APPLY_TIMEOUT_S} if body else {}
-        return self._request(kind, method, path, "run pipelines", params=params, headers=headers, **upload)
-
-    @abc.abstractmethod
-    def _request(self, kind: type[T], method: str, path: str, purpose: str, **options: Any) -> T:
-        """Send a request with httpx options, and parse the response. ``purpose`` is for the too-old-centre error."""
+        with self._needs_route("run pipelines"):
+            return self._request(kind, method, path, params=params, headers=headers, **upload)
 
 
 def _path(name: str) -> str:

@@ -70,9 +70,9 @@ def test_a_repetition_succeeds_although_a_new_request_would_be_refused(shared_co
 @pytest.mark.parametrize(
     ("header", "field", "complaint"),
     [
-        ("", None, "is not 1 to 255 visible ASCII characters"),
-        ("k" * 256, None, "is not 1 to 255 visible ASCII characters"),
-        (None, "line\n", "is not 1 to 255 visible ASCII characters"),
+        ("", None, "is not 1 to 255 printable characters"),
+        ("k" * 256, None, "is not 1 to 255 printable characters"),
+        (None, "line\n", "is not 1 to 255 printable characters"),
         ("one", "two", "differ"),
     ],
     ids=["empty", "long", "newline", "two keys"],
@@ -108,3 +108,9 @@ def test_an_app_that_is_bundled_and_uploaded_again_is_the_same_run(shared_contro
     bodies = [{"bundle": base64.b64encode(fab.from_directory(APP)).decode()} for _ in range(2)]
     first, again = (post(shared_control_plane.client(), "uploaded", body, "apps") for body in bodies)
     assert (first.status_code, again.json()) == (201, first.json())
+
+
+@pytest.mark.parametrize("key", ["week 1", " März "])
+def test_a_run_accepts_the_keys_that_a_pipeline_accepts(shared_control_plane, key):
+    client, body = shared_control_plane.client(), {"config": CONFIG, "idempotency_key": key}
+    assert post(client, None, body).json()["name"] == post(client, None, body).json()["name"]

@@ -1,0 +1,162 @@
+"""The HTTP layer of ``Client``: requests, pages, errors and reconnection."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import ssl
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from urllib.parse import quote
+
+import httpx
+from pydantic import TypeAdapter
+
+from fl.errors import ConfigError, FLError, InputError, RefusedError, UnreachableError
+from server import views
+from server.client.errors import CentreTooOldError, error_from_response, translated_errors
+
+if TYPE_CHECKING:
+    pass
+
+T = TypeVar("T")
+
+TIMEOUT_S = 30.0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Me:
+    """The authenticated user."""
+
+    name: str
+    role: str
+    projects: list[str]
+    csrf: str
+
+
+class Connection:
+    """An authenticated connection; see ``Client`` for the arguments."""
+
+    def __init__(
+        self,
+        url: str,
+        token: str,
+        *,
+        ca: Path | None = None,
+        name: str | None = None,
+        transport: httpx.BaseTransport | None = None,
+    ):
+        self.url = url.rstrip("/")
+        verify: ssl.SSLContext | bool = True
+        if ca is not None:
+            try:
+                verify = ssl.create_default_context(cafile=str(ca))
+            except (OSError, ssl.SSLError) as err:
+                raise ConfigError(f"cannot load the CA certificates in {ca}: {err}") from err
+        self._http = httpx.Client(
+            base_url=f"{self.url}/api/v1",
+            verify=verify,
+            timeout=TIMEOUT_S,
+            transport=transport,
+            headers={"Authorization": f"Bearer {token}"},
+            event_hooks={"request": [lambda request: request.extensions.update(sni_hostname=name)] if name else []},
+            trust_env=False,
+        )
+        self._rediscover: Callable[[], Connection] | None = None
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._http.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def me(self) -> Me:
+        """Return the authenticated user."""
+        return self._get(Me, "/me")
+
+    def _get(self, kind: type[T], path: str, **params: Any) -> T:
+        return self._request(kind, "GET", path, params=params)
+
+    def _request(self, kind: type[T], method: str, path: str, **options: Any) -> T:
+        """Send a request with httpx options, and parse the response."""
+        with self._errors():
+            response = self._check(self._http.request(method, path, **options))
+            return cast(T, _adapter(cast(Hashable, kind)).validate_json(response.content or b"null"))
+
+    def _pages(self, kind: type[T], path: str, limit: int | None, **params: Any) -> list[T]:
+        found: list[T] = []
+        after = ""
+        while limit is None or len(found) < limit:
+            size = min(1000, limit - len(found)) if limit is not None else 1000
+            page = self._get(views.page.Page[kind], path, **params, limit=size, **({"after": after} if after else {}))  # type: ignore[valid-type]
+            found += page.items
+            if page.next is None:
+                break
+            after = page.next
+        return found
+
+    def _change(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> dict[str, Any]:
+        with self._errors():
+            response = self._check(self._http.request(method, path, json=body))
+            return dict(response.json()) if response.content and response.content != b"null" else {}
+
+    @contextlib.contextmanager
+    def _needs_route(self, purpose: str = "release models") -> Iterator[None]:
+        try:
+            yield
+        except InputError as err:
+            if err.message != "not found":
+                raise
+            raise CentreTooOldError(f"the centre at {self.url} is too old to {purpose}", hint="upgrade it") from err
+
+    def _check(self, response: httpx.Response) -> httpx.Response:
+        """Return a successful response; otherwise raise the server's error."""
+        if response.is_success:
+            return response
+        response.read()
+        raise error_from_response(self.url, response)
+
+    @contextlib.contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            with translated_errors(self.url):
+                yield
+        except (UnreachableError, RefusedError) as err:
+            if self._reconnect():
+                raise UnreachableError("the control plane was restarted", hint="try again") from err
+            raise
+
+    def _reconnect(self) -> bool:
+        """Switch to the address and token in the state directory, and return whether they had changed."""
+        if self._rediscover is None:
+            return False
+        try:
+            current = self._rediscover()
+        except FLError:  # the centre is not running
+            return False
+        with current:
+            if (current.url, current._http.headers) == (self.url, self._http.headers):
+                return False
+            self.url, self._http, current._http = current.url, current._http, self._http
+        return True
+
+
+@functools.cache
+def _adapter(kind: Any) -> TypeAdapter[Any]:
+    return TypeAdapter(kind)
+
+
+def segment(name: str) -> str:
+    """Quote a name as one segment of a URL path."""
+    if name in ("", ".", ".."):
+        raise InputError(f"{name!r} is not a valid name")
+    return quote(name, safe="")
