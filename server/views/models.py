@@ -20,6 +20,7 @@ from fl.tasks.frozen import base_of, local_names
 from server.home import Home
 from server.scheduler.states import DELETED
 from server.store.tables import AccessToken, Alias, Audit, Metric, Model, Run, User
+from server.views._rows import from_row
 from server.views.page import (
     NotFoundError,
     Page,
@@ -293,17 +294,11 @@ def audit(
 
 def audit_row(row: Audit) -> AuditRow:
     """Convert a stored audit log entry to its read model."""
-    return AuditRow(
-        number=row.number,
-        at_s=row.at_s,
-        who=row.who,
-        via=row.via,
-        address=row.address,
-        action=row.action,
-        subject=row.subject,
+    return from_row(
+        AuditRow,
+        row,
         before=json.loads(row.before) if row.before else {},
         after=json.loads(row.after) if row.after else {},
-        chain=row.chain,
     )
 
 
@@ -422,19 +417,13 @@ def _row(session: Session, home: Home, model: Model, run: Run, names: Mapping[in
         metrics["sites"] = tested
     names_in_file = _array_names(model_file(home, model, run.name))
     base = base_of(names_in_file)
-    return ModelRow(
-        number=model.number,
+    return from_row(
+        ModelRow,
+        model,
         run=run.name,
         title=run.title,
         project=run.project,
-        round=model.round,
-        digest=model.digest,
         path=str(model_file(home, model, run.name)),
-        size_bytes=model.size_bytes,
-        parameters=model.parameters,
-        schema_digest=model.schema_digest,
-        app_digest=model.app_digest,
-        created_s=model.created_s,
         aliases=names.get(model.number, ()),
         metrics=metrics,
         base=base.digest if base and base.size_bytes else "",
