@@ -63,9 +63,9 @@ def status(
     serving = serving_summary(home_of(home), is_running=report.is_running)
 
     def show() -> None:
-        console.print_table(("", ""), rows(report, time.time()) + owner.summary_rows(report["serving"]))
+        console.print_table(("", ""), rows(report, time.time()) + owner.summary_rows(serving))
 
-    print_result(report, show, as_json=as_json)
+    print_result(document | {"serving": serving.as_dict() if serving else None}, show, as_json=as_json)
     return 0 if report.state == "connected" else 4
 
 

@@ -37,7 +37,7 @@ def start_app(where: Path, directory: Path, options: list[str], **how: Any) -> N
 
 def start_queued(room: Any, file: Path, **how: Any) -> Any:
     """Use ``server.commands.run_client.start``."""
-    return run_client.start(room, file, read_run_file(file), **how)
+    return _start(run_client.start, room, file, read_run_file(file), **how)
 
 
 def follow_queued(room: Any, name: str, **how: Any) -> Any:
@@ -76,6 +76,11 @@ class FormerNames(deprecation.Finder):
 def former_action(actions: Any, name: str) -> Any:
     """Use ``getattr``."""
     return getattr(actions, name)
+
+
+def _start(function: Callable[..., str], *arguments: Any, **options: Any) -> str:
+    own = {name: options.pop(name) for name in ("client", "file", "config", "directory", "options") if name in options}
+    return function(*arguments, **own, submission=run_client._submission(**options))
 
 
 def _start_run(function: Callable[..., Any], request: Any, current: Any, body: Any) -> Any:

@@ -15,7 +15,7 @@ import shutil
 import zipfile
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Unpack, cast
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session
@@ -54,6 +54,7 @@ from server.flower import fab
 from server.retention import kept_files, references
 from server.scheduler import uploaded_tasks
 from server.scheduler.states import DELETED, State, Trigger, next_state
+from server.settings._submission import Submission
 from server.store import audit
 from server.store.audit import Actor
 from server.store.tables import Run, Site
@@ -74,13 +75,8 @@ class RunActions:
         *,
         beside: Path | None = None,
         upload: Mapping[str, bytes] | None = None,
-        project: str = "default",
-        priority: int = 0,
-        sites: Mapping[str, str] | None = None,
-        start_s: float = 0.0,
-        tags: Collection[str] = (),
-        note: str = "",
         idempotency: Idempotency | None = None,
+        **submission: Unpack[Submission],
     ) -> str:
         """Queue a run. Its journal is created immediately, which assigns the run's name.
 
@@ -89,13 +85,8 @@ class RunActions:
             wanted: A run file's text, or its tables.
             beside: Directory that contains the custom task's module; also the base of relative paths.
             upload: The custom task's module by relative path, instead of ``beside``. The centre does not trust it.
-            project: The project that owns the run.
-            priority: Higher values start first within a project.
-            sites: Labels that a site must have to take part; empty selects all sites.
-            start_s: Earliest start as a Unix time; 0 for immediately.
-            tags: The run's tags; see ``server.actions.run_tags``.
-            note: The run's note.
             idempotency: The request's key. If the user has used it, ``Idempotency.check_unused`` raises its errors.
+            submission: The run's project, priority, sites, start, tags and note.
 
         Returns:
             The run's name.
@@ -106,11 +97,9 @@ class RunActions:
             MissingPermissionError: If there is an upload, and the user may not submit code.
             StorageError: If the journal cannot be written.
         """
-        check_project(project)
-        tags_json, note = stored_tags(tags), check_note(note)
-        root = self._context.home.root
-        config = self.validate(actor, wanted, project, beside=beside, upload=upload)
-        config = self.select_sites(config, project, sites or {})
+        row, labels = _new_run(**submission), submission.get("sites") or {}
+        config = self.validate(actor, wanted, row.project, beside=beside, upload=upload)
+        config = self.select_sites(config, row.project, labels)
         task = str(config.task["name"])
         if config.measure and config.measure.models and not beside and not upload:
             beside, upload = self._code_of(Path(config.measure.models[0]), task)
@@ -127,25 +116,14 @@ class RunActions:
                 {**files, **plugins.local_module_files(str(config.strategy["name"]), beside)},
                 journal / plugins.MODULES_DIRECTORY,
             )
-            facts: dict[str, Any] = {"sites": dict(sites or {})}
+            facts: dict[str, Any] = {"sites": dict(labels)}
             if upload:
                 uploads.save(upload, journal)
                 facts["upload"] = {"sha256": uploads.digest(upload), "files": len(upload)}
-            row = Run(
-                name=journal.name,
-                title=config.run.name,
-                project=project,
-                priority=priority,
-                kind="run",
-                config=json.dumps(stored_paths.contract(config.to_dict(), root), sort_keys=True),
-                sites=json.dumps(dict(sites or {}), sort_keys=True),
-                start_s=start_s,
-                rounds_wanted=config.run.rounds if config.kind.has_rounds else 0,
-                dataset=config.run.dataset or "",
-                purpose=config.run.purpose or "",
-                tags=tags_json,
-                note=note,
-            )
+            row.name, row.title, row.kind = journal.name, config.run.name, "run"
+            row.config = json.dumps(stored_paths.contract(config.to_dict(), self._context.home.root), sort_keys=True)
+            row.rounds_wanted = config.run.rounds if config.kind.has_rounds else 0
+            row.dataset, row.purpose = config.run.dataset or "", config.run.purpose or ""
             self._enqueue(actor, row, facts, idempotency)
         return journal.name
 
@@ -196,15 +174,10 @@ class RunActions:
         directory: Path,
         changes: Mapping[str, bool | int | float | str],
         *,
-        project: str = "default",
-        priority: int = 0,
-        start_s: float = 0.0,
         dataset: str | None = None,
         purpose: str | None = None,
-        sites: Mapping[str, str] | None = None,
-        tags: Collection[str] = (),
-        note: str = "",
         idempotency: Idempotency | None = None,
+        **submission: Unpack[Submission],
     ) -> str:
         """Queue an unmodified Flower app from a directory on the centre's host. Its code is trusted.
 
@@ -212,15 +185,10 @@ class RunActions:
             actor: The submitter.
             directory: The app, with its ``pyproject.toml``.
             changes: Overrides of the app's run config.
-            project: The project that owns the run.
-            priority: Higher values start first within a project.
-            start_s: Earliest start as a Unix time; 0 for immediately.
             dataset: The dataset that the app uses at each site; unset for each site's default dataset.
             purpose: Why the data is needed, for the sites' owners.
-            sites: Labels that a site must have for the app to see it; empty selects all sites.
-            tags: The run's tags; see ``server.actions.run_tags``.
-            note: The run's note.
             idempotency: The request's key. If the user has used it, ``Idempotency.check_unused`` raises its errors.
+            submission: The run's project, priority, sites, start, tags and note.
 
         Returns:
             The run's name.
@@ -231,9 +199,7 @@ class RunActions:
             StorageError: If the app bundle cannot be written.
         """
         app = fab.prepared(directory, changes, secagg=self._context.home.secagg)
-        row = Run(project=project, priority=priority, start_s=start_s, dataset=dataset, purpose=purpose)
-        row.tags, row.note = stored_tags(tags), check_note(note)
-        return self._enqueue_app(actor, row, app, sites or {}, idempotency, is_uploaded=False)
+        return self._enqueue_app(actor, app, submission, dataset, purpose, idempotency, is_uploaded=False)
 
     def submit_bundle(
         self,
@@ -241,15 +207,10 @@ class RunActions:
         bundle: bytes,
         changes: Mapping[str, bool | int | float | str],
         *,
-        project: str = "default",
-        priority: int = 0,
-        start_s: float = 0.0,
         dataset: str | None = None,
         purpose: str | None = None,
-        sites: Mapping[str, str] | None = None,
-        tags: Collection[str] = (),
-        note: str = "",
         idempotency: Idempotency | None = None,
+        **submission: Unpack[Submission],
     ) -> str:
         """Queue an uploaded Flower App Bundle, whose ServerApp runs confined. See ``submit_app`` for the rest.
 
@@ -259,9 +220,7 @@ class RunActions:
         """
         self._check_may_upload(actor, "app")
         app = fab.uploaded(bundle, changes, secagg=self._context.home.secagg)
-        row = Run(project=project, priority=priority, start_s=start_s, dataset=dataset, purpose=purpose)
-        row.tags, row.note = stored_tags(tags), check_note(note)
-        return self._enqueue_app(actor, row, app, sites or {}, idempotency, is_uploaded=True)
+        return self._enqueue_app(actor, app, submission, dataset, purpose, idempotency, is_uploaded=True)
 
     def pause(self, actor: Actor, name: str) -> None:
         """Pause a run.
@@ -316,18 +275,19 @@ class RunActions:
     def _enqueue_app(
         self,
         actor: Actor,
-        row: Run,
         app: tuple[bytes, str, dict[str, bool | int | float | str]],
-        labels: Mapping[str, str],
+        submission: Submission,
+        dataset: str | None,
+        purpose: str | None,
         idempotency: Idempotency | None,
         *,
         is_uploaded: bool,
     ) -> str:
-        """Complete a row with an app from ``server.flower.fab``, create its journal, and queue it."""
-        check_project(row.project)
-        check_study(row.dataset, row.purpose)
+        """Create the journal of an app from ``server.flower.fab``, and queue it."""
+        row, labels = _new_run(**submission), submission.get("sites") or {}
+        check_study(dataset, purpose)
         (bundle, title, overrides), home = app, self._context.home
-        row.dataset, row.purpose = row.dataset or "", row.purpose or ""
+        row.dataset, row.purpose = dataset or "", purpose or ""
         # On a noexec file system, Flower starts the ServerApp without the launcher that records it and filters sites.
         has_journal = not os.statvfs(home.superlink if home.superlink.exists() else home.path).f_flag & os.ST_NOEXEC
         if has_journal and fab.SECAGG_KEY in overrides:  # the launcher expands it; other values also go to the sites
@@ -345,8 +305,7 @@ class RunActions:
                 settings.create_journal(folder).close()
             write_atomic(folder / BUNDLE, bundle)
             row.name, row.title, row.kind, row.lines = folder.name, title[:128], "app", int(has_journal)
-            row.config, row.sites = json.dumps(overrides, sort_keys=True), json.dumps(dict(labels), sort_keys=True)
-            row.app_digest = hashlib.sha256(bundle).hexdigest()
+            row.config, row.app_digest = json.dumps(overrides, sort_keys=True), hashlib.sha256(bundle).hexdigest()
             facts: dict[str, Any] = {"app": title, **({"sites": dict(labels)} if labels else {})}
             if is_uploaded:
                 facts["upload"] = {"sha256": row.app_digest, "size_bytes": len(bundle)}
@@ -518,6 +477,21 @@ class RunActions:
                 tables = json.loads(run.config)
             authoriser = RunAuthoriser(session, home, run.project, submitter, require_models=False)
             authoriser.authorise(RunConfig.from_dict(tables))
+
+
+def _new_run(
+    project: str = "default",
+    priority: int = 0,
+    sites: Mapping[str, str] | None = None,
+    start_s: float = 0.0,
+    tags: Collection[str] = (),
+    note: str = "",
+) -> Run:
+    """Validate a ``Submission``, and return a row with its options or their defaults."""
+    check_project(project)
+    row = Run(project=project, priority=priority, start_s=start_s, tags=stored_tags(tags), note=check_note(note))
+    row.sites = json.dumps(dict(sites or {}), sort_keys=True)
+    return row
 
 
 def _check_models_are_complete(config: RunConfig) -> None:

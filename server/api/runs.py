@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, cast
 
 from fastapi import APIRouter, Query, Request, Response
 from fastapi import Path as InPath
@@ -21,6 +21,7 @@ from server.api.context import context_of
 from server.api.errors import ForbiddenError
 from server.api.idempotency import KeyField, KeyHeader, submit_once
 from server.scheduler.states import ACTIVE
+from server.settings._submission import Submission
 from server.views import datasets, run_comparison, run_list
 from server.views import queue as queues
 from server.views import runs as views
@@ -42,23 +43,42 @@ CategoryFilter = Annotated[Literal["", "training", "analysis", "evaluation", "qu
 TagFilter = Annotated[list[str] | None, Query(description="Only runs with this tag; repeatable.")]
 Tags = Annotated[list[str], Field(max_length=1000, description="A run has up to 20 tags of up to 63 characters.")]
 Note = Annotated[str, Field(description="Up to 2,000 characters. Neither tags nor note are sent to sites.")]
+_SiteLabels = Annotated[dict[str, str], Field(max_length=50, description="Labels that a site must have to take part.")]
 
 
-class RunRequest(BaseModel):
-    """A run to start: a run file's text, or its tables."""
+class _SubmissionRequest(BaseModel):
+    """The fields that ``POST /runs`` and ``POST /apps`` share."""
 
     model_config = ConfigDict(extra="forbid")
+
+    priority: Annotated[int, Field(ge=-1000, le=1000, description="Higher starts first, within a project.")] = 0
+    sites: _SiteLabels = {}
+    start_s: Annotated[float, Field(ge=0, le=1e11, description="Earliest start, Unix time; 0 for now.")] = 0
+    app_config: Annotated[
+        dict[str, bool | int | float | str], Field(max_length=200, description="Overrides of the app's run config.")
+    ] = {}
+    tags: Tags = []
+    note: Note = ""
+    idempotency_key: KeyField = None
+
+    def _submission(self, current: CurrentUser, project: str, *, is_named: bool) -> Submission:
+        """Return the options if the user may use the project, which the request names or else is their default."""
+        if not is_named and current.visible is not None and project not in current.visible:
+            known = ", ".join(sorted(current.visible))
+            raise NotFoundError("the run names no project", hint=f"name one with --project; your projects: {known}")
+        check_project(project)
+        current.check_project(project)
+        return cast(Submission, self.model_dump(include=set(Submission.__annotations__)) | {"project": project})
+
+
+class RunRequest(_SubmissionRequest):
+    """A run to start: a run file's text, or its tables."""
 
     file: Annotated[str, Field(max_length=1_000_000, description="The run file, TOML.")] = ""
     config: Annotated[dict[str, Any] | None, Field(description="The run file as JSON, instead of `file`.")] = None
     project: Annotated[
         str, Field(max_length=63, description="If omitted: the evaluated model's project, or the user's only project.")
     ] = "default"
-    priority: Annotated[int, Field(ge=-1000, le=1000, description="Higher starts first, within a project.")] = 0
-    sites: Annotated[
-        dict[str, str], Field(max_length=50, description="Labels that a site must have to take part.")
-    ] = {}
-    start_s: Annotated[float, Field(ge=0, le=1e11, description="Earliest start, Unix time; 0 for now.")] = 0
     beside: Annotated[
         str | None,
         Field(max_length=4096, description="Directory of a custom task; local operator only."),
@@ -67,9 +87,6 @@ class RunRequest(BaseModel):
         str | None,
         Field(max_length=4096, description="Directory of a Flower app to run instead; local operator only."),
     ] = None
-    app_config: Annotated[
-        dict[str, bool | int | float | str], Field(max_length=200, description="Overrides of the app's run config.")
-    ] = {}
     dataset: Annotated[
         str | None, Field(max_length=63, description="The dataset of a Flower app; a run file has `run.dataset`.")
     ] = None
@@ -80,9 +97,6 @@ class RunRequest(BaseModel):
         dict[str, str] | None,
         Field(description="A custom task's files in Base64, by relative path; needs the permission `submit-code`."),
     ] = None
-    tags: Tags = []
-    note: Note = ""
-    idempotency_key: KeyField = None
 
 
 class RunChange(BaseModel):
@@ -175,48 +189,22 @@ def start_run(
         raise InputError("dataset and purpose belong to an app", hint="in a run file, set run.dataset and run.purpose")
     if body.upload is not None and (body.app is not None or body.beside is not None):
         raise InputError("upload cannot be combined with app or beside")
-    actions, run_file, project = context_of(request).actions, body.file or body.config or {}, body.project
-    if "project" not in body.model_fields_set:
-        project = actions.runs.default_project(run_file, current.visible)
-        if current.visible is not None and project not in current.visible:
-            known = ", ".join(sorted(current.visible))
-            raise NotFoundError("the run names no project", hint=f"name one with --project; your projects: {known}")
-    check_project(project)
-    current.check_project(project)
+    runs, run_file = context_of(request).actions.runs, body.file or body.config or {}
+    is_named = "project" in body.model_fields_set
+    project = body.project if is_named else runs.default_project(run_file, current.visible)
+    submission = body._submission(current, project, is_named=is_named)
     if (body.beside is not None or body.app is not None) and current.name != LOCAL:
         raise ForbiddenError(
             "only the local operator can name a directory on the centre's host",
             hint="fl run start uploads a Flower app or a custom task from any machine",
         )
     if body.app is not None:
-        submit = partial(
-            actions.runs.submit_app,
-            current.actor,
-            Path(body.app),
-            body.app_config,
-            project=project,
-            priority=body.priority,
-            start_s=body.start_s,
-            dataset=body.dataset,
-            purpose=body.purpose,
-            sites=body.sites,
-            tags=body.tags,
-            note=body.note,
-        )
-        return RunName(name=submit_once(request, response, current.name, body, key, submit))
-    submit = partial(
-        actions.runs.submit,
-        current.actor,
-        run_file,
-        beside=Path(body.beside) if body.beside else None,
-        upload=None if body.upload is None else uploads.decode(body.upload),
-        project=project,
-        priority=body.priority,
-        sites=body.sites,
-        start_s=body.start_s,
-        tags=body.tags,
-        note=body.note,
-    )
+        app = current.actor, Path(body.app), body.app_config
+        submit = partial(runs.submit_app, *app, dataset=body.dataset, purpose=body.purpose, **submission)
+    else:
+        beside = Path(body.beside) if body.beside else None
+        upload = None if body.upload is None else uploads.decode(body.upload)
+        submit = partial(runs.submit, current.actor, run_file, beside=beside, upload=upload, **submission)
     return RunName(name=submit_once(request, response, current.name, body, key, submit))
 
 

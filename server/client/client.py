@@ -18,7 +18,7 @@ import os
 import time
 from collections.abc import Generator
 from pathlib import Path
-from typing import TYPE_CHECKING, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 from urllib.parse import urlsplit
 
 import httpx
@@ -144,6 +144,7 @@ class Client(RunMethods, ModelMethods, AdminMethods, ForecastMethods, PipelineMe
             UnreachableError: If the control plane stays unreachable for ten minutes.
             StorageError: If its store stays unavailable for ten minutes.
         """
+        params: dict[str, Any] = dict(wanted)
         last_id, last_event_at, is_unreachable = "", time.monotonic(), False
         while True:
             headers = {"Last-Event-ID": last_id} if last_id else {}
@@ -151,7 +152,7 @@ class Client(RunMethods, ModelMethods, AdminMethods, ForecastMethods, PipelineMe
             try:
                 with (
                     self._errors(),
-                    self._http.stream("GET", "/events", params=wanted, headers=headers, timeout=timeout) as response,
+                    self._http.stream("GET", "/events", params=params, headers=headers, timeout=timeout) as response,
                 ):
                     self._check(response)
                     for number, event in parse_events(response.iter_lines()):

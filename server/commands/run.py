@@ -100,36 +100,15 @@ def start(
         printed = _settings.review(loaded, file)
     parse_overrides(options)
     with centre.client() as client:
+        fields = {"project": project, "priority": priority, "tags": tags, "note": note}
+        fields |= {"dataset": dataset, "purpose": purpose} if app_directory else {}
+        submission = run_client._submission(sites=sites or [], at=at, idempotency_key=idempotency_key, **fields)
         if app_directory is not None:
-            name = run_client.start_app(
-                client,
-                app_directory,
-                options,
-                project=project,
-                priority=priority,
-                at=at,
-                dataset=dataset,
-                purpose=purpose,
-                sites=sites or [],
-                tags=tags or [],
-                note=note,
-                idempotency_key=idempotency_key,
-            )
+            name = run_client.start_app(client, app_directory, options, submission=submission)
         else:
             assert file is not None
             assert config is not None
-            name = run_client.start(
-                client,
-                file,
-                config,
-                project=project,
-                priority=priority,
-                sites=sites or [],
-                at=at,
-                tags=tags or [],
-                note=note,
-                idempotency_key=idempotency_key,
-            )
+            name = run_client.start(client, file, config, submission=submission)
         run_client.follow(client, name, centre.journals, follow=follow, as_json=as_json, printed=printed)
 
 

@@ -8,7 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from pydantic import TypeAdapter
 
@@ -16,6 +16,7 @@ from fl import console
 from fl.commands._output import print_result
 from fl.config import plugins, uploads
 from fl.config.names import printable
+from fl.config.overrides import parse_overrides
 from fl.errors import BusyError, ConfigError, RunError, StorageError, UnreachableError
 from fl.metrics import last_not_finite, not_finite
 from fl.report import analysis_tables, formatting
@@ -29,6 +30,7 @@ from server.views.run_log import readable
 if TYPE_CHECKING:
     from fl.runfile import RunConfig
     from server.client import Client, RunState
+    from server.client._parameters import AppFields
     from server.views.rounds import RoundRow
     from server.views.runs import RunDetail, RunRow
     from server.views.usage import Amount
@@ -51,33 +53,23 @@ T = TypeVar("T")
 Snapshot = TypeVar("Snapshot", "RunRow", "RunState")
 
 
-def start(
-    client: Client,
-    file: Path,
-    config: RunConfig,
-    *,
-    project: str | None,
-    priority: int,
-    sites: list[str],
-    at: str | None,
-    tags: Sequence[str] = (),
-    note: str = "",
-    idempotency_key: str | None = None,
-) -> str:
+def _submission(
+    *, sites: Iterable[str] = (), at: str | None, idempotency_key: str | None = None, **more: object
+) -> AppFields:
+    """Convert the options of ``fl run start`` to the fields of a request; those in ``more`` only if they are set."""
+    fields = cast("AppFields", given(**more))
+    fields["sites"], fields["start_s"] = parse_labels(sites), parse_start_time(at) if at else 0.0
+    if idempotency_key is not None:  # send an empty key, such as that of an unset shell variable, so that it is refused
+        fields["idempotency_key"] = idempotency_key
+    return fields
+
+
+def start(client: Client, file: Path, config: RunConfig, *, submission: AppFields) -> str:
     """Submit a run file and return the run's name."""
-    labels, start_s = parse_labels(sites), parse_start_time(at) if at else 0.0
-    code = task_code(client, config, file.resolve().parent)
-    first_round.announce(client, config, labels, start_s=start_s)
-    name = client.start_run(
-        config=config.to_dict(),
-        priority=priority,
-        sites=labels,
-        start_s=start_s,
-        **given(project=project, tags=tags, note=note),
-        **_key_field(idempotency_key),
-        **code,
-    )
-    _report_submission(name, idempotency_key)
+    labels, code = submission.get("sites") or {}, task_code(client, config, file.resolve().parent)
+    first_round.announce(client, config, labels, start_s=submission.get("start_s", 0.0))
+    name = client.start_run(config=config.to_dict(), **submission, **code)
+    _report_submission(name, submission.get("idempotency_key"))
     if warning := scaling_warning(config.to_dict()):
         # A single site loses no accuracy, but its model cannot be exported either.
         console.say(f"{'warning' if _has_several_sites(client, config, labels) else 'note'}: {warning}")
@@ -100,14 +92,9 @@ def task_code(client: Client, config: RunConfig, directory: Path) -> dict[str, A
     return {"upload": uploads.encode(files)}
 
 
-def given(**fields: T | None) -> dict[str, T]:
+def given(**fields: object) -> dict[str, Any]:
     """Return the fields that are set, so that the centre applies its defaults and an older one accepts the request."""
     return {name: value for name, value in fields.items() if value}
-
-
-def _key_field(idempotency_key: str | None) -> dict[str, Any]:
-    """Unlike ``given``, send an empty key, such as that of an unset shell variable, so that it is refused."""
-    return {} if idempotency_key is None else {"idempotency_key": idempotency_key}
 
 
 def _report_submission(name: str, idempotency_key: str | None) -> None:
@@ -119,34 +106,10 @@ def _has_several_sites(client: Client, config: RunConfig, labels: Mapping[str, s
     return config.round.min_online > 1 or len(dict(first_round.hours_by_site(client, config, labels))) > 1
 
 
-def start_app(
-    client: Client,
-    directory: Path,
-    options: list[str],
-    *,
-    project: str | None,
-    priority: int,
-    at: str | None,
-    dataset: str | None = None,
-    purpose: str | None = None,
-    sites: Iterable[str] = (),
-    tags: Sequence[str] = (),
-    note: str = "",
-    idempotency_key: str | None = None,
-) -> str:
+def start_app(client: Client, directory: Path, options: list[str], *, submission: AppFields) -> str:
     """Submit a Flower app and return the run's name."""
-    from fl.config.overrides import parse_overrides
-
-    name = client.start_app(
-        directory,
-        parse_overrides(options),
-        sites=parse_labels(sites),
-        priority=priority,
-        start_s=parse_start_time(at) if at else 0.0,
-        **given(project=project, dataset=dataset, purpose=purpose, tags=tags, note=note),
-        **_key_field(idempotency_key),
-    )
-    _report_submission(name, idempotency_key)
+    name = client.start_app(directory, parse_overrides(options), **submission)
+    _report_submission(name, submission.get("idempotency_key"))
     return name
 
 

@@ -12,7 +12,7 @@ from fl.config.names import printable
 from fl.errors import InputError
 from fl.report import formatting
 from server.commands import run_tables
-from server.commands.run_client import as_plain, flower_run_id, journal_fields
+from server.commands.run_client import as_plain, flower_run_id, given, journal_fields
 from server.views import run_metrics
 
 if TYPE_CHECKING:
@@ -44,9 +44,8 @@ def list_runs(
     if order not in ("", "asc", "desc"):
         raise InputError(f"--order is {order[:40]!r}", hint="asc or desc")
     value = "best" if best else "last"
-    filters = {"state": state, "project": project, "category": category, "tag": list(tags)}
-    ordering = {"sort": sort, "order": order, "value": value if best else ""}
-    found = client.runs(limit=limit, **{key: given for key, given in (filters | ordering).items() if given})
+    filters = given(state=state, project=project, category=category, tag=list(tags))
+    found = client.runs(limit=limit, **filters, **given(sort=sort, order=order, value=value if best else ""))
     if as_json:
         console.print_json(
             [{**journal_fields(run, journals), **as_plain(run), "flower_run": flower_run_id(run)} for run in found]

@@ -27,7 +27,7 @@ MAX_PIPELINES = 500
 """Maximum number of pipelines per project."""
 MAX_DESCRIPTION = 500
 MAX_SOURCE = 255
-"""Maximum length of a source, a revision or an idempotency key."""
+"""Maximum length of a source, a revision or the reason for a suspension."""
 DEFAULT_SOAK_S = 3600.0
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
