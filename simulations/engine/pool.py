@@ -197,12 +197,16 @@ class _Worker:
 
     def __init__(self, number: int, process: Worker, layout: Layout, slots: Sequence[mmap.mmap]) -> None:
         self.number, self._layout, self._update_slots = number, layout, slots
-        self.pid, self.pipe, self.stop = process.pid, process.pipe, process.stop
+        self.pid, self.pipe, self._process = process.pid, process.pipe, process
         self.pending: deque[_Group] = deque()
         self._received: deque[tuple[_Group, Reply, int | None]] = deque()
         self._slot_in_use: int | None = None
         self._freed: list[int] = []
         self._send(number)
+
+    def stop(self, grace_s: float | None = 0) -> str:
+        """See ``Worker``."""
+        return self._process.stop(grace_s)
 
     def begin(self, group: _Group) -> None:
         """Assign a group to this worker."""
