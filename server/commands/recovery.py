@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 
 def as_facts(pending: Unconfirmed) -> dict[str, Any]:
     """Convert what a restore has suspended to a JSON-compatible dictionary."""
-    facts = dataclasses.asdict(pending) | {"runs": [{"name": run.name, "rounds": run.rounds} for run in pending.runs]}
+    facts = dataclasses.asdict(pending)
+    facts["runs"] = [{"name": run.name, "rounds": run.rounds} for run in pending.runs]
     return {"backup": iso(facts.pop("backup_s")), "restored": iso(facts.pop("restored_s")), **facts}
 
 

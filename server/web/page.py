@@ -129,7 +129,7 @@ def _environment() -> jinja2.Environment:
         "pretty": lambda value: json.dumps(value, indent=2, sort_keys=True, ensure_ascii=False),
         "query": lambda value: urllib.parse.urlencode({k: v for k, v in value.items() if v not in ("", None)}),
     }
-    environment.globals |= {"nothing": formatting.NOTHING}
+    environment.globals["nothing"] = formatting.NOTHING
     return environment
 
 
