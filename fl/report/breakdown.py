@@ -115,7 +115,7 @@ class Tracker:
     """Accumulates a journal's records into a ``Breakdown``.
 
     Args:
-        state: The caller applies each record to it before ``take``. It may then drop the replies of the round before
+        state: The caller applies each record to it before ``apply``. It may then drop the replies of the round before
             the previous one, as this class does.
         history: A history that the caller updates in the same way, instead of one of this tracker's own.
     """
@@ -137,11 +137,11 @@ class Tracker:
         """The number of sites in the last breakdown."""
         return len(self._cells)
 
-    def take(self, record: Record) -> None:
+    def apply(self, record: Record) -> None:
         """Process the next record."""
         event, self._lines = record.event, record.seq + 1
         if self._owns_history:
-            self._history.take(float(record.seq), record)  # only the order of requests matters here, not their times
+            self._history.apply(float(record.seq), record)  # only the order of requests matters here, not their times
         self._changed.update((getattr(event, "round", 0), getattr(event, "late_from", 0)))
         match event:
             case events.RoundOpened() if event.round not in self._columns:
@@ -238,5 +238,5 @@ def rebuild(directory: Path) -> Breakdown:
     tracker = Tracker(state)
     for record in Reader(directory).more():
         state.apply(record)
-        tracker.take(record)
+        tracker.apply(record)
     return tracker.breakdown()

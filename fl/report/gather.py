@@ -49,7 +49,7 @@ def gather(directory: Path, records: Sequence[Record] | None = None, *, prices: 
     state, history, timed = RunState(), History(), list(with_run_time(records))
     for at_s, record in timed:
         state.apply(record)
-        history.take(at_s, record)
+        history.apply(at_s, record)
     rounds = tuple(
         history.round(state.rounds[number]) for number in sorted(state.rounds) if state.rounds[number].opened
     )

@@ -108,7 +108,7 @@ class History:
         self._at_s = 0.0
         self._changes: list[Change] = []
 
-    def take(self, at_s: float, record: Record) -> Sequence[Change]:
+    def apply(self, at_s: float, record: Record) -> Sequence[Change]:
         """Process the next record, written ``at_s`` seconds after the first, and return how it changes the requests."""
         before_s, self._at_s = self._at_s, at_s
         self._changes = []

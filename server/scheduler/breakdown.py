@@ -29,11 +29,11 @@ class BreakdownWriter:
         self._journal, self._history, self._tracker = journal, history, Tracker(state, history=history)
         self._is_due = self._has_failed = False
 
-    def take(self, record: Record) -> None:
+    def apply(self, record: Record) -> None:
         """Process the next record."""
         if not self._has_failed:
             with self._guard():
-                self._tracker.take(record)
+                self._tracker.apply(record)
             # The grid of a large run changes with each phase of a round, not with each of thousands of replies.
             is_reply = isinstance(record.event, events.UpdateLanded | events.EvaluationLanded)
             self._is_due |= not is_reply or self._tracker.num_sites <= MAX_SITES

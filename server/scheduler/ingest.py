@@ -89,7 +89,7 @@ class JournalSummary:
     phases: set[str] = dataclasses.field(default_factory=set)
     """The phases with which a Flower app has opened rounds."""
 
-    def take(self, record: Record) -> None:
+    def apply(self, record: Record) -> None:
         """Process the next journal record."""
         match record.event:
             case events.RunCreated():
@@ -190,7 +190,7 @@ class Ingest:
         """
         if not self._waiting:
             for record in self._reader.more():
-                self.seen.take(record)
+                self.seen.apply(record)
                 if record.seq < self.lines:
                     self._apply(record)
                 else:
@@ -251,8 +251,8 @@ class Ingest:
     def _apply(self, record: Record) -> Sequence[Change]:
         """Update the state behind the run summary, dropping old rounds' replies because they grow with the sites."""
         self._state.apply(record)
-        changes = self._history.take(float(record.seq), record)  # rows take their times from the records
-        self._breakdown.take(record)
+        changes = self._history.apply(float(record.seq), record)  # rows take their times from the records
+        self._breakdown.apply(record)
         if isinstance(record.event, events.RoundCommitted) and (old := self._state.rounds.get(record.event.round - 2)):
             self._state.rounds[old.number] = RoundState(old.number, committed=old.committed, evaluated=old.evaluated)
         return changes

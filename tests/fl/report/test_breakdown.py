@@ -55,7 +55,7 @@ def test_after_each_journal_line_the_breakdown_is_that_of_the_report(tmp_path, w
     tracker = Tracker(state)
     for count, record in enumerate(records, 1):
         state.apply(record)
-        tracker.take(record)
+        tracker.apply(record)
         assert_as_in_the_report(tracker.breakdown(), gather(directory, records[:count]))
     found = breakdown.rebuild(directory)
     assert found == tracker.breakdown()

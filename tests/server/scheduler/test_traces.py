@@ -44,7 +44,7 @@ def collector(monkeypatch):
 def lines(folder):
     records, seen = list(Reader(a_journal(folder)).more()), JournalSummary()
     for record in records:
-        seen.take(record)
+        seen.apply(record)
     return records, seen
 
 
