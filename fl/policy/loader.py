@@ -210,7 +210,8 @@ def sign(path: Path, key: object) -> Path:
     Raises:
         ConfigError: If the file is invalid or truncated; a site takes the signature as proof that it is complete.
     """
-    Policy.from_text(read_text(path), path)
+    text = read_text(path)
+    Policy.from_text(text, path, is_signed=is_blank(text))  # a blank file gets the warning that the site will give
     write_atomic(signature_path(path), signature(path.read_bytes(), key))
     return signature_path(path)
 
