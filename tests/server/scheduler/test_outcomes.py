@@ -91,7 +91,7 @@ def test_a_late_update_that_arrives_between_rounds_counts_in_the_next(store, tmp
 
 
 def test_an_error_in_the_breakdown_does_not_stop_ingestion(store, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(Tracker, "take", lambda self, record: 1 / 0)
+    monkeypatch.setattr(Tracker, "apply", lambda self, record: 1 / 0)
     journal = random_journal(tmp_path / "run", "plain", seed=1)
     ingest_journal(store, journal, "plain")
     with store.read() as session:
