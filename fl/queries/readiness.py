@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
 from fl.config import to_dict
-from fl.policy.data import DataPolicy
 from fl.queries import suppression
 from fl.secagg.errors import PolicyError
 from fl.tasks.base import Site, Task
+
+
+class _Minimums(Protocol):
+    """The checks of the policy's ``[data]`` table."""
+
+    def check_rows(self, rows: int) -> None: ...
+    def check_people(self, people: int | None) -> None: ...
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -22,7 +28,7 @@ class Readiness:
     with_numbers: bool
     """Whether the site also reports its numbers of rows, people and missing values."""
 
-    def answer(self, task: Task, site: Site, policy: DataPolicy) -> dict[str, Any]:
+    def answer(self, task: Task, site: Site, policy: _Minimums) -> dict[str, Any]:
         """Return the site's columns, the problems that block queries (``unreadable``) and training (``refused``)."""
         survey, too_few = task.survey(site), list[str]()
         try:

@@ -17,6 +17,7 @@ from fl.config import to_dict
 from fl.data.access import DataAccess
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, TooFewSitesError
+from fl.policy import fits
 from fl.policy._request import GENERAL_QUERIES
 from fl.policy.analyses import DISCLOSES
 from fl.policy.owner_policy import SIMULATED, OwnerPolicy
@@ -30,7 +31,6 @@ from fl.secagg.vectors import vector_digest
 from fl.tasks import registry
 from fl.tasks.base import Site
 from fl.tasks.training import TrainingConfig
-from fl.worker import fits
 from fl.worker.secagg import SecureSite
 from fl.worker.worker import Worker
 from tests.support.analyses import fit
