@@ -15,13 +15,20 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
 import re
+import struct
+import zlib
+from collections.abc import Mapping
 
+import numpy as np
+
+from fl.errors import StorageError
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
-from fl.tasks.state import SiteState, StateArrays
-from fl.worker import error_feedback, state_file
-from fl.worker.state_store import MemoryStore, StateStore, run_key
+from fl.tasks.state import DTYPES, SiteState, StateArrays
+from fl.worker import error_feedback
+from fl.worker.state_store import Content, MemoryStore, StateStore, run_key
 
 INDEX = "index.json"
 
@@ -33,6 +40,10 @@ Version = tuple[int, int]
 
 _VERSION_FILE = re.compile(r".*/state-(\d+)-(\d+)\.safetensors")
 _RESULT_FILE = re.compile(r".*/result-(.+)\.safetensors")
+
+FORMAT = 1
+
+_DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -70,9 +81,9 @@ class StateVersions:
     def save(self, state: SiteState, version: Version | None) -> None:
         """Store a request's results and, if it produced an update, its version; delete outdated versions."""
         for name, arrays in state.results.items():
-            self.store.write(self._key(f"result-{name}.safetensors"), state_file.encode({name: arrays}))
+            self.store.write(self._key(f"result-{name}.safetensors"), encode({name: arrays}))
         if version is not None:
-            self.store.write(self._version_key(version), state_file.encode(state.next_values()))
+            self.store.write(self._version_key(version), encode(state.next_values()))
             aggregated = self.aggregated()
             # Later versions stay, because this request may be a delayed one.
             for old in self.versions():
@@ -88,7 +99,7 @@ class StateVersions:
 
     def result(self, name: str) -> StateArrays | None:
         """Return what ``SiteState.save_result`` stored; ``None`` if it is missing or damaged."""
-        return (state_file.decode(self.store.read(self._key(f"result-{name}.safetensors"))) or {}).get(name)
+        return (decode(self.store.read(self._key(f"result-{name}.safetensors"))) or {}).get(name)
 
     def result_names(self) -> list[str]:
         """Return the names of the stored results."""
@@ -121,7 +132,7 @@ class StateVersions:
         return {self._version_key(version).partition("/")[2] for version in self.versions() if version >= last}
 
     def _read(self, version: Version) -> dict[str, StateArrays] | None:
-        return state_file.decode(self.store.read(self._version_key(version)))
+        return decode(self.store.read(self._version_key(version)))
 
     def _write_index(self, aggregated: list[Version]) -> None:
         index = json.dumps({"run": self.run, "aggregated": aggregated}).encode()
@@ -150,3 +161,52 @@ def checkout(store: StateStore, ref: StateRef | None, rounding: Rounding | None 
 
 def _by_distance(wanted: Version, aggregated: list[Version]) -> list[Version]:
     return [wanted, *sorted(aggregated, key=lambda version: abs(version[0] - wanted[0]))]
+
+
+def encode(values: Mapping[str, StateArrays]) -> list[bytes | memoryview]:
+    """Return the chunks of a file with one tensor ``<name>/<key>`` for each array."""
+    table: dict[str, object] = {}
+    chunks: list[bytes | memoryview] = []
+    start = checksum = 0
+    for name, arrays in values.items():
+        for key, array in arrays.items():
+            span = [start, start := start + array.nbytes]
+            table[f"{name}/{key}"] = {
+                "dtype": _DTYPE_NAMES[array.dtype.str],
+                "shape": array.shape,
+                "data_offsets": span,
+            }
+            chunks.append(array.reshape(-1).view(np.uint8).data)
+            checksum = zlib.crc32(chunks[-1], checksum)
+    metadata = {"format": str(FORMAT), "names": " ".join(values)}
+    metadata["crc32"] = str(zlib.crc32(json.dumps([metadata["names"], table]).encode(), checksum))
+    header = json.dumps({"__metadata__": metadata, **table}, separators=(",", ":")).encode()
+    header += b" " * (-len(header) % 8)
+    return [struct.pack("<Q", len(header)) + header, *chunks]
+
+
+def decode(content: Content | None) -> dict[str, StateArrays] | None:
+    """Return read-only views of a file's arrays; ``None`` if the file is missing or damaged.
+
+    Raises:
+        StorageError: If a later release wrote it.
+    """
+    if content is None:
+        return None
+    try:
+        (length,) = struct.unpack_from("<Q", content)
+        table, data = json.loads(bytes(content[8 : 8 + length])), memoryview(content)[8 + length :]
+        metadata = table.pop("__metadata__")
+        if int(metadata["format"]) > FORMAT:
+            problem = f"the site's state has format {int(metadata['format'])}, but this release reads {FORMAT}"
+            raise StorageError(problem, hint="upgrade fedfleet at this site", public=True)
+        if zlib.crc32(json.dumps([metadata["names"], table]).encode(), zlib.crc32(data)) != int(metadata["crc32"]):
+            return None
+        values: dict[str, dict[str, np.ndarray]] = {name: {} for name in metadata["names"].split()}
+        for tensor, entry in table.items():
+            name, _, key = tensor.partition("/")
+            flat = np.frombuffer(data, DTYPES[entry["dtype"]], math.prod(entry["shape"]), entry["data_offsets"][0])
+            values[name][key] = flat.reshape(entry["shape"])
+    except (ValueError, KeyError, TypeError, AttributeError, IndexError, struct.error):
+        return None
+    return dict(values)

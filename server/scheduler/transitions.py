@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, cast
 
-from sqlalchemy import select, update
+from sqlalchemy import bindparam, func, select, update
 from sqlalchemy.orm import Session
 
+from fl.aggregation import cohort
+from fl.config import load
 from fl.config.names import printable
+from fl.runfile import RoundConfig
 from server.events.hub import EventHub
-from server.scheduler import site_count
 from server.scheduler.states import ACTIVE, FINISHED, TRANSITIONS, State, Trigger
 from server.store import Store, audit
 from server.store.audit import Actor
 from server.store.rows import invalidate_standing
-from server.store.tables import RoundReply, Run, Use
+from server.store.tables import Round, RoundReply, Run, Site, Use
 from server.store.tables.runs import OUTSTANDING
 
 CONTROLLER_ACTOR = Actor(who="fl", via="controller")
@@ -26,6 +29,16 @@ NOT_AUDITED: frozenset[Trigger] = frozenset({"began"})
 
 _ACTIVE_NUMBERS = select(Run.number).where(Run.state.in_(ACTIVE))
 _OPEN_USES = select(Use.run, Use.sites).where(Use.to_s.is_(None))
+
+_NEWEST_ROUNDS = (
+    select(Round.run, func.max(Round.number).label("number"))
+    .where(Round.run.in_(bindparam("runs", expanding=True)))
+    .group_by(Round.run)
+    .subquery()
+)
+_COHORT_SIZES = select(Round.run, Round.cohort).join(
+    _NEWEST_ROUNDS, (_NEWEST_ROUNDS.c.run == Round.run) & (_NEWEST_ROUNDS.c.number == Round.number)
+)
 
 
 class Transitions:
@@ -111,7 +124,7 @@ class Transitions:
         with self.store.read() as session:
             active = set(session.scalars(_ACTIVE_NUMBERS))
             is_open = dict(session.execute(_OPEN_USES).all())
-            sizes = site_count.cohort_sizes(session, active) if active else {}
+            sizes = cohort_sizes(session, active) if active else {}
         to_close = {run for run, sites in is_open.items() if run not in active or sizes.get(run, sites) != sites}
         to_open = {run for run in active if run not in is_open or run in to_close}
         if not to_close and not to_open:
@@ -120,5 +133,24 @@ class Transitions:
         with self.store.write() as session:
             session.execute(update(Use).where(Use.run.in_(to_close), Use.to_s.is_(None)).values(to_s=now_s))
             for number in sorted(to_open):
-                sites = sizes.get(number) or site_count.expected(session, session.get_one(Run, number))
+                sites = sizes.get(number) or expected(session, session.get_one(Run, number))
                 session.add(Use(run=number, from_s=now_s, to_s=None, sites=sites))
+
+
+def cohort_sizes(session: Session, runs: Collection[int]) -> Mapping[int, int]:
+    """Return the cohort size of each run's latest round. Runs without a round are omitted."""
+    rows = session.execute(_COHORT_SIZES, {"runs": list(runs)})
+    return {run: max(1, count) for run, count in rows}
+
+
+def expected(session: Session, run: Run) -> int:
+    """Estimate a run's cohort size from its ``[round]`` table and the active sites; at least 1.
+
+    A Flower app does its own sampling, so it is counted as using all sites.
+    """
+    active = session.scalars(select(Site.id).where(Site.state == "active").order_by(Site.id)).all()
+    if run.is_app:
+        return max(1, len(active))
+    config = load(RoundConfig, json.loads(run.config).get("round", {}))
+    eligible = [site for site in active if not config.sites or site in config.sites]
+    return max(1, len(cohort.plan(config, eligible, (), seed=0).cohort))

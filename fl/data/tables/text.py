@@ -2,19 +2,32 @@
 
 ``pyarrow`` parses the file. It converts plainly written numbers directly, and leaves the others as strings for
 ``notation`` to parse.
+
+Parsing the whole file would hold every number twice, in the parser's blocks and in its column, and allocating fresh
+memory costs a third as much time as parsing. Here each chunk reuses the memory of an earlier one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from fl.data.tables import chunked_csv, header, notation, ragged_rows
+import numpy as np
+
+from fl.arrays import F64
+from fl.data.tables import header, notation, ragged_rows
 from fl.data.tables.csv_format import SEPARATORS, CsvFormat, detect_format, is_gzip
 from fl.data.tables.rules import Request
 from fl.data.tables.table import MARKS, Table
 from fl.data.tables.words import MISSING
+
+CHUNK_BYTES = 4 << 20
+"""Chunk size; large enough for the title rows and the header."""
+
+MAX_THREADS = 8
 
 
 def read(path: Path, request: Request) -> Table:
@@ -139,8 +152,8 @@ class _Parser:
 
         if self._padded_copy is not None:
             return parse(pa.BufferReader(self._padded_copy))
-        if not has_quotes and not is_gzip(self._path) and self._path.stat().st_size > chunked_csv.CHUNK_BYTES:
-            return chunked_csv.parse(self._path, parse)
+        if not has_quotes and not is_gzip(self._path) and self._path.stat().st_size > CHUNK_BYTES:
+            return parse(self._path, parse)
         with pa.input_stream(str(self._path), compression="gzip" if is_gzip(self._path) else None) as source:
             return parse(source, use_threads=True)
 
@@ -153,3 +166,62 @@ class _Parser:
             return "skip"
         self._is_ragged = True
         return "error"
+
+
+def parse(path: Path, parser: Callable[[Any, bool], Any]) -> Any:
+    """Parse a file in which every line feed ends a row, and return a ``pyarrow`` table.
+
+    Args:
+        path: The file.
+        parser: Parses a stream into a table. Its second argument is true for the first chunk of the file.
+    """
+    import pyarrow as pa
+
+    numbers: dict[str, F64] = {}
+    others: dict[str, list[Any]] = {}
+    with_nulls, rows, done_bytes, all_bytes = set[str](), 0, 0, path.stat().st_size
+    for table, size_bytes in _parsed(path, parser):
+        start, rows, done_bytes = rows, rows + table.num_rows, done_bytes + size_bytes
+        expected = int(1.25 * rows * max(1, all_bytes / done_bytes))  # untouched pages use no memory
+        for name, column in zip(table.column_names, table.columns, strict=True):
+            if column.type not in (pa.float64(), pa.int32()):
+                others.setdefault(name, []).extend(column.chunks)
+                continue
+            if len(filled := numbers.setdefault(name, np.empty(0))) < rows:
+                numbers[name] = np.empty(expected)
+                numbers[name][:start] = filled[:start]
+            if start < rows:
+                blocks = [block.to_numpy(zero_copy_only=False) for block in column.chunks]
+                np.concatenate(blocks, out=numbers[name][start:rows])
+            if column.null_count:
+                with_nulls.add(name)
+    number_arrays = {name: pa.array(values[:rows], from_pandas=name in with_nulls) for name, values in numbers.items()}
+    return pa.table(
+        number_arrays | {name: pa.chunked_array(blocks, table[name].type) for name, blocks in others.items()}
+    )
+
+
+def _parsed(path: Path, parser: Callable[[Any, bool], Any]) -> Iterator[tuple[Any, int]]:
+    """Yield each chunk's table and size in bytes, parsing ahead in threads so that copying leaves no core idle."""
+    import pyarrow as pa
+
+    prefetch = min(pa.cpu_count(), MAX_THREADS)
+    with ThreadPoolExecutor(prefetch) as threads:
+        futures: deque[tuple[Future[Any], int]] = deque()
+        for piece in _pieces(path):
+            futures.append((threads.submit(parser, pa.BufferReader(piece), not futures), len(piece)))
+            if len(futures) > prefetch:
+                table, size_bytes = futures.popleft()
+                yield table.result(), size_bytes
+        yield from ((table.result(), size_bytes) for table, size_bytes in futures)
+
+
+def _pieces(path: Path) -> Iterator[Any]:
+    import pyarrow as pa
+
+    with path.open("rb") as lines, pa.OSFile(str(path)) as file:
+        while file.tell() < file.size():
+            lines.seek(file.tell() + CHUNK_BYTES)
+            if not (piece := file.read_buffer(CHUNK_BYTES + len(lines.readline()))):
+                return  # the file was truncated while it was being read
+            yield piece

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import dataclasses
 import importlib
@@ -20,7 +21,6 @@ from fl.errors import ConfigError, InputError
 from fl.flower.apps._exits import handling_exit
 from fl.flower.wire import apps, moved
 from fl.flower.wire.apps import Project
-from simulations.engine.flower.sources import own_modules
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -132,3 +132,52 @@ def _is_below(module: object, directory: Path) -> bool:
     """Whether a module that was imported while the app ran is the app's."""
     file = getattr(module, "__file__", None) or ""
     return file.startswith(f"{directory}{os.sep}") and "site-packages" not in file
+
+
+def own_modules(directory: Path, *names: str) -> dict[str, Path]:
+    """Return the named modules and those that they import transitively from a directory, sorted by name.
+
+    Args:
+        directory: The app's directory.
+        names: The modules to start from. Modules outside the directory are skipped.
+    """
+    found: dict[str, Path] = {}
+    waiting = list(names)
+    while waiting:
+        name = waiting.pop()
+        if name in found or (path := _file(directory, name)) is None:
+            continue
+        found[name] = path
+        if "." in name:
+            waiting.append(name.rpartition(".")[0])
+        package = name if path.name == "__init__.py" else name.rpartition(".")[0]
+        waiting += _imports(_parse(path), package)
+    return dict(sorted(found.items()))
+
+
+def _parse(path: Path) -> ast.Module:
+    """Parse a module. Return an empty tree on a syntax error, which the import reports better."""
+    try:
+        return ast.parse(path.read_bytes(), filename=str(path))
+    except (SyntaxError, ValueError):
+        return ast.Module(body=[], type_ignores=[])
+
+
+def _file(directory: Path, name: str) -> Path | None:
+    stem = directory.joinpath(*name.split("."))
+    for path in (stem / "__init__.py", stem.with_name(f"{stem.name}.py")):
+        if path.is_file():
+            return path
+    return None
+
+
+def _imports(tree: ast.Module, package: str) -> Iterator[str]:
+    """Yield the full name of every import in a module. Some names may not be modules."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            parents = package.split(".")[: len(package.split(".")) - node.level + 1] if node.level else []
+            base = ".".join([*parents, *([node.module] if node.module else [])])
+            yield base
+            yield from (f"{base}.{alias.name}" for alias in node.names)

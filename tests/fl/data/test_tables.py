@@ -315,7 +315,7 @@ def test_the_deprecated_functions_still_work(save):
 @pytest.mark.parametrize(("encoding", "end"), [("utf-8-sig", "\r\n"), ("cp1252", "\n"), ("utf-8", "\r")])
 def test_chunked_parsing_loses_no_row(tmp_path, monkeypatch, encoding, end):
     """The first rows are long, so the row count that is estimated from them is too low."""
-    monkeypatch.setattr("fl.data.tables.chunked_csv.CHUNK_BYTES", 200)
+    monkeypatch.setattr("fl.data.tables.text.CHUNK_BYTES", 200)
     rows = [f"{n},5;{'ä' * (60 if n < 3 else 1)}" for n in range(400)]
     lines = ["Ward 7", "weight;note", *rows[:200], "# a remark", *[""] * 500, ";", "n/a;ä", *rows[200:]]
     (tmp_path / "t.csv").write_bytes(end.join(lines).encode(encoding))
@@ -330,7 +330,7 @@ def test_chunked_parsing_loses_no_row(tmp_path, monkeypatch, encoding, end):
 def test_a_column_that_starts_with_integers_may_hold_other_values_later(
     tmp_path, monkeypatch, text, number, piece_bytes
 ):
-    monkeypatch.setattr("fl.data.tables.chunked_csv.CHUNK_BYTES", piece_bytes)
+    monkeypatch.setattr("fl.data.tables.text.CHUNK_BYTES", piece_bytes)
     (tmp_path / "t.csv").write_text("age;crp\n" + "53;85,2\n" * 500 + f"# a remark\n{text};1,5\n")
     table = tables.open_table(tmp_path / "t.csv", ["age", "crp"], numbers=["age", "crp"])
     np.testing.assert_equal(table.numbers("age"), [53] * 500 + [number])

@@ -13,7 +13,7 @@ from fl.errors import UnreachableError
 from fl.journal.app_run import AppRun
 from server import web
 from server.actions import Actions, device_logins
-from server.api import flower_control_log
+from server.api import flower_control as flower_control_log
 from server.api.app import create_app
 from server.flower import fab
 from server.scheduler.states import TRANSITIONS

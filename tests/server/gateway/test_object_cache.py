@@ -6,8 +6,8 @@ import contextlib
 import pytest
 
 from fl.flower.wire.fleet import NO_CONTENT_BYTES
-from server.gateway import object_cache
-from server.gateway.object_cache import MAX_OBJECT_BYTES, Fetched, ObjectCache
+from server.gateway import downloads as object_cache
+from server.gateway.downloads import MAX_OBJECT_BYTES, Fetched, ObjectCache
 from server.settings.gateway import MIB
 
 

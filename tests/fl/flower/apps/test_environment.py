@@ -5,8 +5,7 @@ import zipfile
 
 import pytest
 
-from fl.flower.apps.environment import Declaration, compare
-from fl.flower.apps.imports import unconditional_imports
+from fl.flower.apps.environment import Declaration, compare, unconditional_imports
 from fl.protocol.requirements import Report, Unmet
 from tests.support.wheels import app_files, app_requiring, install
 
