@@ -23,11 +23,11 @@ from pathlib import Path
 from benchmarks.support.report import Row, main
 from edge import egress
 from edge.admission import admit
-from edge.egress import report
 from edge.egress.export import Selection
 from edge.egress.log import read_head, segment_path
 from edge.egress.reader import Reader
 from edge.home import Home
+from edge.reports import egress_report as report
 from edge.request import SiteRequest
 from fl.flower.records import Job
 from fl.policy import reloading

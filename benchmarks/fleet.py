@@ -29,9 +29,9 @@ import yaml
 from benchmarks.support.report import Row, main
 from edge.fleet import bundle
 from edge.fleet.centre import CentreSiteStatus
+from edge.fleet.commands.session import Session, open_fleet
 from edge.fleet.rollout import Rollout
-from edge.fleet.session import Session, open_fleet
-from edge.fleet.state import begin
+from edge.fleet.rollout.state import begin
 from edge.fleet.tools import BLOBS
 from fl.errors import UnreachableError
 from tests.support.fleet import hosts, made

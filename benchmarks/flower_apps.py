@@ -30,7 +30,7 @@ from benchmarks.support.report import Row, main
 from fl.flower.apps import process, seed
 from fl.flower.apps.grid import AppGrid
 from fl.flower.apps.recorder import Recorder
-from fl.flower.apps.replay import Replay
+from fl.flower.apps.resume.replay import Replay
 from fl.flower.wire import messages as wire
 from fl.journal import events
 from fl.journal.app_run import DEFAULT_REPLAY_LIMIT_BYTES, REPLAY, AppRun

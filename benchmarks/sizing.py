@@ -25,8 +25,8 @@ import tomli_w
 from kubernetes.utils import parse_quantity
 
 from benchmarks.support.report import Row, main
-from edge import pod_usage
 from edge.home import Home
+from edge.status import pod_usage
 from fl.journal.event_log import load_state
 from server.local import shards
 from tests.support import cgroups

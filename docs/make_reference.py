@@ -26,7 +26,7 @@ from rich.text import Text
 from edge.datasets import Dataset
 from edge.fleet.bundle import BundleSource
 from edge.fleet.config import Fleet
-from edge.fleet.site_config import Site
+from edge.fleet.config.site_config import Site
 from edge.home import SiteFile
 from edge.runner.pods.config import PodConfig
 from fl import console, errors

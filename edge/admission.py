@@ -12,8 +12,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edge import approvals, datasets, ledger_guard
+from edge import approvals, datasets
 from edge.datasets import Dataset
+from edge.egress import ledger_guard
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
 from fl.data.access import DataAccess

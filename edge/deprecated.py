@@ -107,7 +107,7 @@ def _endpoint(current: Callable[..., None], self: Any, centre: Any, outbox: Any,
 def _outbox(
     current: Callable[..., None], self: Any, directory: Path, centre: Any, *, limit_bytes: int, on_message: Any
 ) -> None:
-    from edge.link.files import Files
+    from edge.connection.files import Files
 
     home = Home(directory.parent)
     files = Files(home.files, centre, runner=home.runner_socket)

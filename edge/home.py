@@ -5,15 +5,15 @@
     site.toml            SiteFile; written by fl site join, then edited by hand
     policy.toml          the owner's policy (fl.policy)
     datasets.toml        the owner's named datasets (edge.datasets)
-    removed-datasets.toml    the populations of removed datasets (edge.dataset_edits)
+    removed-datasets.toml    the populations of removed datasets (edge.datasets.dataset_edits)
     approvals/           studies that wait for the owner, and the owner's decisions (edge.approvals)
     egress/              the log of everything that left the site (edge.egress)
-    studies/             what the centre stated about each Flower run (edge.studies)
+    studies/             what the centre stated about each Flower run (edge.spool.studies)
     keys/                transport.key, node.key, executor.secret, serving.token: generated here, mode 0600
     certificates/        chain.pem and authorities.pem from the centre; local.{pem,key} for the link's endpoint;
                          used-tokens, the ids of the join tokens that enrolled this site
     secagg/              identity.key, authority.pub, roster, ledger: secure aggregation state
-    inbox/               the direct route's messages, runs, apps and contexts; emptied at every start (edge.inbox)
+    inbox/               the direct route's messages, runs, apps and contexts; emptied at every start (edge.spool.inbox)
     outbox/              replies waiting to be uploaded
     files/               downloaded models, and updates waiting to be uploaded
     runs/                output of Flower apps, one directory per run, named after its first Flower run id
@@ -44,6 +44,7 @@ from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError
 from fl.system import state_directory
 
+TASKS_LOG, PRIVATE_LOG = "tasks.log", "runner.log"
 DEFAULT_HOME = Path(".fedfleet/site")
 DEFAULT_PORT = 443
 

@@ -9,7 +9,8 @@ from typing import Any
 from fl.errors import StorageError
 from fl.flower.wire import fleet, messages
 from fl.system import deprecation
-from server.commands import run, run_client
+from server.commands import run
+from server.commands.run import run_client
 from server.home import Home, choose
 from server.journals import read_run_file
 from server.processes import supervisor
@@ -36,12 +37,12 @@ def start_app(where: Path, directory: Path, options: list[str], **how: Any) -> N
 
 
 def start_queued(room: Any, file: Path, **how: Any) -> Any:
-    """Use ``server.commands.run_client.start``."""
+    """Use ``server.commands.run.run_client.start``."""
     return _start(run_client.start, room, file, read_run_file(file), **how)
 
 
 def follow_queued(room: Any, name: str, **how: Any) -> Any:
-    """Use ``server.commands.run_client.follow``."""
+    """Use ``server.commands.run.run_client.follow``."""
     return run_client.follow(room, name, None, **how)
 
 
@@ -114,7 +115,7 @@ def _postbox(current: Callable[..., None], self: Any, config: Any, ask: Any) -> 
 
 
 def _idle_interval_s(self: Any) -> float:
-    from server.gateway.long_poll import IDLE_S
+    from server.gateway.superlink.long_poll import IDLE_S
 
     return max(IDLE_S, float(self.waiting / self._round_robin._idle.rate_per_s))
 

@@ -24,7 +24,7 @@ from fl.config.yaml import dump_yaml
 from fl.errors import ConfigError
 from fl.report import trackers
 from fl.report.export import table_csv
-from fl.system.log_stream import CombinedLog
+from fl.system.logs.log_stream import CombinedLog
 from server.store.tables import Metric
 from tests.support import charts, control_planes
 from tests.support.fleet import made

@@ -32,7 +32,7 @@ AHEAD_S = 1000.0
 @contextlib.contextmanager
 def control_plane(sites: int, rounds: int, cohort: int, runs: int = 3) -> Iterator[tuple[Any, Any]]:
     """Yield a control plane with a populated store, and a client for it."""
-    from server.views import site_status
+    from server.views.site import site_status
     from tests.support import control_planes, seeds
 
     logging.disable(logging.WARNING)
@@ -96,7 +96,7 @@ def _with_journals(home: Path, number: int) -> Path:
 
 
 def _show(home: Path) -> None:
-    from server.commands import offline
+    from server.commands.run import offline
 
     with contextlib.redirect_stdout(io.StringIO()):
         offline.show(home, "run-7", as_json=True)

@@ -82,7 +82,7 @@ def _history_cost(plane: Any, sites: int) -> Iterator[Row]:
 
     from server.store import buckets
     from server.store.tables import AvailabilityBucket, GatewayHeartbeat
-    from server.views.history_recorder import INTERVAL_S, Recorder
+    from server.views.site.history_recorder import INTERVAL_S, Recorder
 
     def measure(column: Any) -> int:
         with plane.store.read() as session:

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from edge.identity import Keys, request_of
+from edge.enrolment.identity import Keys, request_of
 from fl.flower.wire.control import Control
 from fl.link import link_pb2 as link
 from fl.system.ports import free_port
@@ -117,7 +117,7 @@ def join(centre: Registrar, name: str) -> Site:
 
 @contextlib.contextmanager
 def ignore_disconnect() -> Iterator[None]:
-    """Ignore a call that failed with its connection, as ``edge.link.channel`` does; the channel reconnects."""
+    """Ignore a call that failed with its connection, as ``edge.connection.channel`` does; the channel reconnects."""
     try:
         yield
     except grpc.aio.AioRpcError as err:

@@ -22,9 +22,9 @@ import psutil
 
 from benchmarks.link.slow_site import record_silence, use_ping_timeout
 from benchmarks.support.report import Row
-from edge import identity
+from edge.connection.channel import Channel
+from edge.enrolment import identity
 from edge.home import Home
-from edge.link.channel import Channel
 from fl.link.identity import GATEWAY_NAME
 from server.registry.join_tokens import invite
 from tests.support import members, proxies

@@ -8,13 +8,13 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from edge.connection import dial
+from edge.connection.centre import CentreClient
+from edge.connection.channel import Channel, LostError
+from edge.connection.files import Files
+from edge.connection.limits import Limits
+from edge.connection.signing import NodeKey
 from edge.home import Home
-from edge.link import dial
-from edge.link.centre import CentreClient
-from edge.link.channel import Channel, LostError
-from edge.link.files import Files
-from edge.link.limits import Limits
-from edge.link.signing import NodeKey
 from fl.link import keepalive
 from fl.policy.reloading import PolicyFile
 

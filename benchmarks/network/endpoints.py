@@ -25,21 +25,22 @@ from typing import Any
 import psutil
 from flwr.proto import message_pb2
 
-from edge import datagrams, identity
+from edge.connection.centre import CentreClient
+from edge.connection.channel import Channel
+from edge.connection.files import Files
+from edge.connection.limits import Limits
+from edge.connection.signing import NodeKey
+from edge.enrolment import identity
 from edge.home import Home
-from edge.link.centre import CentreClient
-from edge.link.channel import Channel
-from edge.link.files import Files
-from edge.link.limits import Limits
-from edge.link.signing import NodeKey
+from edge.spool import datagrams
 from fl.flower.files import ServerBlobStore
 from fl.flower.wire.messages import with_file, with_sizes
 from fl.link.files import PIECE_BYTES, PartialFile
 from fl.link.identity import GATEWAY_NAME
 from fl.policy.reloading import PolicyFile
 from fl.system import memory
-from server.gateway.ledger import Delivery
 from server.gateway.process import Gateway
+from server.gateway.superlink.ledger import Delivery
 from server.registry.join_tokens import invite
 from server.settings.gateway import GatewayConfig
 from tests.support import members

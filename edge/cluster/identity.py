@@ -172,7 +172,7 @@ def enrol(
         RefusedError: If the centre refuses the enrolment.
         StorageError: If the state directory or the store cannot be written.
     """
-    from edge import identity  # not at the top, because the process that syncs the Secret does not need gRPC
+    from edge.enrolment import identity  # not at the top, because the process that syncs the Secret does not need gRPC
     from fl.link.token import decode
 
     home.path.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -11,11 +11,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edge.fleet import distros, gpu, serving_config, task_images, tools
-from edge.fleet.config import Fleet, merged
+from edge.fleet import distros, gpu, task_images, tools
+from edge.fleet.config import Fleet, merged, serving_config
+from edge.fleet.config.proxy_config import PROXY_SECRET, Proxy
+from edge.fleet.config.site_config import Site
 from edge.fleet.manifest import BLOBS, MANIFEST, SIGNATURE, File, Image, Manifest, read_manifest
-from edge.fleet.proxy_config import PROXY_SECRET, Proxy
-from edge.fleet.site_config import Site
 from fl.config import load, to_dict
 from fl.config.yaml import dump_yaml, parse_generated
 from fl.errors import ConfigError

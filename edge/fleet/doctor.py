@@ -10,12 +10,12 @@ from urllib.parse import urlsplit
 
 from edge.fleet import distros, preflight, tools
 from edge.fleet.config import Fleet
+from edge.fleet.config.proxy_config import Proxy
+from edge.fleet.config.site_config import Site
 from edge.fleet.desired_state import chart_values
 from edge.fleet.distros import microk8s
 from edge.fleet.gate import devices_of, fact_value, gpus
 from edge.fleet.gpu import nvidia
-from edge.fleet.proxy_config import Proxy
-from edge.fleet.site_config import Site
 from edge.fleet.skew import numbers
 from fl.link.identity import GATEWAY_NAME
 from fl.system.text import counted

@@ -10,9 +10,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from edge.fleet.centre import CentreSiteStatus
+from edge.fleet.config.site_config import Site
 from edge.fleet.desired_state import IDENTITY_SECRET, DesiredState
 from edge.fleet.gpu import nvidia
-from edge.fleet.site_config import Site
 
 
 def fact_value(answers: Mapping[str, Any], fact: str) -> Any:

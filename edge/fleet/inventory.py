@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from edge.fleet.config import Fleet
+from edge.fleet.config.site_config import Site
 from edge.fleet.desired_state import DesiredState
-from edge.fleet.site_config import Site
 from fl.errors import ConfigError
 from fl.system.files import write_atomic
 

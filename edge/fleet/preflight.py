@@ -12,10 +12,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 from urllib.parse import urlsplit
 
+from edge.fleet.config.proxy_config import Proxy
+from edge.fleet.config.site_config import Site
 from edge.fleet.distros import k3s, microk8s
 from edge.fleet.gate import fact_value
-from edge.fleet.proxy_config import Proxy
-from edge.fleet.site_config import Site
 
 SYSTEMS = ("debian", "ubuntu", "raspbian")
 DUMMY_ROUTE = (

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from edge.fleet.config import Fleet
-from edge.fleet.site_config import Site
+from edge.fleet.config.site_config import Site
 from fl.config import DOCUMENTED_KEYS, field_docs
 from fl.config._bounds import field_ranges
 from fl.config._fields import is_required

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from edge.fleet.config.site_config import GpuConfig, Site
 from edge.fleet.manifest import BLOBS, Image
-from edge.fleet.site_config import GpuConfig, Site
 from edge.fleet.skew import numbers
 from fl.errors import ConfigError, InputError
 

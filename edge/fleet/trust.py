@@ -7,7 +7,7 @@ import dataclasses
 import hashlib
 import subprocess
 
-from edge.fleet.site_config import Site
+from edge.fleet.config.site_config import Site
 from fl.errors import ProcessError, StorageError, UnreachableError
 from fl.system._file_errors import reading
 from fl.system.files import write_atomic

@@ -33,12 +33,12 @@ from pyinfra.connectors import util as connectors  # noqa: E402
 from pyinfra.context import ctx_host, ctx_state  # noqa: E402
 
 from edge.fleet import fact_sets, gate  # noqa: E402
+from edge.fleet.config.proxy_config import read_credentials  # noqa: E402
 from edge.fleet.deploys import collection, removal, site  # noqa: E402
 from edge.fleet.desired_state import DesiredState  # noqa: E402
 from edge.fleet.facts.network import LOGIN_VARIABLE  # noqa: E402
 from edge.fleet.facts.survey import Part, Survey, plain  # noqa: E402
 from edge.fleet.operations.command import FACT_CACHE  # noqa: E402
-from edge.fleet.proxy_config import read_credentials  # noqa: E402
 from edge.fleet.transfer import FAILURE  # noqa: E402
 from fl.system import portable  # noqa: E402
 

@@ -4,8 +4,7 @@ A SuperNode polls its SuperLink every three seconds and expects it to be always 
 API on loopback, turns those polls into long polls, and accepts replies at disk speed. Its gRPC connection to the
 gateway reconnects after every failure, and all transfers are subject to the owner's policy.
 
-``endpoint`` serves the Fleet API, ``channel`` maintains the connection, ``centre`` makes calls over it, ``outbox``
-uploads replies, ``files`` transfers models and updates, ``limits`` enforces the policy, ``renewal`` and ``trust``
-refresh the certificate and the roster, and ``status`` reports the state. ``process`` wires them together.
-``dial`` and ``diagnosis`` open a connection and explain its failure, also for ``join_client``, which enrols the site.
+``direct`` and ``superlink`` receive the messages of the two routes over ``edge.connection``. ``outbox`` uploads
+replies, ``renewal`` and ``trust`` refresh the certificate and the roster, and ``status`` reports the state. ``process``
+wires them together.
 """

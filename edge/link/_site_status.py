@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from edge.pod_usage import RunUsage
+from edge.status.pod_usage import RunUsage
 from fl.link.report import Crash, OfferedDataset, Refused
 
 

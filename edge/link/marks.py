@@ -1,12 +1,12 @@
-"""Keeps comparing the site with the marks that the centre has kept (``edge.ledger_guard``), while the link runs."""
+"""Keeps comparing the site with the marks that the centre keeps (``edge.egress.ledger_guard``), while the link runs."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 
-from edge import ledger_guard
-from edge.link.channel import Channel
+from edge.connection.channel import Channel
+from edge.egress import ledger_guard
 from edge.link.status import TICK_S, Status
 from fl.errors import FLError
 from fl.link import link_pb2, marks

@@ -19,9 +19,9 @@ Invariants: a message reaches the centre only after its objects; an object that 
 SuperNode gets no new message while the outbox is not empty.
 
 ``outbox/<message id>/`` contains ``announcement`` (the SuperNode's ``push-messages`` request) and one file per object,
-named by its SHA-256. An update or masked vector is not an object but an attachment (``edge.link.files``), which is
-uploaded before the announcement. The ``*.reply`` files in the same directory belong to the direct route
-(``edge.link.direct_outbox``); the counts and the size limit here cover both routes.
+named by its SHA-256. An update or masked vector is not an object but an attachment (``edge.connection.files``), which
+is uploaded before the announcement. The ``*.reply`` files in the same directory belong to the direct route
+(``edge.link.direct.direct_outbox``); the counts and the size limit here cover both routes.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from edge.link.centre import CentreClient, Response, is_final
-from edge.link.channel import JITTER, LostError
-from edge.link.files import Files
+from edge.connection.centre import CentreClient, Response, is_final
+from edge.connection.channel import JITTER, LostError
+from edge.connection.files import Files
 from fl.errors import FLError, RefusedError, StorageError
 from fl.flower.wire import fleet
 from fl.link.report import RUN_OVER

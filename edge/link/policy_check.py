@@ -6,9 +6,9 @@ import asyncio
 import logging
 
 from edge import egress
-from edge.link.centre import CentreClient, Response, is_final
-from edge.link.channel import LostError
-from edge.link.files import Files
+from edge.connection.centre import CentreClient, Response, is_final
+from edge.connection.channel import LostError
+from edge.connection.files import Files
 from edge.link.status import Status
 from edge.request import SiteRequest
 from fl.errors import NotNowError, RefusedError

@@ -14,29 +14,30 @@ from typing import Any
 
 import uvicorn
 
-from edge import probe
-from edge.datagrams import NotificationSocket
+from edge.connection.centre import CentreClient
+from edge.connection.channel import PROTOCOL, Channel
+from edge.connection.files import Files
+from edge.connection.limits import Limits
+from edge.connection.signing import NodeKey
 from edge.home import Home, split_address
 from edge.link import marks, trust
-from edge.link.centre import CentreClient
-from edge.link.channel import PROTOCOL, Channel
-from edge.link.endpoint import FORWARDED_HEADERS, Endpoint
-from edge.link.exchange import Exchange
-from edge.link.files import Files
+from edge.link.direct.exchange import Exchange
 from edge.link.health import Health
-from edge.link.limits import Limits
-from edge.link.local import LOCAL, local_certificate
 from edge.link.outbox import Outbox
 from edge.link.renewal import Renewal
-from edge.link.signing import NodeKey
 from edge.link.status import Status
+from edge.link.superlink.endpoint import FORWARDED_HEADERS, Endpoint
+from edge.link.superlink.local import LOCAL, local_certificate
 from edge.serving.assignments import Assignments
 from edge.serving.controller import Controller
+from edge.spool.datagrams import NotificationSocket
+from edge.status import probe
 from fl import console
 from fl.errors import FLError
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.policy.reloading import PolicyFile
-from fl.system import log_records, memory
+from fl.system import memory
+from fl.system.logs import log_records
 
 HOST = "127.0.0.1"
 # Time for the SuperNode's last calls while the link shuts down.

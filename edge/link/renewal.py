@@ -6,8 +6,8 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from edge.link.certificate import ends_s, read_key
-from edge.link.channel import JITTER, Channel
+from edge.connection.certificate import ends_s, read_key
+from edge.connection.channel import JITTER, Channel
 from fl.errors import FLError
 from fl.link import identity, link_pb2
 from fl.link.bundle import check_certificates

@@ -7,10 +7,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edge import crashes, devices, pod_usage, policy_report, probe
 from edge.home import Home
 from edge.link._site_status import SiteStatus
 from edge.link.status import read
+from edge.reports import policy_report
+from edge.status import crashes, devices, pod_usage, probe
 from fl.config import to_dict
 from fl.config._records import as_record
 from fl.console import human_bytes, human_seconds

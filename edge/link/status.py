@@ -13,14 +13,16 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from edge import approvals, crashes, datasets, devices, ledger_guard
+from edge import approvals, datasets
+from edge.connection import certificate
+from edge.connection.centre import CentreClient
+from edge.connection.channel import LostError
+from edge.connection.schedule import midnight_s
+from edge.egress import ledger_guard
 from edge.home import Home, SiteFile
-from edge.link import certificate
 from edge.link._site_status import Failure, LinkStatus, OutboxStatus, UsageToday
-from edge.link.centre import CentreClient
-from edge.link.channel import LostError
 from edge.link.outbox import Outbox
-from edge.link.schedule import midnight_s
+from edge.status import crashes, devices
 from fl.errors import FLError
 from fl.link import link_pb2
 from fl.link.envelope import DIRECT_PROTOCOL
@@ -66,7 +68,7 @@ class Status:
         site: The site's configuration.
         centre: Client for the gateway.
         outbox: The pending replies.
-        facts: The machine's properties, from ``edge.probe``.
+        facts: The machine's properties, from ``edge.status.probe``.
         served: Returns what the centre may know about the served models.
     """
 

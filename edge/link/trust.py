@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from edge.connection.centre import CentreClient
+from edge.connection.channel import LostError
 from edge.home import Home
-from edge.link.centre import CentreClient
-from edge.link.channel import LostError
 from fl.errors import FLError
 from fl.link import link_pb2
 from fl.secagg.roster import read_roster

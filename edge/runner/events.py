@@ -14,7 +14,7 @@ from edge.runner import clientapp
 from fl import disclosure
 from fl.flower.wire import messages
 from fl.flower.wire.task import Task
-from fl.system.log_records import file_handler
+from fl.system.logs.log_records import file_handler
 
 
 class TaskEvents:

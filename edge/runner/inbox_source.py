@@ -1,7 +1,8 @@
 """The direct route's task source: takes messages from the inbox, and does for them what the SuperNode would do.
 
-It builds a run's first context, keeps the context between messages (``edge.inbox``), and writes replies to the outbox.
-A message's object file is not copied: it is hard-linked next to the input file, and the task reads it from there.
+It builds a run's first context, keeps the context between messages (``edge.spool.inbox``), and writes replies to the
+outbox. A message's object file is not copied: it is hard-linked next to the input file, and the task reads it from
+there.
 """
 
 from __future__ import annotations
@@ -13,15 +14,16 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from edge import datagrams, supernode
+from edge import supernode
 from edge.home import Home, SiteFile
-from edge.inbox import Inbox
 from edge.runner import clientapp
 from edge.runner.clientapp import AppError
 from edge.runner.notifications import DownloadError, Notifications
 from edge.runner.outcome import MessageCancelledError
 from edge.runner.record import ClaimedTask
 from edge.runner.source import queue_attachment, upload_path
+from edge.spool import datagrams
+from edge.spool.inbox import Inbox
 from fl.flower.wire import messages, node_run
 from fl.flower.wire.task import Task, ids_of
 from fl.link import envelope, task_file

@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from edge import datagrams
 from edge.home import Home
+from edge.spool import datagrams
 from fl.system._file_errors import writing
 
 DOWNLOAD_REQUEST_INTERVAL_S = 2.0

@@ -7,7 +7,7 @@ import datetime
 from collections.abc import Mapping
 from pathlib import Path
 
-from edge import datagrams, egress, studies
+from edge import egress
 from edge.admission import Admission, admit
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
@@ -17,7 +17,8 @@ from edge.runner.app_state_store import Store
 from edge.runner.clientapp import App
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
-from edge.usage import Usage
+from edge.spool import datagrams, studies
+from edge.status.usage import Usage
 from fl import disclosure
 from fl.errors import InputError, NotNowError, RefusedError
 from fl.flower.records import Job

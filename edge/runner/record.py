@@ -11,7 +11,7 @@ import dataclasses
 import json
 from pathlib import Path
 
-from fl.flower.wire.runtime import Task
+from fl.flower.wire.superlink_route.runtime import Task
 from fl.system.files import write_atomic
 
 

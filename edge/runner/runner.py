@@ -28,8 +28,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn, Protocol
 
-from edge import datagrams
-from edge.home import Home
+from edge.home import PRIVATE_LOG, TASKS_LOG, Home
 from edge.runner import clientapp
 from edge.runner.app_state import AppState, without_stored_state
 from edge.runner.app_state_store import MIB, Store
@@ -43,14 +42,14 @@ from edge.runner.record import ClaimedTask, Record
 from edge.runner.run_step import RunStep
 from edge.runner.site_state import Sweeper
 from edge.runner.source import TaskSource
-from edge.runner.supernode_source import SuperNodeSource
+from edge.runner.superlink.supernode_source import SuperNodeSource
 from edge.runner.task_state import TaskState
-from edge.site_log import PRIVATE_LOG, TASKS_LOG
-from edge.usage import Usage
+from edge.spool import datagrams
+from edge.status.usage import Usage
 from fl import disclosure
 from fl.errors import FLError, InputError, StorageError
 from fl.flower.wire import messages
-from fl.flower.wire.runtime import SuperNodeUnreachableError, Task, TaskGoneError
+from fl.flower.wire.superlink_route.runtime import SuperNodeUnreachableError, Task, TaskGoneError
 from fl.link import task_file
 from fl.policy import reloading
 from fl.protocol.approval import PROBE_MESSAGE_TYPE

@@ -15,8 +15,8 @@ import logging
 import time
 from collections.abc import Callable
 
-from edge.link.centre import CALL_S, CentreClient
-from edge.link.channel import JITTER, LostError
+from edge.connection.centre import CALL_S, CentreClient
+from edge.connection.channel import JITTER, LostError
 from edge.serving.controller import Controller
 from edge.serving.downloads import CentreRefusedError, download
 from fl.config.names import printable

@@ -14,10 +14,10 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from edge.link.centre import CentreClient
-from edge.link.channel import JITTER, LostError
-from edge.link.files import file_pieces
-from edge.link.limits import Limits
+from edge.connection.centre import CentreClient
+from edge.connection.channel import JITTER, LostError
+from edge.connection.files import file_pieces
+from edge.connection.limits import Limits
 from fl.console import human_bytes
 from fl.errors import RefusedError, StorageError
 from fl.link import link_pb2

@@ -1,8 +1,8 @@
 """The built-in task ``cox``: proportional hazards regression, stratified by site.
 
-The partial likelihood of a stratified model is a sum over sites, so ``fl.analyses.newton`` maximises it like any other
-likelihood. A fit asks for the columns' moments, then for the likelihood at each iterate, and last for the diagnostics
-at the estimates.
+The partial likelihood of a stratified model is a sum over sites, so ``fl.analyses.regression.newton`` maximises it like
+any other likelihood. A fit asks for the columns' moments, then for the likelihood at each iterate, and last for the
+diagnostics at the estimates.
 
 Shape letters: N rows, T terms of a basis, C clusters.
 """
@@ -17,17 +17,18 @@ from typing import Any, ClassVar
 import numpy as np
 import numpy.typing as npt
 
-from fl.analyses import distributions, newton
+from fl.analyses import distributions
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Reals
-from fl.analyses.concordance import count_pairs
-from fl.analyses.design import Basis, Design, check_cell, read_vector
 from fl.analyses.estimates import Estimates
-from fl.analyses.linear import LinearModel
-from fl.analyses.risk_sets import PartialLikelihood, RiskSets
+from fl.analyses.regression import newton
+from fl.analyses.regression.design import Basis, Design, check_cell, read_vector
+from fl.analyses.regression.linear import LinearModel
 from fl.analyses.rows import Rows
 from fl.analyses.steps import Fit, FitOptions, Step, Total
-from fl.analyses.time_to_event import TimeToEvent
+from fl.analyses.survival.concordance import count_pairs
+from fl.analyses.survival.risk_sets import PartialLikelihood, RiskSets
+from fl.analyses.survival.time_to_event import TimeToEvent
 from fl.arrays import F64, Arrays
 from fl.config._bounds import NonNegative, check_bounds
 from fl.errors import ConfigError, RunError, TaskError

@@ -24,7 +24,7 @@ from fl.analyses.cox import Cox
 from fl.analyses.gbdt.task import BoostedTrees
 from fl.analyses.gbdt.trees import Forest
 from fl.analyses.glm import GLM
-from fl.analyses.linear import NUMERIC, LinearModel
+from fl.analyses.regression.linear import NUMERIC, LinearModel
 from fl.analyses.rows import Rows, TableSource
 from fl.arrays import F64, Arrays
 from fl.data import data_warnings, tables

@@ -16,7 +16,7 @@ import onnx
 from onnx import TensorProto, helper, numpy_helper
 
 from fl.analyses.gbdt.trees import NO_SPLIT, Forest
-from fl.analyses.linear import NUMERIC, LinearModel
+from fl.analyses.regression.linear import NUMERIC, LinearModel
 from fl.arrays import F64
 from fl.tasks.export_file import OPSET
 

@@ -17,14 +17,15 @@ from typing import ClassVar, NoReturn
 import numpy as np
 import numpy.typing as npt
 
-from fl.analyses import evaluation, glm_fit, newton
+from fl.analyses import evaluation
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Moments, Reals, unpack_float64
-from fl.analyses.design import Basis, invalid_argument, read_vector
 from fl.analyses.estimates import Estimates
-from fl.analyses.glm_families import FAMILIES, Fitted, saturated_log_likelihood
-from fl.analyses.glm_options import GLMOptions
-from fl.analyses.linear import LinearModel
+from fl.analyses.regression import glm_fit, newton
+from fl.analyses.regression.design import Basis, invalid_argument, read_vector
+from fl.analyses.regression.glm_families import FAMILIES, Fitted, saturated_log_likelihood
+from fl.analyses.regression.glm_options import GLMOptions
+from fl.analyses.regression.linear import LinearModel
 from fl.analyses.rows import Rows
 from fl.analyses.steps import Fit, FitOptions, Step
 from fl.arrays import F64, I64, Arrays

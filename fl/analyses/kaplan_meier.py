@@ -12,15 +12,15 @@ from typing import Any, ClassVar
 import numpy as np
 import numpy.typing as npt
 
-from fl.analyses import log_rank, private_survival
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Reals
 from fl.analyses.estimates import Estimates
 from fl.analyses.rows import Rows, TableSource
 from fl.analyses.steps import Fit, FitOptions, Step
-from fl.analyses.survival_curve import count_at_risk, estimate_curve
-from fl.analyses.time_grid import TimeGrid
-from fl.analyses.time_to_event import TimeToEvent
+from fl.analyses.survival import log_rank, private_survival
+from fl.analyses.survival.survival_curve import count_at_risk, estimate_curve
+from fl.analyses.survival.time_grid import TimeGrid
+from fl.analyses.survival.time_to_event import TimeToEvent
 from fl.arrays import F64, I64, Arrays
 from fl.config._bounds import PositiveInt, check_bounds
 from fl.data import tables

@@ -45,7 +45,7 @@ def report(
     The report is a self-contained HTML page, or JSON, CSV and PNG files, made from the run's journal.
     """
     from fl.report.export import write_files
-    from fl.report.gather import gather
+    from fl.report.facts.gather import gather
     from fl.report.prices import NO_PRICES, read_prices
 
     chosen = _chosen(formats, out)

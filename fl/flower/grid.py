@@ -27,8 +27,8 @@ from fl.flower.direct.grid import DirectGrid
 from fl.flower.direct.replies import Reply as GridReply
 from fl.flower.files import UPDATE, VECTOR, ServerBlobStore, read_chunks, read_update
 from fl.flower.wire import deadlines
-from fl.flower.wire import grid as wire
 from fl.flower.wire.messages import FAILURES, REFUSED, file_named, split_retry_time, with_file, with_sizes
+from fl.flower.wire.superlink_route import grid as wire
 from fl.journal.spool import UnusableError
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES

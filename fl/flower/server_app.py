@@ -32,7 +32,8 @@ from fl.journal import checkpoint, events, spool
 from fl.journal.event_log import Journal, load_config
 from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig, _effects
-from fl.system import log_records, state_directory
+from fl.system import state_directory
+from fl.system.logs import log_records
 from fl.tasks._outline import of_source
 from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import PRIVATE_LOG, centre_evaluation

@@ -1,4 +1,4 @@
-"""Tracks which sites a run has lost, as part of replaying its journal. ``fl.report.missing_sites`` reports them.
+"""Tracks which sites a run has lost, as part of replaying its journal. ``fl.report.facts.missing_sites`` reports them.
 
 A site is absent from the moment that it fails a request, misses a deadline, or is offline in a round that selects all
 online sites, until it contributes again. It is not absent if it was not sampled, or if the round closed early by design

@@ -1,7 +1,7 @@
 """The output of a run's ServerApp, in ``logs/serverapp.log`` of its journal, across all of the run's attempts.
 
 Each line starts with its time, as in ``kubectl logs --timestamps``. Times increase strictly, so the time of the last
-line is a reader's position, and it stays valid when the file is rotated (``fl.system.log_rotation``).
+line is a reader's position, and it stays valid when the file is rotated (``fl.system.logs.log_rotation``).
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from fl.system import log_rotation, state_directory
+from fl.system import state_directory
 from fl.system._file_errors import writing
 from fl.system.files import write_atomic
+from fl.system.logs import log_rotation
 
 DIRECTORY, FILE, LOCK = "logs", "serverapp.log", "lock"
 DEFAULT_MAX_BYTES = 8 * log_rotation.MIB

@@ -119,7 +119,7 @@ class SiteReport:
     """The training windows of the next days, as start and end in Unix time on the centre's clock; ``None`` if work is
     always allowed or the site does not report windows."""
     facts: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    """The machine's properties, from ``edge.probe``."""
+    """The machine's properties, from ``edge.status.probe``."""
     policy_version: int = 1
     """The version of the owner's policy."""
     datasets: tuple[OfferedDataset, ...] | None = None

@@ -27,8 +27,8 @@ def write(directory: Path, *, out: Path | None = None) -> Path:
         JournalError: If the directory is not a journal, or the journal is corrupt.
         StorageError: If the file cannot be written. An existing report is left unchanged.
     """
-    from fl.report.gather import gather
-    from fl.report.page import render
+    from fl.report.facts.gather import gather
+    from fl.report.render.page import render
 
     path = directory / "report.html" if out is None else out
     write_atomic(path, render(gather(directory)))

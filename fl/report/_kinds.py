@@ -9,7 +9,7 @@ from typing import Any
 
 from fl.config._run_kinds import ANALYSIS, EVALUATION, QUERY, RunKind
 from fl.report.analysis import AnalysisResult
-from fl.report.analysis_tables import is_number
+from fl.report.analysis.analysis_tables import is_number
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

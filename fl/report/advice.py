@@ -22,8 +22,8 @@ from fl.report.formatting import (
     size,
     undefined_phrases,
 )
+from fl.report.render.view import headline_metric
 from fl.report.summary import MAX_MESSAGES, RunSummary, SiteMessage, undefined_hint
-from fl.report.view import headline_metric
 
 DEGRADATION_THRESHOLD = 0.05
 """A note is shown if the last evaluation is worse than the best round's by more than this fraction."""

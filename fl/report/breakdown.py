@@ -19,7 +19,7 @@ from fl.journal import events
 from fl.journal.event_log import Reader
 from fl.journal.state import Record, RunState
 from fl.report.facts import Answer, Outcome, Place
-from fl.report.history import History, final_outcomes
+from fl.report.facts.history import History, final_outcomes
 from fl.system.files import write_atomic
 
 FILE = "breakdown.json"

@@ -1,7 +1,7 @@
 """The conditions of a run, with their levels and labels. Shared by reports, simulations and the centre.
 
 A run's *state* is its position in the scheduler's state machine. Its *condition* also says whether it is healthy:
-a run in state ``completed`` may have lost a site. ``server.views.run_condition`` adds what only the centre has.
+a run in state ``completed`` may have lost a site. ``server.views.run.run_condition`` adds what only the centre has.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ STYLE = (resources.files("fl.report") / "data.css").read_text(encoding="utf-8")
 
 def render(found: Mapping[str, Any], title: str) -> str:
     """Render the result of a ``statistics`` query as a self-contained HTML page."""
-    from fl.report import templates  # imports Jinja, which terminal output does not need
+    from fl.report.render import templates  # imports Jinja, which terminal output does not need
 
     environment = templates.environment()
     environment.globals["data_format"] = sys.modules[__name__]  # for the macros of result.html

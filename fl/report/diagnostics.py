@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fl.metrics.diagnostic import RiskGroup, Tables
-from fl.report import charts, formatting
+from fl.report import formatting
+from fl.report.render import charts
 
 RISK = charts.XAxis(
     "predicted risk",

@@ -12,12 +12,13 @@ from typing import Any
 
 from fl import __version__
 from fl.errors import ConfigError
-from fl.report import formatting, plot, view
+from fl.report import formatting
 from fl.report._kinds import RESULT_FORMATS
 from fl.report.analysis import AnalysisResult
 from fl.report.csv_format import table_csv
 from fl.report.facts import Answer, Facts, Format, Round
-from fl.report.measured import SIMULATED
+from fl.report.facts.measured import SIMULATED
+from fl.report.render import plot, view
 from fl.system._json_types import to_json_types
 from fl.system.files import write_atomic
 
@@ -171,7 +172,7 @@ def _result_tables(result: AnalysisResult) -> list[tuple[str, Callable[[Facts], 
 
 
 def _html(facts: Facts) -> str:
-    from fl.report.page import render
+    from fl.report.render.page import render
 
     return render(facts)
 

@@ -87,7 +87,7 @@ class RunSummary:
     split_method: str | None = None
     """How sites divide their examples into training and evaluation sets; see ``fl.aggregation.data_checks``."""
     missing_sites: tuple[str, ...] = ()
-    """Sites that the run expected but has lost or never had; see ``fl.report.missing_sites``."""
+    """Sites that the run expected but has lost or never had; see ``fl.report.facts.missing_sites``."""
     missing_reasons: tuple[SiteMessage, ...] = ()
     """Why they are missing, except for those in ``never_trained_reasons``."""
     failure_codes: tuple[str, ...] = ()
@@ -193,7 +193,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
     """
     from fl.journal.best_round import best_round
     from fl.journal.checkpoint import model_path
-    from fl.report.missing_sites import missing_sites, not_evaluated
+    from fl.report.facts.missing_sites import missing_sites, not_evaluated
     from fl.report.scaling import scaling_warning
 
     best, evaluation = None, {} if state.is_app else config.get("evaluation", {})

@@ -23,8 +23,9 @@ from fl.serving.connections import BoundedProtocol
 from fl.serving.inference import Engine
 from fl.serving.repository import Repository
 from fl.serving.settings import Settings
-from fl.system import log_records, memory
+from fl.system import memory
 from fl.system.files import check_exists
+from fl.system.logs import log_records
 
 log = logging.getLogger(__name__)
 

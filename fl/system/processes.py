@@ -22,9 +22,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from fl.errors import ProcessError
-from fl.system import log_rotation, watchdog
+from fl.system import watchdog
 from fl.system._backoff import backoff_s
 from fl.system._handles import Closing
+from fl.system.logs import log_rotation
 
 MAX_LOG_BYTES = 32 * 1024 * 1024
 """The size at which a log is rotated, unless ``FEDFLEET_LOG_MAX_MIB`` is set."""
@@ -94,7 +95,7 @@ class Group(Closing):
         hold: File descriptors, such as a lock, that stay open until the last child has exited.
 
     Raises:
-        ConfigError: If a variable of ``fl.system.log_rotation`` is invalid.
+        ConfigError: If a variable of ``fl.system.logs.log_rotation`` is invalid.
     """
 
     def __init__(self, *, grace_s: float = 5.0, hold: Sequence[int] = ()) -> None:

@@ -16,7 +16,7 @@ from server.actions.releases import withdraw_model
 from server.store import audit
 from server.store.audit import Actor
 from server.store.tables import Alias, Model, Run
-from server.views.models import AliasRow, ModelRow, find_alias, is_global, model_file
+from server.views.model.models import AliasRow, ModelRow, find_alias, is_global, model_file
 
 
 class ModelActions:

@@ -26,8 +26,8 @@ from server.settings.gate import Gate
 from server.settings.pipeline import MAX_DEFINITION_BYTES, PipelineConfig, located, to_json
 from server.store.audit import Actor
 from server.store.tables import Model
-from server.views.datasets import _selected_sites
-from server.views.models import find_alias
+from server.views.model.models import find_alias
+from server.views.site.datasets import _selected_sites
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

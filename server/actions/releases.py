@@ -26,9 +26,9 @@ from server.actions.context import ActionContext
 from server.store import audit, releases
 from server.store.audit import Actor
 from server.store.tables import Rollout, Site
-from server.views.models import find_alias
+from server.views.model.models import find_alias
+from server.views.model.releases import ReleaseRow, release_row
 from server.views.page import NotFoundError
-from server.views.releases import ReleaseRow, release_row
 
 MAX_SOAK_S = 365 * 86_400
 

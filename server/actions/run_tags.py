@@ -12,7 +12,7 @@ from server.actions.context import ActionContext
 from server.store import audit
 from server.store.audit import Actor
 from server.views.page import Visible, find_run
-from server.views.run_tags import MAX_NOTE_LENGTH, MAX_TAGS, TagsAndNote, normalise_tags
+from server.views.run.run_tags import MAX_NOTE_LENGTH, MAX_TAGS, TagsAndNote, normalise_tags
 
 _BIDI_CONTROLS = re.compile("[\u202a-\u202e\u2066-\u2069]")
 

@@ -58,8 +58,8 @@ from server.settings._submission import Submission
 from server.store import audit
 from server.store.audit import Actor
 from server.store.tables import Run, Site
-from server.views.datasets import _selected_sites, check_app_dataset, sites_offering
 from server.views.page import Visible, check_not_deleted
+from server.views.site.datasets import _selected_sites, check_app_dataset, sites_offering
 
 
 class RunActions:

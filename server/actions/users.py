@@ -24,7 +24,7 @@ from server.settings.access import Role, check_role
 from server.store import Store, audit
 from server.store.audit import Actor
 from server.store.tables import AccessToken, User, WebSession
-from server.views.models import NewToken
+from server.views.model.models import NewToken
 
 TOKEN_PREFIX = "fl_"  # noqa: S105  # a fixed prefix, so that secret scanners recognise leaked tokens
 TOKEN_DAYS = 90.0

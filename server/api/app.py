@@ -12,30 +12,26 @@ from fastapi.routing import APIRoute
 
 from fl import __version__
 from fl.report.prices import NO_PRICES, Prices
-from server.api import (
+from server.api import errors, flower_control, metrics, oidc, run_output
+from server.api.context import Context, context_of
+from server.api.limits import Limit
+from server.api.routes import (
     admin,
     apps,
-    errors,
     events,
     fleet,
-    flower_control,
     forecasts,
     history,
-    metrics,
     models,
-    oidc,
     pipelines,
     releases,
     retention,
-    run_output,
     run_results,
     runs,
     sites,
     status,
     users,
 )
-from server.api.context import Context, context_of
-from server.api.limits import Limit
 from server.api.security import Security
 from server.events.hub import EventHub
 from server.home import Home

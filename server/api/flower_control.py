@@ -26,13 +26,13 @@ from server.actions.users import check_project
 from server.api.auth import CurrentUser, address_of, flower_cli_user
 from server.api.context import context_of
 from server.api.errors import RateLimitError, problem, status_of
-from server.api.sites import labels_from
+from server.api.routes.sites import labels_from
 from server.scheduler.states import FINISHED
-from server.views import flower_cli as views
-from server.views import run_condition
-from server.views.flower_cli import find_by_id
 from server.views.page import NotFoundError, find_run
-from server.views.run_log import readable
+from server.views.run import flower_cli as views
+from server.views.run import run_condition
+from server.views.run.flower_cli import find_by_id
+from server.views.run.run_log import readable
 
 LOGIN_PAGE = "/flwr/login"
 POLL_INTERVAL_S = 2

@@ -44,13 +44,13 @@ from server.api.errors import ForbiddenError
 from server.notifications.conditions import budgets
 from server.scheduler.states import DELETED, FINISHED, TRANSITIONS
 from server.store.tables import Certificate, Counter, Metric, Round, RoundReply, Run, Site
-from server.views.condition import Condition
 from server.views.disk import DiskSpace, disk_space
-from server.views.fleet import gateway_down_since, problems
 from server.views.health import current_runs
-from server.views.queue import CAUSES, cause_of, queue
-from server.views.runs import RunRow
-from server.views.waits import ACTIVE_OR_SUSPENDED
+from server.views.run.queue import CAUSES, cause_of, queue
+from server.views.run.runs import RunRow
+from server.views.run.waits import ACTIVE_OR_SUSPENDED
+from server.views.site.condition import Condition
+from server.views.site.fleet import gateway_down_since, problems
 
 LOOPBACK = frozenset({"127.0.0.1", "::1", "::ffff:127.0.0.1"})
 MAX_NAMED = 50

@@ -36,7 +36,7 @@ from fl.errors import UnreachableError
 from server.api.auth import address_of
 from server.api.context import Context, context_of
 from server.api.errors import SignInError
-from server.api.users import set_cookie
+from server.api.routes.users import set_cookie
 from server.settings.access import ROLES, SCOPES, OidcConfig
 from server.store.audit import Actor
 

@@ -15,7 +15,7 @@ from prometheus_client.core import GaugeMetricFamily
 from sqlalchemy import ColumnElement, Row, func, select
 from sqlalchemy.orm import InstrumentedAttribute, Session
 
-from fl.report.view import sorted_metrics
+from fl.report.render.view import sorted_metrics
 from server.store.pipelines import EXECUTOR, UNFINISHED
 from server.store.tables import Execution, Pipeline
 

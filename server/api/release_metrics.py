@@ -14,8 +14,8 @@ from typing import get_args
 from prometheus_client.core import GaugeMetricFamily
 from sqlalchemy.orm import Session
 
-from server.views import releases
-from server.views.serving_status import SiteProblem, site_problems
+from server.views.model import releases
+from server.views.model.serving_status import SiteProblem, site_problems
 
 MAX_ALIASES = 50
 """Number of aliases that have series, most recently changed first."""

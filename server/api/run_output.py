@@ -11,7 +11,7 @@ from fl.errors import UnreachableError
 from fl.journal import run_log
 from server import run_logs
 from server.home import Home
-from server.views.run_log import as_text
+from server.views.run.run_log import as_text
 
 WAIT_S = 2.0
 """How long a read waits for new output of a running ServerApp."""

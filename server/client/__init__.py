@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from server.client.client import Client, Log, Me, RunState, T, Verified, server_url
 
 if TYPE_CHECKING:
-    from server.views.models import NewToken
+    from server.views.model.models import NewToken
 else:
     from server.client.client import __getattr__ as __getattr__
 

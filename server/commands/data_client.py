@@ -21,7 +21,7 @@ from fl.runfile import MeasureSection, RunConfig
 from fl.system.files import write_atomic
 from server import journals
 from server.commands.query_result import print_notes, print_statistics, print_table, print_warnings
-from server.commands.run_client import as_plain, given, last_state, task_code
+from server.commands.run.run_client import as_plain, given, last_state, task_code
 from server.gates.queries import QUERY_PRIORITY as QUERY_PRIORITY
 from server.gates.queries import WAIT_S as WAIT_S
 from server.gates.queries import as_query

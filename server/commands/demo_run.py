@@ -25,7 +25,7 @@ from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Reader, load_config
 from fl.journal.state import Record, RunState
 from fl.report.condition import condition_of
-from fl.report.gather import gather
+from fl.report.facts.gather import gather
 from fl.report.summary import summarise
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
@@ -35,7 +35,7 @@ from fl.system.text import counted
 from server.client import Client
 from server.commands import progress
 from server.commands.federation import site_table
-from server.commands.model_export import export_model
+from server.commands.model.model_export import export_model
 from server.local import FederationConfig, LocalFederation
 from server.local.shards import ShardsConfig
 

@@ -14,8 +14,8 @@ from server.client.errors import CentreTooOldError
 
 if TYPE_CHECKING:
     from server.client import Client
-    from server.views.run_results import QueryResult
-    from server.views.runs import RunDetail
+    from server.views.run.run_results import QueryResult
+    from server.views.run.runs import RunDetail
 
 
 def is_analysis_run(run: RunDetail) -> bool:
@@ -30,7 +30,7 @@ def has_rounds(run: RunDetail) -> bool:
 
 def fetch(client: Client, run: RunDetail) -> QueryResult | None:
     """Return the result of a completed query or analysis; ``None`` for any other run."""
-    from server.views.run_results import QueryModel, QueryResult
+    from server.views.run.run_results import QueryModel, QueryResult
 
     if not run.run_kind.has_result or run.row.state != "completed":
         return None

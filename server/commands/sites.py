@@ -23,16 +23,16 @@ from fl.secagg.identity import fingerprint
 from fl.secagg.roster import iso
 from fl.system.files import write_atomic
 from server.commands._options import TokenOut
+from server.commands.centre.server import HomeOption, age
 from server.commands.local_actions import open_actions
-from server.commands.server import HomeOption, age
 from server.home import choose
 from server.registry import enrolment
 from server.registry.registrar import Registrar
 from server.registry.sites import SiteRecord
 
 if TYPE_CHECKING:
-    from server.views.fleet import SiteRow
-    from server.views.site_errors import SiteError
+    from server.views.site.fleet import SiteRow
+    from server.views.site.site_errors import SiteError
 
 app = typer.Typer(help="Run a site, or manage sites at the centre.", no_args_is_help=True)
 
@@ -122,7 +122,7 @@ def _confirmed_fingerprint(site: str, known: list[enrolment.WaitingSite]) -> str
 @app.command("list")
 def list_sites(home: HomeOption = None, as_json: AsJson = False) -> None:
     """List sites with their condition, certificate and traffic."""
-    from server.views import fleet
+    from server.views.site import fleet
 
     with contextlib.closing(Registrar(choose(home))) as centre:
         records = centre.registry.all()
@@ -149,7 +149,7 @@ def list_sites(home: HomeOption = None, as_json: AsJson = False) -> None:
 @app.command()
 def show(site: Site, home: HomeOption = None, as_json: AsJson = False) -> None:
     """Show a site's condition, errors, fingerprint and history."""
-    from server.views import fleet
+    from server.views.site import fleet
 
     with contextlib.closing(Registrar(choose(home))) as centre:
         record, events = centre.registry.show(site), centre.registry.events(site)

@@ -15,7 +15,7 @@ from server.commands._options import Centre, connected
 
 if TYPE_CHECKING:
     from server.views.health import Status
-    from server.views.queue import Queued
+    from server.views.run.queue import Queued
 
 POLL_INTERVAL_S = 1.0
 MAX_ROWS = 20
@@ -54,7 +54,7 @@ def status(
 
 def _show(found: Status, *, as_json: bool, clears: bool) -> None:
     if as_json:
-        from server.commands.run_client import as_plain
+        from server.commands.run.run_client import as_plain
 
         console.print_json(as_plain(found))
         return

@@ -24,9 +24,10 @@ import uvicorn
 from fastapi import FastAPI
 
 from fl.errors import BusyError, ConfigError, FLError
-from fl.system import log_records, state_directory
+from fl.system import state_directory
 from fl.system._http import NoUpgradeProtocol
 from fl.system.files import write_atomic
+from fl.system.logs import log_records
 from server import web
 from server.actions import Actions, recovery, users
 from server.api import run_output
@@ -44,9 +45,9 @@ from server.settings.control_plane import ControlPlaneConfig
 from server.store import Store
 from server.store.backends import Postgres
 from server.store.database import wait_for_store
-from server.views import site_status
 from server.views.forecast.recorder import ForecastRecorder
-from server.views.history_recorder import Recorder
+from server.views.site import site_status
+from server.views.site.history_recorder import Recorder
 
 log = logging.getLogger(__name__)
 

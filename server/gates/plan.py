@@ -27,7 +27,7 @@ from server.gates.queries import (
 )
 from server.settings.gate import Gate
 from server.store.tables import Model, Run
-from server.views import models
+from server.views.model import models
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session

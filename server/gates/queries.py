@@ -16,7 +16,7 @@ from fl.tasks import comparison
 from server import journals
 
 if TYPE_CHECKING:
-    from server.views.models import ModelRow
+    from server.views.model.models import ModelRow
 
 WAIT_S = 30.0
 """How long an interactive query waits for offline sites."""

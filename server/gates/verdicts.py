@@ -22,7 +22,7 @@ from server.gates.queries import SPLIT_HINT
 from server.settings.gate import Gate, Votes
 
 if TYPE_CHECKING:
-    from server.views.models import ModelRow
+    from server.views.model.models import ModelRow
 
 NO_BASELINE = "nothing to compare with"
 

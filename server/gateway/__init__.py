@@ -4,7 +4,7 @@ A site's SuperNode calls Flower's Fleet API on the site's link, which forwards e
 
     servicers ─► admission ─► calls ─► fleet_client ─► SuperLink
                  identifies   │ authorises the call for the site's node (nodes, ledger)
-                 the site     ├ uploads, downloads: objects streamed in chunks (object_cache)
+                 the site     ├ uploads, downloads: objects streamed in chunks, and cached
                  and limits   ├ long_poll: holds a poll open until a message is pending
                  its calls    ├ leases: tracks which sites are online, with few heartbeats
                               └ notices: a Unix socket for ServerApps on this machine

@@ -43,9 +43,9 @@ from fl.link.files import (
 )
 from fl.system.files import storage_error
 from server.gateway.counters import Counters
-from server.gateway.ledger import Delivery
-from server.gateway.mailboxes import DirectMessage
+from server.gateway.direct.mailboxes import DirectMessage
 from server.gateway.nodes import Node, NotReadyError
+from server.gateway.superlink.ledger import Delivery
 from server.settings.gateway import MIB, GatewayConfig
 
 RETENTION_S = 3600.0

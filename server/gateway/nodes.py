@@ -18,8 +18,8 @@ from fl.errors import RefusedError
 from fl.flower.wire import fleet, messages, node_auth
 from fl.link import link_pb2 as link
 from fl.link.envelope import DIRECT_PROTOCOL
-from server.gateway.ledger import Delivery, Ledger
-from server.gateway.mailboxes import DirectMessage, Mailbox
+from server.gateway.direct.mailboxes import DirectMessage, Mailbox
+from server.gateway.superlink.ledger import Delivery, Ledger
 from server.registry.sites import Admitted
 
 MAX_DELIVERIES = 3

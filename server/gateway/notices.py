@@ -27,8 +27,8 @@ from pathlib import Path
 
 from fl.protocol.hours import Spans
 from fl.system.portable import socket_name
-from server.gateway import serverapps
-from server.gateway.router import Router
+from server.gateway.direct import serverapps
+from server.gateway.direct.router import Router
 
 log = logging.getLogger(__name__)
 

@@ -20,18 +20,19 @@ from fl.flower.wire.database import Undelivered, release
 from fl.link import keepalive, link_pb2_grpc, windows
 from fl.link.chunks import PieceInterceptor
 from fl.protocol.study import Study
-from fl.system import log_records, memory
+from fl.system import memory
+from fl.system.logs import log_records
 from server.gateway.admission import Admission
-from server.gateway.calls import Calls
 from server.gateway.counters import Counters
-from server.gateway.fleet_client import FleetClient
 from server.gateway.health import serve_health
-from server.gateway.ledger import Ledger
 from server.gateway.nodes import Node, Nodes
 from server.gateway.presence import Presence
 from server.gateway.releases import ReleaseDelivery
 from server.gateway.servicers import EnrolmentService, LinkService
 from server.gateway.site_registry import SiteRegistry
+from server.gateway.superlink.calls import Calls
+from server.gateway.superlink.fleet_client import FleetClient
+from server.gateway.superlink.ledger import Ledger
 from server.gateway.tls import Keys
 from server.home import Home
 from server.processes.superlink import DATABASE, LEDGER

@@ -22,12 +22,12 @@ from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.files import FORBIDDEN, UNAVAILABLE
 from server.gateway import files, store_access
 from server.gateway.admission import INTERNAL_ERROR, Admission, Context, abort, certificate
-from server.gateway.calls import Calls
 from server.gateway.counters import Counters
-from server.gateway.exchange import Exchange
+from server.gateway.direct.exchange import Exchange
 from server.gateway.nodes import NotReadyError
 from server.gateway.releases import ReleaseDelivery
 from server.gateway.site_registry import SiteRegistry
+from server.gateway.superlink.calls import Calls
 from server.registry.sites import Admitted
 from server.settings.gateway import GatewayConfig
 

@@ -18,8 +18,8 @@ from server.registry.ca import DAY_S
 from server.settings.notify import Kind
 from server.store.tables import Certificate, RoundReply, Site
 from server.views import health
-from server.views.condition import OVERDUE, clock
 from server.views.disk import disk_space
+from server.views.site.condition import OVERDUE, clock
 
 BUDGETS = ("bytes_left", "gpu_left_s")
 EXPIRY_WARNING_S = 14 * DAY_S

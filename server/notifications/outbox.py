@@ -22,7 +22,7 @@ from server.notifications.messages import Message, one_line
 from server.settings.notify import Kind, NotifyConfig
 from server.store import Store
 from server.store.tables import Audit, Notification, Recipient, Run
-from server.views import run_condition
+from server.views.run import run_condition
 
 RUN_END_ACTIONS = ("run.complete", "run.fail", "run.ended", "run.stop")
 """Audit actions that may end a run."""

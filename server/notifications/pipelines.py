@@ -8,7 +8,7 @@ from fl.serving.release import DEFAULT_PROJECT
 from server.settings.notify import Kind
 from server.store.pipelines import EXECUTOR
 from server.store.tables import Audit
-from server.views.serving_status import name_of
+from server.views.model.serving_status import name_of
 
 KINDS: dict[str, Kind] = {
     "pipeline.failed": "pipeline.failed",

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 from server.settings.notify import Kind
 from server.store.releases import SITE_FAILURES
 from server.store.tables import Audit, Rollout
-from server.views.serving_status import command, name_of
+from server.views.model.serving_status import command, name_of
 
 KINDS: dict[str, Kind] = {
     "release.halt": "release.failed",

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from server.store import pipelines
 from server.store.tables import Alias, Execution, Pipeline, Rollout
-from server.views.models import aliases
+from server.views.model.models import aliases
 
 _IS_WAITING = Execution.state == "waiting_for_release"
 _LATEST_CHANGES = select(

@@ -33,7 +33,7 @@ from server.settings.pipeline import PipelineConfig
 from server.store import pipelines
 from server.store.pipelines import EXECUTOR
 from server.store.tables import Execution, Model, Pipeline, RoundReply, Run, StageRun
-from server.views.models import find_alias
+from server.views.model.models import find_alias
 
 MAX_GATE_ATTEMPTS = 3
 """An execution fails if an alias moves during this many of its gates."""

@@ -21,8 +21,8 @@ from fl.errors import ConfigError
 from fl.system import fork_server, ports, processes
 from fl.system.files import write_atomic
 from fl.system.processes import Group, Restart
-from server.flower import requeue
 from server.flower.certificates import Files
+from server.flower.superlink import requeue
 
 SUPERLINK = "superlink"
 EXECUTOR = "superlink executor"

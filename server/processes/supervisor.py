@@ -19,7 +19,8 @@ from fl.errors import FLError, InputError
 from fl.flower.gateway_client import SOCKET_ENV_VAR as GATEWAY_SOCKET
 from fl.flower.wire.control import Control, FlowerRun
 from fl.journal import run_log
-from fl.system import fork_server, log_records, portable, ports, processes, state_directory
+from fl.system import fork_server, portable, ports, processes, state_directory
+from fl.system.logs import log_records
 from fl.system.processes import Group, Restart, python
 from server import run_logs
 from server.flower import certificates

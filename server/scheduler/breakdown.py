@@ -11,7 +11,7 @@ from fl.errors import StorageError
 from fl.journal import events
 from fl.journal.state import Record, RunState
 from fl.report.breakdown import MAX_SITES, Tracker
-from fl.report.history import History
+from fl.report.facts.history import History
 
 log = logging.getLogger(__name__)
 

@@ -4,7 +4,7 @@ The run controller ingests lines in order and exactly once: the number of ingest
 the same transaction as the rows, so ingestion resumes correctly after a crash. The primary keys of recent replies are
 cached, so that a received reply is one update by key. No other code writes these tables.
 
-``fl.report.history`` decides the outcome of each request; this module maps its changes to rows.
+``fl.report.facts.history`` decides the outcome of each request; this module maps its changes to rows.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from fl.journal import events
 from fl.journal.event_log import Reader
 from fl.journal.state import Record, RoundState, RunState
 from fl.protocol.port import EVALUATION
-from fl.report._outcomes import STORED_OUTCOME, Change
-from fl.report.history import History
+from fl.report.facts._outcomes import STORED_OUTCOME, Change
+from fl.report.facts.history import History
 from fl.report.summary import summarise
 from server.scheduler.breakdown import BreakdownWriter
 from server.store import Store, metric_summaries

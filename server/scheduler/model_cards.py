@@ -1,7 +1,7 @@
 """Copy the facts of model cards from a run's journal and replies into the store, so that they outlast the run.
 
 A training run contributes the provenance of its models. An evaluation or a vote contributes its result to the cards
-of the models that it was about. ``server.views.model_card`` reads both.
+of the models that it was about. ``server.views.model.model_card`` reads both.
 """
 
 from __future__ import annotations

@@ -29,33 +29,22 @@ __all__ = [
     "runs",
     "usage",
 ]
+_SUBPACKAGES = {
+    "site": ("datasets", "fleet", "history"),
+    "model": ("model_card", "models", "releases"),
+    "run": ("queue", "rounds", "run_comparison", "run_list", "run_results", "run_tags", "runs"),
+}
 
 if TYPE_CHECKING:
-    from server.views import (
-        datasets,
-        fleet,
-        health,
-        history,
-        model_card,
-        models,
-        page,
-        pipelines,
-        projects,
-        queue,
-        releases,
-        retention,
-        rounds,
-        run_comparison,
-        run_list,
-        run_results,
-        run_tags,
-        runs,
-        usage,
-    )
+    from server.views import health, page, pipelines, projects, retention, usage
+    from server.views.model import model_card, models, releases
+    from server.views.run import queue, rounds, run_comparison, run_list, run_results, run_tags, runs
+    from server.views.site import datasets, fleet, history
 else:
 
     def __getattr__(name: str) -> object:
         """Import a submodule on first use, because importing the store's tables takes half a second."""
         if name not in __all__:
             raise AttributeError(name)
-        return importlib.import_module(f"{__name__}.{name}")
+        subpackage = [key for key, modules in _SUBPACKAGES.items() if name in modules]
+        return importlib.import_module(".".join([__name__, *subpackage, name]))

@@ -22,7 +22,7 @@ from fl.system import disk
 from server.home import Home
 from server.scheduler.states import ACTIVE
 from server.store.tables import Round, Run
-from server.views.condition import Level
+from server.views.site.condition import Level
 
 MAX_RUNS = 256
 """The most runs whose needs are summed; also the highest ``control.max_concurrent_runs``."""

@@ -20,13 +20,14 @@ from server.home import Home
 from server.scheduler.states import ACTIVE
 from server.store import Store
 from server.store.tables import Run
-from server.views import fleet, releases, serving_status
-from server.views.condition import Level, clock
 from server.views.disk import disk_space
+from server.views.model import releases, serving_status
 from server.views.page import Visible, restrict
-from server.views.queue import Queued, queue
-from server.views.runs import RunRow, counts, run_row
-from server.views.waits import ACTIVE_OR_SUSPENDED, waits
+from server.views.run.queue import Queued, queue
+from server.views.run.runs import RunRow, counts, run_row
+from server.views.run.waits import ACTIVE_OR_SUSPENDED, waits
+from server.views.site import fleet
+from server.views.site.condition import Level, clock
 
 MAX_LISTED = 100
 """Maximum number of sites, of runs and of problems of releases that are listed."""

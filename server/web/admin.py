@@ -24,9 +24,9 @@ from server.api.context import context_of
 from server.settings.access import ROLES
 from server.settings.projects import ALL_PROJECTS
 from server.views import projects as views
-from server.views.invitations import invitations
-from server.views.models import users
+from server.views.model.models import users
 from server.views.page import NotFoundError
+from server.views.site.invitations import invitations
 from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
 
 router = APIRouter(prefix="/admin")

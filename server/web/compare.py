@@ -17,13 +17,15 @@ from fastapi import APIRouter, Query, Request
 from fastapi.responses import Response
 
 from fl.errors import FLError, InputError
-from fl.report import analysis_tables, charts, formatting
+from fl.report import formatting
+from fl.report.analysis import analysis_tables
+from fl.report.render import charts
 from server.api.context import Context, context_of
 from server.api.errors import status_of
-from server.views import run_comparison, run_list, run_metrics, run_results
 from server.views.page import Visible, find_run
-from server.views.run_comparison import MAX_RUNS, Compared
-from server.views.runs import Curve, RunRow
+from server.views.run import run_comparison, run_list, run_metrics, run_results
+from server.views.run.run_comparison import MAX_RUNS, Compared
+from server.views.run.runs import Curve, RunRow
 from server.web.page import authenticate_view, render
 
 router = APIRouter()

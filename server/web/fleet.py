@@ -12,9 +12,11 @@ from fastapi.responses import Response
 from fl.errors import InputError
 from fl.report import formatting
 from server.api.context import context_of
-from server.api.sites import labels_from
-from server.views import fleet as views
-from server.views import health, history, releases
+from server.api.routes.sites import labels_from
+from server.views import health
+from server.views.model import releases
+from server.views.site import fleet as views
+from server.views.site import history
 from server.views.usage import usage
 from server.web.history import fleet_section, percent, select_range, site_section
 from server.web.page import authenticate_form, authenticate_view, redirect_with_message, render

@@ -14,8 +14,8 @@ from server.api.auth import CurrentUser
 from server.api.context import context_of
 from server.api.errors import SignInError
 from server.api.flower_control import LOGIN_PAGE, public_address
-from server.views.flower_cli import federation_of
-from server.views.models import users
+from server.views.model.models import users
+from server.views.run.flower_cli import federation_of
 from server.web.page import authenticate_form, authenticate_view, redirect_with_message, render
 
 router = APIRouter()

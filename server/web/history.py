@@ -9,12 +9,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
 from fl.errors import InputError
-from fl.report import charts, formatting
+from fl.report import formatting
+from fl.report.render import charts
 from server.store.buckets import DAY_S, HOUR_S, MINUTE_S
-from server.views import time_range
-from server.views.condition import span
-from server.views.history import History, Period, SiteHistory, SitePeriod
-from server.views.time_range import TimeRange
+from server.views.site import time_range
+from server.views.site.condition import span
+from server.views.site.history import History, Period, SiteHistory, SitePeriod
+from server.views.site.time_range import TimeRange
 
 PARAMETERS = ("range", "from", "to")
 MAX_TICKS = 5

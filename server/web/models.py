@@ -11,13 +11,13 @@ from fastapi.responses import Response
 from fl.errors import FLError
 from fl.metrics import main_metric
 from fl.report import formatting
-from fl.report.view import sorted_metrics
+from fl.report.render.view import sorted_metrics
 from server.api.context import context_of
-from server.api.models import check_alias
+from server.api.routes.models import check_alias
 from server.store import audit
-from server.views import model_card, releases
-from server.views import models as views
-from server.views.serving_status import PHASES, name_of
+from server.views.model import model_card, releases
+from server.views.model import models as views
+from server.views.model.serving_status import PHASES, name_of
 from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
 from server.web.releases import MAX_SITES, panel
 

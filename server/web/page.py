@@ -18,12 +18,12 @@ from fl import __version__
 from fl.console import human_seconds
 from fl.errors import FLError, InputError
 from fl.report import formatting
-from fl.report.page import asset
-from fl.report.page import environment as report_environment
+from fl.report.render.page import asset
+from fl.report.render.page import environment as report_environment
 from server.api.auth import SAFE_METHODS, CurrentUser, check_csrf, current_user
 from server.api.context import context_of
 from server.api.errors import SignInError
-from server.views.condition import span
+from server.views.site.condition import span
 
 STATIC: Mapping[str, tuple[str, str, str]] = {
     "report.css": ("fl.report", "page.css", "text/css"),

@@ -8,8 +8,9 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from fl.report import charts, formatting
-from fl.report.view import sorted_metrics
+from fl.report import formatting
+from fl.report.render import charts
+from fl.report.render.view import sorted_metrics
 from server.store.pipelines import EXECUTOR, STAGES
 from server.views.pipelines import ExecutionRow, PipelineRow, StageRunRow
 from server.web.history import with_time_ticks

@@ -11,9 +11,9 @@ from fastapi.responses import Response
 
 from server.api.context import context_of
 from server.store.releases import CANARY_PHASE, ENDED
-from server.views import releases, serving_status
 from server.views.health import SEVERITY_ORDER
-from server.views.serving_status import SiteStatus
+from server.views.model import releases, serving_status
+from server.views.model.serving_status import SiteStatus
 from server.web.page import authenticate_form, number, redirect_with_message
 
 router = APIRouter()

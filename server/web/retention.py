@@ -9,7 +9,7 @@ from fastapi.responses import Response
 
 from fl.console import human_bytes
 from server.api.context import context_of
-from server.api.retention import ModelNumber, RunName
+from server.api.routes.retention import ModelNumber, RunName
 from server.views.page import find_run
 from server.web.page import authenticate_form, authenticate_view, redirect_with_message, render
 

@@ -14,21 +14,22 @@ from fastapi.responses import Response
 from fl.aggregation.private import describe_guarantee
 from fl.config._run_kinds import ANALYSIS, APP, EVALUATION, QUERY, TRAINING, RunKind
 from fl.errors import FLError, InputError
-from fl.report import charts, diagnostics, formatting, view
+from fl.report import diagnostics, formatting
 from fl.report.advice import summary_concerns
 from fl.report.analysis import AnalysisResult
 from fl.report.breakdown import Breakdown, SiteRow
 from fl.report.export import table_file_names
 from fl.report.facts import Outcome
+from fl.report.render import charts, view
 from fl.report.summary import RunSummary
 from server.api import run_output
 from server.api.context import Context, context_of
 from server.store.tables import Run
-from server.views import run_results, stage_runs
-from server.views import runs as views
 from server.views.page import Visible, find_run
-from server.views.rounds import RoundRow, Span, Timeline, rounds, timeline
-from server.views.run_log import readable
+from server.views.run import run_results, stage_runs
+from server.views.run import runs as views
+from server.views.run.rounds import RoundRow, Span, Timeline, rounds, timeline
+from server.views.run.run_log import readable
 from server.views.usage import of_run
 from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
 

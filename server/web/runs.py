@@ -21,13 +21,13 @@ from server.actions.users import check_project
 from server.api.auth import CurrentUser
 from server.api.context import context_of
 from server.api.errors import status_of
-from server.api.sites import labels_from
-from server.views import queue as queues
-from server.views import run_list, run_metrics
-from server.views import runs as views
-from server.views.datasets import offers
+from server.api.routes.sites import labels_from
 from server.views.page import find_run
-from server.views.run_tags import normalise_tags, split_tags
+from server.views.run import queue as queues
+from server.views.run import run_list, run_metrics
+from server.views.run import runs as views
+from server.views.run.run_tags import normalise_tags, split_tags
+from server.views.site.datasets import offers
 from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
 
 router = APIRouter()

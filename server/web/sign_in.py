@@ -11,7 +11,7 @@ from server.api.auth import address_of, check_origin, cookie_name, signed_in
 from server.api.context import context_of
 from server.api.errors import RateLimitError, SignInError, status_of
 from server.api.oidc import local_path
-from server.api.users import set_cookie, sign_in, sign_out
+from server.api.routes.users import set_cookie, sign_in, sign_out
 from server.web.page import authenticate_form, render
 
 router = APIRouter()

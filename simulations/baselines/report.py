@@ -9,10 +9,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from fl.console import Table
-from fl.report import diagnostics, formatting, page
-from fl.report.charts import Chart
+from fl.report import diagnostics, formatting
 from fl.report.csv_format import table_csv
-from fl.report.view import Tile
+from fl.report.render import page
+from fl.report.render.charts import Chart
+from fl.report.render.view import Tile
 from fl.system.files import write_atomic
 from simulations.baselines.intervals import Estimate
 from simulations.baselines.results import SITE_MEAN, SUMMARY_ARMS, Baselines, Estimates

@@ -8,8 +8,7 @@ from typing import Any
 
 from fl.config.names import printable
 from fl.errors import ConfigError
-from fl.report import analysis_tables
-from fl.report.analysis import AnalysisResult
+from fl.report.analysis import AnalysisResult, analysis_tables
 from fl.report.export import stacked_csv
 from simulations.report.trial import Trial
 from simulations.report.variants import variants

@@ -11,9 +11,9 @@ import numpy as np
 
 from fl.arrays import F64
 from fl.report import formatting
-from fl.report.charts import ROUNDS, Band, Chart, Series, XAxis, lines
 from fl.report.facts import Place
 from fl.report.formatting import is_better_higher
+from fl.report.render.charts import ROUNDS, Band, Chart, Series, XAxis, lines
 from simulations.report.trial import Point, _directions_of, badness
 from simulations.report.variants import Stat, Variant
 

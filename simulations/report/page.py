@@ -7,10 +7,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from fl.report import formatting, page, view
-from fl.report.charts import Chart
+from fl.report import formatting
 from fl.report.facts import Facts
-from fl.report.view import ConfigRow, Tile
+from fl.report.render import page, view
+from fl.report.render.charts import Chart
+from fl.report.render.view import ConfigRow, Tile
 from simulations.report import curves, tables
 from simulations.report.comparison import Comparison, seeds_of
 from simulations.report.concerns import concerns, run_name

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 from fl import __version__
 from fl.errors import ConfigError
 from fl.report import formatting
-from fl.report.charts import MAX_DOTS, ROUNDS
 from fl.report.facts import Place
-from fl.report.plot import SETTINGS, require_matplotlib
+from fl.report.render.charts import MAX_DOTS, ROUNDS
+from fl.report.render.plot import SETTINGS, require_matplotlib
 from fl.system.files import write_atomic
 from simulations.report.comparison import Comparison
 from simulations.report.curves import Panel, panels, plotted_variants

@@ -15,8 +15,8 @@ from fl.journal.event_log import read
 from fl.journal.events import Personalised
 from fl.metrics import Metrics, _declared_directions
 from fl.report.facts import Answer, Facts, Place, Round
+from fl.report.facts.gather import gather
 from fl.report.formatting import is_better_higher
-from fl.report.gather import gather
 from simulations.outcome import PERSONALISED, Expected, figures_of
 from simulations.scenario import SIMULATION, AboutSection
 from simulations.world.attacks import Attackers, HostileConfig

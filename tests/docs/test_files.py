@@ -21,7 +21,7 @@ from fl.policy.loader import Policy
 from fl.runfile import options
 from fl.strategies.registry import create
 from fl.tasks import registry
-from server.commands.gate import Gate
+from server.commands.model.model_gate import Gate
 from server.settings.control_plane import ControlPlaneConfig
 from server.settings.pipeline import PipelineConfig
 from server.settings.server import ServerConfig

@@ -19,7 +19,7 @@ from fl.journal import events
 from fl.journal.event_log import load_state, read
 from fl.system.files import write_atomic
 from server.notifications.conditions import current_conditions
-from server.views.condition import clock
+from server.views.site.condition import clock
 from tests.e2e.test_control_plane import model_of, undisturbed
 from tests.e2e.test_private_run import get
 from tests.support.post import SECRET, Webhook, secret_file

@@ -15,7 +15,9 @@ from sqlalchemy import select
 from fl.journal.event_log import load_state
 from fl.privacy.ledger import FILE, Ledger
 from fl.runfile import RunConfig
-from server.commands import data_client, model_client, run_client
+from server.commands import data_client
+from server.commands.model import model_client
+from server.commands.run import run_client
 from server.store import Store
 from server.store.tables import Metric
 from tests.support import gates

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from edge import crashes
 from edge.home import Home
+from edge.status import crashes
 from fl.system.processes import Group, Restart
 from tests.support.waiting import wait_until
 

@@ -3,7 +3,7 @@ import stat
 
 import pytest
 
-from edge.datagrams import NotificationSocket, send
+from edge.spool.datagrams import NotificationSocket, send
 from fl.errors import StorageError
 
 

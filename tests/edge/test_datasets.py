@@ -4,7 +4,8 @@ import shutil
 
 import pytest
 
-from edge import dataset_paths, datasets
+from edge import datasets
+from edge.datasets import dataset_paths
 from fl.data.access import DataAccess
 from fl.errors import ConfigError, RefusedError
 from fl.policy.loader import Policy

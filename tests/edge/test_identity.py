@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from edge import identity
+from edge.enrolment import identity
 from edge.home import Home
 from edge.site import join_first, prepare
 from fl import cli

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from edge.inbox import APP_KEPT_S, RUN_KEPT_S
+from edge.spool.inbox import APP_KEPT_S, RUN_KEPT_S
 from fl.errors import RefusedError
 from fl.flower.wire import messages
 from fl.link import link_pb2 as link

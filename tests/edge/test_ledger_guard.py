@@ -5,8 +5,10 @@ import shutil
 
 import pytest
 
-from edge import egress, ledger_guard, privacy
+from edge import egress
+from edge.egress import ledger_guard
 from edge.egress.acceptance import accept
+from edge.reports import privacy
 from fl.errors import ConfigError, RefusedError
 from fl.link import marks
 from tests.support.egress import charge, entries, findings, make_home, refuse, send, send_private

@@ -1,6 +1,7 @@
 """Data in a site's state directory stays usable after that directory is moved."""
 
-from edge import dataset_edits, datasets
+from edge import datasets
+from edge.datasets import dataset_edits
 from edge.home import Home
 from tests.support.stored_paths import occurrences
 

@@ -7,7 +7,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from edge import admission
 from edge.home import Home
 from edge.request import SiteRequest
-from edge.usage import Usage
+from edge.status.usage import Usage
 from fl.errors import ConfigError, NotNowError, RefusedError
 from fl.policy import loader, reloading, site_checks, templates
 from fl.policy.loader import UNUSABLE, Policy

@@ -2,7 +2,7 @@
 
 import pytest
 
-from edge import policy_report
+from edge.reports import policy_report
 from fl.errors import ConfigError
 from fl.policy.loader import Policy
 from fl.policy.owner_policy import OwnerPolicy

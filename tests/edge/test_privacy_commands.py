@@ -4,7 +4,8 @@ import shutil
 
 import pytest
 
-from edge import egress, ledger_guard
+from edge import egress
+from edge.egress import ledger_guard
 from edge.request import SiteRequest
 from fl import cli
 from fl.data.access import DataAccess

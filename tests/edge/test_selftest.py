@@ -5,7 +5,8 @@ import json
 import pytest
 import torch
 
-from edge import probe, selftest, site_commands
+from edge.commands import site_commands
+from edge.status import probe, selftest
 from fl.errors import FLError
 from fl.system import extras
 

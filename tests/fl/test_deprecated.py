@@ -21,7 +21,8 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from fl.system import deprecated_members, deprecation
+from fl.system import deprecation
+from fl.system.deprecation import deprecated_members
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated since fedfleet:DeprecationWarning")
 

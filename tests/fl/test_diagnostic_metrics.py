@@ -9,7 +9,8 @@ import fl
 from fl.errors import ConfigError
 from fl.metrics import is_better_higher, pooled
 from fl.queries.suppression import suppress_sums
-from fl.report import gather, page
+from fl.report.facts import gather
+from fl.report.render import page
 from fl.runfile import RunConfig
 
 NAMES = pooled.with_tables(["sensitivity", "specificity", "calibration_error", "brier"])

@@ -203,7 +203,7 @@ def test_a_runner_config_gives_a_command_unless_its_policy_would_be_ignored(tmp_
 
 
 def test_the_model_views_find_the_state_directory(control_plane):
-    views = resolve_name("server.views.models:")
+    views = resolve_name("server.views.model.models:")
     control_planes.fill(control_plane.store, control_plane.folder)
     with control_plane.store.read() as session:
         expected = views.models(session, control_plane.actions.home).items
@@ -212,7 +212,7 @@ def test_the_model_views_find_the_state_directory(control_plane):
 
 
 def test_a_postbox_polls_without_superlinks_database():
-    from server.gateway.long_poll import GatewayConfig, Node, Polled
+    from server.gateway.superlink.long_poll import GatewayConfig, Node, Polled
 
     async def ask(node):
         return Polled(200, node.site.encode(), True)

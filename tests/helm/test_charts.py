@@ -467,9 +467,9 @@ def test_claims_are_refused_where_the_api_has_none():
 def test_the_chart_accepts_the_values_that_the_fleet_generates(tmp_path):
     from types import SimpleNamespace
 
+    from edge.fleet.config.site_config import GpuConfig, MountConfig, Site
     from edge.fleet.desired_state import chart_values
     from edge.fleet.manifest import Image
-    from edge.fleet.site_config import GpuConfig, MountConfig, Site
 
     fleet = SimpleNamespace(
         gateway=SimpleNamespace(addresses=("fl.example.org:443",), proxy="http://proxy.example:3128")

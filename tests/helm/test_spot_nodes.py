@@ -6,10 +6,10 @@ import subprocess
 
 import pytest
 
-from edge import pod_usage
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import chart_values
 from edge.home import Home
+from edge.status import pod_usage
 from fl.config.toml import parse_toml
 from tests.support.charts import NEWEST, ROOT, manifests, only, refusal
 from tests.support.fleet import made

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from edge.fleet.task_images import UNLABELLED
-from edge.selftest import MIN_DRIVERS
+from edge.status.selftest import MIN_DRIVERS
 from images.wheels import IMAGES
 
 ROOT = Path(__file__).parents[2]

@@ -10,7 +10,7 @@ from fl.runfile import RunConfig
 from fl.runfile import _effects as run_effects
 from fl.strategies.registry import STRATEGIES
 from fl.tasks import registry
-from server.commands.run_check import check
+from server.commands.run.run_check import check
 from simulations import Scenario, _effects, simulate
 from simulations.commands.sources import settings
 from simulations.run import create_task

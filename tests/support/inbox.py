@@ -5,9 +5,9 @@ import hashlib
 from flwr.common.serde import run_to_proto
 from flwr.proto.run_pb2 import GetRunResponse
 
-from edge.datagrams import send
 from edge.home import Home
-from edge.inbox import Inbox
+from edge.spool.datagrams import send
+from edge.spool.inbox import Inbox
 from fl.flower.wire import messages
 from fl.flower.wire.task import ids_of, replied_id
 from fl.link import envelope

@@ -143,7 +143,7 @@ def _accepts(new, old, renamed):
 
 def _supports(function, recorded):
     """Whether a function, or one of its adapters, accepts the calls of a recorded signature."""
-    from fl.system._deprecated_calls import load
+    from fl.system.deprecation._deprecated_calls import load
 
     if not callable(function) or recorded.endswith("~") != inspect.iscoroutinefunction(function):
         return False

@@ -13,10 +13,10 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from edge.identity import Keys, request_of
+from edge.enrolment.identity import Keys, request_of
 from fl.errors import InputError, UnreachableError
 from fl.flower.wire.control import Node
-from server.commands.server import init
+from server.commands.centre.server import init
 from server.gateway.process import Gateway
 from server.home import Home
 from server.registry.join_tokens import invite, reinvite

@@ -16,7 +16,7 @@ from server.scheduler import recover
 from server.store.audit import Actor
 from server.store.tables import Audit, Run
 from server.views import pipelines as views
-from server.views.models import find_alias
+from server.views.model.models import find_alias
 from tests.support.play import Play
 from tests.support.rounds.working import WorkingSites, serve
 

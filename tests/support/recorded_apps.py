@@ -13,7 +13,7 @@ from flwr.supercore.run import Run
 from fl.flower.apps import process
 from fl.flower.apps.grid import AppGrid
 from fl.flower.apps.recorder import Recorder
-from fl.flower.apps.replay import Replay
+from fl.flower.apps.resume.replay import Replay
 from fl.flower.wire import messages as wire
 from fl.journal import events
 from fl.journal.app_run import AppRun

@@ -11,7 +11,7 @@ from flwr.app import Array, ArrayRecord, Context, Error, Message, MetricRecord, 
 from fl.flower.apps import process, seed
 from fl.flower.apps.grid import AppGrid
 from fl.flower.apps.recorder import Recorder
-from fl.flower.apps.replay import Replay
+from fl.flower.apps.resume.replay import Replay
 from fl.flower.wire import app_messages
 from fl.flower.wire.messages import RAISED, identity
 from fl.flower.wire.simulation import NodeInfo, Run

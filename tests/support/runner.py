@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import tomli_w
 
-from edge.datagrams import send
 from edge.runner.config import command
+from edge.spool.datagrams import send
 from fl.system import processes
 from tests.support.inbox import DirectNode
 from tests.support.supernode import Node

@@ -10,9 +10,9 @@ from typing import Any
 import yaml
 
 from edge.fleet import gpu as gpus
+from edge.fleet.config.site_config import GpuConfig, KubernetesConfig
 from edge.fleet.distros.k3s import CONFIG, REGISTRIES, SERVER_FILES
 from edge.fleet.gpu import nvidia
-from edge.fleet.site_config import GpuConfig, KubernetesConfig
 
 __all__ = ["AUDIT", "AUDIT_TEXT", "CONFIG", "PSA", "PSA_TEXT", "REGISTRIES", "SYSCTL", "SYSCTL_TEXT", "config_text",
            "registries_text", "startup_config"]  # fmt: skip

@@ -12,7 +12,9 @@ from pyinfra import logger
 from pyinfra.api.deploy import deploy
 from pyinfra.context import host
 
-from edge.fleet import gate, placement, preflight, serving_config, task_images, tools
+from edge.fleet import gate, placement, preflight, task_images, tools
+from edge.fleet.config import serving_config
+from edge.fleet.config.proxy_config import read_credentials
 from edge.fleet.deploys import k3s_files, tcp
 from edge.fleet.desired_state import IDENTITY_SECRET, JOIN_SECRET, POLICY, DesiredState
 from edge.fleet.distros import k3s as k3s_host
@@ -27,7 +29,6 @@ from edge.fleet.facts.system import BootId, FileOf, OsRelease
 from edge.fleet.gpu import nvidia
 from edge.fleet.operations import bundle, enrolment, files, gpu, gpu_test, helm, images, k3s, kube, microk8s, proxy
 from edge.fleet.operations.command import FactError, read_fact, read_facts
-from edge.fleet.proxy_config import read_credentials
 
 PLUGIN = nvidia.PLUGIN
 PLUGIN_PART = f"namespace-{PLUGIN}"

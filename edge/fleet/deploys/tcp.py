@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from edge.fleet.config.site_config import Site
 from edge.fleet.operations import k3s
-from edge.fleet.site_config import Site
 from fl.link.tcp_buffers import SYSCTLS
 
 SYSCTL = "/etc/sysctl.d/60-fedfleet-tcp.conf"

@@ -5,9 +5,9 @@ Each distribution has one module, which also names the upstream version that its
 
 from __future__ import annotations
 
+from edge.fleet.config.site_config import Site
 from edge.fleet.distros import existing, k3s, microk8s
 from edge.fleet.distros.distro import Distro
-from edge.fleet.site_config import Site
 
 __all__ = ["Distro", "existing", "k3s", "microk8s", "of"]
 

@@ -13,10 +13,10 @@ from typing import Any
 import yaml
 from pyinfra.api.facts import FactBase
 
-from edge.devices import count_of, is_device
 from edge.fleet.distros import k3s, microk8s
 from edge.fleet.facts._base import MappingFact, TextFact
 from edge.fleet.gpu import nvidia
+from edge.status.devices import count_of, is_device
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from edge.runner.outcome import Outcome
 from fl import disclosure
-from fl.system import log_stream
-from fl.system.log_events import Event
+from fl.system.logs import log_stream
+from fl.system.logs.log_events import Event
 
 MAX_OUTPUT_BYTES = 64 * 1024
 """How much of the end of a task's output is sent. Even fully escaped, it fits in the runner's 1 MiB for an outcome."""

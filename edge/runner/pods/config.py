@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from edge.devices import is_gpu
+from edge.status.devices import is_gpu
 from fl.config import check_range, load, read_toml
 from fl.config._bounds import NonNegative, NonNegativeInt, Port, Positive, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError

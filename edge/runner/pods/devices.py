@@ -7,11 +7,11 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from edge import devices
-from edge.devices import Devices, count_of, is_device, is_gpu
 from edge.home import Home
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
+from edge.status import devices
+from edge.status.devices import Devices, count_of, is_device, is_gpu
 from fl.errors import FLError
 
 EVERY_S: Final = 300.0

@@ -20,7 +20,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from edge import datagrams
 from edge.home import Home
 from edge.runner.clientapp import App, embed_objects
 from edge.runner.config import Limits
@@ -35,6 +34,7 @@ from edge.runner.pods.sizing import Requests, Sizer
 from edge.runner.pods.spec import Owner, PodParameters
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
+from edge.spool import datagrams
 from fl import disclosure
 from fl.data.access import DataAccess
 from fl.errors import BusyError, FLError, RefusedError, UnreachableError

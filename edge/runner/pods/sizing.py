@@ -13,11 +13,11 @@ from collections.abc import Callable, Mapping
 
 from kubernetes.utils import parse_quantity
 
-from edge import pod_usage
 from edge.home import Home
-from edge.pod_usage import RunUsage
 from edge.runner.pods.config import PodConfig
 from edge.runner.run_step import RunStep
+from edge.status import pod_usage
+from edge.status.pod_usage import RunUsage
 from fl.errors import StorageError
 
 MIB = 1024 * 1024

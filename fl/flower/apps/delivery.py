@@ -23,8 +23,8 @@ from fl.flower.apps.grid import POLL_S, AppGrid, SecureRound, SecureSum
 from fl.flower.direct.grid import DirectGrid
 from fl.flower.grid import site_id
 from fl.flower.wire import app_messages
-from fl.flower.wire import grid as wire
 from fl.flower.wire.messages import NODE_UNAVAILABLE
+from fl.flower.wire.superlink_route import grid as wire
 from fl.link import link_pb2 as link
 
 UNKNOWN_NODE_TIMEOUT_S = 45.0

@@ -8,8 +8,9 @@ from flwr.app import Context
 from flwr.serverapp import Grid
 
 from fl.errors import FLError
-from fl.flower.apps import hooks, snapshots
+from fl.flower.apps import hooks
 from fl.flower.apps.grid import AppGrid
+from fl.flower.apps.resume import snapshots
 from fl.flower.apps.seed import seeded
 from fl.flower.wire import moved
 from fl.flower.wire.legacy import without_threads

@@ -10,8 +10,8 @@ messages, such as queries, start no round, so that the journal's rounds are the 
 metrics are means weighted by ``num-examples``, and a batch of queries is a round too.
 
 After a restart the same calls arrive again. The n-th event with a given key is appended only if the journal has fewer.
-The exception is a failed run: ``fl.flower.apps.replay`` sends its last, unsuccessful messages again, so their rounds
-are discarded.
+The exception is a failed run: ``fl.flower.apps.resume.replay`` sends its last, unsuccessful messages again, so their
+rounds are discarded.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from fl.flower.apps import _app_copy, process, requirements, seed
 from fl.flower.apps._exits import handling_exit
 from fl.flower.apps.delivery import Delivery
 from fl.flower.apps.recorder import Recorder
-from fl.flower.apps.replay import Replay
+from fl.flower.apps.resume.replay import Replay
 from fl.journal import app_run, app_sites, events
 from fl.journal.event_log import Journal
 
@@ -68,7 +68,7 @@ def run_with_journal(
             secret = seed.load_or_create(directory)
             try:
                 if settings.is_confined:
-                    from fl.flower.apps.confined import run_confined
+                    from fl.flower.apps.confinement.confined import run_confined
 
                     context = run_confined(recorder, context, directory, secret)
                 else:

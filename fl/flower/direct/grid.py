@@ -33,9 +33,9 @@ from fl.flower.direct.object_files import ObjectFiles, SharedFile, open_objects
 from fl.flower.direct.replies import DirectReply, LocalReply, Reply, SuperLinkReply
 from fl.flower.direct.routes import Routes
 from fl.flower.gateway_client import GatewayClient
-from fl.flower.wire import grid as wire
 from fl.flower.wire import objects
 from fl.flower.wire.messages import CRASHED, REPLY_UNAVAILABLE, UNAVAILABLE, cached_object_ids, set_id
+from fl.flower.wire.superlink_route import grid as wire
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
 from fl.system import quotas

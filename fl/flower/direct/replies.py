@@ -10,8 +10,8 @@ from flwr.app import Error, Message, Metadata, RecordDict
 
 from fl.flower.direct.object_files import open_objects, remove
 from fl.flower.wire import app_messages, objects
-from fl.flower.wire import grid as wire
 from fl.flower.wire.messages import CRASHED, UNAVAILABLE, file_named
+from fl.flower.wire.superlink_route import grid as wire
 from fl.link import link_pb2 as link
 from fl.link.files import DIGEST
 

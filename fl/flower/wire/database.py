@@ -3,7 +3,8 @@
 ``Undelivered`` is read-only and runs in the gateway while SuperLink is running. One query lists all nodes with pending
 messages, whereas the API polls one node at a time, at about 10 ms of CPU time each.
 
-``release`` requeues lost messages by updating two columns, only while no polls are served (``server.flower.requeue``).
+``release`` requeues lost messages by updating two columns, only while no polls are served
+(``server.flower.superlink.requeue``).
 
 ``run_configs`` and ``output`` read the logs of runs with their timestamps, also while SuperLink is stopped.
 """

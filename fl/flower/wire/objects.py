@@ -30,7 +30,7 @@ from flwr.supercore.inflatable.inflatable_object import (
 )
 
 from fl.flower.wire.app_messages import Record
-from fl.flower.wire.grid import ReplyLostError
+from fl.flower.wire.superlink_route.grid import ReplyLostError
 
 MAX_INDEX_BYTES = 64 << 20
 """Maximum size of an object that only lists other objects, because parsing JSON takes many times its size in memory."""

@@ -17,7 +17,7 @@ class Model(Base):
     round: Mapped[int]
     digest: Mapped[str] = mapped_column(String(64))
     path: Mapped[str] = mapped_column(Text, default="")
-    """Unused: ``server.views.models.model_file`` derives the path, so that the state directory can be moved."""
+    """Unused: ``server.views.model.models.model_file`` derives the path, so that the state directory can be moved."""
     size_bytes: Mapped[int] = mapped_column(BigInteger)
     parameters: Mapped[int] = mapped_column(BigInteger)
     schema_digest: Mapped[str] = mapped_column(String(64))

@@ -27,7 +27,7 @@ class Site(Base):
     labels: Mapped[str] = mapped_column(Text, default="{}", server_default="{}")
     """Labels set by operators, as JSON such as ``{"region": "north"}``. Runs select sites by label."""
     standing: Mapped[str] = mapped_column(String(48), default="", server_default="")
-    """Cached state, condition and level, such as ``active away bad``, for filters (``server.views.site_status``)."""
+    """Cached state, condition and level, such as ``active away bad``, for filters (``views.site.site_status``)."""
     said: Mapped[str] = mapped_column(Text, default="", server_default="")
     """Cached text for searches: the ID, status text and labels, in lower case."""
     holds_until_s: Mapped[float] = mapped_column(default=0.0, server_default="0")

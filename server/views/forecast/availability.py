@@ -21,8 +21,8 @@ from fl.protocol.hours import Spans, next_s
 from fl.protocol.study import DEFAULT_DATASET
 from fl.runfile import RunConfig
 from server.store.tables import Site
-from server.views.condition import OFFLINE_AFTER_S, report_of
-from server.views.datasets import offers_of
+from server.views.site.condition import OFFLINE_AFTER_S, report_of
+from server.views.site.datasets import offers_of
 
 Floats = NDArray[np.float64]
 
@@ -121,8 +121,8 @@ def _weekly(hours: Spans, seen_s: float) -> Spans:
 class Budgets:
     """The sites' daily budgets during one trial. Arrays of shape ``(2, S)`` hold bytes and GPU seconds.
 
-    As in ``edge.usage``, a site refuses a round whose transfers do not fit, or when its GPU time is spent. A site of an
-    earlier release reports only the rest of today's budget, which is then used as its daily budget.
+    As in ``edge.status.usage``, a site refuses a round whose transfers do not fit, or when its GPU time is spent. A
+    site of an earlier release reports only the rest of today's budget, which is then used as its daily budget.
     """
 
     def __init__(self, sites: Sequence[Candidate]) -> None:

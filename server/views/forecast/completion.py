@@ -7,7 +7,7 @@ from sqlalchemy.orm import Session
 
 from server.store.tables import Round, Run
 from server.views.forecast.result import parse_stored
-from server.views.waits import Waits
+from server.views.run.waits import Waits
 
 PACE_ROUNDS = 20
 """The pace is the mean over this many recent rounds."""

@@ -9,11 +9,11 @@ import time
 import pytest
 import tomli_w
 
-from edge import identity
 from edge.cluster.identity import enrol, save
+from edge.connection.certificate import read_key
+from edge.connection.channel import Channel
+from edge.enrolment import identity
 from edge.home import Home
-from edge.link.certificate import read_key
-from edge.link.channel import Channel
 from fl import cli
 from fl.errors import ConfigError
 from fl.link.identity import spki

@@ -8,8 +8,8 @@ import shutil
 
 import pytest
 
-from edge import egress, ledger_guard
-from edge.egress import summary
+from edge import egress
+from edge.egress import ledger_guard, summary
 from fl import cli
 from fl.privacy.cost import epsilon_of
 from fl.protocol.study import Study

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from edge import egress, ledger_guard
+from edge import egress
 from edge.egress import entries as builders
+from edge.egress import ledger_guard
 from edge.egress.acceptance import accept
 from edge.egress.reader import Reader
 from fl.errors import ConfigError, RefusedError, StorageError
@@ -315,7 +316,7 @@ def test_a_failed_write_leaves_the_log_as_it_was(home):
 
 FULL_DISK = """
 import json, pathlib, subprocess, sys
-from edge import ledger_guard
+from edge.egress import ledger_guard
 from fl.errors import StorageError
 from tests.support.egress import entries, findings, make_home, send
 

@@ -8,14 +8,14 @@ from sqlalchemy import select
 
 from edge.fleet import commands
 from edge.fleet import rollout as machine
-from edge.fleet.audit_reporter import AuditReporter
 from edge.fleet.centre import CentreCommand
 from edge.fleet.config import CentreSection
-from edge.fleet.state import begin
+from edge.fleet.rollout.audit_reporter import AuditReporter
+from edge.fleet.rollout.state import begin
 from fl import console
 from fl.errors import ConfigError
 from server.client import Client
-from server.commands import run_client, run_list
+from server.commands.run import run_client, run_list
 from server.store import audit
 from server.store.tables import Round, Run
 from tests.support import control_planes
@@ -74,7 +74,8 @@ def test_a_rollout_and_its_rollback_are_audited_with_the_user_and_each_wave(
     monkeypatch.setattr(machine, "POLL_S", 0.01)
     config, transport = section(), Transport(control_plane.app)
     monkeypatch.setattr(
-        "edge.fleet.audit_reporter.AuditReporter", lambda _, say: AuditReporter(config, say, transport=transport)
+        "edge.fleet.rollout.audit_reporter.AuditReporter",
+        lambda _, say: AuditReporter(config, say, transport=transport),
     )
     monkeypatch.setattr("edge.fleet.centre.CentreCommand", lambda _: FakeCentre(session))
     monkeypatch.setattr(commands, "open_session", lambda *_: session)

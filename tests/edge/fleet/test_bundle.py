@@ -9,12 +9,13 @@ from pathlib import Path
 import pytest
 import yaml
 
-from edge.fleet import bundle, plan
+from edge.fleet import bundle
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import wanted
 from edge.fleet.distros import microk8s
 from edge.fleet.gpu import nvidia
 from edge.fleet.manifest import read_manifest
+from edge.fleet.rollout import plan
 from fl.errors import ConfigError, InputError
 from tests.support.fleet import made
 

@@ -10,11 +10,11 @@ import yaml
 from paramiko import SSHConfig
 
 from edge.fleet import bundle
+from edge.fleet.commands.session import open_fleet
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import wanted
 from edge.fleet.inventory import hosts, inventory_text, ssh_config, write_ssh_config
-from edge.fleet.session import open_fleet
-from edge.fleet.state import begin
+from edge.fleet.rollout.state import begin
 from edge.fleet.trust import HostKey, pin, pinned
 from fl import console
 from fl.cli import run
@@ -197,7 +197,7 @@ def test_a_fingerprint_is_what_ssh_keygen_shows(fleet):
 
 
 def test_the_command_line_loads_no_pyinfra():
-    code = "import sys, edge.fleet.commands, edge.fleet.session, edge.fleet.plan; sys.exit('pyinfra' in sys.modules)"
+    code = "import sys, edge.fleet.commands.session, edge.fleet.rollout.plan; sys.exit('pyinfra' in sys.modules)"
     assert subprocess.run([__import__("sys").executable, "-c", code], check=False).returncode == 0
 
 

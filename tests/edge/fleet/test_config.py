@@ -7,7 +7,7 @@ import yaml
 
 from edge.fleet import schema, skew
 from edge.fleet.config import Fleet, WaveConfig
-from edge.fleet.waves import select_sites, waves_of
+from edge.fleet.rollout.waves import select_sites, waves_of
 from fl import __version__
 from fl.config.yaml import read_yaml
 from fl.errors import ConfigError

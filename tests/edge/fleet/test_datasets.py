@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from edge.fleet import commands, placement, plan
+from edge.fleet import commands, placement
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import DesiredState, chart_values
+from edge.fleet.rollout import plan
 from fl import cli
 from fl.config.yaml import dump_yaml, read_yaml
 from fl.errors import ConfigError

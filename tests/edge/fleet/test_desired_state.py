@@ -6,10 +6,11 @@ import tarfile
 
 import pytest
 
-from edge.fleet import bundle, placement, plan, task_images
+from edge.fleet import bundle, placement, task_images
 from edge.fleet.centre import CentreSiteStatus
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import wanted
+from edge.fleet.rollout import plan
 from fl.errors import ConfigError
 from tests.support.fleet import made
 

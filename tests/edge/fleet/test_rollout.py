@@ -8,10 +8,10 @@ import yaml
 from edge.fleet import bundle
 from edge.fleet import rollout as machine
 from edge.fleet.centre import CentreSiteStatus
+from edge.fleet.commands.session import open_fleet
 from edge.fleet.gate import HealthGate
 from edge.fleet.rollout import Rollout
-from edge.fleet.session import open_fleet
-from edge.fleet.state import begin
+from edge.fleet.rollout.state import begin
 from fl.errors import BusyError, UnreachableError
 from tests.support.fleet import made
 from tests.support.fleet.fake_hosts import FakeHosts

@@ -5,12 +5,13 @@ import subprocess
 
 import pytest
 
-from edge.fleet import bundle, fact_sets, gate, plan
+from edge.fleet import bundle, fact_sets, gate
+from edge.fleet.config.serving_config import token_secret
 from edge.fleet.deploys import site as deploys
 from edge.fleet.desired_state import DesiredState
 from edge.fleet.facts.cluster import Pods, ServingPods
 from edge.fleet.operations.command import FactError
-from edge.fleet.serving_config import token_secret
+from edge.fleet.rollout import plan
 from fl.errors import ConfigError
 from tests.edge.fleet.test_desired_state import EXISTING, build, desired, facts
 from tests.support.charts import NEWEST, manifests, only

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from edge.fleet import bundle
-from edge.fleet.session import open_fleet
+from edge.fleet.commands.session import open_fleet
 from edge.fleet.tools import BLOBS
 from fl.system.files import Lock
 from tests.support import proxies

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from edge.fleet.plan import planned
 from edge.fleet.rollout import Rollout
-from edge.fleet.state import begin
+from edge.fleet.rollout.plan import planned
+from edge.fleet.rollout.state import begin
 from fl.errors import ProcessError
 from tests.support.fleet import made
 from tests.support.fleet.fake_centre import FakeCentre

@@ -1,6 +1,7 @@
 import pytest
 
-from edge.link import limits, outbox, renewal, status, trust
+from edge.connection import limits
+from edge.link import outbox, renewal, status, trust
 
 
 @pytest.fixture(autouse=True)

@@ -13,10 +13,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from flwr.supercore.primitives.asymmetric import bytes_to_public_key, verify_signature
 
-from edge.link.certificate import credentials, read_key
-from edge.link.channel import Channel, LostError
+from edge.connection.certificate import credentials, read_key
+from edge.connection.channel import Channel, LostError
+from edge.connection.signing import NodeKey
 from edge.link.renewal import Renewal
-from edge.link.signing import NodeKey
 from fl.errors import ConfigError, RefusedError
 from fl.link import certificates, link_pb2
 from fl.link.identity import BACKDATED_S

@@ -10,10 +10,10 @@ import socket
 
 import pytest
 
-from edge import identity
+from edge.connection import diagnosis
+from edge.connection.channel import Channel
+from edge.enrolment import identity
 from edge.home import Home
-from edge.link import diagnosis
-from edge.link.channel import Channel
 from edge.link.renewal import Renewal
 from fl import cli
 from fl.errors import ConfigError, UnreachableError

@@ -7,7 +7,7 @@ import httpx
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from edge.datagrams import NotificationSocket
+from edge.spool.datagrams import NotificationSocket
 from tests.support.link.fleet_centre import NODE_ID, object_id, reply_to
 from tests.support.link.world import SuperNode, until, world
 

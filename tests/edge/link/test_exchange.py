@@ -7,12 +7,14 @@ import inspect
 
 import pytest
 
-from edge import datagrams, egress, studies
-from edge.datagrams import NotificationSocket
+from edge import egress
 from edge.egress.log import read_head
-from edge.inbox import Inbox
-from edge.link import direct_outbox, exchange, intake, show, status
+from edge.link import show, status
+from edge.link.direct import direct_outbox, exchange, intake
 from edge.request import SiteRequest
+from edge.spool import datagrams, studies
+from edge.spool.datagrams import NotificationSocket
+from edge.spool.inbox import Inbox
 from fl.errors import StorageError
 from fl.flower.wire import heads, messages
 from fl.link import link_pb2 as wire
@@ -335,7 +337,7 @@ async def test_a_full_disk_causes_an_error_reply_without_local_paths(it, monkeyp
     def fail(path, *_, **__):
         raise StorageError(f"cannot write {path}: no space left")
 
-    monkeypatch.setattr("edge.inbox.write_atomic", fail)
+    monkeypatch.setattr("edge.spool.inbox.write_atomic", fail)
     await it.centre.deliver()
     assert (await it.centre.error()).reason == "the message cannot be written to the site's disk"
     assert "no space left" in it.status.as_dict()["failed"][0]["reason"]

@@ -10,9 +10,10 @@ import random
 import httpx
 import pytest
 
-from edge.datagrams import NotificationSocket
-from edge.link import limits, show
-from edge.link.files import Files
+from edge.connection import limits
+from edge.connection.files import Files
+from edge.link import show
+from edge.spool.datagrams import NotificationSocket
 from fl.flower.wire import deadlines, messages
 from fl.link.files import DamagedError
 from fl.link.link_pb2 import Envelope

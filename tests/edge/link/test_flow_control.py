@@ -7,10 +7,10 @@ import hashlib
 import grpc
 import pytest
 
-from edge.link import dial
-from edge.link.certificate import credentials
-from edge.link.channel import Channel
-from edge.link.limits import Limits
+from edge.connection import dial
+from edge.connection.certificate import credentials
+from edge.connection.channel import Channel
+from edge.connection.limits import Limits
 from fl.link import chunks, flow_control, link_pb2_grpc, windows
 from fl.link import link_pb2 as link
 from fl.policy.reloading import PolicyFile

@@ -8,8 +8,8 @@ import random
 
 import pytest
 
-from edge.link import limits, schedule
-from edge.link.limits import Bucket, Limits
+from edge.connection import limits, schedule
+from edge.connection.limits import Bucket, Limits
 from fl.errors import NotNowError
 from fl.policy.reloading import PolicyFile
 from fl.policy.site_tables import MIB

@@ -8,7 +8,7 @@ import time
 import httpx
 import pytest
 
-from edge.usage import Usage
+from edge.status.usage import Usage
 from fl.flower.grid import FAILURES
 from fl.flower.wire import messages
 from fl.link import report

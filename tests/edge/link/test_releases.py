@@ -13,7 +13,7 @@ import grpc
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from edge.link import limits
+from edge.connection import limits
 from edge.serving import assignments, controller, downloads
 from fl.link import link_pb2, link_pb2_grpc
 from fl.link.files import PartialFile

@@ -8,8 +8,9 @@ import time
 import httpx
 import pytest
 
-from edge import datagrams, probe
 from edge.link import show
+from edge.spool import datagrams
+from edge.status import probe
 from fl import cli
 from fl.link import report
 from fl.system import ports

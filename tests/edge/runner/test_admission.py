@@ -1,7 +1,7 @@
 """A real runner decides which code runs and on which dataset, whatever the centre states."""
 
-from edge import studies
 from edge.home import Home
+from edge.spool import studies
 from fl.flower import records
 from fl.flower.wire import messages
 from fl.policy.templates import SAFE_POLICY

@@ -10,10 +10,10 @@ import time
 
 from flwr.app import ConfigRecord, RecordDict
 
-from edge import studies
 from edge.approvals import decisions, store
 from edge.home import Home
 from edge.runner.app_state_store import KEPT_S, MAX_REPLIES
+from edge.spool import studies
 from fl.policy.loader import Policy
 from fl.protocol.study import Study
 from tests.support.egress import entries, findings

@@ -7,7 +7,7 @@ import pytest
 
 from edge.runner import clientapp
 from edge.runner.record import ClaimedTask, Record
-from fl.flower.wire.runtime import RuntimeApi
+from fl.flower.wire.superlink_route.runtime import RuntimeApi
 from tests.support.runner import on_both_routes, on_superlink_route
 from tests.support.supernode import app_of
 from tests.support.waiting import wait_until

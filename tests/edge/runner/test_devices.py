@@ -15,7 +15,7 @@ from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.devices import DeviceWatch
 from fl.config import load
-from server.views.condition import describe_gpus
+from server.views.site.condition import describe_gpus
 
 IMAGE = "registry.example/fl-site@sha256:" + "0" * 64
 

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 
-from edge import studies
-from edge.datagrams import NotificationSocket, send
 from edge.home import Home
+from edge.spool import studies
+from edge.spool.datagrams import NotificationSocket, send
 from fl.flower import records
 from fl.link import envelope
 from fl.protocol.port import Request
@@ -146,9 +146,9 @@ runpy.run_module("edge.runner", run_name="__main__")
     [
         (("edge.runner.oversight", "Oversight", "log", "before"), ["error"]),
         (("edge.runner.oversight", "Oversight", "log", "after"), ["sent", "error"]),
-        (("edge.inbox", "Inbox", "store_context", "before"), ["sent"]),
-        (("edge.inbox", "Inbox", "answer", "before"), ["sent"]),
-        (("edge.inbox", "Inbox", "answer", "after"), ["sent"]),
+        (("edge.spool.inbox", "Inbox", "store_context", "before"), ["sent"]),
+        (("edge.spool.inbox", "Inbox", "answer", "before"), ["sent"]),
+        (("edge.spool.inbox", "Inbox", "answer", "after"), ["sent"]),
     ],
 )
 def test_a_crash_at_any_step_gives_one_logged_reply_and_the_matching_context(make_site, tmp_path, step, outcomes):

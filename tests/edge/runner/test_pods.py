@@ -26,7 +26,7 @@ from fl.config import load
 from fl.errors import ConfigError, StorageError
 from fl.flower import records
 from fl.flower.wire import messages
-from fl.flower.wire.runtime import Task
+from fl.flower.wire.superlink_route.runtime import Task
 from fl.link import task_file
 from fl.privacy.ledger import FILE, Charge, Ledger
 from fl.protocol.port import Request
@@ -427,7 +427,7 @@ def write_message(path, digest, node_config=None):
     from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects, get_object_tree
 
     from fl.flower.wire.messages import ensure_identity
-    from fl.flower.wire.runtime import Task
+    from fl.flower.wire.superlink_route.runtime import Task
 
     ensure_identity()
     message = Message(RecordDict({"question": ConfigRecord({"x": 1})}), dst_node_id=7, message_type="train")

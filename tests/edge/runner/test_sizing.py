@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import pytest
 from flwr.app import ConfigRecord, RecordDict
 
-from edge import pod_usage
 from edge.home import Home
 from edge.link import show
 from edge.request import SiteRequest
@@ -21,6 +20,7 @@ from edge.runner.pods.config import PodConfig
 from edge.runner.pods.sizing import Sizer
 from edge.runner.pods.spec import Owner
 from edge.runner.run_step import RunStep
+from edge.status import pod_usage
 from fl.config import load
 from fl.errors import BusyError, RefusedError
 from fl.flower.records import Job

@@ -3,9 +3,9 @@
 import contextlib
 
 from edge import egress
-from edge.datagrams import NotificationSocket
 from edge.home import Home
 from edge.runner.runner import UNWRITTEN
+from edge.spool.datagrams import NotificationSocket
 from tests.support.egress import entries, findings
 from tests.support.runner import on_both_routes
 from tests.support.supernode import app_of

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from edge.runner.warm import limits
-from edge.usage import FILE
+from edge.status.usage import FILE
 from tests.support.supernode import app_of
 from tests.support.waiting import wait_until
 

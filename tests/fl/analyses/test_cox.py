@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from fl.analyses import Step
-from fl.analyses.concordance import count_pairs
 from fl.analyses.cox import Cox
-from fl.analyses.risk_sets import PartialLikelihood, RiskSets
+from fl.analyses.survival.concordance import count_pairs
+from fl.analyses.survival.risk_sets import PartialLikelihood, RiskSets
 from fl.errors import ConfigError, RunError, TaskError
 from fl.tasks import registry
 from tests.support.analyses import divide, fit

@@ -13,7 +13,7 @@ from fl import predict
 from fl.analyses import Rows
 from fl.analyses.export import export_analysis
 from fl.analyses.gbdt.trees import NO_SPLIT, Forest
-from fl.analyses.linear import NUMERIC, LinearModel
+from fl.analyses.regression.linear import NUMERIC, LinearModel
 from fl.errors import InputError, JournalError, TaskError
 from fl.predict import compatibility
 from fl.predict.manifest import Input, Manifest

@@ -5,10 +5,11 @@ import math
 import numpy as np
 import pytest
 
-from fl.analyses import Rows, Step, newton
-from fl.analyses.design import MAX_TERMS
+from fl.analyses import Rows, Step
 from fl.analyses.glm import GLM
-from fl.analyses.linear import LinearModel
+from fl.analyses.regression import newton
+from fl.analyses.regression.design import MAX_TERMS
+from fl.analyses.regression.linear import LinearModel
 from fl.errors import ConfigError, RunError, TaskError
 from fl.tasks import registry
 from fl.tasks.base import Site

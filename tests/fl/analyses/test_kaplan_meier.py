@@ -5,7 +5,7 @@ import pytest
 
 from fl.analyses import FitOptions, Step
 from fl.analyses.kaplan_meier import KaplanMeier
-from fl.analyses.time_grid import TimeGrid
+from fl.analyses.survival.time_grid import TimeGrid
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, RunError, TaskError
 from fl.report.analysis import AnalysisResult

@@ -11,12 +11,12 @@ from flwr.clientapp import ClientApp
 from flwr.proto.node_pb2 import NodeInfo
 from flwr.serverapp.strategy import FedAvg
 
-from edge import studies
 from edge.home import Home
+from edge.spool import studies
 from fl.errors import ConfigError, RunError
-from fl.flower.apps import snapshots
 from fl.flower.apps.grid import AppGrid
-from fl.flower.apps.replay import Replay
+from fl.flower.apps.resume import snapshots
+from fl.flower.apps.resume.replay import Replay
 from fl.flower.apps.seed import load_or_create, seeded
 from fl.flower.privacy import PrivacySection, privacy_mod
 from fl.flower.secagg import SecureGrid

@@ -5,7 +5,8 @@ import sys
 
 from fl.flower.output_capture import OutputCapture
 from fl.journal import run_log
-from fl.system import log_rotation, state_directory
+from fl.system import state_directory
+from fl.system.logs import log_rotation
 
 
 def read(journal, after_us=0):

@@ -7,7 +7,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 
-from edge import first_policy, site
+from edge import site
+from edge.enrolment import first_policy
 from edge.fleet import desired_state
 from edge.home import Home
 from edge.runner.pods import secagg_files

@@ -8,8 +8,7 @@ import pytest
 from rich.cells import cell_len
 
 from fl.errors import ConfigError
-from fl.report import analysis_tables
-from fl.report.analysis import AnalysisResult
+from fl.report.analysis import AnalysisResult, analysis_tables
 from fl.report.export import stacked_csv, table_file_names
 from tests.support import analysis_results as results
 from tests.support.analysis_results import HOSTILE, term

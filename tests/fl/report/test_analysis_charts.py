@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from fl.analyses.kaplan_meier import KaplanMeier
-from fl.report import analysis_charts, page
+from fl.report.analysis import analysis_charts
+from fl.report.render import page
 from tests.support import analyses
 from tests.support import analysis_results as results
 from tests.support.analysis_results import HOSTILE, term

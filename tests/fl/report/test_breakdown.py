@@ -7,9 +7,10 @@ import pytest
 from fl.journal import events
 from fl.journal.event_log import Journal, read
 from fl.journal.state import RunState
-from fl.report import breakdown, view
+from fl.report import breakdown
 from fl.report.breakdown import Breakdown, Tracker
-from fl.report.gather import gather
+from fl.report.facts.gather import gather
+from fl.report.render import view
 from tests.support import ingest, journals
 from tests.support.rounds.simulator import federation
 

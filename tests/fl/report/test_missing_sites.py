@@ -6,7 +6,7 @@ from fl.journal import expected_sites
 from fl.journal.event_log import Journal
 from fl.protocol.port import Failure
 from fl.report.advice import concerns
-from fl.report.gather import gather
+from fl.report.facts.gather import gather
 from tests.support.rounds.secure_simulator import (
     SecureSimulatedSite,
     run_securely,

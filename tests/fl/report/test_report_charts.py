@@ -8,8 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fl.report import charts, formatting
-from fl.report.charts import HEIGHT, WIDTH, Band, Series
+from fl.report import formatting
+from fl.report.render import charts
+from fl.report.render.charts import HEIGHT, WIDTH, Band, Series
 
 
 def line(*values: float | None, bands: tuple[Band, ...] = ()) -> Series:

@@ -14,7 +14,7 @@ from PIL import Image
 from fl import cli
 from fl.report import export
 from fl.report.facts import Answer, Attempt, Facts, Measured, Reason, Round, Run, Session, SiteSummary
-from fl.report.gather import gather
+from fl.report.facts.gather import gather
 from tests.support.journals import cut, failing, journal
 from tests.support.rounds.simulator import SimulatedSite, federation
 

@@ -14,10 +14,10 @@ from fl.journal import events
 from fl.journal.event_log import Journal, load_state
 from fl.report import advice, formatting
 from fl.report.facts import Answer, Facts
-from fl.report.gather import gather
-from fl.report.page import render
+from fl.report.facts.gather import gather
 from fl.report.prices import read_prices
-from fl.report.view import tiles
+from fl.report.render.page import render
+from fl.report.render.view import tiles
 from fl.system.digests import file_digest
 from tests.support.journals import EVENTS, cut, failing, journal, killed_in_round_two, resume
 from tests.support.rounds.simulator import SimulatedSite, SimulatedTime, SiteSimulator, federation, run_config

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 import fl.report
-from fl.report import timeline, view
 from fl.report.facts import Facts
-from fl.report.gather import gather
-from fl.report.page import render
+from fl.report.facts.gather import gather
+from fl.report.render import timeline, view
+from fl.report.render.page import render
 from tests.support.html_page import Page
 from tests.support.journals import failing, journal, killed_in_round_two
 from tests.support.rounds.simulator import SimulatedSite, federation

@@ -21,7 +21,7 @@ from fl.link import certificates
 from fl.serving import server as server_module
 from fl.serving.__main__ import main, parse_arguments
 from fl.serving.settings import Settings
-from server.commands import model_serve
+from server.commands.model import model_serve
 from tests.support.artifacts import tabular_artifact
 from tests.support.model_server import request, running, until
 
@@ -150,7 +150,7 @@ def test_a_port_in_use_is_named(model):
 )
 def test_a_bad_command_line_is_refused_before_a_port_is_opened(model, tmp_path, monkeypatch, capsys, options, message):
     (tmp_path / "empty").touch()
-    monkeypatch.setattr("fl.system.log_records.configure", lambda: None)
+    monkeypatch.setattr("fl.system.logs.log_records.configure", lambda: None)
     monkeypatch.setattr("fl.system.memory.reuse_buffers", lambda: None)
     monkeypatch.setattr("gc.freeze", lambda: None)
     monkeypatch.setattr(server_module, "_listen", lambda *_: pytest.fail("a port was opened"))

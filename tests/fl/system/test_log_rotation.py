@@ -7,8 +7,9 @@ import shutil
 import pytest
 
 from fl.errors import ConfigError
-from fl.system import log_rotation, log_stream, processes
-from fl.system.log_rotation import Rotation
+from fl.system import processes
+from fl.system.logs import log_rotation, log_stream
+from fl.system.logs.log_rotation import Rotation
 
 
 @pytest.fixture

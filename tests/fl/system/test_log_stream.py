@@ -11,9 +11,9 @@ import threading
 import pytest
 
 from fl.errors import ConfigError
-from fl.system import log_records, log_stream
-from fl.system.log_events import parse
-from fl.system.log_stream import CombinedLog
+from fl.system.logs import log_records, log_stream
+from fl.system.logs.log_events import parse
+from fl.system.logs.log_stream import CombinedLog
 
 FLOWER = "\x1b[92mINFO \x1b[0m:      Starting Flower SuperLink\n"
 ACCESS = '2026-11-26T11:42:11.538Z INFO [uvicorn.access] 127.0.0.1:1 - "POST /v1/x HTTP/1.1" 200\n'

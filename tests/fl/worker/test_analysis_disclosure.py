@@ -6,12 +6,13 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fl.analyses import Step, newton
+from fl.analyses import Step
 from fl.analyses.gbdt import histograms
 from fl.analyses.gbdt.task import BoostedTrees
 from fl.analyses.glm import GLM
 from fl.analyses.kaplan_meier import KaplanMeier
 from fl.analyses.query import AnalysisQuery
+from fl.analyses.regression import newton
 from fl.data.holdout import Holdout
 from fl.protocol.operations import RunQuery
 from fl.tasks.base import Site

@@ -18,7 +18,7 @@ from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state, read
 from fl.protocol.port import Failure, Reply
 from fl.report import data
-from fl.report.gather import gather
+from fl.report.facts.gather import gather
 from fl.secagg import profiles
 from fl.secagg.receipt import verify_receipt
 from fl.secagg.roster import read_roster

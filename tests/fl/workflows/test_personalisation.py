@@ -14,8 +14,8 @@ from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal, load_state, read
 from fl.protocol.operations import Personalise, operation_of
 from fl.protocol.port import Failure, Reply
-from fl.report.gather import gather
-from fl.report.page import render
+from fl.report.facts.gather import gather
+from fl.report.render.page import render
 from fl.runfile import RunConfig
 from fl.tasks import load_model
 from fl.tasks.frozen import IncompleteModelError, local_names

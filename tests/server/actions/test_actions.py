@@ -16,7 +16,7 @@ from server.home import Home
 from server.store import audit
 from server.store.audit import Actor
 from server.store.tables import Model, Run, Site
-from server.views.models import alias_history, aliases, model
+from server.views.model.models import alias_history, aliases, model
 from tests.support import members
 
 ADA = Actor(who="ada", via="web", address="192.0.2.1")

@@ -13,7 +13,7 @@ from fl.errors import UnreachableError
 from fl.journal.app_run import AppRun
 from server import web
 from server.actions import Actions, device_logins
-from server.api import flower_control as flower_control_log
+from server.api import flower_control
 from server.api.app import create_app
 from server.flower import fab
 from server.scheduler.states import TRANSITIONS
@@ -38,7 +38,7 @@ def centre(tmp_path, request, monkeypatch):
     web.install(control_plane.app)
     control_planes.share_routes(control_plane.app)
     control_plane.reads = reads
-    monkeypatch.setattr(flower_control_log, "POLL_EVERY_S", 0)
+    monkeypatch.setattr(flower_control, "POLL_EVERY_S", 0)
     yield control_plane
     control_plane.store.close()
 
@@ -348,7 +348,7 @@ def test_a_log_stream_ends_when_its_user_loses_the_project(centre):
 
 
 def test_the_number_of_a_users_log_streams_is_limited(centre, monkeypatch):
-    monkeypatch.setattr(flower_control_log, "MAX_STREAMS_PER_USER", 1)
+    monkeypatch.setattr(flower_control, "MAX_STREAMS_PER_USER", 1)
     client, statuses = centre.client(), []
     change_run(centre, 1, state="paused")
     centre.reads.append(

@@ -4,7 +4,7 @@ import time
 import pytest
 
 from server.store.tables import RoundReply
-from server.views.condition import clock
+from server.views.site.condition import clock
 from tests.support import control_planes
 
 

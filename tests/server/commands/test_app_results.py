@@ -24,14 +24,16 @@ from fl.flower.apps.grid import SecureSum
 from fl.journal import events, snapshot
 from fl.journal.app_run import BUNDLE, FILES, REPLAY
 from fl.journal.event_log import load_state, read
-from fl.report.gather import gather
-from fl.report.page import render
+from fl.report.facts.gather import gather
+from fl.report.render.page import render
 from server import backup, web
 from server.actions import Actions, recovery
 from server.actions.users import digest
 from server.api.app import create_app
 from server.client import Client
-from server.commands import gate, model_client, offline, run_client
+from server.commands.model import model_client
+from server.commands.model import model_gate as gate
+from server.commands.run import offline, run_client
 from server.home import Home
 from server.notifications.notifier import Notifier
 from server.registry.registrar import Registrar
@@ -42,8 +44,8 @@ from server.settings.access import AccessConfig
 from server.settings.notify import NotifyConfig
 from server.store.audit import Actor
 from server.store.tables import Run
-from server.views import runs as views
 from server.views.health import list_problems
+from server.views.run import runs as views
 from tests.support import app_runs, control_planes
 from tests.support.app_runs import messages, model, start_server_app, submit
 from tests.support.play import ADA

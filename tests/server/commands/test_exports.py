@@ -7,9 +7,9 @@ import pytest
 
 from fl.errors import ConfigError
 from server.client import Client
-from server.commands import exports
+from server.commands.run import exports
 from server.store.tables import Metric
-from server.views import runs as views
+from server.views.run import runs as views
 from tests.support import control_planes, seeds
 
 

@@ -10,7 +10,7 @@ from fl.errors import ConfigError
 from fl.link import report
 from fl.runfile import RunConfig
 from server.client import Client
-from server.commands import first_round
+from server.commands.run import first_round
 from server.store.tables import Site
 from tests.support import control_planes, seeds
 

@@ -6,7 +6,9 @@ import pytest
 
 from fl.errors import ConfigError, RefusedError
 from server.client import Client
-from server.commands import data_client, gate, model_client
+from server.commands import data_client
+from server.commands.model import model_client
+from server.commands.model import model_gate as gate
 from tests.support import control_planes, seeds
 
 

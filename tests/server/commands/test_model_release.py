@@ -12,8 +12,9 @@ from fl.errors import BusyError, ConfigError, SitesError, UnreachableError
 from fl.policy.site_tables import ServingPolicy
 from fl.serving import signing
 from server.client import Client
-from server.commands import connect, model, release_client
-from server.commands.model_release import parse_duration
+from server.commands import connect, model
+from server.commands.model import release_client
+from server.commands.model.model_release import parse_duration
 from server.registry import releases as registry
 from tests.support import control_planes
 from tests.support.artifacts import tabular_artifact
@@ -171,7 +172,7 @@ def test_after_a_rollback_the_previous_model_needs_no_new_release(operator):
 
 
 def test_rollback_works_with_a_centre_that_has_no_release_routes(operator):
-    from server.api import releases
+    from server.api.routes import releases
 
     routes = operator.control_plane.app.router.routes
     routes[:] = [route for route in routes if getattr(route, "original_router", None) is not releases.router]

@@ -4,8 +4,8 @@ import pytest
 
 from fl.runfile import RunConfig
 from server.client import Client
-from server.commands import run_client
 from server.commands._options import Centre, connected
+from server.commands.run import run_client
 from tests.support import control_planes
 
 

@@ -12,7 +12,8 @@ from typer.testing import CliRunner
 
 from fl.errors import ConfigError, RefusedError, RunError
 from server.client import Client
-from server.commands import connect, pipeline, pipeline_client, pipeline_files
+from server.commands import connect, pipeline
+from server.commands.pipeline import pipeline_client, pipeline_files
 from server.store import pipelines as stored
 from tests.support import control_planes
 

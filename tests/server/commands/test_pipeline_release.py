@@ -9,8 +9,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from fl.errors import BusyError, ConfigError, RefusedError, UnreachableError
 from fl.serving import signing
 from server.client import Client
-from server.commands import pipeline_releaser, release_client
-from server.commands.pipeline_releaser import Releaser, Scope
+from server.commands.model import release_client
+from server.commands.pipeline import pipeline_releaser
+from server.commands.pipeline.pipeline_releaser import Releaser, Scope
 from server.pipelines.executor import Executor
 from server.registry import releases as registry
 from tests.support import control_planes, executions

@@ -27,7 +27,8 @@ from fl.system import confinement
 from fl.workflows.confined import GRANTS_FILE, load_grants, load_secagg_directory
 from server import web
 from server.client import Client, RunState
-from server.commands import connect, data, data_client, model, run, user, user_admin
+from server.commands import connect, data, data_client, model, run
+from server.commands.access import user, user_admin
 from server.flower import fab
 from server.flower.runs import build_app
 from server.scheduler import uploaded_tasks

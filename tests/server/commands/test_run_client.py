@@ -8,7 +8,7 @@ import typer
 
 from fl.errors import BusyError, RunError, StorageError, UnreachableError
 from server.client import Client
-from server.commands import run_client
+from server.commands.run import run_client
 from server.store.tables import Metric
 from tests.support import control_planes, seeds
 

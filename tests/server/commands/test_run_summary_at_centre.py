@@ -11,7 +11,7 @@ from fl.errors import RunError
 from fl.journal.event_log import load_config
 from server import web
 from server.client import Client
-from server.commands import offline, run_client
+from server.commands.run import offline, run_client
 from server.scheduler.ingest import Ingest
 from tests.support import control_planes
 from tests.support.html_page import Page

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from server.flower import requeue
+from server.flower.superlink import requeue
 from tests.support.superlink_state import SuperLink
 
 

@@ -2,7 +2,8 @@ import contextlib
 
 import pytest
 
-from server.gateway import nodes, router
+from server.gateway import nodes
+from server.gateway.direct import router
 from tests.support.centre import centre
 from tests.support.gateway.direct import DirectCentre
 from tests.support.gateway.runs import Run

@@ -12,7 +12,8 @@ import pytest
 from fl.flower.wire import fleet, messages
 from fl.link import link_pb2 as link
 from fl.system.portable import socket_name
-from server.gateway import leases, nodes, router
+from server.gateway import leases, nodes
+from server.gateway.direct import router
 from tests.support.gateway.direct import DirectCentre, delivered, digest_of, id_of, reply_to, settled
 from tests.support.waiting import wait_until
 

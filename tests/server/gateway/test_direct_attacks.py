@@ -11,7 +11,7 @@ from flwr.proto import message_pb2
 from fl.flower.wire import messages
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES, INLINE_OBJECT_BYTES
-from server.gateway import exchange
+from server.gateway.direct import exchange
 from tests.support.gateway.direct import WAIT_S, DirectCentre, delivered, digest_of, id_of, reply_to, settled
 from tests.support.waiting import wait_until
 

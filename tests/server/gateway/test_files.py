@@ -17,8 +17,8 @@ from fl.link import files as growing
 from fl.link import link_pb2 as link
 from server.gateway.counters import Counters
 from server.gateway.files import RETENTION_S, Files
-from server.gateway.ledger import Delivery
 from server.gateway.nodes import Node
+from server.gateway.superlink.ledger import Delivery
 from server.settings.gateway import GatewayConfig
 
 CONTENT = b"an update" * 1000

@@ -11,7 +11,7 @@ from fl.errors import RefusedError
 from fl.flower.wire import fleet, messages
 from fl.flower.wire.messages import ensure_identity
 from fl.link.framing import field_header
-from server.gateway import fleet_client
+from server.gateway.superlink import fleet_client
 from tests.support.gateway.mail import mail_for, tree
 
 

@@ -273,7 +273,7 @@ def test_revocation_ends_a_long_poll_and_refuses_later_calls(running):
 
 def test_a_slow_upload_is_spooled_first(running, run, monkeypatch):
     """Otherwise its signature would expire, and it would occupy a connection to SuperLink meanwhile."""
-    from server.gateway import uploads
+    from server.gateway.superlink import uploads
 
     monkeypatch.setattr(uploads, "READ_AHEAD_BYTES", 1000)
     monkeypatch.setattr(uploads, "SPOOL_THRESHOLD_S", 0.0)

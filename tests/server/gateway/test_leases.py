@@ -5,8 +5,8 @@ import types
 import pytest
 
 from server.gateway.leases import Leases
-from server.gateway.ledger import Ledger
 from server.gateway.nodes import Nodes
+from server.gateway.superlink.ledger import Ledger
 from server.settings.gateway import GatewayConfig
 
 

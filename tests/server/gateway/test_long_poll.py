@@ -10,7 +10,7 @@ import types
 import pytest
 
 from fl.errors import RefusedError, StorageError
-from server.gateway.long_poll import CHECK_INTERVAL_S, LongPolls, Polled, RoundRobin
+from server.gateway.superlink.long_poll import CHECK_INTERVAL_S, LongPolls, Polled, RoundRobin
 from server.settings.gateway import GatewayConfig
 
 

@@ -7,8 +7,8 @@ import pytest
 from fl.errors import RefusedError, StorageError
 from fl.flower.wire import fleet
 from fl.link import link_pb2 as link
-from server.gateway.ledger import Ledger
 from server.gateway.nodes import MAX_DELIVERIES, Nodes
+from server.gateway.superlink.ledger import Ledger
 from tests.support.gateway.mail import mail_for, tree
 
 

@@ -6,8 +6,8 @@ import contextlib
 import pytest
 
 from fl.flower.wire.fleet import NO_CONTENT_BYTES
-from server.gateway import downloads as object_cache
-from server.gateway.downloads import MAX_OBJECT_BYTES, Fetched, ObjectCache
+from server.gateway.superlink import downloads
+from server.gateway.superlink.downloads import MAX_OBJECT_BYTES, Fetched, ObjectCache
 from server.settings.gateway import MIB
 
 
@@ -120,7 +120,7 @@ def test_runs_do_not_share_objects_with_the_same_id():
 
 
 def test_cached_objects_expire(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(object_cache, "KEEP_S", 0.01)
+    monkeypatch.setattr(downloads, "KEEP_S", 0.01)
 
     async def ask():
         superlink, it = SuperLink(WHOLE), ObjectCache()

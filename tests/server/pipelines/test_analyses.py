@@ -7,11 +7,11 @@ from fl.journal.event_log import EVENTS
 from fl.runfile import RunConfig
 from fl.system.digests import is_intact
 from server import backup
-from server.commands import model_card
+from server.commands.model import model_card
 from server.home import Home
 from server.scheduler import recover
-from server.views import model_card as card_view
-from server.views import models
+from server.views.model import model_card as card_view
+from server.views.model import models
 from tests.support import pipelines
 from tests.support.rounds import cohort
 from tests.support.rounds.cohort import TASKS

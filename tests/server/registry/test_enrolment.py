@@ -5,7 +5,7 @@ import dataclasses
 
 import pytest
 
-from edge.identity import request_of
+from edge.enrolment.identity import request_of
 from fl.errors import ConfigError, RefusedError
 from fl.link import link_pb2
 from fl.link.identity import certificate_subject, sign_request

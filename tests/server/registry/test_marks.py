@@ -6,7 +6,8 @@ import shutil
 
 import pytest
 
-from edge import identity, ledger_guard
+from edge.egress import ledger_guard
+from edge.enrolment import identity
 from edge.home import Home
 from edge.link import process
 from fl.errors import StorageError

@@ -7,7 +7,7 @@ import time
 import pytest
 from sqlalchemy import event
 
-from edge.identity import request_of
+from edge.enrolment.identity import request_of
 from fl.errors import ConfigError, RefusedError, StorageError
 from fl.link.identity import spki
 from server.registry.sites import Registry

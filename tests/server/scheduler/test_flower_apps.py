@@ -18,7 +18,7 @@ from server.scheduler.studies import study_of
 from server.settings.server import AppsConfig
 from server.store import audit
 from server.store.tables import Run, Site
-from server.views.runs import run_row
+from server.views.run.runs import run_row
 from tests.support import control_planes
 from tests.support.app_runs import open_play, submit
 from tests.support.play import ADA

@@ -13,7 +13,7 @@ from fl.journal.event_log import Journal, read
 from fl.journal.state import RunState
 from server.scheduler.ingest import Ingest
 from server.store.tables import Metric, Round, RoundReply, Run
-from server.views.rounds import rounds
+from server.views.run.rounds import rounds
 from tests.support import members
 from tests.support.ingest import CONFIG, SITES, a_journal, journal_round, take_all
 

@@ -8,10 +8,10 @@ from sqlalchemy import select
 from fl.journal import events
 from fl.journal.event_log import Journal
 from fl.report.breakdown import Tracker
-from fl.report.gather import gather
+from fl.report.facts.gather import gather
 from server.scheduler import ingest
 from server.store.tables import RoundReply, Run
-from server.views import rounds as views
+from server.views.run import rounds as views
 from tests.support import control_planes, members
 from tests.support.ingest import CONFIG
 from tests.support.random_journals import KINDS, RandomRun, random_journal

@@ -13,7 +13,7 @@ from fl.journal.event_log import Journal, load_config, load_state
 from fl.link.report import SiteReport
 from fl.protocol.approval import PENDING
 from fl.protocol.port import Failure
-from fl.report.gather import gather
+from fl.report.facts.gather import gather
 from fl.runfile import RunConfig
 from fl.workflows.training import Engine
 from server import backup
@@ -22,8 +22,8 @@ from server.home import Home
 from server.registry.registrar import Registrar
 from server.scheduler.states import ACTIVE
 from server.store.tables import Run, Site, Use
-from server.views import queue, runs
 from server.views.health import status
+from server.views.run import queue, runs
 from tests.fl.aggregation.test_hours import HOUR_S, NIGHT, NOON_S, allows, at_noon, when
 from tests.fl.workflows.test_training import happened
 from tests.support import app_runs, control_planes, members

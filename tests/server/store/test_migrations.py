@@ -8,7 +8,7 @@ from alembic.script import ScriptDirectory
 from server.store import Store
 from server.store.backends import SqliteFile, from_url
 from server.store.database import MIGRATIONS, REVISION, compare
-from server.views.models import alias_history, find_alias
+from server.views.model.models import alias_history, find_alias
 from tests.support.schemas import STEPS, contents, file_of, load, migrate, shape
 
 

@@ -13,7 +13,7 @@ from server.store.backends import Postgres, SqliteFile, from_url
 from server.store.database import compare
 from server.store.rows import bump_revision
 from server.store.tables import Event, RoundReply, Run, Site
-from server.views.fleet import fleet
+from server.views.site.fleet import fleet
 from server.views.usage import usage
 from tests.support.ingest import a_journal, take_all
 

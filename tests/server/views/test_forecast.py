@@ -21,11 +21,11 @@ from server.client import Client
 from server.commands import connect
 from server.commands import run as run_commands
 from server.store.tables import Run, Site, Use
-from server.views import run_list
 from server.views.forecast import recorder, simulation
 from server.views.forecast.backtest import backtest
 from server.views.forecast.estimate import forecast
 from server.views.forecast.result import parse_stored
+from server.views.run import run_list
 from tests.support import control_planes
 
 HOUR_S, DAY_S, MIB = 3600.0, 86_400.0, 1 << 20

@@ -13,8 +13,8 @@ from server.store.backends import SqliteFile, from_url
 from server.store.buckets import DAY_S, HOUR_S
 from server.store.copying import copy
 from server.store.tables import AvailabilityBucket, GatewayHeartbeat, Round, RoundBucket, RoundReply, Site
-from server.views import history, site_status, time_range
-from server.views.history_recorder import INTERVAL_S, Recorder
+from server.views.site import history, site_status, time_range
+from server.views.site.history_recorder import INTERVAL_S, Recorder
 from tests.support import control_planes
 
 MIDNIGHT_S = 20_800 * DAY_S

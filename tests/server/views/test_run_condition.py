@@ -20,11 +20,12 @@ from fl.errors import RunError
 from fl.journal import events
 from fl.journal.event_log import Journal
 from fl.report.condition import LEVELS
-from fl.report.gather import gather
-from fl.report.page import render
+from fl.report.facts.gather import gather
+from fl.report.render.page import render
 from server import journals, web
 from server.client import Client
-from server.commands import run_client, run_list, status
+from server.commands import status
+from server.commands.run import run_client, run_list
 from server.notifications.conditions import current_conditions
 from server.notifications.outbox import Outbox
 from server.scheduler import summaries
@@ -35,7 +36,7 @@ from server.scheduler.transitions import CONTROLLER_ACTOR
 from server.settings.notify import NotifyConfig
 from server.store import audit
 from server.store.tables import Run
-from server.views import flower_cli
+from server.views.run import flower_cli
 from tests.support import control_planes
 
 SITES = ("berlin", "lyon", "oslo")

@@ -11,8 +11,8 @@ from fl.errors import InputError
 from server.store import Store, metric_summaries
 from server.store.backends import SqliteFile, from_url
 from server.store.tables import Metric, MetricSummary, Run
-from server.views import run_list
-from server.views.run_list import RunFilter
+from server.views.run import run_list
+from server.views.run.run_list import RunFilter
 from tests.support import control_planes
 from tests.support.ingest import a_journal, take_all
 from tests.support.schemas import migrate

@@ -20,7 +20,7 @@ from server.notifications.conditions import current_conditions
 from server.registry import presence
 from server.registry.sites import Registry
 from server.store.tables import Event, Failure, Request, Site, Token
-from server.views import condition, fleet, site_status
+from server.views.site import condition, fleet, site_status
 from tests.support import control_planes, members
 
 GIB = 2**30

@@ -9,8 +9,8 @@ from sqlalchemy import select
 from server.store import Store
 from server.store.rows import invalidate_standing
 from server.store.tables import Site, Tally
-from server.views import site_status
-from server.views.fleet import counts, fleet, site_rows, worst
+from server.views.site import site_status
+from server.views.site.fleet import counts, fleet, site_rows, worst
 from tests.support import control_planes, seeds
 
 NOW_S = 1_790_000_000.0

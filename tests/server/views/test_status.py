@@ -10,9 +10,9 @@ from fl.journal import events
 from fl.journal.event_log import Journal
 from fl.link.report import RUN_OVER, SiteReport
 from server.store.tables import Run, Site
-from server.views.condition import clock
-from server.views.fleet import fleet, site_rows
 from server.views.health import list_problems, status
+from server.views.site.condition import clock
+from server.views.site.fleet import fleet, site_rows
 from tests.support import control_planes, members
 from tests.support.ingest import CONFIG, take_all
 

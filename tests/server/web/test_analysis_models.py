@@ -6,7 +6,7 @@ from fl.errors import ConfigError
 from fl.runfile import RunConfig
 from server import web
 from server.client import Client
-from server.commands import model_client
+from server.commands.model import model_client
 from server.scheduler import recover
 from tests.support import control_planes
 from tests.support.rounds.cohort import MARKED, TASKS, Cohort, sites_for

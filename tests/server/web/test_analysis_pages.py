@@ -12,13 +12,13 @@ import pytest
 from sqlalchemy import update
 
 from fl.errors import ConfigError, JournalError, RunError
-from fl.report import page
 from fl.report.analysis import AnalysisResult
 from fl.report.export import write_files
-from fl.report.gather import gather
+from fl.report.facts.gather import gather
+from fl.report.render import page
 from server import web
 from server.client import Client
-from server.commands import exports, offline, run_client, run_list
+from server.commands.run import exports, offline, run_client, run_list
 from server.scheduler import recover
 from server.store.tables import Run
 from tests.support import analysis_results, browser, control_planes

@@ -8,8 +8,8 @@ import pytest
 
 from fl.protocol.port import Failure
 from server import web
-from server.views.fleet import fleet
 from server.views.health import list_problems
+from server.views.site.fleet import fleet
 from tests.fl.workflows.test_training import run
 from tests.support import control_planes
 from tests.support.ingest import take_all

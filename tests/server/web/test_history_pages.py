@@ -11,8 +11,8 @@ from server import web
 from server.client import Client
 from server.store import availability_history, round_history
 from server.store.availability_history import Sample
-from server.views.history import history
-from server.views.time_range import PRESETS_S, parse
+from server.views.site.history import history
+from server.views.site.time_range import PRESETS_S, parse
 from server.web.history import fleet_section
 from tests.support import control_planes
 

@@ -14,15 +14,17 @@ import pytest
 from sqlalchemy import delete, select, update
 
 from fl.journal.checkpoint import model_path
-from fl.report import breakdown, data, page
-from fl.report.gather import gather
+from fl.report import breakdown, data
+from fl.report.facts.gather import gather
+from fl.report.render import page
 from fl.runfile import RunConfig
 from server import web
 from server.client import Client
-from server.commands import model_card, model_client, run_client
+from server.commands.model import model_card, model_client
+from server.commands.run import run_client
 from server.scheduler import model_cards, recover
 from server.store.tables import Model, ModelResult, Run
-from server.views import model_card as card_view
+from server.views.model import model_card as card_view
 from simulations.engine.secure import secure_federation
 from tests.support import control_planes
 from tests.support.html_page import Page

@@ -11,11 +11,11 @@ import pytest
 from sqlalchemy import select
 
 from fl.errors import InputError
-from fl.report.page import asset
+from fl.report.render.page import asset
 from fl.runfile import RunConfig
 from server import web
 from server.client import Client
-from server.commands import exports, run_list
+from server.commands.run import exports, run_list
 from server.store import metric_summaries
 from server.store.tables import Audit, Metric
 from tests.server.web.test_pages import csrf_of, sign_in

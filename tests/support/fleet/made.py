@@ -11,9 +11,9 @@ from pathlib import Path
 import yaml
 
 from edge.fleet import bundle
+from edge.fleet.commands.session import Session, open_fleet
 from edge.fleet.connections import Connections
 from edge.fleet.inventory import hosts
-from edge.fleet.session import Session, open_fleet
 from tests.support.fleet.hosts import INSTALL_SH
 from tests.support.fleet.sandbox import Sandbox
 

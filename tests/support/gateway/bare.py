@@ -7,7 +7,7 @@ import httpx
 from flwr.proto import message_pb2, node_pb2
 
 from fl.link import link_pb2 as link
-from server.gateway import fleet_client
+from server.gateway.superlink import fleet_client
 from tests.support.gateway.player import Player, beating
 
 

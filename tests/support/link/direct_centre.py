@@ -5,8 +5,8 @@ import time
 
 from flwr.proto import message_pb2
 
-from edge import datagrams
-from edge.inbox import Inbox
+from edge.spool import datagrams
+from edge.spool.inbox import Inbox
 from fl.flower.wire import heads
 from fl.flower.wire.messages import with_file, with_sizes
 from fl.link import link_pb2 as link

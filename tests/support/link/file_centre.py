@@ -9,8 +9,8 @@ from fl.flower.wire.messages import with_file, with_sizes
 from fl.link import link_pb2 as link
 from server.gateway import files
 from server.gateway.counters import Counters
-from server.gateway.ledger import Delivery
 from server.gateway.nodes import Node
+from server.gateway.superlink.ledger import Delivery
 from server.settings.gateway import GatewayConfig
 from tests.support.link.fleet_centre import NODE_ID, FleetCentre
 

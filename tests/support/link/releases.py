@@ -5,7 +5,7 @@ import json
 import shutil
 import time
 
-from edge import identity
+from edge.enrolment import identity
 from edge.home import Home
 from edge.link import process
 from fl.link import report

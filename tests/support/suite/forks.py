@@ -35,28 +35,28 @@ from typing import Any
 
 _TORCH = "torch torch._dynamo fl.tasks.* fl.tasks.trainer.*"
 _COMMANDS = (
-    "fl.commands.* server.commands.* edge.commands.* server.client.* server.local.* edge.site edge.identity "
-    "alembic httpcore"
+    "fl.commands.* server.commands.*.* edge.commands.* server.client.* server.local.* edge.site "
+    "edge.enrolment.identity alembic httpcore"
 )
-_ENGINE = "fl.workflows.* fl.aggregation.* fl.strategies.* fl.analyses.* fl.report.*"
+_ENGINE = "fl.workflows.* fl.aggregation.* fl.strategies.* fl.analyses.* fl.report.*.*"
 _RUNNER = "edge.runner.warm.* edge.runner.runner fl.flower.client_app fl.flower.wire.bundles fl.worker.* httpcore"
 _UVICORN = "uvloop uvicorn.protocols.http.auto uvicorn.protocols.websockets.auto anyio._backends._asyncio httpcore"
 _SUPERLINK = "flwr.supercore.routers.runtime flwr.superlink.routers.control flwr.superlink.routers.fleet.router"
 PROGRAMS = {
-    r"fl server gateway": "server.commands.* server.gateway.process server.gateway.*",
+    r"fl server gateway": "server.commands.centre.* server.gateway.process server.gateway.*",
     r"fl (sim|demo|task|model|example) ": f"{_COMMANDS} {_ENGINE} {_TORCH} simulations.commands.* sklearn.datasets",
-    r"fl (?!fleet)": f"{_COMMANDS} {_ENGINE} server.actions.* server.views.* sklearn.datasets",
+    r"fl (?!fleet)": f"{_COMMANDS} {_ENGINE} server.actions.* server.views.*.* sklearn.datasets",
     r"edge\.link": f"edge.link.process {_UVICORN}",
     r"edge\.runner(\.pod_agent| .*--preload torch)": f"{_RUNNER} edge.runner.pods.agent {_TORCH}",
     r"edge\.runner": _RUNNER,
     r"server\.control_plane": f"server.control_plane.* server.api.* server.web.* alembic {_UVICORN} {_ENGINE}",
-    r"server\.flower\.requeue": f"fl.flower.wire.superlink {_SUPERLINK} {_UVICORN}",
+    r"server\.flower\.superlink\.requeue": f"fl.flower.wire.superlink {_SUPERLINK} {_UVICORN}",
     r"flower-supernode": f"flwr.supernode.cli flwr.supercore.routers.runtime {_UVICORN}",
     r"flower-superexec": "flwr.supercore.cli httpcore",
     r"flwr ": "flwr.cli.app",
     r"fork_server\.py serve fl": f"fl.flower.serverapp_process fl.flower.server_app httpcore {_ENGINE} {_TORCH}",
 }
-"""The modules to preload, by the start of the command. ``package.*`` includes the modules directly in the package."""
+"""The modules to preload, by the start of the command. ``package.*`` includes its modules; ``.*.*``, theirs too."""
 
 _READ_ON_IMPORT = re.compile(r"PYTHON(?!UNBUFFERED)|GRPC_|LD_|LC_|LANG$|TZ$|CUDA_|FLWR_LOG_LEVEL|\w+_NUM_THREADS")
 """Environment variables that a fork cannot change. Each combination of their values has its own server."""
@@ -273,6 +273,8 @@ def _expand(name: str) -> list[str]:
     package = name.removesuffix(".*")
     if package == name:
         return [name]
+    if package.endswith(".*"):
+        return [module for child in _expand(package) for module in (child, *_expand(f"{child}.*"))]
     folder = Path(sys.modules["fl"].__path__[0]).parent.joinpath(*package.split("."))
     return [f"{package}.{found.name}" for found in pkgutil.iter_modules([str(folder)]) if found.name != "__main__"]
 
@@ -302,7 +304,7 @@ def _serve() -> None:
             connection.send(b"%d" % os.getpid())
     python, *argv = request["argv"]
     _reset_interpreter(request["argv"])
-    if "server.flower.requeue" in argv:  # it executes SuperLink, whose modules are loaded
+    if "server.flower.superlink.requeue" in argv:  # it executes SuperLink, whose modules are loaded
         os.execv = run_in_place  # type: ignore[assignment]
     fork_server._run([python, *argv] if argv[0] == "-P" else [python, "-P", *argv])
 

@@ -25,15 +25,15 @@ from flwr.proto.node_pb2 import NodeInfo
 from flwr.supercore.run import Run
 
 from fl.errors import ProcessError, RunError, StorageError
-from fl.flower.apps import confined_wire
-from fl.flower.apps.confined import SCRATCH, Limits, run_confined
-from fl.flower.apps.confined_calls import GridService
-from fl.flower.apps.confined_child import ProxyGrid
+from fl.flower.apps.confinement import confined_wire
+from fl.flower.apps.confinement.confined import SCRATCH, Limits, run_confined
+from fl.flower.apps.confinement.confined_calls import GridService
+from fl.flower.apps.confinement.confined_child import ProxyGrid
 from fl.flower.apps.grid import AppGrid, GridLayer, Observation
 from fl.flower.apps.process import run_app
 from fl.flower.apps.recorder import Recorder
-from fl.flower.apps.recording import Recording
-from fl.flower.apps.replay import Replay
+from fl.flower.apps.resume.recording import Recording
+from fl.flower.apps.resume.replay import Replay
 from fl.flower.gateway_client import SOCKET_ENV_VAR
 from fl.flower.wire import app_messages, apps
 from fl.flower.wire.messages import identity, set_id
@@ -499,7 +499,7 @@ def test_output_that_equals_a_bundled_file_is_kept(tmp_path):
 
 @needs_confinement
 def test_the_log_says_that_a_thread_was_killed_after_the_app_returned(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr("fl.flower.apps.confined.EXIT_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("fl.flower.apps.confinement.confined.EXIT_TIMEOUT_S", 0.1)
     run(tmp_path, "threading.Thread(target=threading.Event().wait).start()")
     assert "its files may be incomplete" in capsys.readouterr().out
 
@@ -511,7 +511,7 @@ def test_the_app_dies_with_its_parent(tmp_path):
 from pathlib import Path
 from types import SimpleNamespace
 from flwr.app import Context, RecordDict
-from fl.flower.apps.confined import run_confined
+from fl.flower.apps.confinement.confined import run_confined
 run_confined(SimpleNamespace(run=None), Context(7, 1, {{}}, RecordDict(), {{}}), Path({str(directory)!r}), bytes(32))
 """
     with subprocess.Popen([sys.executable, "-u", "-c", code], stdout=subprocess.PIPE, text=True) as parent:

@@ -10,7 +10,7 @@ from fl.errors import ProcessError
 from fl.flower.apps import delivery
 from fl.flower.apps.delivery import Delivery
 from fl.flower.wire import messages as wire
-from server.gateway.uploads import RESTARTED as GATEWAY_RESTARTED
+from server.gateway.superlink.uploads import RESTARTED as GATEWAY_RESTARTED
 
 
 class FaultyGrid:

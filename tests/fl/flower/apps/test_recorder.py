@@ -34,8 +34,9 @@ from fl.journal import events
 from fl.journal.app_run import AppRun
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal, load_state
-from fl.report import export, page
-from fl.report.gather import gather
+from fl.report import export
+from fl.report.facts.gather import gather
+from fl.report.render import page
 from tests.support.recorded_apps import SITES, FunctionGrid, failing, model, recorded, run, train_or_evaluate
 
 STEP = (10 * 1 + 20 * 2 + 30 * 3) / 60

@@ -19,7 +19,7 @@ from flwr.serverapp import ServerApp, strategy
 
 from fl.errors import JournalError, RunError, StorageError, TooFewSitesError
 from fl.flower.apps.grid import Observation, SecureSum
-from fl.flower.apps.replay import DivergenceError
+from fl.flower.apps.resume.replay import DivergenceError
 from fl.journal.app_run import discard_replay
 from fl.journal.event_log import load_state
 from tests.support.resumed_apps import AppUnderTest, Crash, Network, Sites, check_every_crash, model, outcome, train

@@ -9,8 +9,8 @@ import pytest
 from flwr.app import Array, ArrayRecord, MetricRecord
 from flwr.serverapp import strategy
 
-from fl.flower.apps.object_graph import ObjectGraph, UncapturableError
-from fl.flower.apps.replay import DivergenceError
+from fl.flower.apps.resume.object_graph import ObjectGraph, UncapturableError
+from fl.flower.apps.resume.replay import DivergenceError
 from fl.journal.event_log import load_state
 from tests.support.resumed_apps import AppUnderTest, check_every_crash, model, outcome
 

@@ -14,7 +14,7 @@ from PIL import Image
 from torch import nn
 from torch.utils.data import Dataset, TensorDataset
 
-from edge import probe, selftest
+from edge.status import probe, selftest
 from fl.arrays import vector_of
 from fl.errors import TaskError
 from fl.tasks import Site, Task, TrainingConfig, create

@@ -1,0 +1,95 @@
+"""``fl site enrol`` and ``fl site check-cluster``, which the site's Helm chart runs before the site starts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from edge.commands.options import HomeOption
+from fl import console
+
+app = typer.Typer(help="Run a site, or manage the centre's sites.", no_args_is_help=True)
+
+
+@app.callback()
+def site() -> None:
+    """Run a site, or manage the centre's sites."""
+
+
+@app.command()
+def enrol(
+    secret: Annotated[str, typer.Option(help="Secret in this namespace that stores the site's identity.")],
+    home: HomeOption = None,
+    token: Annotated[
+        str | None, typer.Option(metavar="TOKEN|@FILE|-", help="Join token; ignored if it was used before.")
+    ] = None,
+    settings: Annotated[Path | None, typer.Option(help="TOML file with settings that override site.toml.")] = None,
+    initial_policy: Annotated[
+        Literal["safe"] | None, typer.Option(help="Policy for a site that enrols for the first time.")
+    ] = None,
+    datasets: Annotated[Path | None, typer.Option(help="File to use as the site's datasets.toml.")] = None,
+    initial_serving: Annotated[
+        Path | None, typer.Option(help="TOML file with the serving table of the initial policy.")
+    ] = None,
+    initial_analysis: Annotated[
+        list[str] | None,
+        typer.Option(metavar="KIND", help="Kind of analysis that the initial policy allows; repeatable."),
+    ] = None,
+) -> None:
+    """Restore the site's identity from a Secret, or enrol.
+
+    Run this inside a Kubernetes cluster. The Secret must exist. If it is empty, the site enrols with the join token
+    and saves its identity there. After that, the token file is no longer needed and can be deleted. With a new token,
+    an enrolled site gets a new certificate and keeps its privacy ledger and its policy.
+    """
+    from edge import datasets as declared
+    from edge.cluster import owner_files
+    from edge.cluster.identity import enrol as enrol_with
+    from edge.cluster.secret import ClusterSecret
+    from edge.commands.join_command import read_token
+    from edge.home import DEFAULT_HOME, Home
+    from edge.reports import policy_report
+    from fl.config.toml import read_text
+    from fl.policy.loader import Policy
+    from fl.policy.templates import SAFE_POLICY
+
+    is_missing = token is not None and token.startswith("@") and not Path(token[1:]).exists()
+    text = "" if token is None or is_missing else read_token(token)
+    state = Home(home or DEFAULT_HOME)
+    if datasets is not None:
+        declared.parse(read_text(datasets), datasets)  # so that an invalid file fails the release, and not each run
+    policy = SAFE_POLICY if initial_policy else None
+    if initial_serving is not None:
+        extended = owner_files.safe_policy_with_serving(initial_serving)
+        policy = extended if initial_policy else None
+    if policy and initial_analysis:
+        policy = owner_files.with_analyses(policy, initial_analysis)
+    enrol_with(state, ClusterSecret(secret), text, settings, say=console.say, initial_policy=policy)
+    if datasets is not None:
+        owner_files.link(state.datasets, datasets.absolute())
+    if initial_serving is not None and not owner_files.has_serving_of(state, extended):
+        console.say("policy.serving is ignored, because this site already has a policy: its owner must edit [serving]")
+    if policy and state.policy.resolve().name == owner_files.INITIAL_POLICY:
+        rows = policy_report.protection_rows(Policy.from_file(state.policy), policy_report.offered_data(state))
+        for name, value in rows:  # as lines, because this output goes to the cluster's logs
+            console.say(f"{name}: {value}")
+
+
+@app.command("check-cluster")
+def check_cluster(
+    pods: Annotated[Path, typer.Argument(help="The site's pods.toml.")],
+) -> None:
+    """Check the runner's Kubernetes RBAC permissions.
+
+    Run this inside the cluster. The service account must be able to create task pods in their namespace and nothing
+    elsewhere. Exits with status 2 if a permission is missing, or if the cluster does not enforce RBAC.
+    """
+    from edge.runner.pods.cluster import Cluster
+    from edge.runner.pods.config import PodConfig
+    from edge.runner.pods.executor import check_permissions
+
+    config = PodConfig.from_file(pods)
+    check_permissions(Cluster(config.namespace), config)
+    console.say(f"the runner may create task pods in namespace {config.namespace}")

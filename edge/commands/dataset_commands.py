@@ -1,0 +1,173 @@
+"""``fl site dataset``: declare, list, check and remove the datasets that a site offers."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from edge.commands.options import HomeOption, KeyOption, home_of
+from fl import console
+from fl.commands._options import AsJson, PasswordFile
+from fl.commands._output import print_rows
+from fl.errors import ConfigError
+
+app = typer.Typer(help="Declare, list, check and remove this site's datasets.", no_args_is_help=True)
+
+
+@app.command()
+def add(
+    name: Annotated[str, typer.Argument(help="The name that runs use; a run that names none gets default.")],
+    path: Annotated[Path, typer.Argument(help="The dataset's directory or file.")],
+    description: Annotated[str, typer.Option(help="One line for researchers; the centre can read it.")] = "",
+    columns: Annotated[
+        list[str] | None,
+        typer.Option(metavar="A,B", help="Columns that runs may use; by default all."),
+    ] = None,
+    id_column: Annotated[str | None, typer.Option(help="Column that identifies a person.")] = None,
+    projects: Annotated[
+        list[str] | None,
+        typer.Option(metavar="A,B", help="Projects that may use it; by default all."),
+    ] = None,
+    population: Annotated[
+        str | None, typer.Option(help="Its privacy budget, if it shares no person with other populations.")
+    ] = None,
+    rename: Annotated[
+        list[str] | None,
+        typer.Option(metavar="COLUMN=OWN", help="The file's own name for a run file's column; repeatable."),
+    ] = None,
+    mapping: Annotated[
+        Path | None, typer.Option(help="TOML file whose task table maps columns, units and codes, as in site.toml.")
+    ] = None,
+    other_people: Annotated[
+        bool, typer.Option("--other-people", help="Allow a new population for a name or path that had another one.")
+    ] = False,
+    home: HomeOption = None,
+    key: KeyOption = None,
+    password_file: PasswordFile = None,
+    as_json: AsJson = False,
+) -> None:
+    """Declare a dataset.
+
+    Applies without a restart. Once a site declares a dataset, it no longer offers data_dir. The path is stored with its
+    symbolic links resolved, and is never sent to the centre.
+    """
+    from edge import owner_files
+    from edge.datasets import dataset_edits
+    from edge.reports import dataset_check
+    from fl.config import to_dict
+    from fl.data.column_mapping import SiteTask
+
+    task = to_dict(SiteTask.from_file(mapping)) if mapping else {"rename": {}}
+    if mapping and task == {"rename": {}}:
+        raise ConfigError(f"{mapping} has no [task] table, or an empty one", hint="[task.rename]")
+    for entry in rename or ():
+        column, _, own = entry.partition("=")
+        if not column or not own:
+            raise ConfigError(f"--rename {entry[:80]!r} is not COLUMN=OWN", hint="--rename crp=c_reactive")
+        task["rename"][column] = own
+    table: dict[str, Any] = {
+        "description": description or None,
+        "columns": _names(columns),
+        "id_column": id_column,
+        "projects": _names(projects),
+        "population": population,
+        "task": {setting: value for setting, value in task.items() if value} or None,
+    }
+    dataset, notes = dataset_edits.add(
+        home_of(home),
+        name,
+        path,
+        {setting: value for setting, value in table.items() if value is not None},
+        key=owner_files.read_key(key, password_file),
+        has_other_people=other_people,
+    )
+    if as_json:
+        console.print_json(dataset_check.describe(name, dataset) | {"warnings": notes})
+        return
+    console.say(f"added the dataset {name}; check it with fl site dataset check {name}")
+    for note in notes:
+        console.warn(note)
+
+
+@app.command("list")
+def list_datasets(home: HomeOption = None, as_json: AsJson = False) -> None:
+    """List the datasets that this site offers."""
+    from edge.reports import dataset_check, policy_report
+    from fl.policy import reloading
+
+    state = home_of(home)
+    state.site()
+    rules = reloading.current(state.policy)
+    offered = policy_report.offered_data(state)
+    found = [dataset_check.describe(*entry, rules) for entry in offered.items()]
+    rows = [
+        (
+            name,
+            str(dataset.path),
+            policy_report.listed(dataset.projects),
+            policy_report.listed(dataset.access(rules).columns),
+            dataset.access(rules).id_column or "",
+            dataset.population or "(common)",
+            dataset.description if dataset.name else "(data_dir in site.toml)",
+        )
+        for name, dataset in offered.items()
+    ]
+    empty = "this site offers no dataset; declare one: fl site dataset add NAME PATH"
+    columns = ("dataset", "path", "projects", "columns", "id column", "population", "description")
+    print_rows(found, columns, rows, as_json=as_json, empty=empty)
+
+
+@app.command()
+def check(
+    name: Annotated[str | None, typer.Argument(help="The dataset; by default all.")] = None,
+    home: HomeOption = None,
+    as_json: AsJson = False,
+) -> int:
+    """Read datasets as a task would, and compare them with the policy.
+
+    Checks the path, the declared columns, the numbers of rows and people, and whether datasets with different
+    populations share people. Nothing leaves the site. Exits with status 2 if runs could not use a dataset.
+    """
+    from edge.reports import dataset_check
+
+    findings = dataset_check.check(home_of(home), name)
+    is_usable = all(finding.status != "failed" for finding in findings)
+    rows = [(it.dataset, it.check, it.status, it.detail) for it in findings]
+    facts = {"ok": is_usable, "checks": [dataclasses.asdict(finding) for finding in findings]}
+    print_rows(facts, ("dataset", "check", "status", "detail"), rows, as_json=as_json, prose=True)
+    return 0 if is_usable else ConfigError.exit_status
+
+
+@app.command()
+def remove(
+    name: Annotated[str, typer.Argument(help="The dataset.")],
+    home: HomeOption = None,
+    key: KeyOption = None,
+    password_file: PasswordFile = None,
+    as_json: AsJson = False,
+) -> None:
+    """Stop offering a dataset.
+
+    Applies from the next request, also to runs in progress. Its files and its spent privacy budget are kept.
+    """
+    from edge import owner_files
+    from edge.datasets import dataset_edits
+
+    state = home_of(home)
+    remaining = dataset_edits.remove(state, name, key=owner_files.read_key(key, password_file))
+    if as_json:
+        console.print_json({"removed": name, "remaining": remaining})
+        return
+    console.say(f"removed the dataset {name}; its files and its spent privacy budget are kept")
+    if not remaining:
+        console.say(f"this site now offers no data; to offer data_dir instead, delete {state.datasets}")
+
+
+def _names(options: list[str] | None) -> list[str] | None:
+    """Flatten a repeatable option of comma-separated names. An empty value gives an empty list, which allows none."""
+    if not options:
+        return None
+    return list(dict.fromkeys(name.strip() for option in options for name in option.split(",") if name.strip()))

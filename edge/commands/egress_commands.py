@@ -1,0 +1,221 @@
+"""``fl site log`` and ``fl site report``: the owner's view of everything that left the site."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import itertools
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from edge.commands.options import HomeOption, home_of
+from fl import console
+from fl.commands._options import AsJson
+
+if TYPE_CHECKING:
+    from edge.egress.export import Selection
+    from edge.egress.reader import Progress, Reader
+    from edge.home import Home
+
+DEFAULT_ROWS, MAX_ROWS = 30, 10_000
+
+log = typer.Typer(help="Show, export and verify the egress log.", invoke_without_command=True)
+
+SinceOption = Annotated[
+    str | None, typer.Option(metavar="TIME", help="From this date, time (UTC unless it has an offset) or age (7d).")
+]
+UntilOption = Annotated[str | None, typer.Option(metavar="TIME", help="Up to and including this date, time or age.")]
+
+
+class Format(enum.StrEnum):
+    """The output formats of ``fl site log``."""
+
+    TABLE = "table"
+    CSV = "csv"
+    JSONL = "jsonl"
+
+
+@log.callback()
+def show(
+    context: typer.Context,
+    home: HomeOption = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
+    project: Annotated[str | None, typer.Option(help="Only this project.")] = None,
+    run: Annotated[str | None, typer.Option(help="Only this run, by name or by Flower's id.")] = None,
+    dataset: Annotated[str | None, typer.Option(help="Only this dataset.")] = None,
+    protection: Annotated[
+        str | None,
+        typer.Option(help="Only this protection: plain, masked, noised, masked+noised, text, unknown or none."),
+    ] = None,
+    refused: Annotated[bool, typer.Option("--refused", help="Only refusals.")] = False,
+    last: Annotated[
+        int | None,
+        typer.Option(min=1, max=MAX_ROWS, help=f"Only the latest N entries; a table has {DEFAULT_ROWS} by default."),
+    ] = None,
+    output_format: Annotated[Format, typer.Option("--format", help="Output format.")] = Format.TABLE,
+    verify: Annotated[bool, typer.Option("--verify", help="Check the whole log instead of printing it.")] = False,
+    as_json: AsJson = False,
+) -> int:
+    """Show, export and verify the egress log.
+
+    The log has every reply and refusal that left this site, and the owner's decisions. --verify and a complete export
+    check the hash chain, and exit with status 1 if the log has a gap that the owner has not accepted.
+    """
+    if context.invoked_subcommand:
+        context.obj = home
+        return 0
+    from edge.egress import export
+    from edge.egress.reader import Reader
+    from fl.errors import ConfigError
+
+    selection = export.Selection(
+        since=export.parse_time(since, "--since"),
+        until=export.parse_time(until, "--until"),
+        project=project,
+        run=run,
+        dataset=dataset,
+        protection=protection,
+        is_refused=refused,
+    )
+    if verify and (selection != export.Selection() or last or output_format != Format.TABLE):
+        raise ConfigError("--verify checks the whole log, so it takes no filter or format", hint="fl site log --verify")
+    if as_json and output_format != Format.TABLE:
+        raise ConfigError(f"--json and --format {output_format} exclude each other", hint="choose one")
+    site = _open(home)
+    reader = Reader(site.egress)
+    if verify:
+        return _verify(reader, as_json=as_json)
+    if output_format == Format.TABLE and not as_json:
+        _print_latest(site, reader, selection, last or DEFAULT_ROWS)
+        return 0
+    write = export.as_json if as_json else export.as_csv if output_format == Format.CSV else export.as_json_lines
+    if last:
+        sys.stdout.writelines(write(_latest(site, reader, selection, last)))
+        return 0
+    with _progress("exporting the egress log") as progress:
+        sys.stdout.writelines(write(filter(selection.matches, reader.forward(progress))))
+    for finding in reader.open_findings:
+        console.warn(f"the egress log has a gap: {finding.text}")
+    return int(bool(reader.open_findings))
+
+
+@log.command()
+def accept(
+    context: typer.Context,
+    reason: Annotated[str, typer.Option(help="What happened to the log; recorded in it.")],
+    home: HomeOption = None,
+) -> None:
+    """Accept a gap in the egress log, so that the site continues.
+
+    The damaged file is kept. The gap and this decision stay in the log and in every report.
+    """
+    from edge.egress import acceptance
+
+    with _progress("verifying the egress log") as progress:
+        accepted = acceptance.accept(_open(home or context.obj), reason, progress)
+    for finding in accepted:
+        console.say(f"accepted: {finding.text}")
+    if not accepted:
+        console.say("the egress log has no gap to accept")
+
+
+def report(
+    home: HomeOption = None,
+    out: Annotated[Path, typer.Option(help="The file to write.")] = Path("site-report.html"),
+    since: SinceOption = None,
+    until: UntilOption = None,
+) -> None:
+    """Write an HTML report on what left this site.
+
+    The page is for a data protection officer: who asked for what and why, what was sent with which protection, what was
+    refused, and whether the log is complete. It is one file, and contains no record's content.
+    """
+    from edge.egress import export
+    from edge.reports import egress_report as page
+
+    period = export.Selection(since=export.parse_time(since, "--since"), until=export.parse_time(until, "--until"))
+    with _progress("reading the egress log") as progress:
+        findings = page.write(_open(home), out, period, progress)
+    for finding in findings:
+        console.warn(f"the egress log has a gap: {finding.text}")
+    console.say(f"wrote {out}")
+
+
+def _open(option: Path | None) -> Home:
+    """Return the state directory. A copy of ``egress/`` alone is enough."""
+    home = home_of(option)
+    if not home.egress.is_dir():
+        home.site()
+    return home
+
+
+def _verify(reader: Reader, *, as_json: bool) -> int:
+    from edge.egress.log import ACCEPT
+    from fl.errors import FLError
+
+    with _progress("verifying the egress log") as progress:
+        for _ in reader.forward(progress):
+            pass
+    last, problems = reader.last, reader.open_findings
+    if as_json:
+        findings = [{"finding": found.text, "accepted": found.accepted} for found in reader.findings]
+        end = last and {key: last[key] for key in ("seq", "time", "check")}
+        console.print_json({"ok": not problems, "entries": reader.count, "last": end, "findings": findings})
+        return int(bool(problems))
+    rows = [("intact entries", f"{reader.count:,}")]
+    if last:
+        rows += [("last entry", f"{last['seq']:,} at {last['time']}"), ("its checksum", last["check"])]
+    for found in reader.findings:
+        if by := found.accepted:
+            rows.append(("accepted gap", f"{found.text} ({by.get('user')}, {by['time']}: {by.get('reason')})"))
+        else:
+            rows.append(("gap", found.text))
+    _print_table(("", ""), rows if reader.findings else [*rows, ("gaps", "none")])
+    if problems:
+        raise FLError(
+            f"the egress log in {reader.directory} is not intact: {problems[0].text}",
+            hint=f"find out what happened, then: {ACCEPT}",
+        )
+    return 0
+
+
+def _latest(home: Home, reader: Reader, selection: Selection, count: int) -> list[dict[str, object]]:
+    """Return the last selected entries, oldest first, and warn of what is known to be wrong."""
+    from edge.egress import ledger_guard
+
+    with console.busy("searching the egress log"):
+        entries = list(itertools.islice(filter(selection.matches, reader.backward()), count))[::-1]
+    for alert in ledger_guard.alerts(home):
+        console.warn(alert)
+    if not reader.is_end_intact() or any("damaged" in entry for entry in entries):
+        console.warn("the egress log was changed; find the location with fl site log --verify")
+    return entries
+
+
+def _print_latest(home: Home, reader: Reader, selection: Selection, count: int) -> None:
+    from edge.egress import export
+
+    entries = _latest(home, reader, selection, count + 1)
+    if not entries:
+        console.say("nothing has been logged yet" if selection == export.Selection() else "no entry matches")
+        return
+    _print_table(export.TABLE_COLUMNS, [export.table_row(entry) for entry in entries[-count:]])
+    if len(entries) > count:
+        console.say(f"these are the latest {count:,}; --last N shows more, and --format csv exports all")
+
+
+def _print_table(columns: tuple[str, ...], rows: list[tuple[str, str]] | list[list[str]]) -> None:
+    from fl.config.names import printable
+
+    console.print_table(columns, [[printable(cell) for cell in row] for row in rows])
+
+
+@contextlib.contextmanager
+def _progress(what: str) -> Iterator[Progress]:
+    with console.busy(what) as update:
+        yield lambda done, total: update(f"{what}: {done / total:.0%}", done, total)

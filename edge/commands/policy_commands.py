@@ -1,0 +1,178 @@
+"""``fl site policy``: check, upgrade and sign the owner's policy."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from edge.commands.options import HomeOption, KeyOption, home_of
+from fl import console
+from fl.commands._options import AsJson, PasswordFile
+from fl.errors import ConfigError, InputError
+
+policy = typer.Typer(help="Check, upgrade and sign the site owner's policy file.", no_args_is_help=True)
+
+FileArgument = Annotated[Path | None, typer.Argument(help="Policy file; defaults to HOME/policy.toml.")]
+
+
+@policy.callback()
+def policy_group() -> None:
+    """Check, upgrade and sign the site owner's policy file."""
+
+
+@policy.command()
+def check(
+    file: FileArgument = None,
+    home: HomeOption = None,
+    app_digest: Annotated[
+        str | None, typer.Option("--app", metavar="DIGEST", help="Check whether this app may run as custom code.")
+    ] = None,
+    at: Annotated[datetime.datetime | None, typer.Option(help="Check at this time, in the policy's time zone.")] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Validate and explain a policy file, and warn about gaps.
+
+    Includes the site's datasets and privacy budget. Exits with status 2 if the file is invalid, or if it refuses the
+    app given with --app.
+    """
+    from edge.egress import ledger_guard
+    from edge.reports import dataset_check, policy_report, privacy
+    from edge.status.usage import Usage
+    from fl.config import time_windows
+    from fl.policy import signatures, site_checks
+    from fl.policy.loader import Policy
+
+    state = home_of(home)
+    path = file or state.policy
+    if not path.exists() and (file is not None or not state.site_file.exists()):
+        raise ConfigError(f"no such file: {path}", hint="fl site policy template prints a safe policy")
+    found = Policy.from_file(path)
+    zone = time_windows.find_zone(found.hours.time_zone)
+    now = at.replace(tzinfo=zone) if at else datetime.datetime.now(zone)
+    try:
+        offered = policy_report.offered_data(state)
+        gaps = policy_report.gaps(found, offered)
+    except InputError as err:
+        if file is None:
+            raise
+        offered = {}  # the site's other files do not make this one invalid
+        gaps = [policy_report.Gap("datasets", err.message), *policy_report.gaps(found, offered)]
+    gaps += [policy_report.Gap("ledger", alert) for alert in ledger_guard.alerts(state)]
+    spending = privacy.statement(state, found)
+    if not as_json:
+        rows = policy_report.protection_rows(found, offered, spending)
+        rows += policy_report.resource_rows(found, Usage(state.usage, found), now)
+        console.print_table(("", ""), rows, prose=True)
+        for gap in gaps:
+            console.warn(gap.message)
+    if app_digest is not None:
+        site_checks.check_app(found, app_digest)
+        site_checks.check_work_hours(found, now)
+        console.say(f"the app {app_digest} may run")
+    if as_json:
+        console.print_json(
+            {
+                "file": path if path.exists() else None,
+                "signed": signatures.pinned_key(path) is not None,
+                "policy": policy_report.settings(found),
+                "allows_any_code": found.allows_any_code,
+                "datasets": [dataset_check.describe(name, dataset, found) for name, dataset in offered.items()],
+                "privacy": spending,
+                "warnings": [dataclasses.asdict(gap) for gap in gaps],
+            }
+        )
+
+
+@policy.command()
+def upgrade(
+    file: FileArgument = None,
+    home: HomeOption = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would change, and write nothing.")] = False,
+    output: Annotated[
+        Path | None, typer.Option(metavar="FILE|-", help="Write the result to a new file or to stdout instead.")
+    ] = None,
+    key: KeyOption = None,
+    password_file: PasswordFile = None,
+) -> None:
+    """Convert a policy to version 2, and show what becomes stricter.
+
+    Keeps all comments and restrictions, and saves the old file as policy.toml.v1. Creates a policy if the site has
+    none. The change applies without a restart.
+    """
+    from edge import owner_files
+    from edge.reports import policy_report
+    from fl.config.toml import parse_toml, read_text
+    from fl.policy import policy_upgrade, signatures
+    from fl.policy.loader import VERSION, Policy
+    from fl.policy.templates import FIRST_POLICY
+
+    state = home_of(home)
+    path = file or state.policy
+    if file is None and not path.exists():
+        state.site()  # a mistyped --home must not create a policy
+    # An upgrade must not sign a file that someone else has changed, so this also verifies the signature.
+    if Policy.from_file(path).version >= VERSION:
+        console.say(f"{path} already has version {VERSION}")
+        if output is None:
+            return
+        text = read_text(path)
+    else:
+        text = policy_upgrade.upgraded(read_text(path) if file or path.exists() else FIRST_POLICY, path)
+        found = Policy.from_tables(parse_toml(text, str(path)))
+        offered = policy_report.offered_data(state)
+        console.say(f"version {VERSION} is stricter:")
+        for change in policy_upgrade.changes(found, has_data=bool(offered) or not state.site_file.exists()):
+            console.say(f"  {change}")
+        if not found.apps.builtin:
+            console.say("apps.builtin = false is added, so that apps.allow still limits the built-in tasks")
+        for gap in policy_report.gaps(found, offered):
+            if gap.key != "datasets":
+                console.warn(gap.message)
+    if dry_run:
+        console.say("nothing was written")
+        return
+    if output == Path("-"):
+        sys.stdout.write(text)
+        return
+    signer, target = owner_files.read_key(key, password_file), output or path
+    if output is None:
+        owner_files.check_writable(path, signer, otherwise="--output FILE writes the result elsewhere")
+    elif output.exists():
+        raise ConfigError(f"{output} already exists", hint="choose another name for --output")
+    backup = policy_upgrade.back_up(path) if output is None and path.exists() else None
+    owner_files.replace(target, text, signer, signatures.SIGNING_CONTEXT)
+    console.say(f"wrote {target}" + (f"; the old policy is in {backup}" if backup else ""))
+    if signer is None and signatures.signature_path(path).exists():
+        console.warn(f"the new policy is not signed yet: fl site policy sign {target} --key FILE")
+
+
+@policy.command()
+def template() -> None:
+    """Print the safe policy, as fl site join --policy safe installs it."""
+    from fl.policy.templates import SAFE_POLICY
+
+    sys.stdout.write(SAFE_POLICY)
+
+
+@policy.command()
+def sign(
+    file: Annotated[Path, typer.Argument(help="The policy file, or datasets.toml.")],
+    key: Annotated[Path, typer.Option(help="The owner's private key, created with fl secagg key.")],
+    password_file: PasswordFile = None,
+) -> None:
+    """Sign a policy or datasets file, for a site that requires it.
+
+    Copy the public key to HOME/keys/policy.pub at the site. The site then refuses all work without a valid signature.
+    """
+    from edge import datasets, owner_files
+    from fl.config import read_toml
+    from fl.policy import loader
+
+    signer = owner_files.read_key(key, password_file)
+    is_datasets = file.name == datasets.FILE or "datasets" in read_toml(file)
+    console.say(f"wrote {(datasets.sign if is_datasets else loader.sign)(file, signer)}")

@@ -1,0 +1,164 @@
+"""``fl site study``: lists and shows the studies that reached a site, and records the owner's decisions."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import sys
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from edge.commands.options import HomeOption, home_of
+from fl import console
+from fl.commands._options import AsJson, PasswordFile
+
+if TYPE_CHECKING:
+    from edge.approvals.store import Entry
+    from edge.home import Home
+    from fl.policy.loader import Policy
+
+app = typer.Typer(help="Review, approve, reject and revoke studies.", no_args_is_help=True)
+
+StudyArgument = Annotated[str, typer.Argument(metavar="ID", help="The study's id, from fl site study list.")]
+LISTED_PURPOSE_CHARS = 50
+_Reason = Annotated[str, typer.Option(help="The reason, which the researcher receives.")]
+
+
+@app.command("list")
+def list_studies(home: HomeOption = None, as_json: AsJson = False) -> None:
+    """List the studies that reached this site, pending ones first."""
+    from edge.approvals import review, store
+    from edge.approvals._summary import study_summary
+
+    site, policy = _open(home)
+    studies = [study_summary(entry, policy, time.time()) for entry in store.entries(site)]
+    studies.sort(key=lambda study: not study.needs_decision)
+    if as_json:
+        _print_json(studies)
+        return
+    if not studies:
+        console.say("no studies" + ("" if policy.approvals.enabled else "; approvals are off in this site's policy"))
+        return
+    rows = [
+        (
+            study.id,
+            f"approved until {study.until[:10]}" if study.state == "approved" and study.until else study.state,
+            study.project,
+            study.submitter,
+            study.dataset,
+            study.name,
+            study.purpose[:LISTED_PURPOSE_CHARS] + "…" * (len(study.purpose) > LISTED_PURPOSE_CHARS),
+        )
+        for study in studies
+    ]
+    columns = ["id", "state", "project", "submitter", "dataset", "code", "purpose"]
+    console.print_table(columns, [[review.visible(cell) for cell in row] for row in rows])
+
+
+@app.command()
+def show(
+    study: StudyArgument,
+    diff: Annotated[
+        bool, typer.Option("--diff", help="Omit the source if there is an approved version to compare with.")
+    ] = False,
+    home: HomeOption = None,
+    as_json: AsJson = False,
+) -> None:
+    """Show a study, with its custom code and what has changed."""
+    from edge.approvals import review, store
+    from edge.approvals._summary import study_summary
+
+    site, policy = _open(home)
+    entry = store.find(site, study)
+    facts = study_summary(entry, policy, time.time())
+    code = review.code(site, entry, policy) if entry.scope.app else None
+    if as_json:
+        _print_json({**dataclasses.asdict(facts), "code": code})
+        return
+    _print_lines(review.describe(facts))
+    if code:
+        _print_lines(review.describe_code(code, changes_only=diff))
+    if facts.needs_decision:
+        console.say(f"to approve: fl site study approve {entry.id} --until DATE")
+    elif facts.state == "refused" and entry.scope.app not in ("", *(policy.apps.allow or ())):
+        console.say(f'to allow this code, add "{entry.scope.app}" to apps.allow in {site.policy}')
+
+
+@app.command()
+def approve(
+    study: StudyArgument,
+    until: Annotated[
+        str, typer.Option(metavar="DATE", help="The last valid day, such as 2030-12-31, or a date and time.")
+    ],
+    key: Annotated[Path | None, typer.Option(help="The policy's private key, if the site requires signatures.")] = None,
+    password_file: PasswordFile = None,
+    home: HomeOption = None,
+    as_json: AsJson = False,
+) -> None:
+    """Approve a study until a date."""
+    from edge.approvals import decisions, store
+    from fl.secagg.storage import read_identity
+    from fl.system.files import check_exists
+
+    check_exists(key, password_file)
+    site, policy = _open(home)
+    entry = store.find(site, study)
+    password = password_file.read_bytes().rstrip(b"\n") if password_file else None
+    decisions.approve(site, policy, entry, until, read_identity(key, "owner", password) if key else None)
+    _print_decision(site, policy, entry, as_json=as_json)
+
+
+@app.command()
+def reject(study: StudyArgument, reason: _Reason, home: HomeOption = None, as_json: AsJson = False) -> None:
+    """Reject a study, even one that the policy covers."""
+    from edge.approvals import decisions, store
+
+    site, policy = _open(home)
+    entry = store.find(site, study)
+    decisions.reject(site, policy, entry, reason)
+    _print_decision(site, policy, entry, as_json=as_json)
+
+
+@app.command()
+def revoke(study: StudyArgument, reason: _Reason = "", home: HomeOption = None, as_json: AsJson = False) -> None:
+    """Revoke an approval; the study's next request is refused."""
+    from edge.approvals import decisions, store
+
+    site, policy = _open(home)
+    entry = store.find(site, study)
+    decisions.revoke(site, policy, entry, reason)
+    _print_decision(site, policy, entry, as_json=as_json)
+
+
+def _open(option: Path | None) -> tuple[Home, Policy]:
+    from fl.policy.loader import Policy
+
+    home: Home = home_of(option)
+    home.site()  # so that a mistyped --home is an error instead of an empty list
+    return home, Policy.from_file(home.policy)
+
+
+def _print_decision(home: Home, policy: Policy, entry: Entry, *, as_json: bool) -> None:
+    from edge.approvals import review, store
+    from edge.approvals._summary import study_summary
+
+    facts = study_summary(store.find(home, entry.scope.digest), policy, time.time())
+    if as_json:
+        _print_json(facts)
+    else:
+        _print_lines([next(review.describe(facts))])
+
+
+def _print_lines(lines: Iterable[str]) -> None:
+    from edge.approvals.review import visible
+
+    sys.stdout.writelines(visible(line).rstrip(" ") + "\n" for line in lines)
+
+
+def _print_json(value: object) -> None:
+    """Print ASCII only, because ``console.print_json`` passes bidirectional characters on to the terminal."""
+    sys.stdout.write(json.dumps(value, indent=2, default=dataclasses.asdict) + "\n")

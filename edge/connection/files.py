@@ -1,0 +1,406 @@
+"""Downloads models and uploads updates as files, outside Flower's messages. Used by the endpoint and the outbox.
+
+::
+
+    files/<digest>                  a downloaded model; the newest are cached, so that a model downloaded for
+                                    evaluation is not downloaded again for training
+    files/<digest>.part             a partial download, which resumes after a restart
+    files/up/<reply id>.<digest>    a reply's attachment; the runner writes it before it pushes the reply, and it is
+                                    uploaded first, so that the server has the file when the reply arrives
+
+The owner's windows, rate limits and daily budget apply to each chunk. A paused transfer resumes at the next byte, so a
+file that is larger than the budget takes several days.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import logging
+import math
+import os
+import shutil
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Mapping
+from pathlib import Path
+
+from edge.connection.centre import STALLED_S, CentreClient
+from edge.connection.channel import JITTER, LostError
+from edge.spool import datagrams
+from fl.console import human_bytes
+from fl.errors import FLError, RefusedError, StorageError
+from fl.flower.wire import deadlines, messages
+from fl.link import link_pb2 as link
+from fl.link import link_pb2_grpc
+from fl.link.chunks import DataPiece, Piece
+from fl.link.files import (
+    DAMAGED,
+    DIGEST,
+    FORBIDDEN,
+    PIECE_BYTES,
+    UNAVAILABLE,
+    DamagedError,
+    PartialFile,
+    part_of,
+    reuse,
+    size_of,
+)
+from fl.system._file_errors import writing
+from fl.system.digests import file_digest
+
+log = logging.getLogger(__name__)
+
+CACHED_MODELS = 2
+"""Number of cached models."""
+TRIES = 3
+REFUSED_S = 5.0
+UNAVAILABLE_S = 0.5
+
+
+class Files:
+    """The link's file transfers and model cache.
+
+    Args:
+        directory: The ``files`` directory; created if needed.
+        centre: Client for the gateway.
+        runner: The runner's socket, which is notified when a download completes or fails.
+    """
+
+    def __init__(self, directory: Path, centre: CentreClient, *, runner: Path) -> None:
+        self.directory, self._centre, self._runner = directory, centre, runner
+        centre.channel.max_download_window_bytes = centre.limits.download_window_bytes
+        self._downloads: dict[str, asyncio.Task[None]] = {}
+        self._named_by: dict[str, str] = {}
+        """The newest message that refers to each download, because an earlier message's run may have finished."""
+        self._required: set[str] = set()
+        """The downloads for which the runner waits, as opposed to those for a later message."""
+        self._protected: frozenset[str] = frozenset()
+        self._sizes: dict[str, tuple[int, int]] = {}
+        """For each file of the current message: its size, and that of the upload that will follow it."""
+        (directory / "up").mkdir(mode=0o700, parents=True, exist_ok=True)
+        for path in directory.iterdir():  # a power failure may have damaged them, so verify them on next use
+            if DIGEST.fullmatch(path.name):
+                path.rename(part_of(path))
+
+    # ---- downloads ----
+
+    def admit(self, head: bytes, object_file_bytes: int = 0, object_digest: str = "") -> None:
+        """Check a new message's attachment and object file; see ``check_capacity``."""
+        digest = messages.attachment_digest(head)
+        if digest or object_digest:
+            self.check_capacity(
+                digest or object_digest,
+                *(messages.attachment_sizes(head) if digest else (object_file_bytes, 0)),
+                other={object_digest: object_file_bytes} if digest and object_digest else {},
+                due_s=deadlines.due_s(head) - self._centre.channel.clock_offset_s,
+            )
+
+    def may_prefetch(self, digest: str, size_bytes: int) -> bool:
+        """Return whether a later message's model may be downloaded now: it and its update must fit on the disk.
+
+        A daily budget is not spent on a message that the site has not accepted yet.
+        """
+        needed = self._missing_bytes(digest, size_bytes) + size_bytes
+        return self._centre.limits.bytes_left() is None and needed <= shutil.disk_usage(self.directory).free
+
+    def _missing_bytes(self, digest: str, size_bytes: int) -> int:
+        return max(0, size_bytes - size_of(self.directory / digest)[0]) if DIGEST.fullmatch(digest) else size_bytes
+
+    def check_capacity(
+        self,
+        digest: str,
+        model_bytes: int,
+        reply_bytes: int,
+        *,
+        other: Mapping[str, int] | None = None,
+        due_s: float = math.inf,
+    ) -> None:
+        """Refuse a message whose files do not fit on the disk after eviction, or cannot be transferred in time.
+
+        Args:
+            digest: The model's SHA-256.
+            model_bytes: The model's size.
+            reply_bytes: The size of the reply's attachment.
+            other: The sizes of the message's other files, by digest.
+            due_s: The Unix time, on the site's clock, by which the centre needs the reply.
+
+        Raises:
+            RefusedError: With the required and the available size or time.
+        """
+        path = self.directory / digest
+        sizes = {name: (size, 0) for name, size in (other or {}).items()} | {digest: (model_bytes, reply_bytes)}
+        down_bytes = sum(self._missing_bytes(name, size) for name, (size, _) in sizes.items())
+        needed = down_bytes + reply_bytes
+        if 0 < reply_bytes < model_bytes:  # a 16-bit update, whose rounding error is stored as float32
+            needed += model_bytes
+        if shutil.disk_usage(self.directory).free < needed:
+            self._evict(path, max_cached=1)
+        if (free := shutil.disk_usage(self.directory).free) < needed:
+            raise RefusedError(f"the round needs {human_bytes(needed)} of disk, and {human_bytes(free)} are free")
+        self._centre.limits.check_transfer(down_bytes, reply_bytes, due_s)
+        self._sizes = sizes
+
+    def protect(self, digests: Iterable[str]) -> None:
+        """Exempt the current message's files from eviction, complete or partial, instead of the previous message's."""
+        self._protected = frozenset(digests)
+        if (obsolete := self._downloads.keys() - self._protected) and self._centre.limits.closed():
+            for digest in obsolete:  # otherwise the gateway would refuse them only when the limits allow a request
+                self._downloads[digest].cancel()
+
+    def store(self, digest: str, content: bytes) -> None:
+        """Store a file that arrived inside an envelope, and count it as traffic.
+
+        Raises:
+            DamagedError: If the content does not match the digest.
+            StorageError: If the write fails.
+        """
+        self._centre.limits.count(down=len(content))
+        if hashlib.sha256(content).hexdigest() != digest:
+            raise DamagedError(f"a file in the message does not match its digest {digest[:16]!r}")
+        path, temporary = self.directory / digest, self.directory / f"{digest}.inline"
+        if path.exists():
+            return
+        self._evict(path)
+        with writing(path):  # not synced: the link verifies it again after a restart
+            with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+                file.write(content)
+            temporary.rename(path)
+        if download := self._downloads.get(digest):
+            download.cancel()
+        datagrams.send(self._runner, {"here": digest})
+
+    def prefetch(self, message_id: str, digest: str, *, is_required: bool = True) -> None:
+        """Start downloading a file, unless it is cached. A download in progress continues under the new message.
+
+        Args:
+            message_id: The message that authorises the download.
+            digest: The file's SHA-256.
+            is_required: Whether this message needs the file. If only a later one does, a failure is not reported to
+                the runner, and the next call resumes the download.
+        """
+        if not DIGEST.fullmatch(digest) or (self.directory / digest).exists():
+            return
+        self._named_by[digest] = message_id
+        if is_required:
+            self._required.add(digest)
+        if digest not in self._downloads or self._downloads[digest].done():
+            task = self._downloads[digest] = asyncio.create_task(self._fetch(digest))
+            task.add_done_callback(lambda done: self._forget_download(digest, done))
+
+    def _forget_download(self, digest: str, task: asyncio.Task[None]) -> None:
+        if self._downloads.get(digest) is task:
+            del self._downloads[digest], self._named_by[digest]
+            self._required.discard(digest)
+
+    async def _fetch(self, digest: str) -> None:
+        path = self.directory / digest
+        self._evict(path, reuses=True)  # first, so that disk and page cache never hold three
+        for tries_left in reversed(range(TRIES)):
+            try:
+                await self._fetch_whole(path, digest)
+                self._evict(path)
+            except DamagedError as err:  # a power failure may have damaged the partial download
+                if tries_left:
+                    continue
+                self._report_missing(digest, err)
+            except FLError as err:
+                self._report_missing(digest, err)
+            return
+
+    def _report_missing(self, digest: str, err: FLError) -> None:
+        if digest not in self._required:
+            log.info("stopped prefetching the model %s: %s", digest[:16], err.message)
+            return
+        log.warning("cannot download the model %s: %s", digest[:16], err.message)
+        reason = "it cannot be written to the site's disk" if isinstance(err, StorageError) else err.message
+        datagrams.send(self._runner, {"missing": digest, "reason": reason})
+
+    async def _fetch_whole(self, path: Path, digest: str) -> None:
+        file = await asyncio.to_thread(PartialFile, path, digest)
+        try:
+            while not await self._resume_download(file):
+                await asyncio.sleep(JITTER.uniform(0.05, 0.2))
+            await asyncio.to_thread(file.finish, durable=False)  # the link verifies it again after a restart
+        finally:
+            self._centre.limits.remaining.pop(digest, None)
+            file.close()
+        log.info("downloaded the model %s, %d bytes", digest[:16], file.size_bytes)
+        datagrams.send(self._runner, {"here": digest})
+
+    async def _resume_download(self, file: PartialFile) -> bool:
+        """Download the rest of a file. Return ``False`` if a lost connection or the owner's limits interrupted it.
+
+        Raises:
+            RefusedError: If the centre refuses the download.
+            StorageError: If the write fails.
+        """
+        self._note_progress(file.digest, file.size_bytes)
+        async with self._centre.limits.transferring() as allowed_bytes:
+            return await self._download(file, allowed_bytes)
+
+    def _note_progress(self, digest: str, received_bytes: int) -> None:
+        size, reply_bytes = self._sizes.get(digest, (0, 0))
+        self._centre.limits.remaining[digest] = max(0, size - received_bytes), reply_bytes
+
+    async def _download(self, file: PartialFile, allowed_bytes: int | None) -> bool:
+        limits = self._centre.limits
+        if allowed_bytes == 0:
+            return False
+        file_request = link.FileAsk(
+            message_id=self._named_by[file.digest],
+            digest=file.digest,
+            offset=file.size_bytes,
+            size_bytes=0 if allowed_bytes is None else file.size_bytes + allowed_bytes,  # where the gateway stops
+            piece_bytes=limits.down.piece_bytes(PIECE_BYTES),
+        )
+        size, received_bytes = None, file.size_bytes
+        try:
+            async with (
+                self._centre.channel.downloading() as stub,
+                contextlib.aclosing(file_pieces(stub, file_request)) as pieces,
+                file.appending() as append,
+            ):
+                async for piece in pieces:
+                    if piece.HasField("state"):
+                        if piece.state.status == UNAVAILABLE:  # the gateway is waiting for the run's ServerApp
+                            await asyncio.sleep(UNAVAILABLE_S)
+                            return False
+                        if piece.state.refusal:
+                            raise RefusedError(piece.state.refusal)
+                        size = piece.state.size_bytes
+                        self._sizes.setdefault(file.digest, (size, 0))
+                    if data := piece.data:
+                        await append(data)
+                        limits.count(down=len(data))
+                        received_bytes += len(data)  # the file lags behind by one chunk
+                        self._note_progress(file.digest, received_bytes)
+                        await limits.down.acquire(len(data))
+                        if limits.closed():
+                            break
+        except LostError:
+            return False
+        except RefusedError:
+            if self._named_by[file.digest] != file_request.message_id:
+                return False  # a later message has named the file meanwhile
+            if not self._centre.channel.refused:
+                raise
+            await asyncio.sleep(REFUSED_S)  # the site is refused, not the file, and may be approved again
+            return False
+        return size is not None and file.size_bytes >= size
+
+    def _evict(self, newest: Path, max_cached: int = CACHED_MODELS, *, reuses: bool = False) -> None:
+        """Remove all but the protected and the newest files, and abandoned partial downloads.
+
+        With ``reuses``, the download of ``newest`` overwrites one of them.
+        """
+        kept = {*self._protected, newest.name}
+        found = [path for path in self.directory.iterdir() if DIGEST.match(path.name) and path.stem not in kept]
+        complete = sorted(
+            (path for path in found if DIGEST.fullmatch(path.name)), key=lambda path: path.stat().st_mtime
+        )
+        downloading = {f"{digest}.part" for digest in self._downloads}
+        parts = [path for path in found if path not in complete and path.name not in downloading]
+        for path in (*complete[: max(0, len(complete) + len(kept) - max_cached)], *parts):
+            if reuses and path in complete:
+                reuse(path, newest)
+            path.unlink(missing_ok=True)
+
+    # ---- uploads ----
+
+    def attachment_for(self, reply_id: str) -> Path | None:
+        """Return a reply's attachment, if it has not been uploaded yet."""
+        return next(iter(self.uploads_for(reply_id)), None)
+
+    def uploads_for(self, reply_id: str) -> list[Path]:
+        """Return a reply's attachment and object file, as far as they have not been uploaded yet."""
+        found = (self.directory / "up").iterdir()
+        return sorted(path for path in found if path.stem == reply_id and DIGEST.fullmatch(path.suffix[1:]))
+
+    def forget_others(self, reply_ids: Collection[str]) -> None:
+        """Remove the attachments of all other replies, which were lost when the SuperNode restarted."""
+        for path in (self.directory / "up").iterdir():
+            if path.name.partition(".")[0] not in reply_ids:
+                path.unlink(missing_ok=True)
+
+    async def send(self, message_id: str, path: Path, *, is_first_attempt: bool = False, keep: bool = False) -> bool:
+        """Upload a reply's attachment, resuming at the centre's offset, and remove it when the upload is complete.
+
+        Args:
+            message_id: The message that the reply answers.
+            path: The attachment or object file.
+            is_first_attempt: Whether the centre cannot have any of the file, which saves a round trip to ask it.
+            keep: Whether to keep the file, because the centre may need it again.
+
+        Returns:
+            Whether the upload is complete. If not, the caller should retry later.
+
+        Raises:
+            LostError: If the connection was lost.
+            RefusedError: If the centre refuses the file permanently.
+            OSError: If the file cannot be read.
+        """
+        limits, size = self._centre.limits, path.stat().st_size
+        digest = path.name.rpartition(".")[2]
+        file_request = link.FileAsk(message_id=message_id, digest=digest, size_bytes=size)
+        state = link.FileState()
+        if not is_first_attempt:
+            async with self._centre.channel.calling() as stub:
+                state = await stub.FindFile(file_request, timeout=STALLED_S)
+        try:
+            while not state.is_whole and not state.refusal:
+                file_request.offset = state.offset
+                limits.remaining[path.name] = 0, size - state.offset
+                async with limits.transferring(), self._centre.channel.calling() as stub:
+                    state = await stub.PutFile(self._read(path, file_request), timeout=STALLED_S)  # type: ignore[arg-type]
+                if state.offset <= file_request.offset:  # otherwise the owner's limits have paused it
+                    break
+        finally:
+            limits.remaining.pop(path.name, None)
+        if state.status == DAMAGED and await asyncio.to_thread(file_digest, path) != digest:
+            raise RefusedError("its file was damaged on this site's disk")
+        if state.status == FORBIDDEN:
+            raise RefusedError(state.refusal)
+        if state.refusal:
+            log.info("an upload was deferred: %s", state.refusal)
+        if state.is_whole and not keep:
+            discard(path)
+        return state.is_whole
+
+    async def _read(self, path: Path, file_request: link.FileAsk) -> AsyncIterator[Piece]:
+        """Yield the remaining chunks of a file while the owner's limits allow."""
+        limits = self._centre.limits
+        yield link.FilePiece(ask=file_request)
+        with path.open("rb", buffering=0) as file:
+            file.seek(file_request.offset)
+            while not limits.closed():
+                left = limits.bytes_left()
+                data = file.read(min(limits.up.piece_bytes(PIECE_BYTES), PIECE_BYTES if left is None else left))
+                if not data:
+                    break
+                limits.count(up=len(data))
+                limits.remaining[path.name] = 0, file_request.size_bytes - file.tell()
+                await limits.up.acquire(len(data))
+                yield DataPiece(data)
+
+    def stop(self) -> None:
+        """Cancel all downloads."""
+        for task in self._downloads.values():
+            task.cancel()
+
+
+def discard(path: Path) -> None:
+    """Unlink a file now and close it in a thread, because freeing its blocks takes up to a second per gigabyte."""
+    with contextlib.suppress(FileNotFoundError):
+        file = path.open("rb")
+        path.unlink()
+        asyncio.get_running_loop().run_in_executor(None, file.close)
+
+
+async def file_pieces(stub: link_pb2_grpc.LinkAsyncStub, file_request: link.FileAsk) -> AsyncGenerator[link.FilePiece]:
+    """Yield a file's chunks, and cancel the call when the generator is closed."""
+    call = stub.GetFile(file_request, timeout=STALLED_S)
+    try:
+        async for piece in call:
+            yield piece
+    finally:
+        call.cancel()

@@ -1,0 +1,94 @@
+"""Report a rollout's progress to the control plane, whose audit log records who rolled out what, and the outcome."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable
+from typing import Literal
+
+import httpx
+
+from edge.fleet.config import CentreSection
+from edge.fleet.rollout.state import RolloutState
+from fl import __version__
+from fl.system._file_errors import reading
+from fl.system.files import read_secret
+
+RolloutEvent = Literal["begin", "resume", "wave", "end", "rollback"]
+MAX_REASON_CHARS = 500
+
+
+class AuditReporter:
+    """Client for the control plane named in the fleet file's ``centre`` section.
+
+    Reporting is best effort: the first failure is printed, and the rollout continues.
+
+    Args:
+        config: Provides ``room``, ``token_file`` and ``ca_file``. Without ``room``, nothing is reported.
+        say: Called with the message for the first failure.
+        transport: For tests.
+
+    Raises:
+        ConfigError: If the token or the certificate authority cannot be read.
+    """
+
+    def __init__(
+        self,
+        config: CentreSection | None,
+        say: Callable[[str], object],
+        *,
+        transport: httpx.BaseTransport | None = None,
+    ) -> None:
+        self._say, self._has_warned = say, False
+        self._http: httpx.Client | None = None
+        if config is None or config.room is None or config.token_file is None:
+            return
+        verify: ssl.SSLContext | bool = True
+        if config.ca_file is not None:
+            with reading(f"centre.ca_file {config.ca_file}"):
+                verify = ssl.create_default_context(cafile=str(config.ca_file))
+        self._http = httpx.Client(
+            base_url=f"{config.room.rstrip('/')}/api/v1/",
+            verify=verify,
+            headers={"Authorization": f"Bearer {read_secret(config.token_file)}", "User-Agent": f"fl/{__version__}"},
+            timeout=config.timeout_s,
+            transport=transport,
+        )
+
+    def report(self, state: RolloutState, what: RolloutEvent, *, wave: str = "") -> None:
+        """Record the rollout's current status in the audit log."""
+        if self._http is None:
+            return
+        payload = {
+            "rollout": state.id,
+            "what": what,
+            "version": state.version,
+            "status": state.status,
+            "wave": wave,
+            "reason": state.reason[:MAX_REASON_CHARS],
+            "sites": state.counts(),
+        }
+        try:
+            answer = self._http.post(f"fleets/{state.fleet}/rollouts", json=payload)
+        except httpx.HTTPError as err:
+            self._warn_once(str(err) or type(err).__name__)
+            return
+        if answer.is_error:
+            self._warn_once(_error_detail(answer))
+
+    def close(self) -> None:
+        """Close the connection."""
+        if self._http is not None:
+            self._http.close()
+
+    def _warn_once(self, reason: str) -> None:
+        if not self._has_warned:
+            self._say(f"could not record this rollout in the control plane's audit log: {reason}")
+        self._has_warned = True
+
+
+def _error_detail(answer: httpx.Response) -> str:
+    try:
+        return str(answer.json()["detail"])
+    except (ValueError, KeyError, TypeError):
+        return f"HTTP status {answer.status_code}"

@@ -1,0 +1,1 @@
+"""The link's side of the direct route."""

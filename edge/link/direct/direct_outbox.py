@@ -1,0 +1,262 @@
+"""Sends the direct route's replies from the spool (``edge.spool.inbox``) until the centre settles them.
+
+Each reply has one asyncio task. It uploads the reply's large files, then writes the envelope, with the small files, to
+the open ``Exchange`` stream. It repeats both on every new stream and after a ``RETRY``. The files stay on disk until
+the settlement, so that they can be uploaded again to a centre that has lost them.
+
+A reply that cannot be delivered is replaced by an error reply, so that the round does not wait for its deadline.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import logging
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from edge.connection.centre import CentreClient
+from edge.connection.channel import JITTER, LostError
+from edge.connection.files import Files, discard
+from edge.link.outbox import MAX_FAILURES, AbandonedError, DirectEntry, Outbox, pause_s
+from edge.spool.inbox import Inbox
+from fl.errors import RefusedError, StorageError
+from fl.flower.wire import heads, messages
+from fl.link import link_pb2 as link
+from fl.system.digests import is_intact
+
+log = logging.getLogger(__name__)
+
+RETRY_S = 1.0
+"""Delay before a reply is sent again after a ``RETRY``."""
+UNSENT_S, UNSETTLED_S = 1.0, 15.0
+"""How long a reply counts as merely in transit, which causes no report: before and after it is written to a stream."""
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class Stream:
+    """The sending side of an open ``Exchange`` stream."""
+
+    frames: asyncio.Queue[link.SiteFrame | None] = dataclasses.field(default_factory=asyncio.Queue)
+    """The frames to send; ``None`` ends the stream."""
+    inline_bytes: int = 0
+    """The size up to which the site accepts inline files, as last announced."""
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class _Reply:
+    message_id: str
+    envelope: link.Envelope
+    paths: dict[str, Path]
+    """Its attachment and object file by digest."""
+    entry: DirectEntry
+    is_loaded: bool = False
+    """Whether it was written before the link started, so that the centre may have parts of its files."""
+    resend: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+    failure: str = ""
+    """Why the runner's reply was replaced by an error reply."""
+    task: asyncio.Task[None] | None = None
+
+
+class DirectOutbox:
+    """The direct route's replies that the centre has not settled yet.
+
+    Args:
+        inbox: The spool.
+        centre: Client for the gateway.
+        files: Uploads the large files.
+        outbox: The SuperLink route's outbox, which keeps the counts and the size limit of both routes.
+        on_change: Called when a reply has been abandoned.
+    """
+
+    def __init__(
+        self, inbox: Inbox, centre: CentreClient, files: Files, outbox: Outbox, *, on_change: Callable[[], None]
+    ) -> None:
+        self._inbox, self._centre, self._files, self._outbox = inbox, centre, files, outbox
+        self._on_change = on_change
+        self._replies: dict[str, _Reply] = {}
+        self._stream: Stream | None = None
+        self._stream_opened = asyncio.Event()
+
+    def message_ids(self) -> set[str]:
+        """Return the ids of the messages whose replies are waiting."""
+        return set(self._replies)
+
+    def reply_ids(self) -> set[str]:
+        """Return the ids of the replies in the spool, with which the names of their files start."""
+        return {heads.reply_ids(envelope.head)[0] for envelope in self._inbox.replies()}
+
+    async def load(self) -> None:
+        """Resume the replies of an earlier process. One with a damaged file is dropped, so its message is resent."""
+        for envelope in self._inbox.replies():
+            reply = self._describe(envelope, is_loaded=True)
+            if all([await asyncio.to_thread(_is_intact, path, digest) for digest, path in reply.paths.items()]):
+                self._start(reply)
+            else:
+                log.warning("dropped a reply whose file was damaged by a power failure")
+                self._inbox.settle(reply.message_id)
+
+    def collect(self, message_id: str) -> None:
+        """Start sending the reply to a message, if the spool has one."""
+        if message_id not in self._replies and (envelope := self._inbox.reply_to(message_id)) is not None:
+            self._start(self._describe(envelope))
+
+    def answer_with_error(self, message_id: str, head: bytes, code: int, reason: str) -> None:
+        """Send an error reply from the link itself. If the disk is full, it is kept only in memory."""
+        self._start(self._describe(self._store_error(message_id, head, code, reason)))
+
+    def use(self, stream: Stream | None) -> None:
+        """Send all replies on a new stream, or wait for one."""
+        self._stream = stream
+        if stream is None:
+            self._stream_opened.clear()
+            return
+        self._stream_opened.set()
+        for reply in self._replies.values():
+            reply.resend.set()
+
+    def settle(self, settlement: link.Settlement) -> None:
+        """Apply the centre's answer to a reply."""
+        reply = self._replies.get(settlement.message_id)
+        if reply is None:
+            return
+        if settlement.outcome == link.Settlement.RETRY:
+            asyncio.get_running_loop().call_later(RETRY_S * JITTER.uniform(0.5, 1), reply.resend.set)
+            return
+        if settlement.outcome == link.Settlement.REFUSED:
+            self._give_up(settlement.reason or "the centre refused it")
+        elif settlement.outcome == link.Settlement.RECEIVED:
+            if reply.failure:
+                self._give_up(reply.failure)
+            else:
+                self._outbox.sent_directly += 1
+        self._remove(reply)
+
+    def abandon_all(self, reason: str) -> None:
+        """Drop all replies, because the centre can no longer receive them."""
+        for reply in list(self._replies.values()):
+            self._give_up(reason)
+            self._remove(reply)
+
+    def stop(self) -> None:
+        """Cancel all uploads. The replies stay on disk and are resumed after a restart."""
+        for reply in self._replies.values():
+            if reply.task:
+                reply.task.cancel()
+
+    def _describe(self, envelope: link.Envelope, *, is_loaded: bool = False) -> _Reply:
+        reply_id, message_id = heads.reply_ids(envelope.head)
+        attachment, directory = messages.attachment_digest(envelope.head), self._files.directory / "up"
+        # Flower copies a message's group_id into its reply, so a reply may name a model that is not its attachment.
+        # After a restart, a result's missing file may also have been lost, and ``load`` then drops the reply.
+        may_be_lost = is_loaded and not messages.failure_in(envelope.head)
+        if not (may_be_lost or (directory / f"{reply_id}.{attachment}").exists()):
+            attachment = ""
+        digests = filter(None, (attachment, envelope.object_file.digest))
+        paths = {digest: directory / f"{reply_id}.{digest}" for digest in digests}
+        size_bytes = envelope.ByteSize() + sum(map(_size, paths.values()))
+        return _Reply(message_id, envelope, paths, DirectEntry(size_bytes, time.monotonic() + UNSENT_S), is_loaded)
+
+    def _store_error(self, message_id: str, head: bytes, code: int, reason: str) -> link.Envelope:
+        envelope = heads.error_envelope(head, code, reason)
+        try:
+            self._inbox.answer(message_id, envelope)
+        except StorageError as err:
+            log.warning("an error reply is kept only in memory: %s", err.message)
+            self._inbox.cancel(message_id)
+        return envelope
+
+    def _start(self, reply: _Reply) -> None:
+        if reply.message_id not in self._replies:
+            self._replies[reply.message_id] = reply
+            self._outbox.direct[reply.message_id] = reply.entry
+            reply.task = asyncio.create_task(self._deliver(reply))
+
+    def _remove(self, reply: _Reply) -> None:
+        del self._replies[reply.message_id], self._outbox.direct[reply.message_id]
+        if reply.task:
+            reply.task.cancel()
+        self._discard(reply)
+
+    def _discard(self, reply: _Reply) -> None:
+        for path in reply.paths.values():
+            discard(path)
+        self._inbox.settle(reply.message_id)
+
+    def _give_up(self, reason: str) -> None:
+        self._outbox.give_up(reason)
+        self._on_change()
+
+    async def _deliver(self, reply: _Reply) -> None:
+        """Send a reply on each new stream and after each ``RETRY``, until its settlement cancels this task."""
+        is_first_attempt, failures = not reply.is_loaded, 0
+        while True:
+            await self._stream_opened.wait()
+            try:
+                if await self._send(reply, is_first_attempt=is_first_attempt):
+                    failures = 0
+                    await reply.resend.wait()
+                elif not self._centre.limits.closed():  # otherwise the owner's limits have paused the upload
+                    failures += 1
+                    if failures > MAX_FAILURES:
+                        raise AbandonedError(f"the centre did not accept its file after {failures} attempts")
+                    await asyncio.sleep(pause_s(failures))
+            except LostError:
+                await asyncio.sleep(JITTER.uniform(0.05, 0.2))
+            except (RefusedError, AbandonedError) as err:
+                if self._centre.channel.refused:  # the site is refused, not the reply, and may be approved again
+                    await asyncio.sleep(pause_s(MAX_FAILURES))
+                else:
+                    self._replace_with_error(reply, err.message)
+            except Exception as err:  # if this task died, the reply would silently block the site
+                log.warning("sending a reply failed: %r", err)
+                reason = "its file cannot be read" if isinstance(err, OSError) else "an internal error in the link"
+                self._replace_with_error(reply, reason)
+                await asyncio.sleep(pause_s(1))
+            is_first_attempt = False
+
+    async def _send(self, reply: _Reply, *, is_first_attempt: bool) -> bool:
+        """Upload a reply's large files and write its envelope to the stream. Return whether the uploads completed."""
+        limits = self._centre.limits
+        frame = link.SiteFrame(reply=reply.envelope)
+        for digest, path in reply.paths.items():
+            if path.stat().st_size <= limits.inline_bytes():
+                frame.reply.files[digest] = path.read_bytes()
+            elif not await self._files.send(reply.message_id, path, is_first_attempt=is_first_attempt, keep=True):
+                return False
+        # The objects in an envelope are small enough to ignore windows and budgets, as on the SuperLink route.
+        size_bytes = frame.ByteSize()
+        await limits.up.acquire(size_bytes)
+        while self._stream is None:
+            await self._stream_opened.wait()
+        limits.count(up=size_bytes)
+        if is_first_attempt and time.monotonic() < reply.entry.delayed_at:
+            reply.entry.delayed_at = time.monotonic() + UNSETTLED_S
+        reply.resend.clear()
+        self._stream.frames.put_nowait(frame)
+        return True
+
+    def _replace_with_error(self, reply: _Reply, reason: str) -> None:
+        """Replace a reply. The failure is recorded only if the centre still needs a reply, which it settles next."""
+        self._discard(reply)
+        head = heads.message_answered_by(reply.envelope.head)
+        reply.envelope = self._store_error(
+            reply.message_id, head, messages.CRASHED, f"the site could not deliver its reply: {reason}"
+        )
+        reply.paths, reply.failure = {}, reply.failure or reason
+        reply.entry.size_bytes = reply.envelope.ByteSize()
+
+
+def _size(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except OSError:
+        return 0
+
+
+def _is_intact(path: Path, digest: str) -> bool:
+    try:
+        return is_intact(path, digest)
+    except OSError:
+        return False

@@ -1,0 +1,265 @@
+"""Prepares the direct route's messages for the runner, and ensures that each gets a reply.
+
+::
+
+    arrived ──► policy check ──► downloads started ──► run, study and app stored ──► in the inbox ──► answered
+                     │                                          │                         │
+                     └── refused ──────── an error reply from the link ── failed ─────────┘ the runner is down
+
+Only a run's first message costs round trips: ``get-run``, and ``get-fab`` unless the app is cached. Files are
+downloaded meanwhile. A message that is still being prepared exists only in memory; after a restart of the link it is
+not listed as held, so the gateway sends it again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import hashlib
+import logging
+
+from edge.connection.centre import CentreClient, is_final
+from edge.connection.channel import JITTER, LostError
+from edge.connection.files import Files
+from edge.link.direct.direct_outbox import DirectOutbox
+from edge.link.policy_check import InvalidStudyError, PolicyCheck, study_of
+from edge.link.status import Status
+from edge.spool import datagrams, studies
+from edge.spool.inbox import Inbox
+from fl.errors import FLError, RefusedError, StorageError
+from fl.flower.wire import fleet, heads, messages
+from fl.link import link_pb2 as link
+from fl.link.files import DIGEST, DamagedError
+
+log = logging.getLogger(__name__)
+
+POLL_S = 1.0
+"""Interval at which the spool and the runner are checked while a message is unanswered."""
+RUNNER_DOWN_S = 60.0
+"""Total time for which a message waits while no runner process exists."""
+OUTBOX_POLL_S = 0.1
+
+
+class _FailedError(FLError):
+    """A message cannot be prepared. The text may leave the site."""
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class _Message:
+    pending: fleet.PendingMessage
+    task: asyncio.Task[None] | None = None
+
+
+class Intake:
+    """The direct route's unanswered messages.
+
+    Args:
+        inbox: The spool.
+        centre: Client for the gateway.
+        files: Stores and downloads the messages' files.
+        replies: Sends the replies.
+        status: Records activity, refusals and failures.
+    """
+
+    def __init__(self, inbox: Inbox, centre: CentreClient, files: Files, replies: DirectOutbox, status: Status) -> None:
+        self._inbox, self._centre, self._files, self._replies, self._status = inbox, centre, files, replies, status
+        self._policy = PolicyCheck(centre, files, status)
+        self._runner = status.home.runner_socket
+        self._messages: dict[str, _Message] = {}
+
+    def message_ids(self) -> set[str]:
+        """Return the ids of the messages that are being prepared, are waiting or are running."""
+        return set(self._messages)
+
+    def load(self) -> None:
+        """Resume the downloads and the supervision of the messages that an earlier link process accepted."""
+        for envelope in self._inbox.messages():
+            if (pending := heads.pending_message(envelope.head)).message_id not in self._messages:
+                self._start(pending, envelope, is_in_inbox=True)
+
+    def accept(self, envelope: link.Envelope) -> None:
+        """Start preparing a message, unless the site already holds it."""
+        try:
+            pending = heads.pending_message(envelope.head)
+        except RefusedError as err:
+            log.warning("ignored a message: %s", err.message)
+            return
+        self._replies.collect(pending.message_id)
+        if pending.message_id not in self._messages and pending.message_id not in self._replies.message_ids():
+            self._start(pending, envelope, is_in_inbox=False)
+
+    def collect(self, message_id: str) -> None:
+        """Send the runner's reply to a message, if it is ready."""
+        self._replies.collect(message_id)
+        if message_id in self._replies.message_ids():
+            self._forget(message_id)
+
+    def abandon(self, message_id: str, reason: str) -> None:
+        """Send an error reply to a message for which the runner cannot write one."""
+        self.collect(message_id)
+        if (message := self._messages.get(message_id)) is not None:
+            self._fail(message.pending, reason)
+
+    def cancel(self, message_id: str) -> None:
+        """Remove a message that needs no reply, which makes the runner stop its task."""
+        is_unanswered = message_id in self._messages
+        self._forget(message_id)
+        self._inbox.cancel(message_id)
+        if is_unanswered:
+            if not self._messages:
+                self._files.protect(())
+            datagrams.send(self._runner, {"inbox": message_id})
+
+    def end_run(self, run_id: int) -> None:
+        """Cancel a run's unanswered messages, and delete its context."""
+        for message_id, message in list(self._messages.items()):
+            if message.pending.run_id == run_id:
+                self.cancel(message_id)
+        self._inbox.end_run(run_id)
+        self._status.end_direct_run(run_id)
+        if not self._messages:
+            self._files.protect(())
+
+    def stop(self) -> None:
+        """Cancel all background work. The messages in the inbox stay there."""
+        for message in self._messages.values():
+            if message.task:
+                message.task.cancel()
+
+    def _start(self, pending: fleet.PendingMessage, envelope: link.Envelope, *, is_in_inbox: bool) -> None:
+        message = self._messages[pending.message_id] = _Message(pending)
+        self._status.set_direct_run(pending.run_id, is_busy=True)
+        message.task = asyncio.create_task(self._handle(pending, envelope, is_in_inbox=is_in_inbox))
+
+    def _forget(self, message_id: str) -> None:
+        if (message := self._messages.pop(message_id, None)) is not None:
+            if message.task and message.task is not asyncio.current_task():
+                message.task.cancel()
+            if not self._messages:
+                self._status.set_direct_run(message.pending.run_id, is_busy=False)
+
+    async def _handle(self, pending: fleet.PendingMessage, envelope: link.Envelope, *, is_in_inbox: bool) -> None:
+        try:
+            if is_in_inbox:
+                self._protect(envelope)
+                with contextlib.suppress(RefusedError):  # already accepted; this restores the transfer's estimate
+                    self._files.admit(pending.head, envelope.object_file.size_bytes, envelope.object_file.digest)
+                self._download(pending, envelope)
+            elif reason := await self._admit(pending, envelope):
+                self._answer_with_error(pending, messages.REFUSED, reason)
+                return
+            await self._supervise(pending)
+        except (_FailedError, InvalidStudyError, DamagedError) as err:
+            self._fail(pending, err.message)
+        except (StorageError, OSError) as err:  # the details have local paths, so only the owner gets them
+            self._fail(pending, "the message cannot be written to the site's disk", detail=str(err))
+        except Exception as err:  # if this task died, the message would wait for its deadline
+            log.exception("preparing a message failed")
+            self._fail(pending, "an internal error in the site's link", detail=repr(err))
+
+    async def _admit(self, pending: fleet.PendingMessage, envelope: link.Envelope) -> str:
+        """Put a message into the inbox, retrying while the centre is unreachable. Return the reason for a refusal."""
+        while self._status.outbox.is_full:
+            await asyncio.sleep(OUTBOX_POLL_S)
+        while True:
+            try:
+                try:
+                    await self._prepare(pending, envelope)
+                except DamagedError:
+                    raise
+                except RefusedError as err:
+                    return await self._policy.refuse(pending, err)
+            except InvalidStudyError:
+                raise
+            except LostError:
+                await asyncio.sleep(JITTER.uniform(0.1, 0.5))
+            else:
+                return ""
+
+    async def _prepare(self, pending: fleet.PendingMessage, envelope: link.Envelope) -> None:
+        if not all(map(DIGEST.fullmatch, _required_digests(envelope))):
+            raise _FailedError("the name of the message's object file is not a SHA-256 digest")
+        self._protect(envelope)
+        await self._policy.check(pending, envelope.object_file)
+        self._download(pending, envelope)
+        digest = await self._store_run(pending)
+        if not self._inbox.has_app(digest):
+            self._inbox.store_app(digest, await self._download_app(pending, digest))
+        self._inbox.put(envelope)
+        datagrams.send(self._runner, {"inbox": pending.message_id})
+
+    def _protect(self, envelope: link.Envelope) -> None:
+        self._files.protect(filter(None, [*_required_digests(envelope), envelope.prefetch.digest]))
+
+    def _download(self, pending: fleet.PendingMessage, envelope: link.Envelope) -> None:
+        """Move the envelope's inline files into the cache, and start downloading its other files."""
+        required, ahead = _required_digests(envelope), envelope.prefetch
+        for digest in {*required, ahead.digest}.intersection(envelope.files):
+            self._files.store(digest, envelope.files[digest])
+        envelope.ClearField("files")
+        for digest in required:
+            self._files.prefetch(pending.message_id, digest)
+        if DIGEST.fullmatch(ahead.digest) and self._files.may_prefetch(ahead.digest, ahead.size_bytes):
+            self._files.prefetch(pending.message_id, ahead.digest, is_required=False)
+
+    async def _store_run(self, pending: fleet.PendingMessage) -> str:
+        """Store a message's run and study, unless they are stored, and return the digest of the run's app."""
+        if self._inbox.has_run(pending.run_id) and (body := self._inbox.run(pending.run_id)):
+            return fleet.app_of(body)
+        response = await self._policy.get_run(pending)
+        if response.status != 200:
+            raise _FailedError(f"the site could not fetch the run: {response.refusal or f'status {response.status}'}")
+        studies.store(self._status.home, pending.run_id, study_of(response))
+        self._inbox.store_run(pending.run_id, response.body)
+        return fleet.app_of(response.body)
+
+    async def _download_app(self, pending: fleet.PendingMessage, digest: str) -> bytes:
+        """Return a run's app.
+
+        Raises:
+            RefusedError: If its digest differs from the run's.
+        """
+        try:
+            response = await self._centre.pull("get-fab", heads.get_fab(pending, digest))
+        except RefusedError as err:
+            if self._centre.channel.refused:  # the site is refused, not the call, and may be approved again
+                raise LostError(err.message) from err
+            raise _FailedError(f"the site could not fetch the app: {err.message}") from err
+        if response.status != 200:
+            if self._centre.channel.refused or not is_final(response):
+                raise LostError(response.refusal)
+            raise _FailedError(f"the site could not fetch the app: {response.refusal or f'status {response.status}'}")
+        bundle = heads.bundle_of(response.body)
+        if (actual := hashlib.sha256(bundle).hexdigest()) != digest:
+            raise RefusedError(f"the received app is {actual}, but the run names {digest}")
+        return bundle
+
+    async def _supervise(self, pending: fleet.PendingMessage) -> None:
+        """Wait for the runner's reply, in case its notification is lost. ``collect`` cancels this task."""
+        down_s = 0.0
+        while down_s < RUNNER_DOWN_S:
+            await asyncio.sleep(POLL_S)
+            is_waiting = self._inbox.has_message(pending.message_id)  # first, because the reply is written first
+            self.collect(pending.message_id)
+            if pending.message_id not in self._messages:
+                return
+            if not is_waiting:
+                raise _FailedError("the message or its reply was lost from the site's disk")
+            # The sum also catches a runner that keeps crashing.
+            down_s += 0.0 if datagrams.has_receiver(self._runner) else POLL_S
+        raise _FailedError(f"the site's runner has been down for {RUNNER_DOWN_S:g} s")
+
+    def _fail(self, pending: fleet.PendingMessage, reason: str, *, detail: str = "") -> None:
+        full_reason = ": ".join(filter(None, (reason, detail)))
+        log.warning("a message of run %d has failed: %s", pending.run_id, full_reason)
+        self._status.fail(full_reason, pending.run_id)
+        self._answer_with_error(pending, messages.CRASHED, reason)
+
+    def _answer_with_error(self, pending: fleet.PendingMessage, code: int, reason: str) -> None:
+        self._forget(pending.message_id)
+        self._replies.answer_with_error(pending.message_id, pending.head, code, reason)
+
+
+def _required_digests(envelope: link.Envelope) -> list[str]:
+    return [digest for digest in (messages.attachment_digest(envelope.head), envelope.object_file.digest) if digest]

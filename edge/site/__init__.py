@@ -1,0 +1,196 @@
+"""``fl site run``: supervises a site's link, SuperNode and runner as one process group, and restarts each that exits.
+
+The SuperNode is Flower's, unmodified. It connects to the link on loopback as if that were SuperLink, and leaves task
+execution to the runner (``process`` isolation). No process listens on the network, except for the probes (``health`` in
+``site.toml``), the runner's endpoint for task pods, and the model server if ``serving.address`` is not on loopback.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sys
+import time
+from collections.abc import Callable, Iterator
+
+from edge import supernode
+from edge.enrolment import first_policy
+from edge.home import Home, SiteFile
+from edge.link.superlink.local import local_certificate
+from edge.reports import policy_report
+from edge.runner.config import command
+from edge.serving.supervisor import Supervisor
+from edge.site import site_log
+from edge.status.crashes import CrashLog
+from fl.policy.signatures import PINNED
+from fl.policy.templates import FIRST_POLICY
+from fl.system import fork_server, ports
+from fl.system.files import Lock, write_atomic
+from fl.system.logs import log_stream
+from fl.system.logs.log_stream import CombinedLog
+from fl.system.processes import Group, Restart, python
+
+LINK, RUNNER, SECRET_SYNC = "link", "runner", "keeper"
+# Sites run unattended, so allow many restarts. After that, exit and let the service manager restart the site.
+RESTART = Restart(most_deaths=20, within_s=120, first_delay_s=0.2, longest_delay_s=10)
+GRACE_S = 5.0
+READY_WITHIN_S = 300.0
+TICK_S = 0.2
+
+
+def main(home: Home, token: str | None, policy: str | None = None) -> None:
+    """Enrol if a join token is given, and run the site with its log on stdout, in ``FEDFLEET_LOG_FORMAT``.
+
+    Raises:
+        FLError: As ``join_first`` and ``run``. With JSON logs, it is logged and becomes ``SystemExit`` instead.
+    """
+    as_json = log_stream.requested_format() == "json"
+    with log_stream.open_log(sys.stdout, as_json=as_json, logs_errors=as_json) as log:
+        if token is not None:
+            join_first(home, token, say=log.say, policy=policy)
+        run(home, say=log.say, log=log)
+
+
+def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = None) -> None:
+    """Run an enrolled site until interrupted. Its processes stop with this one, even if it is killed.
+
+    Args:
+        home: The state directory.
+        say: Callback for progress messages.
+        log: Receives the events of the site's processes. Without it, they are only in the log files.
+
+    Raises:
+        BusyError: If another process is running this site.
+        ConfigError: If the site is not enrolled, or a file is invalid.
+        ProcessError: If a process keeps failing.
+        StorageError: If the state directory cannot be written.
+    """
+    site = home.site()
+
+    def warn(line: str) -> None:
+        if log is None:
+            say(f"{site.id}: {line}")
+        else:
+            log.poll()  # a process's last events come before the report of its exit
+            log.say(f"{site.id}: {line}", level="warning")
+
+    with Lock(home.path / "lock", hint="another process runs this site") as lock:
+        prepare(home)
+        if log is not None:
+            log.fields = {"site": site.id}
+            site_log.follow(log, home)
+        for warning in policy_report.warnings(home):
+            warn(warning)
+        model_server = Supervisor(home, warn=warn, say=lambda line: say(f"{site.id}: {line}"), hold=[lock.fileno()])
+
+        def tick() -> None:
+            model_server.poll()
+            if log is not None:
+                log.poll()
+
+        with (
+            _without_tasks(home),
+            contextlib.closing(model_server),
+            Group(grace_s=GRACE_S, hold=[lock.fileno()]) as group,
+        ):
+            crashes = CrashLog(home, group)
+            try:
+                _start(group, home, site, warn, tick)
+                say(f"{site.id}: the link, the SuperNode and the runner are up; see fl site status")
+                while True:
+                    for line in group.poll():
+                        warn(line)
+                    crashes.poll()
+                    tick()
+                    time.sleep(TICK_S)
+            finally:
+                # Stop the link last, because the SuperNode deactivates its node through it.
+                for name in (RUNNER, supernode.SUPERNODE):
+                    if name in group.children:
+                        group.stop(name)
+
+
+@contextlib.contextmanager
+def _without_tasks(home: Home) -> Iterator[None]:
+    """Remove the unanswered messages, the contexts and the runner's files before and after the site runs.
+
+    They may hold a secure aggregation session, and are not synced. The centre resends the messages.
+    """
+
+    def remove() -> None:
+        for directory in (home.inbox, home.path / "runner"):
+            shutil.rmtree(directory, ignore_errors=True)
+
+    remove()
+    try:
+        yield
+    finally:
+        remove()
+
+
+def join_first(home: Home, token: str, *, say: Callable[[str], None], policy: str | None = None) -> None:
+    """Enrol with a join token, waiting for the gateway and for approval. An enrolled site uses only a new token.
+
+    ``policy`` is as for ``edge.enrolment.identity.join``.
+
+    Raises:
+        RefusedError: If the centre refuses the enrolment.
+        ConfigError: If the token is invalid, or the state directory belongs to another site.
+    """
+    from edge.enrolment.identity import join, rejoin
+    from fl.link.token import decode
+
+    if first_policy.is_enrolled(home):
+        rejoin(token, home, say=say)
+        if policy is not None:
+            say(f"{first_policy.IGNORED}; see fl site policy check")
+    else:
+        join(decode(token), home, say=say, is_patient=True, policy=policy)
+
+
+def prepare(home: Home) -> None:
+    """Create the directories, the initial policy and the loopback certificate, and remove the stale status.
+
+    Raises:
+        StorageError: If a file cannot be written.
+    """
+    for directory in (home.path, home.keys, home.certificates, home.secagg):
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    home.keys.chmod(0o700)
+    if not home.policy.exists() and not (home.path / PINNED).exists():
+        write_atomic(home.policy, FIRST_POLICY, mode=0o600)
+    secagg_policy = home.secagg / "policy.toml"
+    if not secagg_policy.exists() and not secagg_policy.is_symlink():
+        secagg_policy.symlink_to(os.path.relpath(home.policy, home.secagg))
+    home.status.unlink(missing_ok=True)
+    local_certificate(home)
+
+
+def _start(group: Group, home: Home, site: SiteFile, say: Callable[[str], None], tick: Callable[[], None]) -> None:
+    """Start the site's processes. The SuperNode starts after the link is ready, to avoid Flower's backoff."""
+    port, runtime_port = ports.free_port(), ports.free_port()
+    supernode.make_secret(home)
+    env = supernode.environment(home, site)
+    argv = python("edge.link", "--home", str(home.path), "--port", str(port))
+    group.start(LINK, fork_server.forked_command(argv), env=env, log=home.path / "link.log", restart=RESTART)
+    # The runner polls for the SuperNode, so it can start early and do its imports meanwhile.
+    argv = command(home.path, f"{supernode.HOST}:{runtime_port}")
+    private_log = home.path / site_log.PRIVATE_LOG
+    runner = group.start(RUNNER, fork_server.forked_command(argv), env=env, log=private_log, restart=RESTART)
+    runner.is_log_private = True
+    group.rotate(home.path / site_log.TASKS_LOG)
+    if site.identity_secret:
+        argv = python("edge.cluster", "--home", str(home.path), "--secret", site.identity_secret)
+        group.start(SECRET_SYNC, argv, env=env, log=home.path / "keeper.log", restart=RESTART)
+    _wait(group, port, "the start of the link", say, tick)
+    supernode.start(group, home, site, link_port=port, port=runtime_port)
+    _wait(group, runtime_port, "the start of the SuperNode", say, tick)
+
+
+def _wait(group: Group, port: int, what: str, say: Callable[[str], None], tick: Callable[[], None]) -> None:
+    def is_ready() -> bool:
+        tick()
+        return ports.accepts_connections(supernode.HOST, port)
+
+    group.wait(is_ready, what=what, timeout_s=READY_WITHIN_S, say=say, tick_s=TICK_S)

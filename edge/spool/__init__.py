@@ -1,0 +1,1 @@
+"""The files and notifications that a site's link and runner exchange."""

@@ -1,0 +1,69 @@
+"""Records the crashes of a site's processes in ``crashes.json``, for the link to report.
+
+``fl site run`` writes the file, so that a crash of the link itself is reported after its restart.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import signal
+import time
+
+from edge.home import Home
+from edge.spool import datagrams
+from fl.errors import FLError
+from fl.link.report import Crash
+from fl.system.files import write_atomic
+from fl.system.processes import Group, describe_status
+
+FILE = "crashes.json"
+REPEATED_WITHIN_S = 600.0
+"""A crash counts as a repetition if the same process has crashed within this time."""
+NAMES = {"supernode": "SuperNode", "keeper": "Secret synchronisation"}
+LOGS = {NAMES.get(name, name): f"{name}.log" for name in ("link", "runner", *NAMES)}
+"""The log of each process, by the name in its crashes."""
+
+
+class CrashLog:
+    """Watches a site's process group. It starts without the crashes of an earlier ``fl site run``."""
+
+    def __init__(self, home: Home, group: Group) -> None:
+        self._home, self._group = home, group
+        self._crashes: dict[str, Crash] = {}
+        self._exits: dict[str, int] = {}
+        """For each process, the number of the last start whose exit has been handled."""
+        (home.path / FILE).unlink(missing_ok=True)
+
+    def poll(self) -> None:
+        """Record the exits that the group's last poll has found, and notify the link."""
+        for child in self._group.children.values():
+            if child.again_at is None or self._exits.get(child.name) == child.lives:
+                continue
+            self._exits[child.name], status = child.lives, child.process.returncode
+            if 128 < status <= 128 + signal.SIGSYS:  # the fork server's proxy reports a signal like a shell
+                status = 128 - status
+            # The SuperNode exits by itself when the centre has given its node a new ID.
+            if status < 0 or not (child.expected or (child.name == "supernode" and len(child.deaths) == 1)):
+                add(self._crashes, NAMES.get(child.name, child.name), describe_status(status))
+                text = json.dumps([dataclasses.asdict(crash) for crash in self._crashes.values()])
+                with contextlib.suppress(FLError):  # a full disk must not stop the supervision
+                    write_atomic(self._home.path / FILE, text, mode=0o600, sync=False)
+                datagrams.send(self._home.link_socket, {"crashes": True})
+
+
+def add(crashes: dict[str, Crash], process: str, reason: str) -> None:
+    """Add a crash that has just happened to the latest crashes by process."""
+    before, now_s = crashes.get(process), time.time()
+    is_repeated = before is not None and now_s - before.at_s < REPEATED_WITHIN_S
+    count, since_s = (before.count + 1, before.since_s) if before and is_repeated else (1, now_s)
+    crashes[process] = Crash(process=process, reason=reason, at_s=now_s, count=count, since_s=since_s)
+
+
+def read(home: Home) -> list[Crash]:
+    """Return the latest crash of each process, with times on the site's clock."""
+    try:
+        return [Crash(**entry) for entry in json.loads((home.path / FILE).read_text(encoding="utf-8"))]
+    except (OSError, ValueError, TypeError):
+        return []

@@ -1,0 +1,1 @@
+"""The mathematics of ``glm``, and the parts of it that ``cox`` shares."""

@@ -1,0 +1,279 @@
+"""The centre's part of ``glm``: the null model, the Newton iterations, the standard errors and the result.
+
+A Gaussian target is standardised like the columns, so its fit is in units of the target's standard deviation.
+
+Shape letters: P parameters, which are the intercept (except with site effects) and then the terms.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+
+from fl.analyses.codec import pack_float64
+from fl.analyses.estimates import Estimates
+from fl.analyses.regression import newton
+from fl.analyses.regression.design import Basis, check_binary, check_cell, is_constant
+from fl.analyses.regression.glm_families import FAMILIES
+from fl.analyses.regression.glm_options import GLMOptions
+from fl.analyses.steps import Fit, FitOptions, Step, Total
+from fl.arrays import F64
+from fl.data import tables
+from fl.data.tables import _yes_no
+from fl.errors import RunError
+from fl.system.text import counted
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class _Problem:
+    """A task with the total of its first sum.
+
+    Attributes:
+        mean: The mean target; for the Gaussian family, after subtracting the offset.
+        scale: The standard deviation of a Gaussian target; otherwise 1.
+        intercept: The null model's standardised intercept; approximate for a binomial model with an offset.
+        events: The sum of a binomial or Poisson target.
+        intercepts: The number of site intercepts.
+        uninformative: The number of those that are infinite.
+        saturated: The log likelihood of the saturated binomial or Poisson model.
+    """
+
+    task: GLMOptions
+    basis: Basis
+    rows: int
+    mean: float
+    scale: float
+    intercept: float
+    events: int
+    intercepts: int
+    uninformative: int
+    saturated: float
+
+    def step(self, name: str, coefficients_P: F64) -> Step:
+        arguments = self.basis.arguments() | {"coefficients": coefficients_P.tolist(), "unit": [self.unit]}
+        return Step(name, arguments | ({"target": [self.mean, self.scale]} if self.is_gaussian else {}))
+
+    @property
+    def is_gaussian(self) -> bool:
+        return self.task.family == "gaussian"
+
+    @property
+    def unit(self) -> float:
+        """The divisor that keeps the Hessian of large counts within the codec's range."""
+        return max(1.0, self.events / 2**24)
+
+    def evaluate(self, coefficients_P: F64) -> Fit[newton.Evaluation | None]:
+        found = newton.read((yield self.step("likelihood", coefficients_P)), self.unit)
+        if found is None or not self.is_gaussian:
+            return found
+        squares = _pearson(found.total)  # unlike the loss, it stays accurate for a nearly perfect fit
+        return dataclasses.replace(found, loss=squares / 2, dispersion=max(squares / self.rows, 1e-30))
+
+    def residual_df(self, solution: newton.Solution) -> int:
+        return self.rows - solution.rank - self.intercepts
+
+    def is_perfect(self, solution: newton.Solution) -> bool:
+        """Whether the residuals of a Gaussian fit are only rounding errors."""
+        rounding = max(1e-12, 1e-15 * abs(self.mean) / self.scale)
+        return self.is_gaussian and 2 * solution.loss < self.rows * rounding**2
+
+
+def fit(task: GLMOptions, options: FitOptions) -> Fit[Estimates]:
+    """See ``Analysis.workflow``."""
+    problem = _read_problem(task, (yield Step("moments")), options.min_cell)
+    basis, family = problem.basis, FAMILIES[task.family]
+    solution = yield from _solve(problem)
+    df = problem.residual_df(solution) if problem.is_gaussian and not task.ridge else math.inf
+    variances_P, clusters = None, None
+    if not task.ridge and not problem.is_perfect(solution):
+        variances_P = basis.variances(solution.covariance_PP) * (2 * solution.loss / df if problem.is_gaussian else 1)
+        if task.robust:
+            variances_P, clusters = yield from _sandwich(problem, solution, variances_P)
+            df = clusters - 1 if problem.is_gaussian and clusters else df
+    coefficients_P = solution.coefficients_P * problem.scale
+    if problem.is_gaussian and not task.site_effects:
+        coefficients_P[0] += problem.mean
+    table = basis.table(
+        dataclasses.replace(solution, coefficients_P=coefficients_P / problem.scale),
+        variances_P,
+        options.confidence,
+        has_ratio=bool(family.ratio),
+        df=df,
+        unit=problem.scale,
+    )
+    summary = _summarise(problem, solution) | ({"clusters": clusters} if clusters else {})
+    notes = [*_describe_model(problem), *basis.notes(solution), *_describe_inference(problem, solution, summary, df)]
+    if variances_P is not None and np.isnan(variances_P[~solution.is_aliased_P]).any():
+        notes.append("A robust standard error is left out where it is 0, as for a level with only a single cluster.")
+    return Estimates(
+        title=f"{family.title} of {task.target}",
+        tables={"coefficients": table},
+        summary=summary,
+        ratio=family.ratio,
+        notes=notes,
+        model=None if task.site_effects else basis.model(coefficients_P).to_arrays(),
+    )
+
+
+def _read_problem(task: GLMOptions, total: Total, min_cell: int) -> _Problem:
+    """Check that the first sum allows a fit, and apply output control."""
+    (mean, offset), deviation = total["outcome"][1].tolist(), float(total["outcome"][2, 0])
+    nonzero, intercepts, uninformative = total["counts"].tolist()
+    rows, events, intercept = total.rows, 0, 0.0
+    if not math.isfinite(deviation):
+        raise OverflowError(task.target)
+    if rows < min_cell:
+        raise RunError(
+            f"fewer than {counted(min_cell, 'row is', 'rows are')} complete, and estimates could disclose them",
+            hint="add rows, or lower analysis.min_cell",
+        )
+    if task.family == "gaussian":
+        check_binary(task.target, rows, mean, deviation, min_cell)
+    else:
+        check_cell(nonzero, min_cell, f"an event in {task.target}", "add rows")
+    if task.family == "binomial":
+        check_cell(rows - nonzero, min_cell, f"{task.target} = {tables.as_text(task.classes[0])}", "add rows")
+    if mean == 0 if task.family == "poisson" else is_constant(mean, deviation):
+        raise RunError(
+            f"the target {task.target} is the same in all rows, so there is nothing to estimate",
+            hint="check task.target; fl data describe RUN.toml shows its values",
+        )
+    if task.family == "binomial":
+        events, intercept = nonzero, math.log(nonzero / (rows - nonzero)) - offset
+    elif task.family == "poisson":
+        events, intercept = round(mean * rows), math.log(mean) - math.log(offset)
+    basis = task.design.standardise(total, min_cell)
+    if (parameters := len(basis) + (intercepts or 1)) >= rows and not task.ridge:
+        raise RunError(
+            f"the model has {parameters:,} parameters, but only {counted(rows, 'row')}",
+            hint="use fewer columns or levels, or set task.ridge",
+        )
+    return _Problem(
+        task=task,
+        basis=basis,
+        rows=rows,
+        mean=mean,
+        scale=deviation if task.family == "gaussian" else 1.0,
+        intercept=intercept,
+        events=events,
+        intercepts=intercepts,
+        uninformative=uninformative,
+        saturated=float(total["saturated"][0]),
+    )
+
+
+def _solve(problem: _Problem) -> Fit[newton.Solution]:
+    """Minimise from the null model, so that ``Solution.first`` has the null deviance."""
+    task, basis = problem.task, problem.basis
+    start = [] if task.site_effects else [problem.intercept]
+    if start and task.family == "binomial" and task.offset:  # only this null model has no closed form
+        null = dataclasses.replace(problem, basis=Basis(basis.design, (), np.zeros(0), np.zeros(0)))
+        start = (yield from newton.minimise(null.evaluate, np.array(start), [""])).coefficients_P.tolist()
+    solution = yield from newton.minimise(
+        problem.evaluate,
+        np.array(start + [0.0] * len(basis)),
+        [""] * len(start) + basis.names,
+        ridge=np.array([0.0] * len(start) + [task.ridge] * len(basis)),
+    )
+    if task.site_effects and (not solution.rank or np.trace(solution.first.hessian_PP) < 1e-9):
+        raise RunError(
+            "no term can be estimated with site effects: at each site, the columns or the target do not vary",
+            hint="leave task.site_effects out, or use columns that vary within sites",
+        )
+    return solution
+
+
+def _sandwich(problem: _Problem, solution: newton.Solution, variances_P: F64) -> Fit[tuple[F64, int | None]]:
+    """Return the robust variances, and the number of clusters if there are groups.
+
+    Sites apply the bread themselves. They then send only each variance's ratio to the model-based one, which suits the
+    codec whatever the scale of the residuals.
+    """
+    errors_P = np.sqrt(np.where(solution.is_aliased_P, 1, variances_P))
+    bread_PP = problem.basis.contrasts(len(errors_P)) @ solution.covariance_PP / errors_P[:, None]
+    step = problem.step("sandwich", solution.coefficients_P)
+    total = yield dataclasses.replace(step, arrays={"bread": pack_float64(bread_PP)})
+    clusters = int(total["clusters"][0]) if problem.task.group else None
+    if clusters is not None and clusters <= solution.rank:
+        raise RunError(
+            f"robust standard errors need more clusters than the {counted(solution.rank, 'coefficient')}, but "
+            f"{problem.task.group} has {clusters}",
+            hint="use a finer task.group or fewer columns, or leave task.robust out",
+        )
+    return np.where(total["variances"] > 1e-9, total["variances"] * variances_P, np.nan), clusters
+
+
+def _pearson(total: Total) -> float:
+    """Return the sum of the squared Pearson residuals."""
+    count, mean, deviation = total["pearson"][:, 0].tolist()
+    return float((count - 1) * deviation * deviation + count * mean * mean)
+
+
+def _summarise(problem: _Problem, solution: newton.Solution) -> dict[str, Any]:
+    rows, squared_scale, loss = problem.rows, problem.scale * problem.scale, max(solution.loss, 0.0)
+    summary: dict[str, Any] = {} if problem.is_gaussian else {"events": problem.events}
+    summary |= {"deviance": 2 * loss * squared_scale, "null_deviance": 2 * solution.first.loss * squared_scale}
+    if problem.is_gaussian and solution.first.loss > 0:
+        summary["r_squared"] = 1 - loss / solution.first.loss
+    if not problem.task.ridge:
+        df = problem.residual_df(solution)
+        summary |= {"df_residual": df, "df_null": rows - (problem.intercepts or 1)}
+        log_likelihood = problem.saturated - loss
+        if problem.task.family == "poisson":
+            summary["dispersion"] = _pearson(solution.last.total) / df
+        elif problem.is_gaussian:
+            summary["dispersion"] = 2 * loss / df * squared_scale
+            log_variance = math.nan if problem.is_perfect(solution) else math.log(2 * loss / rows)
+            log_likelihood = -rows / 2 * (math.log(2 * math.pi) + log_variance + 2 * math.log(problem.scale) + 1)
+        summary |= {"log_likelihood": log_likelihood, "aic": 2 * (rows - df - log_likelihood)}
+    return summary | {"iterations": solution.iterations}
+
+
+def _describe_model(problem: _Problem) -> Iterator[str]:
+    task = problem.task
+    if task.family == "binomial":
+        yield _yes_no.describe(task.target, task.value_map, task.missing_values, task.classes)
+    if task.exposure:
+        yield f"Rates are per unit of {task.exposure}, whose logarithm is the offset."
+    if task.offset:
+        yield f"The offset is {task.offset}."
+    for column, day in task.dates.items():
+        yield f"{column} counts days since {day}."
+    if task.site_effects:
+        yield "Each site has its own intercept, also in the null model. The intercepts stay at the sites."
+    if problem.uninformative:
+        reason = "no events or only events" if task.family == "binomial" else "no events"
+        yield f"{counted(problem.uninformative, 'site has', 'sites have')} {reason}, and thus no effect on the slopes."
+    if task.family == "binomial" and problem.rows < 20 * problem.intercepts:
+        yield "Sites have fewer than 20 rows on average, so their intercepts bias the slopes away from 0."
+
+
+def _describe_inference(
+    problem: _Problem, solution: newton.Solution, summary: dict[str, Any], df: float
+) -> Iterator[str]:
+    task, slopes = problem.task, solution.rank - (not problem.task.site_effects)
+    if task.ridge:
+        yield f"The ridge penalty {task.ridge:g} shrinks the estimates, so they have no standard errors or p-values."
+        return
+    if problem.is_perfect(solution):
+        yield "The fit is perfect up to rounding, so there are no standard errors. Is the target derived from a column?"
+        return
+    distribution = f"t distribution with {counted(df, 'degree')} of freedom" if problem.is_gaussian else ""
+    yield f"Intervals and p-values are Wald's, from the {distribution or 'normal distribution'}."
+    if task.robust:
+        clustering = f", clustered by {task.group} within each site" if task.group else ""
+        yield f"Standard errors are robust (HC0){clustering}, without a small-sample correction."
+        if summary.get("clusters", problem.rows) < 50:
+            yield f"With fewer than 50 {'clusters' if task.group else 'rows'}, they tend to be too small."
+    elif task.group:
+        yield f"Standard errors assume independent rows; task.robust would cluster them by {task.group}."
+    if task.family == "poisson" and not task.robust and summary["dispersion"] > 1.5:
+        yield "The counts are overdispersed (dispersion above 1.5), so the intervals are too narrow; set task.robust."
+    rarer = min(problem.events, problem.rows - problem.events) if task.family == "binomial" else problem.events
+    if not problem.is_gaussian and rarer < 10 * slopes:
+        what = "events" if rarer == problem.events else "non-events"
+        yield f"There are fewer than 10 {what} per term, so the estimates may be biased and the intervals unreliable."

@@ -1,0 +1,90 @@
+"""The options of the task ``glm``, and their validation."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from typing import Annotated, Literal
+
+from fl.analyses.base import Analysis
+from fl.analyses.regression.design import Design
+from fl.analyses.rows import TableSource
+from fl.config._bounds import Range, check_bounds
+from fl.errors import ConfigError
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class GLMOptions(Analysis):
+    """The model's specification, which the sites' and the centre's parts of ``glm`` share."""
+
+    target: str
+    """The outcome column."""
+
+    family: Literal["binomial", "gaussian", "poisson"] = "binomial"
+    """``binomial`` for logistic regression, ``gaussian`` for linear regression, or ``poisson`` for counts."""
+
+    classes: tuple[str | int | float | bool, ...] = ()
+    """For ``binomial``: the target's two values, the event second. Unset: 0 and 1, or any spelling of no and yes."""
+
+    offset: str | None = None
+    """A column that is added to the linear predictor with the coefficient 1."""
+
+    exposure: str | None = None
+    """For ``poisson``: a positive column, such as person-years, whose logarithm is the offset."""
+
+    site_effects: bool = False
+    """Give each site its own intercept. The intercepts stay at the sites, so the fit has no model that predicts."""
+
+    ridge: Annotated[float, Range(at_least=0, at_most=1e15)] = 0.0
+    """Add ``ridge / 2`` times the sum of the squared standardised slopes to half the deviance.
+
+    Penalised estimates have no standard errors, intervals or p-values.
+    """
+
+    robust: bool = False
+    """Use sandwich standard errors (HC0), clustered by ``group`` if that is set. It costs one more sum."""
+
+    def __post_init__(self) -> None:
+        check_bounds(self, "task.")
+        if self.family == "binomial":
+            object.__setattr__(self, "classes", tuple(self.classes) or (0, 1))
+            if len(self.classes) != 2:
+                raise ConfigError(
+                    f"task.classes is {list(self.classes)!r}, must be two values for the family binomial",
+                    hint="list the event second; task.value_map merges values",
+                )
+        elif self.classes:
+            raise ConfigError(f"task.classes is set, but the family {self.family} has none", hint="leave it out")
+        if self.ridge and self.robust:
+            raise ConfigError(
+                "task.robust is set, but estimates with task.ridge have no standard errors", hint="leave one out"
+            )
+        self._check_offset()
+        super().__post_init__()
+        Design.of(self)
+
+    def _check_offset(self) -> None:
+        if self.exposure is not None and self.offset is not None:
+            raise ConfigError("task.offset and task.exposure are both set", hint="combine them in one column")
+        if self.exposure is not None and self.family != "poisson":
+            raise ConfigError(
+                f"task.exposure is set, but the family is {self.family}", hint='set family = "poisson", or use offset'
+            )
+        taken = {"", *self.columns, self.target, self.group, *self.categories, *self.yes_no, *self.dates}
+        for key, column in (("offset", self.offset), ("exposure", self.exposure)):
+            if column is not None and column in taken:
+                raise ConfigError(
+                    f"task.{key} is {column!r}, must be a numeric column that has no other role",
+                    hint="leave it out of task.columns, or add a copy of the column to the tables",
+                )
+
+    @functools.cached_property
+    def design(self) -> Design:
+        """The terms of ``columns``."""
+        return Design.of(self)
+
+    def source(self) -> TableSource:  # noqa: D102
+        more = [column for column in (self.offset, self.exposure) if column]
+        if not self.columns:
+            raise ConfigError("task.columns is empty", hint='name at least one: columns = ["age", "weight"]')
+        return self.table(self.target, classes=self.classes, more=more)

@@ -1,0 +1,1 @@
+"""The mathematics of ``cox`` and ``kaplan_meier``."""

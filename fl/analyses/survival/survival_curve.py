@@ -1,0 +1,114 @@
+"""One group's Kaplan-Meier curve from its counts, with Greenwood's log-log band and with output control.
+
+Output control merges consecutive grid times into periods with at least ``min_cell`` events. The survival at the end of
+a period is exact. All other published figures describe whole periods, so that no smaller count of events follows
+from their differences. Small counts of censored rows are published, because the exact survival would reveal them.
+
+Shape letters: T grid times, R published rows.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from typing import Any
+
+import numpy as np
+
+from fl.analyses.distributions import normal_isf
+from fl.analyses.survival.time_grid import TimeGrid
+from fl.arrays import F64, I64
+
+HALF = 0.5 + 1e-12
+"""The median is the first time with a survival of at most one half, which a product may miss by rounding."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Curve:
+    """The publishable part of a curve.
+
+    Attributes:
+        rows: The group's rows of the table ``survival``.
+        medians: ``median``, ``median_lower`` and ``median_upper``; ``None`` if not reached.
+        is_merged: Whether output control merged times.
+        median_from: The start of the median's period, if the median is only known to lie within that period.
+    """
+
+    rows: list[dict[str, Any]]
+    medians: dict[str, float | None]
+    is_merged: bool = False
+    median_from: float | None = None
+
+
+def count_at_risk(leaving: I64) -> I64:
+    """Return the number at risk at each time, from the events plus censorings along the last axis."""
+    return np.cumsum(leaving[..., ::-1], axis=-1)[..., ::-1]
+
+
+def estimate_curve(events_T: I64, censored_T: I64, grid: TimeGrid, confidence: float, min_cell: int) -> Curve:
+    """Return a group's curve. Its events and its rows must each number 0 or at least ``min_cell``."""
+    at_risk_T, min_cell = count_at_risk(events_T + censored_T), max(min_cell, 1)
+    if not at_risk_T[0]:
+        return Curve([], dict.fromkeys(("median", "median_lower", "median_upper")))
+    survival_T, lower_T, upper_T = _product_limit(events_T, at_risk_T, confidence)
+    counts_T = events_T if min_cell > 1 else events_T + censored_T
+    cut = int(np.argmax(survival_T <= HALF)) + 1  # a period ends at the median, if that leaves no small count
+    if any(0 < part.sum() < min_cell for part in (counts_T[:cut], counts_T[cut:])):
+        cut = 0
+    ends = {*_period_ends(counts_T[:cut], min_cell), *(cut + end for end in _period_ends(counts_T[cut:], min_cell))}
+    # The curve ends with the last event, or later while enough rows are at risk: the longest follow-up is one row's.
+    ends_R = np.array(sorted(ends | {max([*ends, int(np.flatnonzero(at_risk_T >= min_cell)[-1])])}))
+    starts_R = np.concatenate([[0], ends_R[:-1] + 1])
+    events_R, censored_R = np.add.reduceat(events_T, starts_R), np.add.reduceat(censored_T, starts_R)
+    rows = [
+        {
+            "time": grid.time(end),
+            "at_risk": at_risk_T[starts_R[row]],
+            "events": events_R[row],
+            "censored": censored_R[row],
+            "survival": survival_T[end],
+            "lower": lower_T[end],
+            "upper": upper_T[end],
+        }
+        for row, end in enumerate(ends_R.tolist())
+    ]
+
+    def crossing(values_T: F64, *, rounds_down: bool = False) -> float | None:
+        """The first time at or below one half, moved to a boundary of its period."""
+        if not (is_below := values_T <= HALF).any():
+            return None
+        row = int(np.searchsorted(ends_R, is_below.argmax()))
+        is_spread = events_T[ends_R[row]] < events_R[row]
+        return grid.time(int(starts_R[row] if rounds_down and is_spread else ends_R[row]))
+
+    medians = {
+        "median": crossing(survival_T),
+        "median_lower": crossing(np.where(survival_T == 0, 0.0, lower_T), rounds_down=True),
+        "median_upper": crossing(upper_T),
+    }
+    is_merged = np.flatnonzero(events_T + censored_T).tolist() != ends_R.tolist()
+    return Curve(rows, medians, is_merged, None if cut else crossing(survival_T, rounds_down=True))
+
+
+def _product_limit(events_T: I64, at_risk_T: I64, confidence: float) -> tuple[F64, F64, F64]:
+    """Return the survival and its band. The band is NaN where the survival is 0 or 1, as its variance is undefined."""
+    hazard_T = events_T / np.maximum(at_risk_T, 1)
+    survival_T = np.cumprod(1 - hazard_T, dtype=np.float64)
+    with np.errstate(divide="ignore", invalid="ignore"):
+        log_survival_T = np.cumsum(np.log1p(-hazard_T))
+        greenwood_T = np.cumsum(np.where(events_T > 0, hazard_T / (at_risk_T - events_T), 0.0))
+        factor_T = np.exp(-normal_isf((1 - confidence) / 2) * np.sqrt(greenwood_T) / log_survival_T)
+    is_defined = (survival_T > 0) & (survival_T < 1)
+    lower_T, upper_T = (np.where(is_defined, survival_T**power, math.nan) for power in (factor_T, 1 / factor_T))
+    return survival_T, lower_T, upper_T
+
+
+def _period_ends(counts: I64, minimum: int) -> list[int]:
+    """Return the last index of each period with at least ``minimum`` counts. A smaller remainder joins the last one."""
+    ends, pending, places = list[int](), 0, np.flatnonzero(counts).tolist()
+    for place in places:
+        pending += counts[place]
+        if pending >= minimum:
+            ends.append(place)
+            pending = 0
+    return ends[:-1] + places[-1:] if ends else []

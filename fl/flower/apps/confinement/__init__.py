@@ -1,0 +1,1 @@
+"""Runs the ServerApp of an uploaded Flower app in a confined process."""

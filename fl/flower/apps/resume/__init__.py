@@ -1,0 +1,1 @@
+"""Resumes a Flower app from its recorded Grid calls and snapshots."""

@@ -1,0 +1,323 @@
+"""Lay out the figures of an analysis: a forest plot, survival curves, and the importance of columns.
+
+``analysis.html`` draws them as SVG, and ``plot`` as PNG. Text is returned unescaped. In the figures with one row per
+term or column, positions are percentages of the plot's width.
+"""
+
+from __future__ import annotations
+
+import bisect
+import dataclasses
+import math
+from collections.abc import Sequence
+
+from fl.report import formatting
+from fl.report.analysis.analysis_tables import (
+    INTERCEPT,
+    Row,
+    by_group,
+    estimate,
+    interval_heading,
+    standard_rows,
+    time_text,
+)
+from fl.report.render import charts
+from fl.report.render.charts import Axis, Chart, Shape, Tick
+
+GROUP_KEYS = ("training", "centre", "sites", "folding", "late", "failed")
+"""The colour keys of survival curves. Further groups are drawn in further charts."""
+
+OUTPUT_CONTROL = "analysis.min_cell"
+"""Occurs in the notes of a survival curve whose times were merged into periods."""
+
+MAX_GROUPS = 24
+MAX_BARS = 30
+
+MAX_LOG_RATIO = math.log(1000)
+"""A forest plot's axis extends to ratios of at most 1,000 and 1/1,000."""
+
+MAX_INTERVAL_FACTOR = 3.0
+"""The axis covers intervals up to this multiple of the largest estimate or of the median interval."""
+
+RESOLUTION = 0.5
+"""Survival times that are closer than this, in SVG units, are drawn as one step."""
+
+MARGIN = 4.0
+"""The space for tick labels on either side of a plot with rows, in per cent."""
+
+_POINT_SPACING = 4.0
+"""At most one end of a merged period is drawn in each stretch of this many SVG units."""
+
+_MERGED_NOTE = (
+    "Times are merged into periods, so survival and its interval are exact only at the points. Dashed lines only join "
+    "them: between two points, survival can have any value between theirs. ≤ gives an earlier number at risk."
+)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class PlotRow:
+    """A term of a forest plot, or a bar.
+
+    Attributes:
+        label: Its name.
+        text: Its value and interval.
+        at: The position of the estimate; ``None`` if there is none, or it lies outside the axis.
+        span: The ends of the interval or the bar.
+        arrows: ``-1`` and ``1`` for the ends of the axis beyond which the estimate or its interval continues.
+        is_reference: Whether it is the reference level of a category.
+    """
+
+    label: str
+    text: str
+    at: float | None = None
+    span: tuple[float, float] | None = None
+    arrows: tuple[int, ...] = ()
+    is_reference: bool = False
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RowPlot:
+    """A forest plot if it has a ``reference`` line, and otherwise a bar chart."""
+
+    title: str
+    summary: str
+    rows: tuple[PlotRow, ...]
+    ticks: tuple[Tick, ...]
+    reference: float | None = None
+    note: str = ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class SurvivalPlot:
+    """Survival curves, with each group's colour key, name, and numbers at risk at the ticks of the time axis."""
+
+    chart: Chart
+    at_risk: tuple[tuple[str, str, tuple[str, ...]], ...]
+    times: tuple[float, ...]
+    end: float
+
+
+def forest(found: Row) -> RowPlot | None:
+    """Lay out the terms other than the intercept: ratios on a logarithmic axis, and other coefficients on a linear."""
+    rows = [row for row in standard_rows(found, "coefficients") if row["term"] != INTERCEPT]
+    fitted = [row for row in rows if row["coefficient"] is not None]
+    if not fitted:
+        return None
+    is_log = bool(found["ratio"])
+    low, high = _extent(fitted, is_log=is_log)
+    x = Axis(low, high, MARGIN, 100 - MARGIN)
+    drawn = []
+    for row in rows:
+        value, interval = estimate(row, as_ratio=is_log)
+        name, text, point = str(row["term"]), value + (f" ({interval})" if interval else ""), row["coefficient"]
+        if point is None:
+            is_reference = row.get("note") == "reference"
+            drawn.append(PlotRow(name, text, x(0) if is_reference else None, is_reference=is_reference))
+            continue
+        lower, upper = (row["lower"], row["upper"]) if interval else (point, point)
+        span = x(min(max(lower, low), high)), x(min(max(upper, low), high))
+        arrows = (-1,) * (lower < low) + (1,) * (upper > high)
+        drawn.append(PlotRow(name, text, x(point) if low <= point <= high else None, span, arrows))
+    quantity = found["ratio"] or "coefficient"
+    has_intervals = any(row["lower"] is not None for row in fitted)
+    title = f"{quantity[0].upper()}{quantity[1:]}" + (f" ({interval_heading(found)})" if has_intervals else "")
+    notes = ["The axis is logarithmic."] * is_log
+    notes += ["An arrow marks a value or interval that extends beyond the axis."] * any(row.arrows for row in drawn)
+    return RowPlot(
+        title=title,
+        summary=f"Forest plot of {formatting.plural(len(rows), 'term')}: {title}. The table has the values.",
+        rows=tuple(drawn),
+        ticks=_log_ticks(x) if is_log else _linear_ticks(x),
+        reference=x(0),
+        note=" ".join(notes),
+    )
+
+
+def importance(found: Row) -> RowPlot | None:
+    """Lay out the columns with the largest shares of the gain as bars."""
+    rows = sorted(standard_rows(found, "importance"), key=lambda row: -(row["gain_share"] or 0))
+    shares = [100 * max(row["gain_share"] or 0, 0) for row in rows[:MAX_BARS]]
+    if not any(shares):
+        return None
+    x = Axis(0, shares[0], MARGIN, 100 - MARGIN)
+    bars = [
+        PlotRow(str(row["column"]), f"{share:.1f} %", span=(x(0), x(share)))
+        for row, share in zip(rows, shares, strict=False)
+    ]
+    return RowPlot(
+        title="Importance (share of the total gain)",
+        summary=f"Bar chart of importance. The largest share is {bars[0].text}, for {bars[0].label}.",
+        rows=tuple(bars),
+        ticks=tuple(Tick(tick.at, f"{tick.label} %") for tick in _linear_ticks(x)),
+        note=f"The {MAX_BARS} most important of {len(rows):,} columns." if len(rows) > MAX_BARS else "",
+    )
+
+
+def survival_groups(found: Row) -> list[dict[str, list[Row]]]:
+    """Return the rows of each survival curve in order of time, divided among as many charts as the colours need."""
+    rows = [row for row in standard_rows(found, "survival") if None not in (row["time"], row["survival"])]
+    groups = list(by_group(rows).items())[:MAX_GROUPS]
+    return [
+        {name: sorted(group, key=lambda row: row["time"]) for name, group in groups[start : start + len(GROUP_KEYS)]}
+        for start in range(0, len(groups), len(GROUP_KEYS))
+    ]
+
+
+def survival(found: Row) -> list[SurvivalPlot]:
+    """Lay out the survival curves as steps with bands, or as points with intervals if times are merged into periods."""
+    parts = survival_groups(found)
+    end = max((rows[-1]["time"] for groups in parts for rows in groups.values()), default=0)
+    plots = [_survival_plot(found, groups, end if end > 0 else 1) for groups in parts]
+    if plots and (total := len(by_group(found["tables"]["survival"]))) > MAX_GROUPS:
+        note = f"The first {MAX_GROUPS} of {total:,} groups are drawn. {plots[-1].chart.note}"
+        chart = dataclasses.replace(plots[-1].chart, note=note.strip())
+        plots[-1] = dataclasses.replace(plots[-1], chart=chart)
+    return plots
+
+
+def _is_merged(found: Row) -> bool:
+    return any(OUTPUT_CONTROL in str(note) for note in found["notes"])
+
+
+def _time_axis(end: float) -> Axis:
+    return Axis(0, end, charts.LEFT + 6, charts.WIDTH - charts.RIGHT - 6)
+
+
+def _period_ends(rows: Sequence[Row], end: float) -> list[Row]:
+    """Return the rows of a merged curve that are drawn as points."""
+    return _thin(rows, _time_axis(end), _POINT_SPACING)
+
+
+def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> SurvivalPlot:
+    x = _time_axis(end)
+    y = Axis(0, 1, charts.HEIGHT - charts.BOTTOM, charts.TOP)
+    times = _round_values(0, end, density=1.5)
+    everything = sorted((row for rows in groups.values() for row in rows), key=lambda row: row["time"])
+    columns = [row["time"] for row in _thin(everything, x, 4 * RESOLUTION)]
+    is_merged = _is_merged(found)
+    notes = [str(note) for note in found["notes"] if "are rounded up to multiples of" in str(note)]
+    bands, lines, at_risk, tooltips, sentences = [], [], [], [], []
+    for key, (name, rows) in zip(GROUP_KEYS, groups.items(), strict=False):
+        line, *band = (
+            _as_points(key, _period_ends(rows, end), x, y)
+            if is_merged
+            else _as_steps(key, _thin(rows, x, RESOLUTION), x, y)
+        )
+        lines.append(line)
+        bands += band
+        own = [row["time"] for row in rows]
+        at_risk.append((key, name, tuple(_at_risk(rows, time, is_merged=is_merged) for time in times)))
+        tooltips.append((key, name, [_survival_at(rows, time, is_merged=is_merged) for time in columns]))
+        sentences.append(f"{name}: {_survival_text(rows[-1])} at time {time_text(own[-1])}.")
+    title = "Survival probability" + (f" ({interval_heading(found)})" if bands else "") + " by time"
+    chart = Chart(
+        title=title,
+        summary=f"{title}. {' '.join(sentences)}",
+        x_ticks=tuple(Tick(x(time), f"{time:g}") for time in times),
+        y_ticks=tuple(Tick(y(quarter / 4), f"{quarter / 4:.2f}") for quarter in range(5)),
+        shapes=(*bands, *lines),
+        legend=tuple((key, name) for key, name, _ in at_risk),
+        hover={"x": [x(t) for t in columns], "head": [f"time {time_text(t)}" for t in columns], "rows": tooltips},
+        note=" ".join(notes + [_MERGED_NOTE] * is_merged),
+    )
+    return SurvivalPlot(chart, tuple(at_risk), tuple(times), end)
+
+
+def _as_steps(key: str, rows: Sequence[Row], x: Axis, y: Axis) -> list[Shape]:
+    """Return a curve, followed by its band if it has one."""
+    line = Shape("line", key, _path(_steps(rows, "survival", x, y)))
+    outline = [*_steps(rows, "upper", x, y), *reversed(_steps(rows, "lower", x, y))]
+    return [line, Shape("band", key, _path(outline) + "z")] if any(row["lower"] is not None for row in rows) else [line]
+
+
+def _as_points(key: str, rows: Sequence[Row], x: Axis, y: Axis) -> list[Shape]:
+    """Return joined points, followed by their intervals. Steps would be too high until the end of each period."""
+    points = tuple((x(row["time"]), y(row["survival"])) for row in rows)
+    line = Shape("line dashed", key, _path([(x(0), y(1)), *points]), points)
+    known = [row for row in rows if None not in (row["lower"], row["upper"])]
+    bars = "".join(_path([(x(row["time"]), y(row[side])) for side in ("lower", "upper")]) for row in known)
+    return [line, Shape("line whiskers", key, bars)] if bars else [line]
+
+
+def _survival_at(rows: Sequence[Row], time: float, *, is_merged: bool) -> str:
+    """Format the survival at a time; within a merged period, its range."""
+    if time > rows[-1]["time"]:
+        return ""
+    after = bisect.bisect_right(rows, time, key=lambda row: row["time"])
+    if is_merged and not (after and rows[after - 1]["time"] == time):
+        return f"between {rows[after]['survival']:.3f} and {rows[after - 1]['survival'] if after else 1:.3f}"
+    return _survival_text(rows[after - 1]) if after else ""
+
+
+def _at_risk(rows: Sequence[Row], time: float, *, is_merged: bool) -> str:
+    """Format the number at risk at a time. A row has the number at the start of its period, or withholds it."""
+    index = bisect.bisect_left(rows, time * (1 - 1e-12), key=lambda row: row["time"])
+    if index == len(rows):
+        counts = rows[-1]["at_risk"], rows[-1]["events"], rows[-1]["censored"]
+        has_ended = not is_merged and None not in counts and counts[0] <= counts[1] + counts[2]
+        return "0" if has_ended else formatting.NOTHING
+    known = next((row["at_risk"] for row in rows[index::-1] if row["at_risk"] is not None), None)
+    return "≤" * (is_merged and time > 0 and known is not None) + formatting.count(known)
+
+
+def _survival_text(row: Row) -> str:
+    has_interval = None not in (row["lower"], row["upper"])
+    return f"{row['survival']:.3f}" + (f" ({row['lower']:.3f} to {row['upper']:.3f})" if has_interval else "")
+
+
+def _thin(rows: Sequence[Row], x: Axis, resolution: float) -> list[Row]:
+    """Keep the last row of each stretch of the axis."""
+    return list({x(row["time"]) // resolution: row for row in rows}.values())
+
+
+def _steps(rows: Sequence[Row], key: str, x: Axis, y: Axis) -> list[tuple[float, float]]:
+    """Return the corners of a right-continuous step function that starts at 1."""
+    corners = [(x(0), y(1))]
+    for row in rows:
+        value = row["survival"] if row[key] is None else row[key]
+        corners += [(x(row["time"]), corners[-1][1]), (x(row["time"]), y(min(max(value, 0), 1)))]
+    return corners
+
+
+def _path(corners: Sequence[tuple[float, float]]) -> str:
+    return "M" + "L".join(f"{x:g} {y:g}" for x, y in corners)
+
+
+def _extent(rows: Sequence[Row], *, is_log: bool) -> tuple[float, float]:
+    """Return the range of the coefficients' axis. It includes zero, and one huge interval does not set its scale."""
+    rows = [row for row in rows if not is_log or abs(row["coefficient"]) <= MAX_LOG_RATIO] or rows
+    points = [row["coefficient"] for row in rows]
+    ends = [row[key] for row in rows for key in ("lower", "upper") if row[key] is not None]
+    typical = sorted(map(abs, ends))[(len(ends) - 1) // 2] if ends else 0.0
+    limit = MAX_INTERVAL_FACTOR * max(typical, *map(abs, points))
+    limit = limit if len(rows) > 1 else math.inf
+    limit = min(limit, MAX_LOG_RATIO) if is_log else limit
+    low, high = max(min(0, *points, *ends), -limit), min(max(0, *points, *ends), limit)
+    margin = 0.03 * (high - low) or 0.5
+    return low - margin, high + margin
+
+
+def _round_values(low: float, high: float, density: float = 1.0) -> list[float]:
+    step = charts.tick_step((high - low) / density)
+    return [i * step for i in range(math.ceil(low / step), math.floor(high / step + 1e-9) + 1)]
+
+
+def _linear_ticks(x: Axis) -> tuple[Tick, ...]:
+    return tuple(Tick(x(value), f"{value:g}") for value in _round_values(x.low, x.high))
+
+
+def _log_ticks(x: Axis) -> tuple[Tick, ...]:
+    """Return ticks at round ratios, on an axis of their logarithms."""
+    if x.high - x.low < 1e-11:
+        return (Tick(x(0), "1"),)
+    if x.high - x.low < math.log(3):
+        ratios = [value for value in _round_values(math.exp(x.low), math.exp(x.high)) if value > 0]
+    else:
+        width = math.exp(x.high - x.low)
+        factors = (1, 1.5, 2, 3, 5, 7) if width < 12 else (1, 2, 5) if width < 150 else (1,)
+        candidates = (factor * 10.0**power for power in range(-3, 4) for factor in factors)
+        ratios = [value for value in candidates if x.low <= math.log(value) <= x.high]
+    labels = {ratio: f"{ratio:.14g}" for ratio in ratios}
+    if max(map(len, labels.values()), default=0) > 7:  # such labels would overlap
+        labels = {ratio: f"1{ratio - 1:+.2g}".removesuffix("+0") for ratio in ratios}
+    return tuple(Tick(x(math.log(ratio)), text) for ratio, text in labels.items())

@@ -1,0 +1,1 @@
+"""Renders reports as HTML and PNG. The templates are in ``fl.report``."""

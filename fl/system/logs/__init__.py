@@ -1,0 +1,1 @@
+"""The log files of supervised processes: their format, rotation and combined stream."""

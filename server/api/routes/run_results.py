@@ -1,0 +1,31 @@
+"""API routes for a run's breakdown by site and for a query's result."""
+
+from __future__ import annotations
+
+from fastapi import APIRouter, Request
+
+from fl.report.breakdown import Breakdown
+from server.api.auth import Viewer
+from server.api.context import context_of
+from server.api.routes.runs import Name
+from server.views.page import find_run
+from server.views.run import run_results as views
+
+router = APIRouter(tags=["runs"])
+
+
+@router.get("/runs/{name}/breakdown")
+def show_breakdown(request: Request, current: Viewer, name: Name) -> Breakdown:
+    """Get each site's outcome in each round, and the range of each metric over the sites."""
+    context = context_of(request)
+    with context.store.read() as session:
+        run = find_run(session, name, current.visible)
+    return views.breakdown(context.home, run) or Breakdown()
+
+
+@router.get("/runs/{name}/result")
+def show_result(request: Request, current: Viewer, name: Name) -> views.QueryResult:
+    """Get the result of an analysis, or of a query with the models that it was about."""
+    context = context_of(request)
+    with context.store.read() as session:
+        return views.query_result(session, context.home, find_run(session, name, current.visible), current.visible)

@@ -1,0 +1,1 @@
+"""The ``fl user`` and ``fl audit`` commands."""

@@ -1,0 +1,197 @@
+"""``fl user``: manages the control plane's users, roles and access tokens."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_rows
+from fl.errors import StorageError
+from fl.system.files import write_atomic
+from server.commands._options import Centre, ConnectedGroup, TokenOut
+
+app = ConnectedGroup(help="Manage users, roles and access tokens.", no_args_is_help=True)
+
+Name = Annotated[str, typer.Argument(metavar="NAME", help="The user's name.")]
+Projects = Annotated[
+    list[str] | None,
+    typer.Option("--project", help="A project that the user can access; repeatable. [dim]default: all[/]"),
+]
+Permission = Annotated[
+    str, typer.Argument(metavar="PERMISSION", help="submit-code: upload a custom task or a Flower app.")
+]
+Days = Annotated[float, typer.Option(help="Validity of the token.")]
+
+
+@app.command()
+def add(
+    name: Name,
+    role: Annotated[str, typer.Option(help="viewer, operator or admin.")] = "viewer",
+    projects: Projects = None,
+    days: Days = 90.0,
+    out: TokenOut = None,
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+) -> None:
+    """Create a user and their first access token.
+
+    The token is shown only once, and works for the dashboard and the API.
+    """
+    _check_out(out)
+    from server.commands.access.user_admin import user_admin
+
+    with user_admin(*centre) as admin:
+        admin.add_user(name, role, projects or ["*"])
+        new_token = admin.add_token(name, "first", days)
+    _output_token(name, new_token.secret, new_token.expires_s, out, as_json)
+
+
+@app.command()
+def token(
+    name: Name,
+    purpose: Annotated[str, typer.Option("--for", help="The token's purpose.")] = "",
+    days: Days = 90.0,
+    revoke: Annotated[str | None, typer.Option(metavar="ID", help="Revoke this token; see fl user list.")] = None,
+    out: TokenOut = None,
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+) -> None:
+    """Create or revoke an access token.
+
+    A new token is shown only once.
+    """
+    _check_out(out)
+    from server.commands.access.user_admin import user_admin
+
+    with user_admin(*centre) as admin:
+        if revoke is not None:
+            admin.revoke_token(name, revoke)
+            console.say(f"token {revoke} of {name} is revoked")
+            return
+        new_token = admin.add_token(name, purpose, days)
+    _output_token(name, new_token.secret, new_token.expires_s, out, as_json)
+
+
+@app.command("list")
+def list_users(centre: Centre = Centre(), as_json: AsJson = False) -> None:
+    """List users with their roles, projects and tokens."""
+    from server.commands.access.user_admin import user_admin
+    from server.commands.centre.server import age
+    from server.commands.run.run_client import as_plain
+
+    with user_admin(*centre) as admin:
+        found = admin.users()
+    rows = [
+        (
+            user.name,
+            ", ".join([user.role, *user.permissions, *(["disabled"] if user.disabled_s else [])]),
+            ", ".join(user.projects),
+            access_token.id if access_token else "",
+            (access_token.name or "no name") if access_token else "",
+            ("revoked" if access_token.revoked_s else _until(access_token.expires_s)) if access_token else "",
+            age(access_token.used_s) if access_token else "",
+        )
+        for user in found
+        for access_token in (user.tokens or (None,))
+    ]
+    columns = ["user", "role", "projects", "token", "purpose", "valid", "last used"]
+    print_rows(as_plain(found), columns, rows, as_json=as_json)
+
+
+@app.command()
+def role(
+    name: Name,
+    wanted: Annotated[str, typer.Argument(metavar="ROLE", help="viewer, operator or admin.")],
+    projects: Projects = None,
+    centre: Centre = Centre(),
+) -> None:
+    """Change a user's role and projects.
+
+    Takes effect with their next request. Projects are unchanged unless --project is given.
+    """
+    from server.commands.access.user_admin import user_admin
+
+    with user_admin(*centre) as admin:
+        admin.set_role(name, wanted, projects)
+    console.say(f"{name} is {wanted} now")
+
+
+@app.command()
+def grant(name: Name, permission: Permission, centre: Centre = Centre()) -> None:
+    """Allow a user to upload custom tasks and Flower apps.
+
+    No role includes it. The user must also be an operator or an admin.
+    """
+    from server.commands.access.user_admin import user_admin
+
+    with user_admin(*centre) as admin:
+        admin.set_permission(name, permission, is_granted=True)
+    console.say(f"{name} has the permission {permission}")
+
+
+@app.command()
+def revoke(name: Name, permission: Permission, centre: Centre = Centre()) -> None:
+    """Revoke a user's permission.
+
+    Their queued and active runs continue; stop them with fl run stop.
+    """
+    from server.commands.access.user_admin import user_admin
+
+    with user_admin(*centre) as admin:
+        admin.set_permission(name, permission, is_granted=False)
+    console.say(f"{name} no longer has the permission {permission}")
+
+
+@app.command()
+def disable(name: Name, centre: Centre = Centre()) -> None:
+    """Disable a user and revoke their tokens and sessions."""
+    from server.commands.access.user_admin import user_admin
+
+    with user_admin(*centre) as admin:
+        admin.change_user(name, "disable")
+    console.say(f"{name} is disabled")
+
+
+@app.command()
+def enable(name: Name, centre: Centre = Centre()) -> None:
+    """Enable a disabled user.
+
+    The user needs a new token from fl user token.
+    """
+    from server.commands.access.user_admin import user_admin
+
+    with user_admin(*centre) as admin:
+        admin.change_user(name, "enable")
+    console.say(f"{name} is enabled; next: fl user token {name}")
+
+
+def _output_token(name: str, secret: str, expires_s: float, out: Path | None, as_json: bool) -> None:
+    if out is not None:
+        write_atomic(out, secret + "\n", mode=0o600)
+    if as_json:
+        console.print_json({"user": name, "expires": _date(expires_s), **({} if out else {"token": secret})})
+        return
+    console.say(f"token of {name}, valid until {_date(expires_s)}; it is shown only once")
+    if out is None:
+        console.out.print(secret, markup=False, soft_wrap=True)
+    else:
+        console.say(f"wrote {out}")
+
+
+def _check_out(out: Path | None) -> None:
+    if out is not None and not out.parent.is_dir():
+        raise StorageError(f"no such directory: {out.parent}")
+
+
+def _until(expires_s: float) -> str:
+    return f"until {_date(expires_s)}"
+
+
+def _date(at_s: float) -> str:
+    from fl.secagg.roster import iso
+
+    return iso(at_s)

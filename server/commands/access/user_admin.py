@@ -1,0 +1,95 @@
+"""Backends for ``fl user``: the control plane's API if it is running, otherwise direct access to the store."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Protocol
+
+from server.actions.users import UserActions
+from server.commands.connect import choose_home, optional_client
+from server.commands.local_actions import operator
+from server.home import choose
+from server.store.audit import Actor
+from server.views.model.models import NewToken, UserRow, users
+
+
+class UserAdmin(Protocol):
+    """User administration; see ``server.actions.users.UserActions``."""
+
+    def users(self) -> Sequence[UserRow]:
+        """Return all users."""
+
+    def add_user(self, name: str, role: str, projects: Sequence[str]) -> None:
+        """Create a user."""
+
+    def set_role(self, name: str, role: str, projects: Sequence[str] | None) -> None:
+        """Change a user's role and, optionally, projects."""
+
+    def set_permission(self, name: str, permission: str, *, is_granted: bool) -> None:
+        """Grant or revoke a permission."""
+
+    def change_user(self, name: str, what: str) -> None:
+        """``disable`` or ``enable`` a user."""
+
+    def add_token(self, user: str, name: str, days: float) -> NewToken:
+        """Create an access token."""
+
+    def revoke_token(self, user: str, id: str) -> None:
+        """Revoke an access token."""
+
+
+class StoreUserAdmin:
+    """Administers users directly in the store, without a control plane."""
+
+    def __init__(self, actions: UserActions) -> None:
+        self._actions, self._actor = actions, Actor(who=operator(), via="cli")
+
+    def users(self) -> Sequence[UserRow]:
+        """Return all users."""
+        with self._actions.store.read() as session:
+            return users(session)
+
+    def add_user(self, name: str, role: str, projects: Sequence[str]) -> None:
+        """Create a user."""
+        self._actions.add_user(self._actor, name, role, projects)
+
+    def set_role(self, name: str, role: str, projects: Sequence[str] | None) -> None:
+        """Change a user's role and, optionally, projects."""
+        self._actions.set_role(self._actor, name, role, projects)
+
+    def set_permission(self, name: str, permission: str, *, is_granted: bool) -> None:
+        """Grant or revoke a permission."""
+        self._actions.set_permission(self._actor, name, permission, is_granted=is_granted)
+
+    def change_user(self, name: str, what: str) -> None:
+        """``disable`` or ``enable`` a user."""
+        change = self._actions.disable_user if what == "disable" else self._actions.enable_user
+        change(self._actor, name)
+
+    def add_token(self, user: str, name: str, days: float) -> NewToken:
+        """Create an access token."""
+        return self._actions.add_token(self._actor, user, name, days=days)
+
+    def revoke_token(self, user: str, id: str) -> None:
+        """Revoke an access token."""
+        self._actions.revoke_token(self._actor, user, id)
+
+
+@contextlib.contextmanager
+def user_admin(home: Path | None, server: str | None, token_file: Path | None, ca: Path | None) -> Iterator[UserAdmin]:
+    """Yield the API client if a control plane is running, else the store, so that the first user can be created.
+
+    Raises:
+        ConfigError: If neither is available.
+    """
+    with optional_client(choose_home(home), server, token_file, ca) as client:
+        if client is not None:
+            yield client
+            return
+    store = choose(home).open_store()
+    try:
+        yield StoreUserAdmin(UserActions(store))
+    finally:
+        store.close()

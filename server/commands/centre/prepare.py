@@ -1,0 +1,111 @@
+"""``fl server prepare``: the Helm chart runs this before each start to set up the state directory and its config."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from fl import config as configs
+from fl import console
+from fl.config.toml import parse_toml, read_text
+from fl.errors import ConfigError, FLError
+from fl.secagg.storage import read_public_key
+from fl.system.files import write_atomic
+from server.commands.centre import server
+from server.commands.centre.recovery import print_rollback
+from server.commands.centre.server import HomeOption, JournalsOption
+from server.commands.local_actions import open_actions, operator
+from server.home import Home, choose
+from server.registry.registrar import init_home
+from server.settings.control_plane import ControlPlaneConfig
+from server.settings.server import ServerConfig
+
+app = typer.Typer()
+
+BACKUPS = "fedfleet-*.backup"
+"""The names that the chart's CronJob gives its backups; they sort by time."""
+
+
+@app.command()
+def prepare(
+    settings: Annotated[Path, typer.Option(help="The complete server.toml, which replaces the current one.")],
+    roster_authority: Annotated[
+        str | None, typer.Option(help="Public half of the roster signing key: 64 hex digits, or a file.")
+    ] = None,
+    roster_key_here: Annotated[
+        bool, typer.Option("--roster-key-here", help="Keep the roster signing key in the state directory.")
+    ] = False,
+    home: HomeOption = None,
+    backups: Annotated[
+        Path | None, typer.Option(help="A directory of backups. A first backup is written if it has none.")
+    ] = None,
+    restore: Annotated[
+        str, typer.Option(help="If there is no state yet: latest, a file name in --backups, or none for a new centre.")
+    ] = "",
+    journals: JournalsOption = "none",
+) -> None:
+    """Initialise the centre if needed and update server.toml.
+
+    Idempotent, and safe to repeat after an interruption. An invalid server.toml changes nothing. The roster key
+    options and --restore apply only when the state directory is created, so existing state is never overwritten.
+    """
+    where = choose(home)
+    text = read_text(settings) if settings.is_file() else ""
+    if not text.strip():
+        raise ConfigError(
+            f"{settings} is missing or empty", hint="pass a server.toml; see docs/reference/server-file.md"
+        )
+    config = configs.load(ServerConfig, parse_toml(text, str(settings)))
+    ControlPlaneConfig.of(config)  # validates the control plane's tables too
+    if restore and backups is None:
+        raise ConfigError("--restore needs --backups DIR")
+    if backups and not where.config_file.exists() and (file := _chosen_backup(backups, restore, where)):
+        _restore(file, where, text)
+    elif restore and where.config_file.exists():
+        console.say(f"nothing was restored, because {where.path} already has a centre")
+    if not where.config_file.exists():
+        if (roster_authority is None) == (not roster_key_here):
+            raise ConfigError("either --roster-authority KEY or --roster-key-here is needed", hint="fl roster init")
+        init_home(where, config, roster_authority=read_public_key(roster_authority) if roster_authority else None)
+        console.say(f"created the centre's state directory in {where.path}")
+    if where.config_file.read_text(encoding="utf-8") != text:
+        write_atomic(where.config_file, text)
+        console.say(f"wrote {where.config_file}")
+    if backups and not any(backups.glob(BACKUPS)):
+        name = BACKUPS.replace("*", time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()))
+        try:
+            server.backup(backups / name, where.path, journals=journals)
+        except FLError as err:  # a full or read-only backup volume must not keep the centre down
+            console.warn(f"the first backup failed: {err.message}")
+
+
+def _chosen_backup(directory: Path, restore: str, home: Home) -> Path | None:
+    """Return the backup to restore into an empty state directory; ``None`` to create a new centre."""
+    found = sorted(directory.glob(BACKUPS))
+    if restore == "none" or not (restore or found):
+        return None
+    newest = f"the newest is {found[-1].name}" if found else "there are none"
+    if not restore:  # a new centre would have a new CA, and its backups would replace the old ones within days
+        raise ConfigError(
+            f"{home.path} is empty, but {directory} has backups of a centre; {newest}",
+            hint="set the chart value backup.restore (--restore) to latest, a file name, or none for a new centre",
+        )
+    file = found[-1] if restore == "latest" and found else directory / Path(restore).name
+    if not file.is_file():
+        raise ConfigError(f"{directory} has no backup {restore}; {newest}", hint="check backup.restore (--restore)")
+    return file
+
+
+def _restore(file: Path, home: Home, settings: str) -> None:
+    from server.actions import recovery
+    from server.store.audit import Actor
+
+    recovery.restore(file, home, Actor(who=operator(), via="cli"), settings=settings)
+    console.say(f"restored {home.path} from {file}")
+    with open_actions(home.path) as (actions, _):
+        if pending := recovery.unconfirmed(actions.registrar.registry, home):
+            print_rollback(pending, actions.registrar)
+    console.say("next: fl server confirm")

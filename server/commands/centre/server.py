@@ -1,0 +1,377 @@
+"""``fl server``: set up, show, back up and restore the centre; install rosters, rotate the CA, test notifications."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import sys
+import time
+from collections import Counter
+from pathlib import Path
+from typing import Annotated, Literal, cast
+
+import typer
+
+from fl import console
+from fl.commands._options import AsJson
+from fl.config import unknown
+from fl.errors import ConfigError, UnreachableError
+from fl.secagg.identity import fingerprint
+from fl.secagg.roster import iso
+from fl.secagg.storage import read_public_key, read_roster_file
+from fl.system import state_directory
+from fl.system.files import check_exists
+from fl.system.text import counted
+from server.commands.centre.recovery import as_facts, print_restored_access, print_rollback
+from server.commands.local_actions import open_actions, operator
+from server.flower import certificates
+from server.home import choose
+from server.registry.ca import TransportCA
+from server.registry.registrar import Registrar, init_home
+from server.registry.roster import Rosters
+from server.settings.gateway import GatewayConfig
+from server.settings.notify import DEFAULT_KINDS
+from server.settings.server import EnrolmentConfig, ServerConfig
+
+app = typer.Typer(help="Run and administer the centre.", no_args_is_help=True)
+
+HomeOption = Annotated[
+    Path | None, typer.Option("--home", help="The centre's state directory. [dim]default: .fedfleet/server[/]")
+]
+JournalsOption = Annotated[
+    str, typer.Option(help="The journals to include, with their checkpoints: none, unfinished or all.")
+]
+JOURNALS = ("none", "unfinished", "all")
+APPROVALS = ("automatic", "operator")
+
+
+@app.callback()
+def server() -> None:
+    """Run and administer the centre."""
+
+
+@app.command()
+def init(
+    address: Annotated[
+        list[str], typer.Option(metavar="HOST:PORT", help="The gateway's address as sites reach it; repeatable.")
+    ],
+    roster_authority: Annotated[
+        str | None,
+        typer.Option(help="Public half of an external roster signing key (fl roster init): 64 hex digits, or a file."),
+    ] = None,
+    roster_key_here: Annotated[
+        bool,
+        typer.Option(
+            "--roster-key-here", help="Keep the roster signing key here; the centre could then add sites itself."
+        ),
+    ] = False,
+    listen: Annotated[
+        list[str] | None,
+        typer.Option(metavar="HOST:PORT", help="The gateway's listen address. [dim]default: [::]:8443[/]"),
+    ] = None,
+    approval: Annotated[str, typer.Option(help="How new sites are approved: automatic or operator.")] = "operator",
+    certificate_days: Annotated[float, typer.Option(help="Validity of site certificates.")] = 7.0,
+    home: HomeOption = None,
+) -> None:
+    """Create the centre's state directory.
+
+    It contains the certificate authority (CA), the store, the public roster key and server.toml.
+    """
+    where = choose(home)
+    if approval not in APPROVALS:
+        raise unknown("value of --approval", approval, APPROVALS)
+    if (roster_authority is None) == (not roster_key_here):
+        raise ConfigError(
+            "either --roster-authority KEY or --roster-key-here is needed",
+            hint="fl roster init, on another machine, prints KEY; with the key here the server could add sites",
+        )
+    public = read_public_key(roster_authority) if roster_authority else None
+    config = ServerConfig(
+        addresses=tuple(address),
+        enrolment=EnrolmentConfig(
+            approval=cast(Literal["automatic", "operator"], approval), certificate_days=certificate_days
+        ),
+        gateway=GatewayConfig(listen=tuple(listen)) if listen else GatewayConfig(),
+    )
+    init_home(where, config, roster_authority=public)
+    authority, public = TransportCA(where.ca).serving(), Rosters(where.secagg).authority
+    console.say(f"wrote {where.path}; CA fingerprint {authority.fingerprint}")
+    console.say(f"roster signing key {fingerprint(public)}; next: fl site add ID")
+    if not listen:
+        _warn_about_ports(config, where.config_file)
+
+
+def _warn_about_ports(config: ServerConfig, config_file: Path) -> None:
+    """Report the addresses that reach the gateway only through a load balancer or a forwarded port."""
+    listen = config.gateway.listen
+    ports = {address: int(address.rpartition(":")[2]) for address in (*config.addresses, *listen)}
+    if others := [address for address in config.addresses if ports[address] not in map(ports.get, listen)]:
+        wanted = json.dumps(sorted({f"[::]:{ports[address]}" for address in config.addresses}))
+        console.warn(
+            f"sites will connect to {', '.join(others)}, but the gateway listens on {', '.join(listen)}; "
+            f"unless a load balancer forwards the port, set gateway.listen = {wanted} in {config_file}"
+        )
+
+
+@app.command()
+def show(home: HomeOption = None, as_json: AsJson = False) -> None:
+    """Show the centre's addresses, CA, roster and site counts."""
+    from server.actions.recovery import unconfirmed
+
+    where = choose(home)
+    centre = Registrar(where)
+    pending = unconfirmed(centre.registry, where)
+    states = Counter(record.state for record in centre.registry.all())
+    current = centre.rosters.current()
+    authorities = centre.ca.trusted()
+    facts = {
+        "home": str(where.path),
+        "addresses": list(centre.config.addresses),
+        "listen": list(centre.config.gateway.listen),
+        "approval": centre.config.enrolment.approval,
+        "certificate_days": centre.config.enrolment.certificate_days,
+        "sites": dict(states),
+        "authorities": [
+            {
+                "number": authority.number,
+                "fingerprint": authority.fingerprint,
+                "pem": certificates.pem(authority.certificate).decode(),
+                "expires": iso(authority.expires_s),
+                "serves_from": iso(authority.serves_from_s) if authority.serves_from_s else None,
+            }
+            for authority in authorities
+        ],
+        "roster_authority": centre.rosters.authority.hex(),
+        "roster_version": current.version if current else 0,
+        "roster_expires": iso(current.expires_s) if current else None,
+        "roster_draft": str(centre.rosters.draft_file) if centre.rosters.draft_file.exists() else None,
+        "unconfirmed_restore": as_facts(pending) if pending else None,
+    }
+    if as_json:
+        console.print_json(facts)
+        return
+    serving = authorities[-1]
+    rows = [
+        ("gateway", ", ".join(centre.config.addresses)),
+        ("approval", centre.config.enrolment.approval),
+        ("sites", ", ".join(f"{number} {state}" for state, number in sorted(states.items())) or "none yet"),
+        ("CA", f"{serving.number}, until {iso(serving.expires_s)}"),
+        ("", serving.fingerprint),
+        *(
+            ("successor", f"{authority.number}, signs the gateway's certificate from {iso(authority.serves_from_s)}")
+            for authority in authorities[:-1]
+        ),
+        ("roster", f"version {current.version}, until {iso(current.expires_s)}" if current else "not signed yet"),
+        ("", fingerprint(centre.rosters.authority)),
+    ]
+    if facts["roster_draft"]:
+        rows.append(("draft", f"{facts['roster_draft']} must be signed with fl roster sign"))
+    if pending:
+        rows.append(("restore", f"from the backup of {iso(pending.backup_s)}; run fl server confirm"))
+    console.print_table(["", ""], rows)
+
+
+@app.command()
+def roster(
+    file: Annotated[Path, typer.Argument(help="The roster, signed by fl roster sign.")],
+    home: HomeOption = None,
+) -> None:
+    """Install a roster that was signed elsewhere.
+
+    Sites receive it with their next request.
+    """
+    check_exists(file)
+    with open_actions(home) as (actions, actor):
+        signed, lines = actions.server.install_roster(actor, read_roster_file(file))
+        console.say(
+            f"the roster has version {signed.version}, "
+            f"{counted(len(signed.active()), 'site')}, until {iso(signed.expires_s)}"
+        )
+        for line in lines:
+            console.say(line)
+        known = actions.registrar.registry.identities()
+        if missing := sorted(site for site, key in known.items() if not _is_in_roster(signed.sites, site, key)):
+            console.say(f"not in the roster: {', '.join(missing)}; sign {actions.registrar.rosters.draft_file}")
+
+
+@app.command("rotate-ca")
+def rotate_ca(
+    at_once: Annotated[
+        bool,
+        typer.Option(
+            "--immediately", "--at-once", help="Distrust the old CA immediately; every site must enrol again."
+        ),
+    ] = False,
+    home: HomeOption = None,
+) -> None:
+    """Rotate the certificate authority (CA).
+
+    Sites receive the new CA when they renew their certificates, so none has to enrol again.
+    """
+    with open_actions(home) as (actions, actor):
+        new_ca = actions.server.rotate_authority(actor, at_once=at_once)
+        records = actions.registrar.registry.all()
+    console.say(f"created CA {new_ca.number}: {new_ca.fingerprint}")
+    if at_once:
+        sites = [record.site for record in records if record.state in ("active", "quarantined")]
+        console.say(f"{counted(len(sites), 'site has', 'sites have')} to join again: fl site rejoin ID")
+    else:
+        console.say(f"it signs the gateway's certificate from {iso(new_ca.serves_from_s)}; the old CA is then deleted")
+    console.say("create a backup now, because earlier ones lack the new CA: fl server backup FILE")
+
+
+@app.command()
+def backup(
+    file: Annotated[Path, typer.Argument(help="Output file; must not exist. Contains private keys (0600).")],
+    home: HomeOption = None,
+    as_json: AsJson = False,
+    journals: JournalsOption = "none",
+) -> None:
+    """Back up the store, keys, roster, promoted models and run logs.
+
+    Writes one file, whether or not the centre is running. With --journals, runs can resume from it.
+    """
+    from server import backup as backups
+    from server.store import audit
+
+    if journals not in JOURNALS:
+        raise unknown("value of --journals", journals, JOURNALS)
+    where = choose(home)
+    listed = backups.write(where, file, journals=cast(backups.Journals, journals))
+    with contextlib.closing(where.open_store(as_is=True)) as store, store.write() as session:
+        actor = audit.Actor(who=operator(), via="cli")
+        audit.append(session, actor, "server.backup", state_directory.contract(str(file), where.root))
+    included = [journal.name for journal in listed if journal.is_included]
+    if as_json:
+        console.print_json({"file": str(file), "journals": [journal.name for journal in listed], "included": included})
+        return
+    console.say(f"wrote {file}, {console.human_bytes(file.stat().st_size)}; protect it like a private key")
+    if missing := len(listed) - len(included):
+        console.say(f"journals are not included ({missing}): use --journals all, or copy {where.runs} too")
+
+
+@app.command()
+def restore(
+    file: Annotated[Path, typer.Argument(help="A backup, written by fl server backup.")],
+    home: HomeOption = None,
+    as_json: AsJson = False,
+    suspend: Annotated[
+        bool, typer.Option("--suspend", help="Suspend sites, users and runs until fl server confirm.")
+    ] = False,
+    is_confirmed: Annotated[
+        bool, typer.Option("--confirm", help="Suspend nothing, because nothing was revoked after the backup.")
+    ] = False,
+) -> None:
+    """Restore the centre from a backup.
+
+    The state directory must be empty or not exist. --suspend is the default on a terminal, and for a backup with
+    journals. Otherwise all access in the backup is restored, with a warning.
+    """
+    from server import backup as backups
+    from server.actions import recovery
+    from server.store.audit import Actor
+
+    if suspend and is_confirmed:
+        raise ConfigError("--suspend and --confirm exclude each other")
+    where, metadata = choose(home), backups.read(file)
+    # Scripts of earlier releases restore format 1 without a terminal, and expect a working centre.
+    has_journals = metadata.get("includes_journals", metadata["format"] > 1)
+    suspend = suspend or (not is_confirmed and (sys.stdin.isatty() or has_journals))
+    listed = recovery.restore(file, where, Actor(who=operator(), via="cli"), suspend=suspend)
+    included = [journal.name for journal in listed if journal.is_included]
+    with open_actions(home) as (actions, _):
+        pending = recovery.unconfirmed(actions.registrar.registry, where)
+        if not as_json:
+            console.say(f"restored {where.path} from {file}")
+        if pending is None:
+            print_restored_access(actions.registrar, metadata["at_s"], is_confirmed=is_confirmed)
+        elif not as_json:
+            print_rollback(pending, actions.registrar)
+    if as_json:
+        facts = {"home": str(where.path), "journals": [journal.name for journal in listed], "included": included}
+        console.print_json({**facts, "suspended": suspend, **(as_facts(pending) if pending else {})})
+        return
+    if missing := len(listed) - len(included):
+        console.say(f"journals are not included ({missing}): copy them to {where.runs}")
+    console.say("next: fl server up" + (", then fl server confirm" if suspend else ""))
+
+
+@app.command()
+def confirm(
+    revoke: Annotated[
+        list[str] | None, typer.Option(metavar="SITE", help="Revoke this site instead of releasing it; repeatable.")
+    ] = None,
+    quarantine: Annotated[
+        list[str] | None, typer.Option(metavar="SITE", help="Keep this site in quarantine; repeatable.")
+    ] = None,
+    disable: Annotated[
+        list[str] | None, typer.Option(metavar="USER", help="Keep this user disabled; repeatable.")
+    ] = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Release all others without a prompt.")] = False,
+    home: HomeOption = None,
+) -> None:
+    """Confirm the sites and users after a restore.
+
+    Lists what the restore has suspended. Name everything that was revoked after the backup; the rest gets its access
+    back, and the runs resume.
+    """
+    from server.actions import recovery
+
+    with open_actions(home) as (actions, actor):
+        if not yes and (pending := recovery.unconfirmed(actions.registrar.registry, actions.home)):
+            print_rollback(pending, actions.registrar)
+            if not sys.stdin.isatty():
+                raise ConfigError(
+                    "the restore is not confirmed yet",
+                    hint="add --yes, and --revoke SITE or --disable USER for each revocation after the backup",
+                )
+            typer.confirm("Restore the access of all that the options do not name?", abort=True, err=True)
+        lines = recovery.confirm(
+            actions, actor, revoke=revoke or (), quarantine=quarantine or (), disable=disable or ()
+        )
+    for line in ("the restore is confirmed", *lines):
+        console.say(line)
+
+
+@app.command()
+def notify(
+    is_trial: Annotated[
+        bool, typer.Option("--test", "--try", help="Send each recipient a test notification and show the response.")
+    ] = False,
+    home: HomeOption = None,
+    as_json: AsJson = False,
+) -> None:
+    """Show or test the notification recipients.
+
+    Lists each recipient with its undelivered notifications.
+    """
+    from server.notifications import delivery_status
+
+    where = choose(home)
+    rows = delivery_status.recipients(where, is_trial=is_trial)
+    if as_json:
+        console.print_json([dataclasses.asdict(row) for row in rows])
+    elif is_trial:
+        console.print_table(["name", "to", "response"], [(row.name, row.to, row.answer) for row in rows])
+    else:
+        columns = ["name", "to", "about", "pending", "last response"]
+        kinds = {row.name: "default" if set(row.about) == set(DEFAULT_KINDS) else ", ".join(row.about) for row in rows}
+        console.print_table(
+            columns, [(row.name, row.to, kinds[row.name], str(row.waiting), row.answer) for row in rows]
+        )
+    if missed := [row.name for row in rows if not row.is_told]:
+        raise UnreachableError(
+            f"could not deliver the test notification to {', '.join(missed)}", hint="check [[notify]] in server.toml"
+        )
+
+
+def _is_in_roster(sites: object, site: str, key: bytes) -> bool:
+    assert isinstance(sites, dict)
+    entry = sites.get(site)
+    return entry is not None and entry.key == key and not entry.revoked
+
+
+def age(seconds: float | None) -> str:
+    """Format a Unix time as an age, such as ``5 s ago``."""
+    return "never" if seconds is None else f"{console.human_seconds(max(0.0, time.time() - seconds))} ago"

@@ -1,0 +1,90 @@
+"""``fl server up``: supervises the centre's processes in the foreground until Ctrl-C."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import time
+from typing import Annotated
+
+import typer
+
+from fl import console
+from fl.commands._options import AsJson
+from fl.config import unknown
+from fl.system import portable
+from fl.system.logs import log_stream
+from fl.system.processes import Group, interrupt_on_signals
+from server.commands.centre.server import HomeOption
+from server.home import choose
+from server.processes import discovery
+
+app = typer.Typer()
+
+TICK_S = 0.2
+LOGS = ("auto", "human", "json")
+
+Log = Annotated[
+    str,
+    typer.Option("--log", metavar="FORM", help="human, json, or auto: FEDFLEET_LOG_FORMAT, else human on a terminal."),
+]
+
+
+@app.command()
+def up(home: HomeOption = None, log: Log = "auto", as_json: AsJson = False) -> None:
+    """Run the centre until Ctrl-C.
+
+    Starts SuperLink on loopback, its executor, the gateway and the control plane. A process that exits is restarted
+    on its own. All logs go to stderr, or to stdout if FEDFLEET_LOG_FORMAT is set to text or json. Submit runs from
+    another terminal with fl run start FILE.toml --home DIR. Sites enrol with a join token from fl site add.
+    Needs Linux.
+    """
+    portable.require_linux("fl server up")
+    from server.processes import supervisor
+    from server.settings.control_plane import ControlPlaneConfig
+    from server.store._upgrade import revision_lock
+    from server.store.database import REVISION
+
+    if log not in LOGS:
+        raise unknown("value of --log", log, LOGS)
+    from_environment = log_stream.requested_format()
+    form = from_environment if log == "auto" else log
+    stream = sys.stdout if from_environment and not as_json else sys.stderr  # --json prints its result on stdout
+    is_json = form == "json" or not (form or (stream and stream.isatty()))
+    with (
+        log_stream.open_log(stream, as_json=is_json, logs_errors=form == "json" and not as_json) as combined_log,
+        interrupt_on_signals(),
+        contextlib.ExitStack() as stack,
+    ):
+        where = choose(home)
+        combined_log.state_dir = where.root
+        config = ControlPlaneConfig.of(where.config())  # validate everything before any process starts
+        for recipient in config.notify:
+            recipient.check_secret()
+        lock = discovery.acquire_lock(where.path / "lock", hint="another fl server up is using this state directory")
+        stack.callback(lock.release)
+        stack.enter_context(revision_lock(where.path, REVISION))
+        group = stack.enter_context(Group(grace_s=discovery.GRACE_S, hold=[lock.fileno()]))
+        group.erase(where.path / discovery.FEDERATION)
+        combined_log.say(f"starting SuperLink and gateway in {where.path}")
+        for part, path in supervisor.logs(where).items():
+            combined_log.follow(part, path)
+        control = stack.enter_context(supervisor.start(group, where, say=combined_log.say))
+        where.runs.mkdir(exist_ok=True)
+        facts = discovery.write_facts(where.path, control.address, where)
+        supervisor.start_control_plane(group, where)
+        facts["control"] = supervisor.wait_for_control_plane(group, where, say=combined_log.say)
+        combined_log.say(f"the control plane is at {facts['control']}")
+        if as_json:
+            console.print_json(facts)
+        combined_log.say(f"sites reach it at {', '.join(config.server.addresses)}; press Ctrl-C to stop")
+        executor = supervisor.ExecutorWatch(group, control)
+        try:
+            while True:
+                for line in group.poll() + executor.look():
+                    combined_log.say(line, level="warning")
+                combined_log.poll()
+                time.sleep(TICK_S)
+        except KeyboardInterrupt:
+            combined_log.poll()
+            combined_log.say("stopping all processes")

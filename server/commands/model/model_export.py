@@ -1,0 +1,144 @@
+"""``fl model export``: writes a trained model as one ONNX file with its preprocessing and manifest."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from fl import console
+from fl.commands._options import AsJson
+from fl.errors import ConfigError, StorageError
+from fl.system._file_errors import writing
+from server.commands._options import Centre, connected
+
+if TYPE_CHECKING:
+    from fl.tasks.export_file import Exported
+    from fl.workflows.export import ExportOptions, TrainedModel
+    from server.client import Client
+
+Code = Annotated[
+    Path | None, typer.Option("--code", metavar="DIR", help="Import the model's custom task from this directory.")
+]
+Base = Annotated[
+    Path | None, typer.Option("--base", metavar="DIR", help="The base model of a text task. [dim]default: task.base[/]")
+]
+TaskFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--task", metavar="FILE.toml", help="For a Flower app's model: a file with a task of the same network."
+    ),
+]
+
+
+@connected
+def export(
+    source: Annotated[
+        str, typer.Argument(metavar="SOURCE", help="A model's number or alias, or the journal of a run or simulation.")
+    ],
+    out: Annotated[Path, typer.Argument(metavar="FILE.onnx", help="Output file.")],
+    force: Annotated[bool, typer.Option("--force", help="Replace the output file if it exists.")] = False,
+    code: Code = None,
+    base: Base = None,
+    task_file: TaskFile = None,
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+    project: Annotated[str | None, typer.Option("--project", help="The project of the alias.")] = None,
+) -> None:
+    """Export a model with its preprocessing as one ONNX file.
+
+    The file is verified against the task's evaluation. A journal directory needs no centre.
+    """
+    import contextlib
+    import dataclasses
+
+    from fl.workflows.export import ExportOptions
+
+    if out.is_dir():
+        raise ConfigError(f"{out} is a directory", hint=f"name a file, such as {out / 'model.onnx'}")
+    if out.exists() and not force:
+        raise ConfigError(f"{out} already exists", hint="choose another name, or add --force")
+    options = ExportOptions(code=code, base=base, task_file=task_file)
+    connection = contextlib.nullcontext() if _is_journal(source) else centre.client()
+    with connection as client, console.busy(f"exporting {source}"):
+        exported = export_model(client, source, out, project=project, options=options)
+    if not exported.is_preprocessing_verified:
+        console.warn("the task's serving module has no examples, so its preprocessing was not compared with evaluation")
+    lineage = exported.manifest.lineage
+    if lineage["epsilon"] is not None and lineage.get("is_simulated"):
+        console.warn("a simulation derives its noise from the run's seed, so this model's ε is not a privacy guarantee")
+    if as_json:
+        console.print_json(dataclasses.asdict(exported) | {"path": str(out)})
+        return
+    manifest = exported.manifest
+    inputs = len(manifest.inputs)
+    number = "regression" if manifest.output == "value" else f"output {manifest.output}"
+    output = f"{len(manifest.classes)} classes" if manifest.classes else number
+    of_round, reference = (f"round {lineage['round']}, ", "torch") if lineage["round"] else ("", "the fitted model")
+    privacy = "" if lineage["epsilon"] is None else f", ε = {lineage['epsilon']:.3g}"
+    console.say(
+        f"wrote {out} ({console.human_bytes(exported.size_bytes)}): run {lineage['run']}, {of_round}"
+        f"{inputs} input{'s' * (inputs != 1)}, {output}{privacy}"
+    )
+    console.say(f"largest difference from {reference}: {exported.max_error:.1e}; sha256 {exported.digest}")
+
+
+def export_model(
+    client: Client | None, source: str, out: Path, *, project: str | None = None, options: ExportOptions | None = None
+) -> Exported:
+    """Export a model in this process, and replace ``out`` atomically.
+
+    Args:
+        client: The control plane that has the model. With ``None``, ``source`` is a journal.
+        source: A model's number or alias, or the path of a journal.
+        out: The ONNX file.
+        project: The project of an alias.
+        options: Where the task's code and base model are.
+
+    Raises:
+        InputError: If there is no such model, or it cannot be exported.
+    """
+    from fl.workflows import export as workflow
+
+    options = options or workflow.ExportOptions()
+    if client is None or "/" in source:
+        return workflow.export(workflow.from_journal(Path(source)), out, options)
+    with tempfile.TemporaryDirectory(prefix="fl-export-") as directory:
+        return workflow.export(_download(client, source, project, Path(directory, "model.safetensors")), out, options)
+
+
+def _is_journal(source: str) -> bool:
+    """Whether a source is a path. An alias has no slash, and a directory that is not a journal does not hide it."""
+    from fl.journal.event_log import EVENTS
+
+    return "/" in source or Path(source, EVENTS).is_file()
+
+
+def _download(client: Client, reference: str, project: str | None, path: Path) -> TrainedModel:
+    from fl.workflows.export import TrainedModel
+    from server.commands.model.model_client import run_file
+
+    model = client.model(reference, project=project)
+    _fetch(client, model.number, model.digest, path)
+    return TrainedModel(
+        path=path,
+        config=None if model.app else run_file(client, model),
+        epsilon=model.app.epsilon if model.app else model.metrics.get("training", {}).get("epsilon"),
+        lineage={"model": model.number, "run": model.run, "round": model.round, "parameters_digest": model.digest},
+    )
+
+
+def _fetch(client: Client, number: int, digest: str, path: Path) -> None:
+    """Download a registered model and verify its digest.
+
+    Raises:
+        StorageError: If the file cannot be written, or differs from the digest.
+    """
+    from fl.system.digests import is_intact
+
+    with writing(path), path.open("wb") as file:
+        file.writelines(client.download(str(number)))
+    if not is_intact(path, digest):
+        raise StorageError("the downloaded file does not match the model's digest", hint="try again")

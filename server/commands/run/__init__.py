@@ -1,0 +1,360 @@
+"""``fl run``: submit, follow, list, show, compare, export, pause, stop and resume runs.
+
+The commands call the control plane of ``fl up`` or ``fl server up``, locally or with ``--server``. Without a running
+control plane, ``list`` and ``show`` read the journals.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+from pathlib import Path
+from typing import Annotated, Any
+
+import click
+import typer
+
+from fl import console
+from fl.commands._options import AsJson
+from fl.config._run_kinds import CATEGORY_TITLES
+from fl.config.overrides import parse_overrides
+from fl.errors import ConfigError, InputError
+from fl.system.files import check_exists
+from server.commands import retention
+from server.commands._options import Centre, ConnectedGroup, Labels
+from server.commands.connect import Dataset, Project, Purpose, choose_home
+from server.commands.run import offline, run_forecast
+
+app = ConnectedGroup(help="Submit, follow, list, compare, control and delete runs.", no_args_is_help=True)
+
+FEDERATION = "@none/default"
+"""The only federation of a SuperLink without Flower's enterprise edition."""
+
+Reference = Annotated[str, typer.Argument(metavar="RUN", help="Name of a run, its journal, or its Flower run id.")]
+Follow = Annotated[bool, typer.Option("--follow/--detach", "--stream", help="Whether to wait until the run ends.")]
+
+
+@app.command()
+def start(
+    file: Annotated[
+        Path | None, typer.Argument(metavar="FILE.toml|DIR", help="A run file, or a Flower app's directory.")
+    ] = None,
+    app_directory: Annotated[Path | None, typer.Option("--app", metavar="DIR", help="The Flower app.")] = None,
+    options: Annotated[
+        list[str] | None,
+        typer.Option(
+            "-c",
+            "--run-config",
+            metavar="KEY=VALUE",
+            help="Override of the app's run config, or a TOML file of overrides.",
+        ),
+    ] = None,
+    more: Annotated[list[str] | None, typer.Option("--config", hidden=True, help="As --run-config.")] = None,
+    federation: Annotated[
+        str | None, typer.Option(metavar="ID", help="Flower federation; the open-source SuperLink has only one.")
+    ] = None,
+    project: Project = None,
+    priority: Annotated[int, typer.Option(help="Higher starts first, within a project.")] = 0,
+    sites: Labels = None,
+    at: Annotated[
+        str | None, typer.Option(metavar="TIME", help="Earliest start: 22:30, or 2026-01-31T22:30, local time.")
+    ] = None,
+    follow: Follow = True,
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+    dataset: Dataset = None,
+    purpose: Purpose = None,
+    tags: Annotated[
+        list[str] | None, typer.Option("--tag", metavar="TAG", help="A tag for the run; repeatable.")
+    ] = None,
+    note: Annotated[str, typer.Option(metavar="TEXT", help="A note on the run. Sites do not receive it.")] = "",
+    idempotency_key: Annotated[
+        str | None, typer.Option(metavar="KEY", help="Repeating the command with this key follows the same run.")
+    ] = None,
+) -> None:
+    """Submit a run file or a Flower app to the queue."""
+    options = [*(options or []), *(more or [])]
+    if (file is None) == (app_directory is None):
+        raise ConfigError("a run file or --app is needed, and not both", hint="fl run start run.toml")
+    if file is not None and file.suffix == ".toml" and not file.exists():
+        hint = "-c changes the run config of a Flower app, not a run file" if options else None
+        raise ConfigError(f"no such file: {file}", hint=hint)
+    check_exists(file or app_directory)
+    if file is not None and file.is_dir():
+        file, app_directory = None, file
+    if file is not None and options:
+        raise ConfigError("-c changes the run config of a Flower app", hint=f"change {file} instead")
+    if federation not in (None, FEDERATION):
+        raise ConfigError(
+            f"there is no federation {federation}", hint=f"omit --federation; the only one is {FEDERATION}"
+        )
+    from fl.runfile import RunConfig
+    from server import journals
+    from server.commands import _settings
+    from server.commands.run import run_client
+
+    # Validate before connecting.
+    config, printed = None, []
+    if file:
+        loaded = RunConfig.from_file(file)
+        config = journals._prepare(loaded, file, for_centre=True, is_local=centre.is_local_federation)
+        config = journals.with_study(config, dataset, purpose)
+        printed = _settings.review(loaded, file)
+    parse_overrides(options)
+    with centre.client() as client:
+        fields = {"project": project, "priority": priority, "tags": tags, "note": note}
+        fields |= {"dataset": dataset, "purpose": purpose} if app_directory else {}
+        submission = run_client._submission(sites=sites or [], at=at, idempotency_key=idempotency_key, **fields)
+        if app_directory is not None:
+            name = run_client.start_app(client, app_directory, options, submission=submission)
+        else:
+            assert file is not None
+            assert config is not None
+            name = run_client.start(client, file, config, submission=submission)
+        run_client.follow(client, name, centre.journals, follow=follow, as_json=as_json, printed=printed)
+
+
+@app.command()
+def check(
+    what: Annotated[Path, typer.Argument(metavar="FILE.toml|DIR", help="A run file, or a Flower app's directory.")],
+    as_json: AsJson = False,
+) -> None:
+    """Validate a run file or a Flower app without running it.
+
+    Exits with status 2 if it is invalid.
+    """
+    from server.commands.run import run_check
+
+    run_check.check(what, as_json=as_json)
+
+
+@app.command()
+def resume(
+    reference: Annotated[str, typer.Argument(metavar="RUN", help="The run's name, or its journal.")],
+    follow: Follow = True,
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+) -> None:
+    """Resume a run from where it ended."""
+    from server.commands.run import run_client
+
+    with centre.client() as client, _compatible_exit_status(centre):
+        name = run_client.resume(client, Path(reference).name)
+        run_client.follow(client, name, centre.journals, follow=follow, as_json=as_json)
+
+
+@app.command()
+def pause(reference: Reference, centre: Centre = Centre(), as_json: AsJson = False) -> None:
+    """Pause a run until fl run resume."""
+    from server.commands.run import run_client
+
+    with centre.client() as client:
+        run_client.change(client, reference, "pause", as_json=as_json)
+
+
+@app.command()
+def stop(reference: Reference, centre: Centre = Centre(), as_json: AsJson = False) -> None:
+    """Stop a run; fl run resume continues it."""
+    from server.commands.run import run_client
+
+    with centre.client() as client, _compatible_exit_status(centre):
+        run_client.change(client, Path(reference).name, "stop", as_json=as_json)
+
+
+@app.command("list")
+def list_runs(
+    state: Annotated[str, typer.Option(help="Filter: active, waiting, finished, or a state.")] = "",
+    project: Annotated[str, typer.Option(help="Only runs of this project.")] = "",
+    limit: Annotated[int, typer.Option(help="Maximum number of runs.")] = 50,
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+    category: Annotated[str, typer.Option(help=f"Filter: {', '.join(CATEGORY_TITLES)}.")] = "",
+    tags: Annotated[
+        list[str] | None, typer.Option("--tag", metavar="TAG", help="Only runs with this tag; repeatable.")
+    ] = None,
+    sort: Annotated[
+        str, typer.Option(metavar="METRIC", help="Sort by a metric, such as accuracy or centre/loss.")
+    ] = "",
+    order: Annotated[str, typer.Option(help="asc or desc. [dim]default: the newest or best first[/]")] = "",
+    metrics: Annotated[
+        list[str] | None, typer.Option("--metric", metavar="METRIC", help="Add a column for a metric; repeatable.")
+    ] = None,
+    best: Annotated[bool, typer.Option("--best", help="Use each metric's best value instead of its last.")] = False,
+) -> None:
+    """List runs, newest first or sorted by a metric.
+
+    If the centre is not running, lists the runs that have a journal.
+    """
+    if limit < 1:
+        raise InputError(f"--limit is {limit}, must be at least 1")
+    where = choose_home(centre.home)
+    filters: dict[str, Any] = {"state": state, "project": project, "limit": limit}
+    with centre.optional_client() as client:
+        if client is None:
+            options = {"category": category, "tag": tags, "sort": sort, "order": order, "metric": metrics, "best": best}
+            if option := next((name for name, value in options.items() if value), None):
+                raise InputError(
+                    f"--{option} needs the control plane, which is not running", hint="fl up, or fl server up"
+                )
+            if (
+                centre.home is not None and not centre.home.exists()
+            ):  # only a warning: scripts poll before fl up creates it
+                console.warn(f"no such directory: {centre.home}")
+            offline.list_runs(where, **filters, as_json=as_json)
+            return
+        from server.commands.run import run_list
+
+        run_list.list_runs(
+            client,
+            centre.journals,
+            **filters,
+            as_json=as_json,
+            category=category,
+            tags=tags or [],
+            sort=sort,
+            order=order,
+            best=best,
+            metrics=metrics or [],
+        )
+
+
+@app.command()
+def tag(
+    reference: Reference,
+    tags: Annotated[list[str] | None, typer.Argument(metavar="[TAG]…", help="Tags to add.")] = None,
+    remove: Annotated[list[str] | None, typer.Option(metavar="TAG", help="A tag to remove; repeatable.")] = None,
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+) -> None:
+    """Show, add or remove a run's tags.
+
+    The tag keep protects a run from the retention policy.
+    """
+    from server.commands.run import run_list
+
+    with centre.client() as client:
+        run_list.tag(client, Path(reference).name, tags or [], remove or [], as_json=as_json)
+
+
+@app.command()
+def note(
+    reference: Reference,
+    text: Annotated[str | None, typer.Argument(metavar="[TEXT]", help='The new note; "" removes it.')] = None,
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+) -> None:
+    """Show or replace a run's note."""
+    from server.commands.run import run_list
+
+    with centre.client() as client:
+        run_list.note(client, Path(reference).name, text, as_json=as_json)
+
+
+@app.command()
+def show(reference: Reference, centre: Centre = Centre(), as_json: AsJson = False) -> None:
+    """Show a run's rounds, sites, metrics and usage, or its result."""
+    where = choose_home(centre.home)
+    if centre.server is None and offline.is_simulation(reference):
+        offline.show(where, reference, as_json=as_json)
+        return
+    with centre.optional_client() as client:
+        if client is None:
+            check_exists(centre.home)
+            offline.show(where, reference, as_json=as_json)
+            return
+        from server.commands.run import run_client
+
+        folder = centre.journals
+        local_runs = folder if centre.is_local_federation else None
+        run_client.show(client, Path(reference).name, as_json=as_json, journals=folder, of_up=local_runs)
+
+
+@app.command()
+def log(
+    reference: Reference,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream until the run ends.")] = False,
+    centre: Centre = Centre(),
+    timestamps: Annotated[bool, typer.Option("--timestamps", help="Start each line with its time in UTC.")] = False,
+) -> None:
+    """Print the log of a run's ServerApp.
+
+    If the centre is not running, prints the stored log. With --verbose, includes HTTP requests to SuperLink.
+    """
+    verbose = bool(click.get_current_context().find_root().params.get("verbose"))
+    where, name = choose_home(centre.home), Path(reference).name
+    has_runs = any((where / folder).is_dir() for folder in ("runs", "run-logs"))
+    with centre.optional_client() if has_runs else centre.client() as client:
+        if client is None:
+            from server.commands.run.run_log import print_stored
+
+            print_stored(where, name, timestamps=timestamps, everything=verbose)
+            return
+        from server.commands.run import run_client
+
+        run_client.log(client, name, follow=follow, everything=verbose, timestamps=timestamps)
+
+
+@app.command()
+def compare(
+    references: Annotated[list[str], typer.Argument(metavar="RUN RUN …", help="Two to ten runs.")],
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+) -> None:
+    """Compare the settings, metrics and usage of runs."""
+    from server.commands.run import run_client
+
+    with centre.client() as client:
+        run_client.compare(client, references, as_json=as_json)
+
+
+class Target(enum.StrEnum):
+    """The values of ``--to``."""
+
+    CSV = "csv"
+    TENSORBOARD = "tensorboard"
+    MLFLOW = "mlflow"
+
+
+@app.command()
+def export(
+    references: Annotated[list[str], typer.Argument(metavar="RUN…", help="Names or numbers of runs.")],
+    to: Annotated[Target, typer.Option(help="Export format.")],
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE|DIR", help="Output for csv or tensorboard. [dim]default: runs.csv, or tensorboard[/]"
+        ),
+    ] = None,
+    experiment: Annotated[str, typer.Option(help="MLflow experiment name.")] = "fedfleet",
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+    table: Annotated[
+        str | None, typer.Option(metavar="NAME", help="The table of an analysis, for csv. [dim]default: the first[/]")
+    ] = None,
+) -> None:
+    """Export run metrics to CSV, TensorBoard or MLflow.
+
+    For analyses, the CSV file has a table of their results. Exporting again replaces the earlier export.
+    """
+    from server.commands.run import exports
+
+    exports.check(to.value, out)
+    with centre.client() as client:
+        details = [client.run(reference) for reference in references]
+        if exports.is_result_export(details, to.value, table):
+            exports.write_results(client, details, table, out, as_json=as_json)
+            return
+        runs = [exports.fetch_run(client, detail) for detail in details]
+    exports.write(runs, to.value, out, experiment, as_json=as_json)
+
+
+def _compatible_exit_status(centre: Centre) -> contextlib.AbstractContextManager[None]:
+    """Preserve the exit status of a rejected change, which differs between ``fl up`` and ``fl server up``."""
+    from server.commands.run.run_client import refused_as_input
+
+    return refused_as_input() if centre.is_local_federation else contextlib.nullcontext()
+
+
+app.command()(run_forecast.forecast)
+app.command("delete")(retention.delete_runs)
+app.command()(retention.retention)

@@ -1,0 +1,168 @@
+"""Implements ``fl run export``: reads run metrics from the control plane and writes CSV, TensorBoard or MLflow."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fl import __version__, console
+from fl.commands._output import print_result
+from fl.errors import ConfigError
+from fl.report import trackers
+from fl.report.csv_format import table_csv
+from fl.report.export import stacked_csv
+from fl.report.formatting import plural
+from fl.system.files import write_atomic
+from server.commands.query_result import _figures
+from server.views.run.runs import flatten
+
+if TYPE_CHECKING:
+    from server.client import Client
+    from server.views.run.rounds import RoundRow
+    from server.views.run.runs import RunDetail
+    from server.views.usage import Amount
+
+COLUMNS = ("run", "round", "at_s", "place", "metric", "value")
+"""``place`` is where a metric was measured, or ``round`` for round statistics, or ``used`` for the run's total resource
+usage. ``at_s`` is a Unix time."""
+
+TAGS, NOTE = "tags", "mlflow.note.content"
+"""The MLflow tags that hold a run's tags and its note. MLflow shows the latter as the run's description."""
+
+
+def check(to: str, out: Path | None) -> None:
+    """Validate the format and destination before any data is fetched.
+
+    Raises:
+        ConfigError: If a package is missing, or ``out`` does not suit the format.
+    """
+    if to != "csv":
+        trackers.require(to)
+    if to == "mlflow" and out is not None:
+        raise ConfigError("--out cannot be used with --to mlflow", hint="set the destination with MLFLOW_TRACKING_URI")
+    if to == "csv" and out is not None and out.is_dir():
+        raise ConfigError(f"{out} is a directory", hint=f"--out {out}/runs.csv")
+    if to == "tensorboard" and out is not None and out.is_file():
+        raise ConfigError(f"{out} is a file, but TensorBoard needs a directory")
+
+
+def is_result_export(runs: Sequence[RunDetail], to: str, table: str | None) -> bool:
+    """Return whether the export is a table of the results of analyses.
+
+    Raises:
+        ConfigError: If the runs or ``--table`` do not suit the format.
+    """
+    analyses = [run.row.name for run in runs if run.run_kind.has_estimates] if to == "csv" else []
+    if analyses and len(analyses) < len(runs):
+        raise ConfigError(
+            f"run {analyses[0]} is an analysis, whose CSV file has other columns than that of the other runs",
+            hint="export analyses separately",
+        )
+    if table is not None and not analyses:
+        raise ConfigError("--table only applies to analyses with --to csv", hint="remove --table")
+    return bool(analyses)
+
+
+def write_results(
+    client: Client, runs: Sequence[RunDetail], table: str | None, out: Path | None, *, as_json: bool
+) -> None:
+    """Write one table of each analysis to a CSV file whose first column is the run, and print its path."""
+    names, path = [run.row.name for run in runs], out or Path("runs.csv")
+    write_atomic(path, stacked_csv([({"run": name}, client.analysis_result(name)) for name in names], table))
+    _print_path(path, names, as_json=as_json)
+
+
+def fetch_run(client: Client, reference: str | RunDetail) -> trackers.ExportedRun:
+    """Fetch a run in the form that the exporters take. Timestamps are the commit times of the rounds."""
+    detail = client.run(reference) if isinstance(reference, str) else reference
+    row = detail.row
+    rounds = {entry.number: entry for entry in client.rounds(row.name)}
+    began_s = min((entry.opened_s for entry in rounds.values()), default=row.submitted_s)
+    scalars = [scalar for entry in sorted(rounds.values(), key=_number) for scalar in _of_round(entry)]
+    for key, points in sorted(client.curves(row.name).items()):
+        place, _, metric = key.partition("/")
+        for number, value in points:
+            at_s = _time(rounds[number]) if number in rounds else began_s
+            scalars.append(trackers.Scalar(number, at_s, f"{metric}/{place}", math.nan if value is None else value))
+    last = max(rounds, default=0)
+    scalars += _of_usage(detail.usage, last, _time(rounds[last]) if rounds else began_s)
+    figures = _figures(client, detail).items()
+    scalars += [trackers.Scalar(0, row.finished_s or began_s, f"{name}/result", value) for name, value in figures]
+    return trackers.ExportedRun(
+        name=row.name,
+        id=row.name,
+        began_s=began_s,
+        status=row.state,
+        settings=dict(flatten(detail.config)),
+        tags={
+            "project": row.project,
+            "submitted_by": row.submitted_by,
+            "fedfleet": __version__,
+            **{key: text for key, text in ((TAGS, " ".join(row.tags)), (NOTE, row.note)) if text},
+        },
+        scalars=scalars,
+    )
+
+
+def write(runs: Sequence[trackers.ExportedRun], to: str, out: Path | None, experiment: str, *, as_json: bool) -> None:
+    """Export runs and print their destination."""
+    if to == "mlflow":
+        ids = trackers.to_mlflow(runs, experiment)
+        message = f"exported {plural(len(ids), 'run')} to the MLflow experiment {experiment}"
+        print_result({"experiment": experiment, "mlflow_runs": ids}, message, as_json=as_json)
+        return
+    path = out or Path("runs.csv" if to == "csv" else "tensorboard")
+    if to == "csv":
+        write_atomic(path, _csv(runs))
+    else:
+        for run in runs:
+            trackers.to_tensorboard(run, path / run.name)
+    _print_path(path, [run.name for run in runs], as_json=as_json)
+
+
+def _print_path(path: Path, runs: Sequence[str], *, as_json: bool) -> None:
+    facts = {"path": str(path), "runs": runs}
+    print_result(facts, lambda: console.out.print(str(path), markup=False, soft_wrap=True), as_json=as_json)
+
+
+def _csv(runs: Sequence[trackers.ExportedRun]) -> str:
+    """Return ``COLUMNS``, followed by ``tags`` and ``note`` if any run has either."""
+    extra = {"tags": TAGS, "note": NOTE} if any(TAGS in run.tags or NOTE in run.tags for run in runs) else {}
+    rows = ((*row, *(run.tags.get(key, "") for key in extra.values())) for run in runs for row in _rows(run))
+    return table_csv((*COLUMNS, *extra), rows)
+
+
+def _rows(run: trackers.ExportedRun) -> Iterator[tuple[object, ...]]:
+    for point in sorted(run.scalars, key=lambda scalar: (scalar.round, scalar.tag)):
+        metric, _, place = point.tag.rpartition("/")
+        yield run.name, point.round, point.at_s, place, metric, point.value
+
+
+def _of_round(entry: RoundRow) -> Iterator[trackers.Scalar]:
+    facts = {
+        "took_s": entry.took_s,
+        "fold_s": entry.fold_s,
+        "survivors": entry.survivors,
+        "cohort": entry.cohort,
+        "received_bytes": entry.received_bytes,
+    }
+    for name, value in facts.items():
+        if value is not None:
+            yield trackers.Scalar(entry.number, _time(entry), f"{name}/round", value)
+
+
+def _of_usage(used: Amount, round: int, at_s: float) -> Iterator[trackers.Scalar]:
+    facts = {"energy_j": used.energy_j, "cpu_s": used.cpu_s, "gpu_s": used.gpu_s, f"cost_{used.currency}": used.cost}
+    for name, value in facts.items():
+        if value is not None:
+            yield trackers.Scalar(round, at_s, f"{name}/used", value)
+
+
+def _number(entry: RoundRow) -> int:
+    return entry.number
+
+
+def _time(entry: RoundRow) -> float:
+    return entry.committed_s or entry.opened_s

@@ -1,0 +1,562 @@
+"""Implements the ``fl run`` commands on top of the control plane's API: submit, follow, show and compare."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from pydantic import TypeAdapter
+
+from fl import console
+from fl.commands._output import print_result
+from fl.config import plugins, uploads
+from fl.config.names import printable
+from fl.config.overrides import parse_overrides
+from fl.errors import BusyError, ConfigError, RunError, StorageError, UnreachableError
+from fl.metrics import last_not_finite, not_finite
+from fl.report import formatting
+from fl.report.analysis import analysis_tables
+from fl.report.condition import headline
+from fl.report.scaling import scaling_warning
+from fl.report.summary import NewWarnings, RunSummary, summarise
+from server.commands import progress, query_result
+from server.commands.run import first_round, run_tables
+from server.scheduler.states import FINISHED
+from server.views.run.run_log import readable
+
+if TYPE_CHECKING:
+    from fl.runfile import RunConfig
+    from server.client import Client, RunState
+    from server.client._parameters import AppFields
+    from server.views.run.rounds import RoundRow
+    from server.views.run.runs import RunDetail, RunRow
+    from server.views.usage import Amount
+
+ENDED = FINISHED | {"paused"}
+CONTINUING_STATES = frozenset({"queued", "starting", "running", "interrupted"})
+LOG_EVERY_S = 1.0
+SUMS_EVERY_S = 5.0
+"""Minimum interval between the progress lines of an analysis."""
+QUEUED_NOTICE_AFTER_S = 5.0
+"""A run that is queued for less than this gets no progress line."""
+COMPLETION_NOTICE_AFTER_S = 600.0
+"""A run that has more than this left gets one progress line with its estimated completion time."""
+RECONNECT_TIMEOUT_S = 600.0
+"""How long to wait for a restarting SuperLink, control plane or database; the same as in ``server.client``."""
+UNREACHABLE_WARNING_AFTER_S = 10.0
+"""Delay before the user is notified of an outage."""
+
+T = TypeVar("T")
+Snapshot = TypeVar("Snapshot", "RunRow", "RunState")
+
+
+def _submission(
+    *, sites: Iterable[str] = (), at: str | None, idempotency_key: str | None = None, **more: object
+) -> AppFields:
+    """Convert the options of ``fl run start`` to the fields of a request; those in ``more`` only if they are set."""
+    fields = cast("AppFields", given(**more))
+    fields["sites"], fields["start_s"] = parse_labels(sites), parse_start_time(at) if at else 0.0
+    if idempotency_key is not None:  # send an empty key, such as that of an unset shell variable, so that it is refused
+        fields["idempotency_key"] = idempotency_key
+    return fields
+
+
+def start(client: Client, file: Path, config: RunConfig, *, submission: AppFields) -> str:
+    """Submit a run file and return the run's name."""
+    labels, code = submission.get("sites") or {}, task_code(client, config, file.resolve().parent)
+    first_round.announce(client, config, labels, start_s=submission.get("start_s", 0.0))
+    name = client.start_run(config=config.to_dict(), **submission, **code)
+    _report_submission(name, submission.get("idempotency_key"))
+    if warning := scaling_warning(config.to_dict()):
+        # A single site loses no accuracy, but its model cannot be exported either.
+        console.say(f"{'warning' if _has_several_sites(client, config, labels) else 'note'}: {warning}")
+    return name
+
+
+def task_code(client: Client, config: RunConfig, directory: Path) -> dict[str, Any]:
+    """Return the fields of a submission that provide a custom task: its directory, or from elsewhere its files.
+
+    Raises:
+        ConfigError: If the module is not in the directory, or exceeds the limits of an upload.
+    """
+    if client.me().name == "local":
+        return {"beside": str(directory)}
+    task = str(config.task["name"])
+    if ":" not in task:
+        return {}
+    files = plugins.module_files(task, directory)
+    uploads.check(task, files)
+    return {"upload": uploads.encode(files)}
+
+
+def given(**fields: object) -> dict[str, Any]:
+    """Return the fields that are set, so that the centre applies its defaults and an older one accepts the request."""
+    return {name: value for name, value in fields.items() if value}
+
+
+def _report_submission(name: str, idempotency_key: str | None) -> None:
+    # With a key, the run may be that of an earlier command and so in any state.
+    console.say(f"run {name} has the key {idempotency_key}" if idempotency_key else f"run {name} is in the queue")
+
+
+def _has_several_sites(client: Client, config: RunConfig, labels: Mapping[str, str]) -> bool:
+    return config.round.min_online > 1 or len(dict(first_round.hours_by_site(client, config, labels))) > 1
+
+
+def start_app(client: Client, directory: Path, options: list[str], *, submission: AppFields) -> str:
+    """Submit a Flower app and return the run's name."""
+    name = client.start_app(directory, parse_overrides(options), **submission)
+    _report_submission(name, submission.get("idempotency_key"))
+    return name
+
+
+def follow(
+    client: Client, name: str, journals: Path | None, *, follow: bool, as_json: bool, printed: Sequence[str] = ()
+) -> None:
+    """Print a run's progress until it ends: its rounds, and a Flower app's log.
+
+    Args:
+        client: The control plane client.
+        name: The run's name.
+        journals: The directory of journals, if it is local.
+        follow: Whether to wait for the run to end.
+        as_json: Whether to print the outcome as JSON.
+        printed: Lines that were already shown, and are not repeated.
+
+    Raises:
+        RunError: See ``check_outcome``.
+        UnreachableError: If the control plane stays unreachable for ten minutes.
+        StorageError: If its store stays unavailable for ten minutes.
+    """
+    try:
+        _follow(client, name, journals, follow=follow, as_json=as_json, printed=printed)
+    except (UnreachableError, StorageError) as err:
+        hint = f"run {name} was not stopped; when the centre is available, follow it with: fl run resume {name}"
+        raise type(err)(err.message, hint=hint, code=err.code, key=err.key) from err
+
+
+def _follow(
+    client: Client, name: str, journals: Path | None, *, follow: bool, as_json: bool, printed: Sequence[str]
+) -> None:
+    run = _retrying(lambda: client.run(name))
+    row, summary, result = run.row, _summary(run, None), {}
+    if follow:
+        shown = _Progress(client, name, printed)
+        if row.is_app:
+            stream = sys.stderr if as_json else sys.stdout
+
+            def write(text: str) -> None:
+                stream.write(text if stream.isatty() else readable(text))
+                stream.flush()
+                shown.print_new(_retrying(shown.fetch))
+
+            if files := _files(_print_log(client, name, write), journals):
+                console.say(f"the app's files are in {files}")
+        else:
+            for row in _watch(client, name, shown.fetch, "run", "round", "metric"):
+                shown.print_new(row)
+        run = _retrying(lambda: client.run(name))
+        row, summary = run.row, _summary(run, None)
+        for label, text in summary.rows(journals and journals / name):
+            console.say(f"{label}: {text}")
+        if kept := run_tables.kept_model(run):
+            console.say(f"model: {kept}")
+        for warning in summary.failure_lines():
+            console.warn(warning)
+        if run.run_kind.has_estimates and row.state == "completed":
+            analysis = _retrying(lambda: client.analysis_result(name))
+            result = {"result": analysis.data}
+            if not as_json:
+                console.print_text(str(analysis))
+        if journal := _journal(row, journals):
+            console.say(f"for an HTML report: fl report {journal}")
+    if as_json:
+        facts = {
+            "run": name,
+            "status": row.state,
+            "condition": row.condition,
+            "reason": row.words,
+            "rounds": row.rounds_done,
+            "model": max(run.models, default=None),  # the final model is registered after that of the best round
+        }
+        facts |= {"flower_run": flower_run_id(row), "journal": _journal(row, journals)}
+        console.print_json({**facts, **summary.as_dict(), **result})
+    if follow:
+        check_outcome(row)
+        _check_metrics(row, summary, _retrying(lambda: client.rounds(name)), as_json=as_json)
+
+
+def check_outcome(run: RunRow) -> None:
+    """Fail the command unless the run that it followed has completed.
+
+    Raises:
+        RunError: If the run did not complete.
+    """
+    if run.state != "completed":
+        raise RunError(f"run {run.name} {run.words}", hint=run.advice or f"fl run resume {run.name}")
+
+
+def _check_metrics(run: RunRow, summary: RunSummary, rounds: Iterable[RoundRow], *, as_json: bool) -> None:
+    """Apply ``RunSummary.check_metrics`` to a completed run; ``rounds`` are ordered newest first."""
+    if run.state == "completed":
+        summary.check_metrics(run.name, last_not_finite(entry.metrics for entry in rounds), as_json=as_json)
+
+
+def _summary(run: RunDetail, journals: Path | None) -> RunSummary:
+    """The stored summary; for a run of an earlier release, that of its journal if it is on this machine."""
+    if run.summary or not (journals and not run.row.is_app and (journals / run.row.name).is_dir()):
+        return run.summary or RunSummary()
+    from fl.journal.event_log import load_state
+
+    return summarise(load_state(journals / run.row.name), run.config, journals / run.row.name)
+
+
+def resume(client: Client, reference: str) -> str:
+    """Resume a run and return its name.
+
+    Resuming a run that is still active is not an error. That includes an interrupted run, which the scheduler restarts
+    automatically.
+
+    Raises:
+        BusyError: If the run is stopping or has completed.
+    """
+    try:
+        return client.change_run(reference, "resume")
+    except BusyError:
+        row = client.run(reference).row
+        if row.state not in CONTINUING_STATES:
+            raise
+        console.say(f"run {row.name} is already active and continues automatically")
+        return row.name
+
+
+def change(client: Client, reference: str, what: str, *, as_json: bool) -> None:
+    """Pause or stop a run, and wait for the change to take effect."""
+    name = client.change_run(reference, what)
+    state = wait(client, name).state
+    print_result({"run": name, "status": state}, f"run {name} is {state}", as_json=as_json)
+
+
+@contextlib.contextmanager
+def refused_as_input() -> Iterator[None]:
+    """Convert ``BusyError`` to ``ConfigError``, whose exit status ``fl run`` uses with an ``fl up`` federation."""
+    try:
+        yield
+    except BusyError as err:
+        raise ConfigError(err.message, hint=err.hint, code=err.code, key=err.key) from err
+
+
+def show(
+    client: Client, reference: str, *, as_json: bool, journals: Path | None = None, of_up: Path | None = None
+) -> None:
+    """Show one run and its rounds.
+
+    Args:
+        client: The control plane client.
+        reference: The run's name or number.
+        journals: The directory of journals, if it is local.
+        as_json: Whether to print JSON.
+        of_up: The directory of journals of an ``fl up`` federation; the JSON then takes its rounds from the journal.
+    """
+    run, found = client.run(reference), client.rounds(reference)[::-1]
+    files, summary = _files(run.row, journals), _summary(run, journals)
+    answer = query_result.fetch(client, run)
+    if as_json:
+        rounds: Any = [{"round": entry.number, **as_plain(entry)} for entry in found]
+        plain = {
+            "id": run.row.name,
+            "status": run.row.state,
+            "condition": run.row.condition,
+            **as_plain(run),
+            "rounds": rounds,
+        }
+        del plain["summary"]  # its keys are at the top level, as with fl run start and fl sim run
+        plain |= summary.as_dict()
+        plain |= {"result": answer.result} if answer else {}
+        plain |= {"files": str(files)} if files else {}
+        if of_up:
+            plain |= {**journal_fields(run.row, of_up), "flower_run": flower_run_id(run.row), **_rounds(run.row, of_up)}
+        console.print_json(plain)
+        _check_metrics(run.row, summary, reversed(found), as_json=True)
+        return
+    console.print_table(["", ""], run_tables.overview(run, summary, journals and journals / run.row.name, files))
+    if answer:  # it includes the warnings
+        query_result.show(answer)
+        return
+    if run.run_kind.has_rounds:
+        console.print_table(*run_tables.rounds_table(run, summary, found))
+    progress.print_warnings(summary)
+    _check_metrics(run.row, summary, reversed(found), as_json=False)
+
+
+def compare(client: Client, references: list[str], *, as_json: bool) -> None:
+    """Show runs side by side."""
+    found = client.compare(references)
+    for warning in found.warnings:
+        console.warn(warning)
+    analyses = {
+        run.name: client.analysis_result(run.name).data
+        for run in found.runs
+        if run.run_kind.has_estimates and run.state == "completed"
+    }
+    if as_json:
+        console.print_json(as_plain(found) | ({"results": analyses} if analyses else {}))
+        return
+    columns = ["", *(run.name for run in found.runs)]
+    rows: list[tuple[str, ...]] = [("state", *(headline(run.label, run.words) for run in found.runs))]
+    if any(run.tags for run in found.runs):
+        rows.append(("tags", *(printable(" ".join(run.tags)) for run in found.runs)))
+    if found.differences is None:  # a centre of an earlier release
+        rows += [(key, *values) for key, values in found.settings.items() if len(set(values)) > 1]
+    else:
+        rows += [(key, *found.all_settings[key]) for key in found.differences]
+    summaries = found.summaries or (None,) * len(found.runs)  # an older centre sends none
+    for key, last in found.newest.items():
+        place, _, name = key.partition("/")
+        have = found.curves.get(key, {})
+        texts = (
+            run_tables.reported(summary, name, {name: value} if run.name in have else {})
+            for run, summary, value in zip(found.runs, summaries, last, strict=True)
+        )
+        rows.append((f"{name}, {place}", *texts))
+    findings = [dict(summary.rows(None) if summary else ()) for summary in summaries]
+    for key in ("best round", "never trained"):
+        if any(key in column for column in findings):
+            rows.append((key, *(column.get(key, formatting.NOTHING) for column in findings)))
+    totals = [_totals(client, run, amount) for run, amount in zip(found.runs, found.usage, strict=False)]
+    for key in dict.fromkeys(key for column in totals for key in column):
+        rows.append((key, *(column.get(key, formatting.NOTHING) for column in totals)))
+    console.print_table(columns, rows)
+    if analyses:
+        table = analysis_tables.side_by_side(analyses)
+        console.print_text("\n".join(["", *analysis_tables.text_table(table, console.out.width)]))
+
+
+def _totals(client: Client, run: RunRow, usage: Amount) -> dict[str, str]:
+    """Return a compared run's resource usage, or the numbers of its result. Estimates have a table of their own."""
+    if run.run_kind.has_rounds:
+        return dict(run_tables.usage_rows(usage))
+    figures = {} if run.run_kind.has_estimates else query_result._figures(client, client.run(run.name))
+    return {f"{printable(name)}, result": f"{value:.8g}" for name, value in figures.items()}
+
+
+def log(client: Client, reference: str, *, follow: bool, everything: bool = False, timestamps: bool = False) -> None:
+    """Print the log of a run's ServerApp; ``everything`` includes its HTTP requests to SuperLink."""
+
+    def write(text: str) -> None:
+        sys.stdout.write(text if everything else readable(text))
+
+    # A run that was restored, or stopped while suspended, has a stored log but no Flower run.
+    if follow and ((row := _retrying(lambda: client.run(reference).row)).flower_run or row.state not in ENDED):
+        _print_log(client, reference, write, timestamps=timestamps)
+    else:
+        write(client.log(reference, timestamps=timestamps).text)
+
+
+def _print_log(client: Client, name: str, write: Callable[[str], object], *, timestamps: bool = False) -> RunRow:
+    """Stream a ServerApp's log, across restarts of SuperLink, and return the run once it has ended."""
+    after, last_read_at = 0.0, time.monotonic()
+    while True:
+        # Read the state before the log, so that the end of the log is not missed.
+        row = _retrying(lambda: client.run(name).row)
+        text = ""
+        if row.flower_run:
+            try:
+                chunk = client.log(name, after=after, timestamps=timestamps)
+                text, after, last_read_at = chunk.text, chunk.after, time.monotonic()
+            except (UnreachableError, StorageError) as err:
+                is_final = row.state in ENDED and isinstance(err, UnreachableError)
+                if is_final or time.monotonic() - last_read_at > RECONNECT_TIMEOUT_S:
+                    raise
+                time.sleep(LOG_EVERY_S)
+                continue
+        write(text)
+        sys.stdout.flush()
+        if not text:
+            if row.state in ENDED:
+                return row
+            time.sleep(LOG_EVERY_S)
+
+
+def _retrying(call: Callable[[], T]) -> T:
+    """Call the API, retrying while the control plane or its database restarts."""
+    since, has_warned = time.monotonic(), False
+    while True:
+        try:
+            return call()
+        except (UnreachableError, StorageError) as err:
+            unreachable_s = time.monotonic() - since
+            if unreachable_s > RECONNECT_TIMEOUT_S:
+                raise
+            if unreachable_s > UNREACHABLE_WARNING_AFTER_S and not has_warned:
+                has_warned = True
+                part = "the centre's database" if isinstance(err, StorageError) else "the control plane"
+                console.say(f"{part} is unreachable; retrying while the run continues")
+            time.sleep(LOG_EVERY_S)
+
+
+def _watch(client: Client, name: str, fetch: Callable[[], Snapshot], *topics: str) -> Iterator[Snapshot]:
+    """Yield the run's state after each of its events, until it has ended."""
+    # The first event arrives immediately, so no change before the subscription is missed.
+    with contextlib.closing(client.events(run=name, topic=list(topics))) as events:
+        for _ in events:
+            row = _retrying(fetch)
+            yield row
+            if row.state in ENDED:
+                return
+
+
+def wait(client: Client, name: str) -> RunRow:
+    """Wait until a run has ended or is paused, and return its row."""
+    return next(row for row in _watch(client, name, lambda: client.run(name).row, "run") if row.state in ENDED)
+
+
+def last_state(client: Client, name: str) -> RunState:
+    """Wait until a run has ended or is paused, and return its state. Say once why it is queued, if that takes long."""
+    started_at, has_reported = time.monotonic(), False
+    for row in _watch(client, name, lambda: client.run_state(name), "run"):
+        is_suspended = row.condition.startswith("waiting_for")
+        is_slow = row.state == "queued" and time.monotonic() - started_at > QUEUED_NOTICE_AFTER_S
+        if (is_suspended or is_slow) and not has_reported:
+            console.say(f"run {name}: {row.words}")
+            has_reported = True
+    return row
+
+
+class _Progress:
+    """Prints each progress line of a run once."""
+
+    def __init__(self, client: Client, name: str, printed: Sequence[str] = ()) -> None:
+        self._client, self._name = client, name
+        self._printed = set(printed)
+        self._warnings, self._summary = NewWarnings(), RunSummary()
+        self._sums_printed_at = float("-inf")
+
+    def fetch(self) -> RunRow:
+        """Return the run's current row, and update its summary."""
+        run = self._client.run(self._name)
+        self._summary = _summary(run, None)
+        return run.row
+
+    def print_new(self, row: RunRow) -> None:
+        """Print the lines up to a row from ``fetch``."""
+        for line in self._lines(row):
+            if line not in self._printed:
+                self._printed.add(line)
+                console.say(line)
+
+    def _lines(self, row: RunRow) -> Iterator[str]:
+        rounds = _retrying(lambda: self._client.rounds(self._name, limit=50))
+        without_value = {
+            metric for entry in rounds for values in entry.metrics.values() for metric in not_finite(values)
+        }
+        if without_value.difference(self._summary.undefined_in_any_round):
+            _retrying(self.fetch)  # the rounds may be newer than the summary that has the cause
+        sums = self._summary.sums or 0
+        # Data warnings wait for the first round, so that one line names all sites that have sent them.
+        due = self._summary.data_warnings if row.rounds_done or sums or row.state in ENDED else ()
+        yield from (f"warning: {warning}" for warning in (*self._summary.run_warnings, *self._warnings.lines(due)))
+        for entry in reversed(rounds):
+            yield from run_tables.round_lines(entry, self._summary)
+        if sums and row.state not in ENDED and time.monotonic() - self._sums_printed_at >= SUMS_EVERY_S:
+            line = f"{formatting.plural(sums, 'sum')} completed"
+            self._sums_printed_at = self._sums_printed_at if line in self._printed else time.monotonic()
+            yield line
+        if row.has_journal and row.resume_disabled:
+            yield f"warning: the run cannot be paused or resumed: {printable(row.resume_disabled)}"
+        if row.waits and row.waits.is_held_up:
+            yield row.waits.words
+        if row.waits and row.waits.transfer_words:
+            yield f"round {row.waits.round}: {printable(row.waits.transfer_words)}"
+        if "completes" not in self._printed and (row.completes_s or 0.0) - time.time() > COMPLETION_NOTICE_AFTER_S:
+            self._printed.add("completes")
+            yield f"the run completes {run_tables.completion(row)}"
+        if row.state not in self._printed and (line := _state_line(row)):
+            self._printed.add(row.state)
+            yield line
+
+
+def _state_line(run: RunRow) -> str:
+    """Return the progress line for a run's state, if any. ``check_outcome`` reports unsuccessful ends."""
+    match run.state:
+        case "queued" if not run.waits and time.time() - run.changed_s > QUEUED_NOTICE_AFTER_S:
+            return f"the run is queued: {run.words}"
+        case "interrupted":
+            return f"the run was {run.words}"
+        case "completed":
+            return f"run {run.label or run.state}: {run.words}"  # a centre of an earlier release sends no label
+        case _:
+            return ""
+
+
+def parse_labels(pairs: Iterable[str]) -> dict[str, str]:
+    """Parse the values of ``--sites``."""
+    labels = {}
+    for text in pairs:
+        key, equals, value = text.partition("=")
+        if not equals or not key:
+            raise ConfigError(f"--sites {text[:80]} is not a valid label", hint="--sites region=north")
+        labels[key] = value
+    return labels
+
+
+def parse_start_time(at: str) -> float:
+    """Parse a local time to a Unix time. A time of day that has passed today means tomorrow."""
+    now = datetime.datetime.now().astimezone()
+    with contextlib.suppress(ValueError):
+        clock = datetime.time.fromisoformat(at)
+        start_at = datetime.datetime.combine(now.date(), clock, now.tzinfo)
+        return (start_at if start_at > now else start_at + datetime.timedelta(days=1)).timestamp()
+    try:
+        return datetime.datetime.fromisoformat(at).astimezone().timestamp()
+    except ValueError as err:
+        raise ConfigError(f"--at {at[:40]} is not a valid time", hint="--at 22:30 or --at 2026-01-31T22:30") from err
+
+
+def journal_fields(run: RunRow, journals: Path | None) -> dict[str, Any]:
+    """Return the JSON fields that ``fl run list`` also has without a control plane (``server.journals.Listed``)."""
+    return {
+        "id": run.name,
+        "app": run.title,
+        "status": run.state,
+        "rounds": f"{run.rounds_done}/{run.rounds_wanted}" if run.rounds_wanted else "",
+        "started": datetime.datetime.fromtimestamp(run.submitted_s, datetime.UTC).isoformat(),
+        "journal": _journal(run, journals),
+    }
+
+
+def _rounds(run: RunRow, journals: Path) -> dict[str, Any]:
+    if run.is_app and not run.has_journal:
+        return {}
+    from fl.journal.event_log import load_state
+
+    state = load_state(journals / run.name)
+    return {"rounds": [progress.round_facts(entry) for entry in state.rounds.values()]}
+
+
+def _files(run: RunRow, journals: Path | None) -> Path | None:
+    """Return the directory of the files that a Flower app's ServerApp wrote, if any."""
+    from fl.journal.app_run import FILES
+
+    folder = journals / run.name / FILES if journals and run.is_app else None
+    return folder if folder and folder.is_dir() and any(folder.iterdir()) else None
+
+
+def _journal(run: RunRow, journals: Path | None) -> str | None:
+    return str(journals / run.name) if journals and (not run.is_app or run.has_journal) else None
+
+
+def flower_run_id(run: RunRow) -> int | None:
+    """Return the Flower run id of a run's current or last attempt."""
+    return int(run.flower_run) if run.flower_run else None
+
+
+def as_plain(value: Any) -> Any:
+    """Convert view dataclasses to JSON-serialisable data."""
+    found = TypeAdapter(Any).dump_python(value, mode="json")
+    return dict(found) if isinstance(found, Mapping) else found

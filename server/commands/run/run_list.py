@@ -1,0 +1,113 @@
+"""Implements ``fl run list``, ``fl run tag`` and ``fl run note`` on top of the control plane's API."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fl import console
+from fl.config._run_kinds import CATEGORY_TITLES
+from fl.config.names import printable
+from fl.errors import InputError
+from fl.report import formatting
+from server.commands.run import run_tables
+from server.commands.run.run_client import as_plain, flower_run_id, given, journal_fields
+from server.views.run import run_metrics
+
+if TYPE_CHECKING:
+    from server.client import Client
+    from server.views.run.runs import RunRow
+
+NOTE_WIDTH = 40
+"""Number of characters of a note that the list shows."""
+
+
+def list_runs(
+    client: Client,
+    journals: Path | None = None,
+    *,
+    state: str,
+    project: str,
+    limit: int,
+    as_json: bool,
+    category: str = "",
+    tags: Sequence[str] = (),
+    sort: str = "",
+    order: str = "",
+    best: bool = False,
+    metrics: Sequence[str] = (),
+) -> None:
+    """List runs, with columns for ``sort`` and ``metrics``, and for tags and notes if there are any."""
+    if category and category not in CATEGORY_TITLES:
+        raise InputError(f"--category is {category[:40]!r}", hint=f"one of {', '.join(CATEGORY_TITLES)}")
+    if order not in ("", "asc", "desc"):
+        raise InputError(f"--order is {order[:40]!r}", hint="asc or desc")
+    value = "best" if best else "last"
+    filters = given(state=state, project=project, category=category, tag=list(tags))
+    found = client.runs(limit=limit, **filters, **given(sort=sort, order=order, value=value if best else ""))
+    if as_json:
+        console.print_json(
+            [{**journal_fields(run, journals), **as_plain(run), "flower_run": flower_run_id(run)} for run in found]
+        )
+        return
+    known = {key for run in found for key in run.metrics}
+    keys = []
+    for metric in filter(None, (sort, *metrics)):
+        if key := run_metrics.resolve(metric, known):
+            keys.append(key)
+        elif found:
+            listed = formatting.names(sorted(known, key=run_metrics.display_order), 8) or "no metrics"
+            console.warn(f"no listed run has the metric {printable(metric, 80)}; they have {printable(listed)}")
+    columns = {
+        "run": [run.name for run in found],
+        "project": [run.project for run in found],
+        "state": [run.label or run.state for run in found],  # a centre of an earlier release sends no label
+        "rounds": [_rounds(run) for run in found],
+        **{f"{value} {key}": [_metric(run, key, value) for run in found] for key in keys},
+        "": [run.words for run in found],
+        "by": [run.submitted_by for run in found],
+    }
+    optional = {"tags": [" ".join(run.tags) for run in found], "note": [_first_line(run.note) for run in found]}
+    optional["completes"] = [run_tables.completion(run).partition(",")[0] for run in found]
+    columns |= {name: cells for name, cells in optional.items() if any(cells)}
+    # A header is parsed as markup, and a Flower app chooses the names of its metrics.
+    headers = [printable(name).replace("[", r"\[") for name in columns]
+    console.print_table(headers, zip(*columns.values(), strict=True))
+
+
+def tag(client: Client, reference: str, add: Sequence[str], remove: Sequence[str], *, as_json: bool) -> None:
+    """Add and remove tags, then print the run's tags."""
+    found = client.tag_run(reference, add=add, remove=remove) if add or remove else client.run(reference).row
+    if as_json:
+        console.print_json({"run": found.name, "tags": list(found.tags)})
+    elif found.tags:
+        console.out.print(printable(" ".join(found.tags)), markup=False, emoji=False, highlight=False, soft_wrap=True)
+    else:
+        console.say(f"run {found.name} has no tags")
+
+
+def note(client: Client, reference: str, text: str | None, *, as_json: bool) -> None:
+    """Replace the note unless ``text`` is ``None``, then print it."""
+    found = client.run(reference).row if text is None else client.set_run_note(reference, text)
+    if as_json:
+        console.print_json({"run": found.name, "note": found.note})
+    elif found.note:
+        lines = "\n".join(map(printable, found.note.split("\n")))
+        console.out.print(lines, markup=False, emoji=False, highlight=False, soft_wrap=True)
+    else:
+        console.say(f"run {found.name} has no note")
+
+
+def _rounds(run: RunRow) -> str:
+    # A Flower app may not state its number of rounds.
+    return f"{run.rounds_done}/{run.rounds_wanted}" if run.rounds_wanted else str(run.rounds_done or "–")
+
+
+def _metric(run: RunRow, key: str, value: str) -> str:
+    return run.metrics[key].text(key, value) if key in run.metrics else formatting.NOTHING
+
+
+def _first_line(note: str) -> str:
+    shown = printable(note.partition("\n")[0], NOTE_WIDTH)
+    return shown + ("…" if len(shown) < len(note) else "")

@@ -1,0 +1,1 @@
+"""Read models of the model registry and its releases."""

@@ -1,0 +1,1 @@
+"""Read models of runs, their rounds and the queue."""

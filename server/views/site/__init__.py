@@ -1,0 +1,1 @@
+"""Read models of sites and of the fleet's history."""
