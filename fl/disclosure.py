@@ -11,7 +11,7 @@ sent to the centre if
 Hints never contain data, and accompany a message that is sent unchanged. For any other exception, such as one from a
 library or a custom task, the centre receives the class name and an error code that identifies it in the site's log.
 
-Under a version 2 policy, ``without_row_numbers`` is applied to every error and warning in a reply.
+Under a version 2 policy, ``_without_row_numbers`` is applied to every error and warning in a reply.
 """
 
 from __future__ import annotations
@@ -78,11 +78,11 @@ def public(err: BaseException) -> str:
     return f"{what}: see the site's log, error code {code_of(err)}"
 
 
-def without_row_numbers(text: str) -> str:
+def _without_row_numbers(text: str) -> str:
     """Remove the positions of records, with which a run file's settings could locate a person and link their values.
 
     Example:
-        >>> without_row_numbers("column age is empty in row 1,141; rows 7, 8 and 12 repeat it")
+        >>> _without_row_numbers("column age is empty in row 1,141; rows 7, 8 and 12 repeat it")
         'column age is empty in some row; some rows repeat it'
     """
     return _ROW_NUMBERS.sub(lambda found: f"some {found[1]}{found[2]}".lower(), text)

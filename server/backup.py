@@ -168,7 +168,7 @@ def restore(
         _sync_tree(part)
         if isinstance(backend, Postgres):
             with contextlib.closing(Store(backend, as_is=True)) as store:
-                copying.check_empty(store)  # before a migration, because it may be the store of an older centre
+                copying._check_empty(store)  # before a migration, because it may be the store of an older centre
             with contextlib.closing(Store(part / STORE)) as copied, contextlib.closing(Store(backend)) as store:
                 copying.copy(copied, store)
             for file_of_store in part.glob(f"{STORE}*"):

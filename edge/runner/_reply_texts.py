@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from edge.runner import clientapp
-from fl.disclosure import without_row_numbers
+from fl.disclosure import _without_row_numbers
 from fl.flower import records
 from fl.flower.node import STAGE_RECORD
 from fl.flower.wire import messages
@@ -42,7 +42,7 @@ def redact(path: Path, task: Task) -> None:
     """
     stored, replies = clientapp.read_reply(path), _replies(path)
     texts = [stored.failure, *(text for reply in replies.values() for text in texts_of(reply))]
-    if all(text == without_row_numbers(text) for text in texts):
+    if all(text == _without_row_numbers(text) for text in texts):
         return
     try:
         original = messages.assemble_message(messages.id_of(stored.tree), dict(stored.pieces))
@@ -50,7 +50,7 @@ def redact(path: Path, task: Task) -> None:
     except Exception as err:  # the task wrote these objects, so they may be anything
         raise ValueError("it is malformed") from err
     if original.has_error():
-        message = messages.error_reply(task.message, original.error.code, without_row_numbers(stored.failure))
+        message = messages.error_reply(task.message, original.error.code, _without_row_numbers(stored.failure))
     else:
         message = messages.empty_reply(task.message)
         message.content, message.metadata.group_id = original.content, original.metadata.group_id

@@ -18,7 +18,7 @@ from fl.runfile import SecAggSection
 from fl.secagg import _flags
 from fl.secagg.config import RoundConfig
 from fl.secagg.masked_sum import RoundSum
-from fl.secagg.profiles import WIDE_CLIP
+from fl.secagg.profiles import _WIDE_CLIP
 from fl.secagg.sidevector import METRIC_LIMIT
 from fl.system.text import counted
 from fl.updates.variables import PREFIX
@@ -71,7 +71,7 @@ def _of_values(number: int, result: RoundSum, section: SecAggSection, ranges: Ra
         if sites := ranges.limited_by:
             fix += (
                 f"; for wider ranges without that key, {', '.join(sites[:5])}{' and others' * (len(sites) > 5)} must "
-                f"run fedfleet 0.3.0 or later, with a secagg.max_clip of at least {WIDE_CLIP:.2g} in the policy"
+                f"run fedfleet 0.3.0 or later, with a secagg.max_clip of at least {_WIDE_CLIP:.2g} in the policy"
             )
         elif section.clip_grows:
             fix = f"the default range grows in later rounds; to clip nothing, {fix}"
@@ -82,7 +82,7 @@ def _of_values(number: int, result: RoundSum, section: SecAggSection, ranges: Ra
     if count := side.flags.get(_flags.WIDE):
         yield (
             f"secure aggregation clipped buffers: at {counted(count, 'site')} in round {number}, one changed by more "
-            f"than {WIDE_CLIP:.2g}, {effect}; scale the inputs, because secagg.clip does not apply to buffers"
+            f"than {_WIDE_CLIP:.2g}, {effect}; scale the inputs, because secagg.clip does not apply to buffers"
         )
     if count := side.flags.get(_flags.NORM):
         yield (

@@ -15,7 +15,7 @@ import re
 from collections.abc import Collection, Mapping
 
 from fl.arrays import F32, Layout
-from fl.secagg.profiles import WIDE_CLIP
+from fl.secagg.profiles import _WIDE_CLIP
 from fl.strategies.statistics import MEAN, VARIANCE
 from fl.updates.variables import PREFIX
 
@@ -72,15 +72,15 @@ def select_wide(layout: Layout, always: Collection[str], others: Collection[str]
 
 def announced(value: object) -> float:
     """Return the ``max_clip`` in a site's reply; 0 if it has none, as with releases before 0.3.0."""
-    return float(min(value, WIDE_CLIP)) if isinstance(value, int | float) and value > 0 else 0.0
+    return float(min(value, _WIDE_CLIP)) if isinstance(value, int | float) and value > 0 else 0.0
 
 
 def choose(clip: float, buffers: tuple[str, ...], wanted: Mapping[str, float], limits: Mapping[str, float]) -> Ranges:
     """Return as much of the wide encoding and of the ``wanted`` ranges as the sites' ``announced`` limits allow."""
     limits = {site: limit for site, limit in limits.items() if not 0 < limit < clip}  # the others refuse in any case
-    limit, needed = min(limits.values(), default=0.0), WIDE_CLIP if buffers else max(wanted.values(), default=0.0)
+    limit, needed = min(limits.values(), default=0.0), _WIDE_CLIP if buffers else max(wanted.values(), default=0.0)
     return Ranges(
-        wide=buffers if limit >= WIDE_CLIP else (),
+        wide=buffers if limit >= _WIDE_CLIP else (),
         grown={group: min(value, limit) for group, value in wanted.items() if limit > clip},
         limited_by=tuple(sorted(site for site in limits if limits[site] < needed)),
     )
@@ -108,5 +108,5 @@ def grow(
     needed = {group: headroom * peak for group, peak in peaks.items() if headroom * peak > ranges[group]}
     if was_clipped and not needed and not fixed:  # the mean hides a site with little weight, or updates that cancel
         needed = {group: HEADROOM * value for group, value in ranges.items()}
-    ranges |= {group: min(2.0 ** math.ceil(math.log2(value)), WIDE_CLIP) for group, value in needed.items()}
+    ranges |= {group: min(2.0 ** math.ceil(math.log2(value)), _WIDE_CLIP) for group, value in needed.items()}
     return {group: value for group, value in ranges.items() if value > clip}

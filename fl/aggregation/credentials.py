@@ -18,7 +18,7 @@ from fl.secagg.config import RoundConfig, schema_hash
 from fl.secagg.errors import RosterError
 from fl.secagg.identity import Identity
 from fl.secagg.parameters import MIN_SITES
-from fl.secagg.profiles import WIDE_CLIP
+from fl.secagg.profiles import _WIDE_CLIP
 from fl.secagg.roster import read_roster, roster_hash
 from fl.secagg.storage import AGGREGATOR_KEY, AUTHORITY, ROSTER, load_roster, read_identity, read_public_key
 from fl.secagg.vectors import vector_digest
@@ -109,7 +109,7 @@ class Credentials:
         """
         sizes = tuple(int(np.prod(shape)) for _, shape in layout.entries)
         wide = set(wide)
-        clips = {**(clips or {}), **dict.fromkeys(wide, WIDE_CLIP)}
+        clips = {**(clips or {}), **dict.fromkeys(wide, _WIDE_CLIP)}
         ranges = tuple(clips.get(name, section.clip) for name, _ in layout.entries)
         private: dict[str, Any] = {}
         if terms:

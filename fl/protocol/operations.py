@@ -18,7 +18,7 @@ from fl.secagg._flags import MAX_CLIP
 EVALUATE, CLASSES, WORK, EFFORT, PRIVACY = "evaluate", "classes", "work", "effort", "privacy"
 PERSONALISE, PERSONALISED = "personalise", "personalised"
 BASE, FROZEN, COUNT, QUESTION, NUMBERS, KNOWN = "base", "frozen", "count", "question", "numbers", "known"
-VARIABLES, METHOD, BUFFERS = "variables", "method", "buffers"
+VARIABLES, METHOD, _BUFFERS = "variables", "method", "buffers"
 """The keys of ``Request.options``. Any other key of a request to train overrides a key of ``[training]``."""
 
 ANALYSIS = "analysis"
@@ -76,7 +76,7 @@ class Initialise(Operation):
     phase: ClassVar[Phase] = "initialise"
 
     def options(self) -> dict[str, Any]:  # noqa: D102
-        return {key: True for key, is_set in ((BASE, not self.send_frozen), (BUFFERS, self.list_buffers)) if is_set}
+        return {key: True for key, is_set in ((BASE, not self.send_frozen), (_BUFFERS, self.list_buffers)) if is_set}
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -242,7 +242,7 @@ def operation_of(request: Request) -> Operation:
         case "initialise" if FROZEN in options:
             return FetchBase(entry=options[FROZEN])
         case "initialise":
-            return Initialise(send_frozen=BASE not in options, list_buffers=BUFFERS in options)
+            return Initialise(send_frozen=BASE not in options, list_buffers=_BUFFERS in options)
         case "evaluate":
             return Evaluate()
         case "train" | "secagg":

@@ -23,12 +23,12 @@ NOT_FINITE = "not finite "
 HASH_SPLIT, FROZEN_BASE, EXACT_QUERIES = "hash-split", "frozen-base", "exact-queries"
 PRIVATE_CLASSES, HOLDOUT, ROW_COUNT, ANALYSES = "private-classes", "holdout", "row-count", "analyses"
 _SPLIT_CATEGORIES = "split-categories"
-VALUE_CHECKS = "value-checks"
+_VALUE_CHECKS = "value-checks"
 """A site reports values that a yes/no map leaves undecided, and ties survival times that differ only by rounding."""
 CAPABILITIES = frozenset(
     {
         HASH_SPLIT,
-        VALUE_CHECKS,
+        _VALUE_CHECKS,
         HOLDOUT,
         FROZEN_BASE,
         EXACT_QUERIES,

@@ -9,6 +9,7 @@ from typing import Literal
 
 from fl.console import human_bytes, human_seconds
 from fl.metrics import is_better_higher as is_better_higher
+from fl.system.text import counted
 
 Place = Literal["training", "sites", "centre"]
 """The source of metrics: training at the sites, evaluation at the sites, or evaluation at the centre."""
@@ -134,13 +135,13 @@ def undefined_phrases(causes: Mapping[str, str]) -> list[str]:
 
 
 def plural(number: float, one: str, many: str | None = None) -> str:
-    """Format a number with its noun in the singular or plural.
+    """Call ``counted`` with the number formatted as in a report's tables.
 
     Example:
         >>> plural(1, "site"), plural(2, "reply", "replies")
         ('1 site', '2 replies')
     """
-    return f"{count(number)} {one if number == 1 else many or one + 's'}"
+    return counted(number, one, many, formatted=count(number))
 
 
 def progress(done: int, planned: int) -> str:

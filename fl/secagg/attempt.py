@@ -39,7 +39,7 @@ from fl.secagg.messages import (
     ordered_names,
 )
 from fl.secagg.policy import SitePolicy
-from fl.secagg.profiles import WIDE_CLIP, Vector
+from fl.secagg.profiles import _WIDE_CLIP, Vector
 from fl.secagg.quantise import masked_form, steps_of
 from fl.secagg.receipt import make_receipt
 from fl.secagg.roster import Roster, check_newer, read_roster, roster_hash
@@ -228,7 +228,7 @@ class Attempt:
         vector = sent.vector_P
         if config.wide:
             vector = np.concatenate([vector, _wide.encode(config, wide_W, sent.weight, self.random, values_W)])
-        flags = {_flags.NORM: sent.is_norm_clipped, _flags.WIDE: (np.abs(wide_W) > WIDE_CLIP).any()}
+        flags = {_flags.NORM: sent.is_norm_clipped, _flags.WIDE: (np.abs(wide_W) > _WIDE_CLIP).any()}
         side = encode_side(
             config.metrics,
             update.metrics,

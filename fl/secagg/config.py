@@ -17,7 +17,7 @@ from fl.privacy.terms import Terms
 from fl.secagg.encoding import PROTOCOL, H
 from fl.secagg.errors import MessageError
 from fl.secagg.parameters import MIN_SITES, Thresholds, thresholds
-from fl.secagg.profiles import AES_SUITE, SUITES, WIDE_BYTES, WIDE_CLIP, Profile, profile_named
+from fl.secagg.profiles import _WIDE_BYTES, _WIDE_CLIP, AES_SUITE, SUITES, Profile, profile_named
 
 MAX_BYTES = 4 << 20
 MAX_METRICS = 1 << 17
@@ -117,9 +117,11 @@ class RoundConfig:
         if self.terms and (self.weight_cap or self.l2_clip or self.ring.ring_bits != 32):
             raise ConfigError("a private sum needs a 32-bit ring, and allows neither weights nor an l2_clip")
         if self.wide is not None:
-            allowed = {index for index, clip in enumerate(self.clips) if clip == WIDE_CLIP}
+            allowed = {index for index, clip in enumerate(self.clips) if clip == _WIDE_CLIP}
             if self.terms or not self.wide or list(self.wide) != sorted(allowed.intersection(self.wide)):
-                raise ConfigError(f"wide must list tensors with the range {WIDE_CLIP:g} in order, and excludes privacy")
+                raise ConfigError(
+                    f"wide must list tensors with the range {_WIDE_CLIP:g} in order, and excludes privacy"
+                )
         self.ring.q_max(self.n_max)  # refuse too many sites before any training
 
     @property
@@ -135,7 +137,7 @@ class RoundConfig:
     @property
     def length(self) -> int:
         """Elements of a masked vector: parameters and trailer, then the words of any wide elements."""
-        return self.narrow_length + self._wide_elements * WIDE_BYTES // self.ring.dtype.itemsize
+        return self.narrow_length + self._wide_elements * _WIDE_BYTES // self.ring.dtype.itemsize
 
     @property
     def narrow_length(self) -> int:

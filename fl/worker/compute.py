@@ -27,7 +27,7 @@ from fl.tasks.personalisation.site import evaluate, initial_arrays, personalise,
 from fl.tasks.trainer import batches
 from fl.tasks.trainer.class_counts import count_classes
 from fl.tasks.trainer.loop import EvaluationResult
-from fl.tasks.trainer.parameters import buffer_names, whole_model
+from fl.tasks.trainer.parameters import _buffer_names, whole_model
 from fl.tasks.training import TrainingConfig
 from fl.worker.job import Job, Result
 from fl.worker.variables import receive_variables
@@ -68,7 +68,7 @@ def compute(job: Job) -> Result:
 def _compute(job: Job) -> Result:
     match job.operation:
         case operations.Initialise(list_buffers=True):
-            return Result(report={operations.BUFFERS: buffer_names(job.task, job.request.seed)})
+            return Result(report={operations._BUFFERS: _buffer_names(job.task, job.request.seed)})
         case operations.Initialise(send_frozen=send_frozen):
             method = job.training.personalisation
             return Result(arrays=initial_arrays(job.task, method, job.request.seed, with_frozen=send_frozen))

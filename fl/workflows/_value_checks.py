@@ -11,7 +11,7 @@ from fl.config._task_specs import spec_of
 from fl.errors import RunError
 from fl.journal.state import RunState
 from fl.protocol.operations import FetchBase, Initialise, Ping, operation_of
-from fl.protocol.port import VALUE_CHECKS, Failure, Reply
+from fl.protocol.port import _VALUE_CHECKS, Failure, Reply
 from fl.runfile import RunConfig
 
 _OLDER_SITE = (
@@ -42,7 +42,7 @@ class ValueChecks:
     def __call__(self, reply: Reply) -> Reply:
         if reply.failure:
             return reply
-        if VALUE_CHECKS not in reply.capabilities:
+        if _VALUE_CHECKS not in reply.capabilities:
             if self._question:
                 asked = f"{self._question} (the site's release cannot check whether the value occurs)"
                 reply = dataclasses.replace(reply, warnings=(*reply.warnings, asked))

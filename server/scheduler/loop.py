@@ -338,7 +338,7 @@ class Controller:
 
         self.transitions.move(run, trigger, reason, then=register)
         for model in filter(None, registered):
-            models.detach(model, journal)
+            models._detach(model, journal)
             self.live.publish("model", str(model.number), project=run.project, run=run.name)
 
     def _complete(self, run: Run, watched: _Watched) -> None:

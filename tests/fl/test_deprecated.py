@@ -24,7 +24,7 @@ import pytest
 from fl.system import deprecation
 from fl.system.deprecation import deprecated_members
 
-pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated since fedfleet:DeprecationWarning")
+pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated in fedfleet:DeprecationWarning")
 
 ROOT = Path(__file__).parents[2]
 RELEASED = {
@@ -65,11 +65,11 @@ def test_the_table_lists_no_module_that_exists():
 
 def test_each_form_of_import_warns_at_the_users_line_and_names_the_replacement(tmp_path):
     lines = {
-        "import fl.rounds.config": "fl.rounds.config is deprecated since fedfleet 0.2.0; use fl.runfile",
-        "from fl.rounds import hours": "fl.rounds.hours is deprecated since fedfleet 0.2.0; use fl.protocol.hours",
-        "from fl import files": "fl.files is deprecated since fedfleet 0.2.0; use fl.system.files",
-        "from fl.disclosure import tell": "fl.disclosure.tell is deprecated since fedfleet 0.2.0; use fl.disclosure.",
-        "from fl.bounds import *": "fl.bounds is deprecated since fedfleet 0.2.0; use fl.metrics.thresholds",
+        "import fl.rounds.config": "fl.rounds.config is deprecated in fedfleet; use fl.runfile",
+        "from fl.rounds import hours": "fl.rounds.hours is deprecated in fedfleet; use fl.protocol.hours",
+        "from fl import files": "fl.files is deprecated in fedfleet; use fl.system.files",
+        "from fl.disclosure import tell": "fl.disclosure.tell is deprecated in fedfleet; use fl.disclosure.",
+        "from fl.bounds import *": "fl.bounds is deprecated in fedfleet; use fl.metrics.thresholds",
     }
     checks = "import fl.runfile\nassert fl.rounds.config.RunConfig is fl.runfile.RunConfig and files.Lock and Bound"
     stderr = python(tmp_path, "\n".join([*lines, checks])).stderr

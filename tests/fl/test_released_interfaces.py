@@ -16,7 +16,7 @@ from fl.errors import ConfigError
 from tests.support import control_planes, interfaces
 from tests.support.workbooks import write_workbook
 
-pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated since fedfleet:DeprecationWarning")
+pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated in fedfleet:DeprecationWarning")
 
 
 @pytest.fixture

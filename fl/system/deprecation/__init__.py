@@ -67,7 +67,7 @@ def warn(old: str, new: str | None) -> None:
         frame = frame.f_back
     advice = f"use {new}" if new else "it has no replacement"
     warnings.warn_explicit(
-        f"{old} is deprecated since fedfleet 0.2.0; {advice}",
+        f"{old} is deprecated in fedfleet; {advice}",
         DeprecationWarning,
         frame.f_code.co_filename,
         frame.f_lineno,

@@ -122,7 +122,7 @@ def whole_model(task: Task, entry: str) -> dict[str, F32] | None:
     return get(model)
 
 
-def buffer_names(task: Task, seed: int) -> list[str]:
+def _buffer_names(task: Task, seed: int) -> list[str]:
     """Return the names of a new model's shared tensors that are not parameters."""
     from torch import nn
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from fl import console
 from fl.config import plugins
-from fl.flower.strategy_factory import preview_warnings
+from fl.flower.strategy_factory import _preview_warnings
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
 from server import journals
@@ -29,7 +29,7 @@ def check(what: Path, *, as_json: bool) -> None:
 def _run_file(path: Path) -> dict[str, Any]:
     loaded = RunConfig.from_file(path)
     config, base_dir = journals._prepare(loaded, path), path.resolve().parent
-    preview_warnings(config, base_dir)
+    _preview_warnings(config, base_dir)
     name = config.task["name"]
     if ":" in name:
         plugins.module_files(name, base_dir)  # the files that the centre would send to the sites

@@ -164,7 +164,7 @@ def _follow(
         row, summary = run.row, _summary(run, None)
         for label, text in summary.rows(journals and journals / name):
             console.say(f"{label}: {text}")
-        if kept := run_tables.kept_model(run):
+        if kept := run_tables._kept_model(run):
             console.say(f"model: {kept}")
         for warning in summary.failure_lines():
             console.warn(warning)

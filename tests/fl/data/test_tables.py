@@ -299,7 +299,7 @@ def test_the_site_log_says_how_its_table_was_read(save, caplog):
     assert "last_year.xlsx" in caplog.text
 
 
-@pytest.mark.filterwarnings("ignore:.* is deprecated since fedfleet:DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:.* is deprecated in fedfleet:DeprecationWarning")
 def test_the_deprecated_functions_still_work(save):
     from fl.tasks import tables
 

@@ -162,7 +162,7 @@ def test_the_pipeline_decodes_a_request_once(tmp_path, monkeypatch, private):
     assert len(decoded) == 1
 
 
-@pytest.mark.filterwarnings("ignore:.* is deprecated since fedfleet:DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:.* is deprecated in fedfleet:DeprecationWarning")
 def test_the_released_loaders_of_single_tables_use_the_same_loader(tmp_path):
     path, policy = tmp_path / "policy.toml", loader.Policy()
     readers = policy.data.from_file, policy.privacy.from_file, policy.secagg.from_file, Vote(model="a").with_policy

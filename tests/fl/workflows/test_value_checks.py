@@ -12,7 +12,7 @@ from fl.errors import RunError, TaskError
 from fl.journal import event_log
 from fl.predict import load
 from fl.predict.manifest import Input
-from fl.protocol.port import VALUE_CHECKS
+from fl.protocol.port import _VALUE_CHECKS
 from fl.tasks import Site, registry
 from tests.support.artifacts import tabular_artifact
 from tests.support.rounds.fits import Study
@@ -37,7 +37,7 @@ def study_of(folder, task, value_map, codes, *, last=None, **tables):
 def as_older_release(study):
     replies = study.sites.replies
     study.sites.replies = lambda timeout_s: (
-        dataclasses.replace(reply, warnings=(), capabilities=reply.capabilities - {VALUE_CHECKS})
+        dataclasses.replace(reply, warnings=(), capabilities=reply.capabilities - {_VALUE_CHECKS})
         for reply in replies(timeout_s)
     )
     return study
