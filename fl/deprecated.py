@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import importlib
+import itertools
 import logging
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -21,13 +22,13 @@ from fl import console
 from fl.aggregation import private
 from fl.aggregation.aggregator import Sum
 from fl.arrays import F64, I64, Arrays
+from fl.config._fields import field_values
 from fl.config.toml import read_toml
 from fl.data.tables import Table, days, open_table, rules
 from fl.errors import ConfigError, RefusedError, TaskError
 from fl.policy import request_checks
-from fl.policy._request import with_owners_bounds
-from fl.policy._tolerance import SIGNED_BLANK, UNKNOWN_TABLE, outside
-from fl.policy.loader import Policy
+from fl.policy._tolerance import SIGNED_BLANK, UNKNOWN_TABLE, in_task, outside
+from fl.policy.loader import Policy, _keys_after
 from fl.protocol.operations import PRIVACY
 from fl.protocol.port import Reply, Request
 from fl.queries.base import Query
@@ -373,21 +374,37 @@ def _read_policy(path: Path) -> dict[str, Any]:
     return read_toml(path)
 
 
+def _refuses_unprotected(policy: Policy) -> bool:
+    """Use ``fl.policy.loader.Policy.needs_noise``."""
+    return policy.needs_noise
+
+
 def _table_loader(function: Callable[..., object]) -> object:
     function.__doc__ = "Use ``fl.policy.loader.Policy``."
-    return staticmethod(function)
+    return classmethod(function)
 
 
-def _secagg_table(tables: Mapping[str, Any]) -> SitePolicy:
+def _secagg_table(cls: type[SitePolicy], tables: Mapping[str, Any]) -> SitePolicy:
     found = Policy.from_tables(tables, tolerates=outside("secagg"))
-    return dataclasses.replace(found.secagg, privacy_required=found.requires_noise)
+    return dataclasses.replace(cls(**field_values(found.secagg)), privacy_required=found.requires_noise)
+
+
+@_table_loader
+def _data_from_file(cls: type, path: Path) -> object:
+    return cls(**field_values(Policy.from_file(path, tolerates=outside("data")).data))
+
+
+@_table_loader
+def _privacy_from_tables(cls: type, tables: Mapping[str, Any]) -> object:
+    found = Policy.from_tables(tables, tolerates=outside("version", "privacy"))
+    return cls(**field_values(found.with_aliases().privacy))
 
 
 _secagg_from_tables = _table_loader(_secagg_table)
-_secagg_from_file = _table_loader(lambda path: _secagg_table(_read_policy(path)))
-_data_from_file = _table_loader(lambda path: Policy.from_file(path, tolerates=outside("data")).data)
-_privacy_from_file = _table_loader(_privacy_table)
-_privacy_from_tables = _table_loader(
-    lambda tables: Policy.from_tables(tables, tolerates=outside("version", "privacy")).with_aliases().privacy
-)
-_vote_with_policy = with_owners_bounds
+_secagg_from_file = _table_loader(lambda cls, path: _secagg_table(cls, _read_policy(path)))
+_privacy_from_file = _table_loader(lambda cls, path: cls(**field_values(_privacy_table(path))))
+
+_VERSION_2_KEYS = {
+    table: tuple(key for _, key, _ in keys) for table, keys in itertools.groupby(_keys_after(1), lambda key: key[0])
+}
+_VERSION_2_RESTRICTIONS = tuple(key for key in _VERSION_2_KEYS["data"] if not in_task(f"data.{key}"))

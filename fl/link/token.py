@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from google.protobuf.message import DecodeError
 
 from fl.config import check_site_name
+from fl.config._fields import field_values
 from fl.errors import ConfigError, InputError
 from fl.link.address import ADDRESS as ADDRESS
 from fl.link.address import check_address as check_address
@@ -87,17 +88,7 @@ class JoinToken:
 
     def encode(self) -> str:
         """Return the token as one line of text."""
-        message = Message(
-            id=self.id,
-            site=self.site,
-            expires_s=self.expires_s,
-            gateways=self.gateways,
-            authorities=self.authorities,
-            certificate=self.certificate,
-            key=self.key,
-            roster_authority=self.roster_authority,
-            new_keys=self.new_keys,
-        ).SerializeToString(deterministic=True)
+        message = Message(**field_values(self)).SerializeToString(deterministic=True)
         return PREFIX + base64.urlsafe_b64encode(_checksum(message) + message).decode().rstrip("=")
 
     def check_time(self, now_s: float | None = None) -> None:

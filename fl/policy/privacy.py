@@ -119,10 +119,8 @@ class PrivacyPolicy:
             "the run identifies patients differently",
             "change task.group",
         )
-        run_epsilon, limit = (
-            epsilon_of(cost.rho * unit_cost_factor(protects, self.protects), self.delta),
-            self.epsilon_per_run,
-        )
+        run_epsilon = epsilon_of(cost.rho * unit_cost_factor(protects, self.protects), self.delta)
+        limit = self.epsilon_per_run
         self._require(
             limit is None or run_epsilon <= limit * (1 + 1e-9),
             f"epsilon_per_run = {limit}",

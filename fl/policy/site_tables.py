@@ -55,11 +55,9 @@ class AppsPolicy:
             ways = " or ".join(["signed"] * bool(self.trusted_keys) + ["approved"] * approvals.enabled)
             count = f"only if {ways}; the rules about data and privacy below hold only if that code follows them"
         pending = "every study" if approvals.every_study else "code, projects, columns and analyses outside the policy"
+        builtin = "allowed" if self.builtin else "only if their app is listed" if listed else "not allowed"
         return [
-            (
-                "built-in tasks",
-                "allowed" if self.builtin else "only if their app is listed" if listed else "not allowed",
-            ),
+            ("built-in tasks", builtin),
             ("custom code", count),
             *listed,
             *(("trusted key", key) for key in self.trusted_keys),

@@ -473,10 +473,8 @@ class Ledger:
         if self._epsilon is None:
             return
         new_answers = int(charged == max(spending.turns.values())) if spending else charge.answers
-        spent, requested_rho = (
-            state.rho_of(self._unit),
-            charge.rho * new_answers * unit_cost_factor(charge.protects, self._unit),
-        )
+        spent = state.rho_of(self._unit)
+        requested_rho = charge.rho * new_answers * unit_cost_factor(charge.protects, self._unit)
         if (epsilon_after := epsilon_of(spent + requested_rho, self._delta)) > self._epsilon * (1 + 1e-9):
             what = "another answer" if spending else "this run"
             raise BudgetSpentError(
@@ -515,10 +513,8 @@ class Ledger:
         runs = [run for run in state.runs if run != charge.run][1 - MAX_STORED_ANSWERS :]
         retained_paths = {answer_path(self.path, run) for run in [*runs, charge.run]}
         # All budgets share the directory.
-        own, named = (
-            _answer_prefix(self.path),
-            tuple(filter(None, map(_answer_prefix, ledger_paths(self.path.parent).values()))),
-        )
+        own = _answer_prefix(self.path)
+        named = tuple(filter(None, map(_answer_prefix, ledger_paths(self.path.parent).values())))
         with writing(self._answers):
             self._answers.mkdir(mode=0o700, exist_ok=True)
             for path in self._answers.iterdir():

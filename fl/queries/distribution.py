@@ -75,9 +75,8 @@ class Distribution:
         Raises:
             RunError: If they do not add up to the number of values, as when secure aggregation has clipped a count.
         """
-        if (
-            counts_B.min() < 0 or abs(int(counts_B.sum()) - self.count) > self.count >> 20
-        ):  # float32 rounds large counts
+        tolerance = self.count >> 20  # float32 rounds large counts
+        if counts_B.min() < 0 or abs(int(counts_B.sum()) - self.count) > tolerance:
             raise RunError(
                 f"the histogram of column {self.column.name} does not add up to its {self.count} values: "
                 "a count has overflowed, or a site's answer is invalid",

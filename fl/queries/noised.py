@@ -110,10 +110,8 @@ class NoisedEvaluation(Noised):
 
         if model is None or vector_digest(vector_of(model)).hex() != self.model:
             raise TaskError("the received model does not match the digest in the query", public=True)
-        records, limits = (
-            Records.of(task, site, "evaluation", protects),
-            dict(zip(self.metrics, self.limits, strict=True)),
-        )
+        records = Records.of(task, site, "evaluation", protects)
+        limits = dict(zip(self.metrics, self.limits, strict=True))
         found = sum_metrics(task, model, site, training, limits=limits, seed=seed, records=records)
         metric_divisor, histogram_divisor = risk_scores.divisors(len(limits), self.score_bins)
         vector = found.vector * (MAX_NORM / metric_divisor)
@@ -289,10 +287,8 @@ def _distribution(column: Column, knots_K: F64, noisy_K: F64, noise: float, coun
     is_coarse = spacing > MAX_KNOT_SPACING * deviation
     clipped_below, clipped_above = (noisy_K[end] > SIGNIFICANT_SIGMAS * noise for end in (0, -1))
     if clipped_below or clipped_above:
-        lower_bound, upper_bound = (
-            knots_K[1] if clipped_below else -math.inf,
-            knots_K[-2] if clipped_above else math.inf,
-        )
+        lower_bound = knots_K[1] if clipped_below else -math.inf
+        upper_bound = knots_K[-2] if clipped_above else math.inf
         inside = {share: quantile(share) for share in QUANTILES if lower_bound < quantile(share) < upper_bound}
         is_resolved = len(inside) == len(QUANTILES) and inside[0.75] - inside[0.25] > spacing
         limits = [display_value(column, knots_K[end]) for end in (0, -1)]

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from fl.secagg import messages, unmask
 from fl.secagg.config import RoundConfig, config_hash
 from fl.secagg.encoding import PROTOCOL, check_length, enc, hash_pieces, pieces, printable
 from fl.secagg.errors import (
@@ -26,25 +27,7 @@ from fl.secagg.errors import (
 from fl.secagg.identity import Identity
 from fl.secagg.keys import CIPHERTEXT_BYTES
 from fl.secagg.masked_sum import Fault, MaskedSum, RoundSum
-from fl.secagg.messages import (
-    STAGES,
-    Advertisement,
-    Agreement,
-    Agreements,
-    Keys,
-    MaskedInput,
-    Masking,
-    Proposal,
-    Refusal,
-    Reveal,
-    Shares,
-    SharesHeader,
-    SignedMessage,
-    Survivors,
-    agreement_context,
-    kind_of,
-    refusal_context,
-)
+from fl.secagg.messages import STAGES
 from fl.secagg.profiles import Vector
 from fl.secagg.receipt import make_receipt
 from fl.secagg.roster import read_roster
@@ -58,8 +41,6 @@ from fl.secagg.session import (
     sharers_hash,
 )
 from fl.secagg.shamir import SHARE_BYTES
-from fl.secagg.unmask import Shares as RevealedShares
-from fl.secagg.unmask import masks_of_sum
 from fl.secagg.vectors import Pieces, vector_digest
 from fl.system.text import counted
 
@@ -107,14 +88,14 @@ class AggregatorSession:
         self._events: list[bytes] = []
         self._keys: tuple[bytes, ...] = ()
         self._cohort: Cohort | None = None
-        self._dealt: dict[str, Shares] = {}
-        self._headers: dict[str, SharesHeader] = {}
+        self._dealt: dict[str, messages.Shares] = {}
+        self._headers: dict[str, messages.SharesHeader] = {}
         self._encoded_headers = self._sharers_hash = self._agreement_context = b""
         """Computed when their stage opens, because each takes time in proportion to the number of sites."""
         self._sum = MaskedSum(config)
         self._survivors: tuple[str, ...] = ()
         self._agreements: tuple[bytes, ...] = ()
-        self._shares: RevealedShares | None = None
+        self._shares: unmask.Shares | None = None
         self._result: RoundSum | None = None
         self._common: bytes | None = None
 
@@ -173,20 +154,20 @@ class AggregatorSession:
             place = (self._session().index(site) - 1) * CIPHERTEXT_BYTES
             for_site = slice(place, place + CIPHERTEXT_BYTES)
             dealt = b"".join([shares.ciphertexts[for_site] for shares in self._dealt.values()])
-            return enc(PROTOCOL, Masking.KIND, self._encoded_headers, dealt, self._model)  # as Masking.encode does
+            return enc(PROTOCOL, messages.Masking.KIND, self._encoded_headers, dealt, self._model)  # Masking.encode
         if self._common is None:
             self._common = self._common_request()
         return self._common
 
     def _common_request(self) -> bytes:
         if self.stage == "advertise":
-            return Proposal(config=self._config_bytes, roster=self._roster_bytes).encode()
+            return messages.Proposal(config=self._config_bytes, roster=self._roster_bytes).encode()
         if self.stage == "share":
-            return Keys(advertisements=self._keys).encode()
+            return messages.Keys(advertisements=self._keys).encode()
         if self.stage == "agree":
             names = tuple(site.encode() for site in self._survivors)
-            return Survivors(survivors=names, sharers=self._sharers_hash, model=self._model).encode()
-        return Agreements(agreements=self._agreements).encode()
+            return messages.Survivors(survivors=names, sharers=self._sharers_hash, model=self._model).encode()
+        return messages.Agreements(agreements=self._agreements).encode()
 
     # ---- receiving a reply ----
 
@@ -206,8 +187,8 @@ class AggregatorSession:
             SecAggError: If the reply is otherwise invalid. The site is then excluded and recorded in ``faults``,
                 except after ``StageError`` and ``DuplicateError``, which change nothing.
         """
-        kind = kind_of(payload)
-        if kind == MaskedInput.KIND and self._stage > STAGES.index("mask"):
+        kind = messages.kind_of(payload)
+        if kind == messages.MaskedInput.KIND and self._stage > STAGES.index("mask"):
             raise VectorError(
                 f"the masked vector of {site} arrived after the survivors were fixed; it was not read",
                 code="vector_late",
@@ -217,8 +198,8 @@ class AggregatorSession:
         if site in self._replies or site in self.faults:
             raise DuplicateError(f"the site {site} has already replied to this stage")
         try:
-            if kind == Refusal.KIND:
-                self._refused(site, Refusal.decode(payload))
+            if kind == messages.Refusal.KIND:
+                self._refused(site, messages.Refusal.decode(payload))
             else:
                 self._accept(site, payload, vector)
         except SecAggError as err:
@@ -227,8 +208,8 @@ class AggregatorSession:
         self._events.append(enc("reply", site, payload))
         return site not in self.faults
 
-    def _refused(self, site: str, refusal: Refusal) -> None:
-        self._check_sender(site, refusal, refusal_context(self.request_for(site)))
+    def _refused(self, site: str, refusal: messages.Refusal) -> None:
+        self._check_sender(site, refusal, messages.refusal_context(self.request_for(site)))
         self.faults[site] = Fault(
             stage=self.stage,
             error=printable(refusal.error, 64),
@@ -236,7 +217,7 @@ class AggregatorSession:
             refused=True,
         )
 
-    def _check_sender(self, site: str, message: SignedMessage, context: bytes) -> None:
+    def _check_sender(self, site: str, message: messages.SignedMessage, context: bytes) -> None:
         if message.site != site:
             raise MessageError(
                 f"a message that claims to be from {message.site} came from the site {site}", code="wrong_sender"
@@ -245,23 +226,23 @@ class AggregatorSession:
 
     def _accept(self, site: str, payload: bytes, vector: Pieces | None) -> None:
         if self.stage == "advertise":
-            advertisement = Advertisement.decode(payload)
+            advertisement = messages.Advertisement.decode(payload)
             self._check_sender(site, advertisement, self._config_hash)
             self._replies[site] = payload
         elif self.stage == "share":
-            self._accept_shares(site, Shares.decode(payload))
+            self._accept_shares(site, messages.Shares.decode(payload))
         elif self.stage == "mask":
-            self._accept_vector(site, MaskedInput.decode(payload), vector)
+            self._accept_vector(site, messages.MaskedInput.decode(payload), vector)
         elif self.stage == "agree":
-            agreement = Agreement.decode(payload)
+            agreement = messages.Agreement.decode(payload)
             self._check_sender(site, agreement, self._agreement_context)
             self._replies[site] = payload
         else:
-            self._accept_reveal(site, Reveal.decode(payload))
+            self._accept_reveal(site, messages.Reveal.decode(payload))
 
-    def _accept_shares(self, site: str, shares: Shares) -> None:
+    def _accept_shares(self, site: str, shares: messages.Shares) -> None:
         cohort = self._session()
-        header = SharesHeader.decode(shares.header)
+        header = messages.SharesHeader.decode(shares.header)
         self._check_sender(site, header, cohort.sid)
         check_nonce(cohort.members[site], header)
         check_length(shares.ciphertexts, CIPHERTEXT_BYTES, cohort.thresholds.n)
@@ -269,7 +250,7 @@ class AggregatorSession:
             raise MessageError(f"the commitments of {site} are not those that it signed")
         self._replies[site] = shares
 
-    def _accept_vector(self, site: str, message: MaskedInput, vector: Pieces | None) -> None:
+    def _accept_vector(self, site: str, message: messages.MaskedInput, vector: Pieces | None) -> None:
         self._check_sender(site, message, self._sid2())
         if message.sharers != self._sharers_hash:
             raise ConsistencyError(f"the site {site} masked for a different set of sharers")
@@ -280,7 +261,7 @@ class AggregatorSession:
         self._sum.add_side(message.side)
         self._replies[site] = message.digest
 
-    def _accept_reveal(self, site: str, reveal: Reveal) -> None:
+    def _accept_reveal(self, site: str, reveal: messages.Reveal) -> None:
         self._check_sender(site, reveal, self._sid2())
         assert self._shares is not None
         wrong = self._shares.add(site, pieces(reveal.shares, SHARE_BYTES, len(self._dealt)))
@@ -336,7 +317,7 @@ class AggregatorSession:
             )
         check_remaining(cohort, tuple(answered), set(cohort.sites), "sharers")
         self._dealt = {site: self._replies[site] for site in answered}
-        self._headers = {site: SharesHeader.decode(shares.header) for site, shares in self._dealt.items()}
+        self._headers = {site: messages.SharesHeader.decode(shares.header) for site, shares in self._dealt.items()}
         self._encoded_headers = enc(*(shares.header for shares in self._dealt.values()))
         self._sharers_hash = sharers_hash(answered)
         self._asked = tuple(answered)
@@ -344,11 +325,11 @@ class AggregatorSession:
     def _close_mask(self, answered: list[str]) -> None:
         self._survivors = check_remaining(self._session(), tuple(answered), set(self._dealt), "survivors")
         self._asked = self._survivors
-        self._agreement_context = agreement_context(
+        self._agreement_context = messages.agreement_context(
             self._sid2(), self._config_hash, self._model, self._sharers_hash, self._survivors
         )
         self._sum.finish()
-        self._shares = RevealedShares(
+        self._shares = unmask.Shares(
             self._session(),
             list(self._dealt),
             self._survivors,
@@ -367,7 +348,9 @@ class AggregatorSession:
     def _close_unmask(self, answered: list[str]) -> None:
         cohort, count = self._session(), len(self._survivors)
         assert self._shares is not None
-        plus, minus = masks_of_sum(self.config, cohort, self._headers, self._survivors, self._shares, self._sid2())
+        plus, minus = unmask.masks_of_sum(
+            self.config, cohort, self._headers, self._survivors, self._shares, self._sid2()
+        )
         mean_P, side, integers_P = self._sum.unmask(plus, minus, count=count, threads=self._threads)
         receipt = make_receipt(
             self.identity,

@@ -170,9 +170,7 @@ class Attempt:
             headers, pieces(request.ciphertexts, keys.CIPHERTEXT_BYTES, len(headers)), strict=True
         ):
             if dealer != site:
-                cached_channel = state.channels.pop(
-                    dealer, bytearray()
-                )  # a session that an older release sealed has none
+                cached_channel = state.channels.pop(dealer, bytearray())  # an older release sealed none
                 secret = bytes(cached_channel) or keys.exchange(channel, cohort.members[dealer].channel_key, dealer)
                 cached_channel[:] = bytes(len(cached_channel))
                 shares = keys.open_share(secret, config.suite, cohort.sid, dealer, site, ciphertext)

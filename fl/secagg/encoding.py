@@ -109,10 +109,7 @@ def dec_site(data: bytes) -> str:
     Raises:
         MessageError: If it is not a valid site id.
     """
-    try:
-        site = data.decode("ascii")
-    except UnicodeDecodeError:
-        site = ""
+    site = data.decode("ascii", "replace")
     if not SITE_NAME.fullmatch(site):
         raise MessageError("the message contains an invalid site id")
     return site

@@ -11,6 +11,7 @@ import json
 import re
 from typing import Any
 
+from fl.config._fields import field_values
 from fl.secagg.config import RoundConfig
 from fl.secagg.errors import AttemptError, PolicyError, SecAggError
 
@@ -157,16 +158,8 @@ class Ledger:
 
     def encode(self) -> bytes:
         """Serialise the ledger as JSON."""
-        document = {
-            "format": FORMAT,
-            "roster_version": self.roster_version,
-            "roster_digest": self.roster_digest.hex(),
-            "runs": {run: dataclasses.asdict(entry) for run, entry in self.runs.items()},
-            "together": self.together,
-            "answers": self.answers,
-            "fits": {fit: dataclasses.asdict(entry) for fit, entry in self.fits.items()},
-        }
-        return json.dumps(document).encode()
+        document = {"format": FORMAT, **field_values(self), "roster_digest": self.roster_digest.hex()}
+        return json.dumps(document, default=field_values).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> Ledger:

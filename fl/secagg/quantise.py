@@ -15,7 +15,7 @@ from fl.secagg.config import RoundConfig
 from fl.secagg.errors import UnmaskError, UpdateError
 from fl.secagg.noised import Noise, noisy_sites
 from fl.secagg.parameters import Thresholds
-from fl.secagg.profiles import AES_SUITE, CANARY, Profile, Vector
+from fl.secagg.profiles import AES_SUITE, Profile, Vector
 from fl.updates import ClipNorm, InvalidUpdateError, LocalUpdate, Quantise, Step, Weigh, at_site
 from fl.updates.quantise import BLOCK
 
@@ -63,8 +63,7 @@ def masked_form(steps: Sequence[Step], update: LocalUpdate, profile: Profile, n_
         sent = at_site(steps, update)
     except InvalidUpdateError as err:
         raise UpdateError(err.message, hint=err.hint) from err
-    canaries = [CANARY * (1 + k) for k in range(profile.canaries)]
-    trailer = [max(1, round(sent.weight * profile.q_max(n_max))), 1, *canaries]
+    trailer = [max(1, round(sent.weight * profile.q_max(n_max))), *profile.check_values(1)]
     sent.vector_P[-profile.trailer :] = np.array([value % 2**profile.ring_bits for value in trailer], profile.dtype)
     return sent
 

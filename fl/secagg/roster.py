@@ -193,7 +193,8 @@ def parse_roster(data: bytes) -> Roster:
         if document:
             raise ValueError(f"unknown keys {sorted(document)}")
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as err:
-        raise RosterError(f"not a roster of the format {FORMAT}: {_short(err)}") from err
+        cause = one_line(str(err), 120) or type(err).__name__
+        raise RosterError(f"not a roster of the format {FORMAT}: {cause}") from err
     keys = [entry.key for entry in roster.sites.values()]
     if len(set(keys)) != len(keys):
         raise RosterError("two sites of the roster have the same key")
@@ -246,7 +247,3 @@ def _entry(name: str, entry: Any) -> Entry:
     if not isinstance(entry["revoked"], bool):
         raise ValueError("revoked is true or false")
     return Entry(_key(entry["key"]), _natural(entry["epoch"]), entry["revoked"])
-
-
-def _short(err: Exception) -> str:
-    return one_line(str(err), 120) or type(err).__name__

@@ -13,6 +13,7 @@ from typing import Any
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from fl.config._fields import field_values
 from fl.secagg.errors import SealError
 from fl.secagg.shamir import SHARE_BYTES, Random
 
@@ -63,17 +64,7 @@ class SiteState:
 
     def encode(self) -> bytes:
         """Serialise the state, including its secrets."""
-        document: dict[str, Any] = {}
-        for field in dataclasses.fields(self):
-            value = getattr(self, field.name)
-            if isinstance(value, (bytes, bytearray)):
-                value = value.hex()
-            elif isinstance(value, dict):
-                value = {dealer: share.hex() for dealer, share in value.items()}
-            elif isinstance(value, tuple):
-                value = [item.hex() if isinstance(item, bytes) else item for item in value]
-            document[field.name] = value
-        return json.dumps(document).encode()
+        return json.dumps(field_values(self), default=lambda data: data.hex()).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> SiteState:

@@ -8,7 +8,8 @@ update. Shape letters: P parameters, T tensors, B elements of a block.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Sequence
+import itertools
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -70,33 +71,25 @@ class Quantise(Step):
         if out.shape != (size + self.behind,) or out.dtype != self.dtype:
             raise ValueError(f"out has {out.size} {out.dtype}, {size + self.behind} are needed")
         assert self.dither
-        signed, start = _signed(out), 0
+        signed = _signed(out)
         worker = _Quantiser(update.weight * self.largest, self.dither)
         error_P = np.empty(size if update.keep_error else 0, np.float32)
-        for tensor, clip in _merged(self.sizes_T, self.clips_T):
-            for block_start in range(start, start + tensor, BLOCK):
-                stop = min(block_start + BLOCK, start + tensor)
-                worker.block(vector_P[block_start:stop], clip, signed[block_start:stop])
-                if update.keep_error:  # without the clipping error, which would accumulate
-                    sent_B = signed[block_start:stop] * (clip / (update.weight * self.largest))
-                    error_P[block_start:stop] = np.clip(vector_P[block_start:stop], -clip, clip) - sent_B
-            start += tensor
+        for span, clip in _blocks(self.sizes_T, self.clips_T):
+            worker.block(vector_P[span], clip, signed[span])
+            if update.keep_error:  # without the clipping error, which would accumulate
+                sent_B = signed[span] * (clip / (update.weight * self.largest))
+                error_P[span] = np.clip(vector_P[span], -clip, clip) - sent_B
         if update.keep_error:
             update.keep_error(error_P)
         return dataclasses.replace(update, vector_P=out, clipped=update.clipped + worker.clipped)
 
     def at_server(self, sum_P: Vector, weight: float) -> F32:
         """Return the weighted mean of the updates from their integer sum, float32, shape ``(P,)``."""
-        signed, mean_P, start = _signed(sum_P), np.empty(sum(self.sizes_T), np.float32), 0
-        for tensor, clip in _merged(self.sizes_T, self.clips_T):
+        signed, mean_P = _signed(sum_P), np.empty(sum(self.sizes_T), np.float32)
+        for span, clip in _blocks(self.sizes_T, self.clips_T):
             step = clip / (self.largest * weight)
-            for block_start in range(start, start + tensor, BLOCK):
-                stop = min(block_start + BLOCK, start + tensor)
-                # In float64: the integers have more digits than float32 keeps.
-                np.multiply(
-                    signed[block_start:stop], step, out=mean_P[block_start:stop], dtype=np.float64, casting="unsafe"
-                )
-            start += tensor
+            # In float64: the integers have more digits than float32 keeps.
+            np.multiply(signed[span], step, out=mean_P[span], dtype=np.float64, casting="unsafe")
         return mean_P
 
 
@@ -138,12 +131,10 @@ def _signed(vector: Vector) -> Vector:
     return vector.view(np.int32 if vector.itemsize == 4 else np.int16)
 
 
-def _merged(sizes_T: Sequence[int], clips_T: Sequence[float]) -> list[tuple[int, float]]:
-    """Merge adjacent tensors that have the same clipping range."""
-    merged: list[tuple[int, float]] = []
-    for size, clip in zip(sizes_T, clips_T, strict=True):
-        if merged and merged[-1][1] == clip:
-            merged[-1] = (merged[-1][0] + size, clip)
-        else:
-            merged.append((size, clip))
-    return merged
+def _blocks(sizes_T: Sequence[int], clips_T: Sequence[float]) -> Iterator[tuple[slice, float]]:
+    """Yield each block with its clipping range. Adjacent tensors that have the same range share blocks."""
+    end = 0
+    for clip, tensors in itertools.groupby(zip(sizes_T, clips_T, strict=True), lambda tensor: tensor[1]):
+        first, end = end, end + sum(size for size, _ in tensors)
+        for start in range(first, end, BLOCK):
+            yield slice(start, min(start + BLOCK, end)), clip

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections.abc import Sequence
 
 import numpy as np
 
@@ -26,11 +27,14 @@ from fl.tasks.personalisation.description import save_description
 from fl.tasks.personalisation.site import evaluate, initial_arrays, personalise, train
 from fl.tasks.trainer import batches
 from fl.tasks.trainer.class_counts import count_classes
+from fl.tasks.trainer.hooks import TrainingHook
 from fl.tasks.trainer.loop import EvaluationResult
 from fl.tasks.trainer.parameters import _buffer_names, whole_model
+from fl.tasks.trainer.site_methods import SITE_METHODS, check_method
 from fl.tasks.training import TrainingConfig
+from fl.tasks.variables import StrategyVariables
+from fl.updates.variables import Variable
 from fl.worker.job import Job, Result
-from fl.worker.variables import receive_variables
 
 DATA_MISMATCH = "the site's data does not match the run file; its owner can run `fl task check` for details"
 SUMS_WITHHELD = (
@@ -176,6 +180,20 @@ def _train(job: Job, operation: Train) -> Result:
         rows=rows,
         withheld=withheld,
     )
+
+
+def receive_variables(
+    job: Job, operation: Train, training: TrainingConfig
+) -> tuple[Job, StrategyVariables | None, Sequence[TrainingHook]]:
+    """Return the job with the model alone, the variables if the request has any, and the hooks for this round."""
+    if not operation.variables:
+        return job, None, ()
+    declared = [load(Variable, fields, table="variable") for fields in operation.variables]
+    variables = StrategyVariables(declared, job.model, is_masked=job.is_masked)
+    check_method(operation.method, job.task, training, is_masked=job.is_masked)
+    method = SITE_METHODS.get(operation.method)
+    hooks = [method(variables, job.site.state)] if method else job.task.strategy_hooks(variables)
+    return dataclasses.replace(job, arrays=variables.model), variables, hooks
 
 
 def _personalise(job: Job, operation: operations.Personalise) -> Result:

@@ -17,7 +17,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from fl.arrays import F32, Arrays, Layout, vector_of
+from fl.arrays import Arrays, Layout, vector_of
 from fl.policy.data import DataPolicy
 from fl.policy.owner_policy import OwnerPolicy
 from fl.policy.privacy import PrivacyPolicy
@@ -142,15 +142,17 @@ def answer_securely(
     )
     sealed = memory.get("session")
     memory.clear()  # even if it fails, this stage is never answered twice from the same session
-    reply, session = answer(
-        files,
-        payload,
-        sealed=sealed,
-        state_key=_sealing_key(files),
-        model=_local_model(arrays, train, subjects, terms, noise_key)
-        if request.stage == "mask" and arrays is not None
-        else None,
-    )
+    model = None
+    if request.stage == "mask" and arrays is not None:
+        model = LocalModel(
+            digest=vector_digest(vector_of(arrays)),
+            schema=schema_hash(Layout.of(arrays).entries),
+            train=lambda: train(arrays),
+            subjects=subjects,
+            terms=terms,
+            noise_key=noise_key,
+        )
+    reply, session = answer(files, payload, sealed=sealed, state_key=_sealing_key(files), model=model)
     if not reply.refused and reply.receipt is None:
         memory["session"] = session
     if not reply.refused and reply.vector is None:
@@ -162,25 +164,6 @@ def answer_securely(
     is_named = withheld and terms is None and asks_for_update(request)
     report = {_flags.WITHHELD: _flags.metric_names(withheld)} if is_named else {}
     return Reply(site=site, request=request, payload=reply.payload, vector=reply.vector, release=refusal, report=report)
-
-
-def _local_model(
-    arrays: Arrays,
-    train: Callable[[Arrays], LocalUpdate],
-    subjects: tuple[str, ...],
-    terms: Terms | None,
-    noise_key: bytes | None,
-) -> LocalModel:
-    layout = Layout.of(arrays)
-    vector_P: F32 = vector_of(arrays)
-    return LocalModel(
-        digest=vector_digest(vector_P),
-        schema=schema_hash(layout.entries),
-        train=lambda: train(arrays),
-        subjects=subjects,
-        terms=terms,
-        noise_key=noise_key,
-    )
 
 
 def _sealing_key(files: SiteFiles) -> bytes:

@@ -18,7 +18,7 @@ from typing import Protocol
 
 from fl.arrays import SMALL_BYTES
 from fl.errors import StorageError
-from fl.system._file_errors import writing
+from fl.system._file_errors import reading, writing
 from fl.system.files import open_atomic, sync_directory
 
 Content = bytes | memoryview | mmap.mmap
@@ -70,24 +70,17 @@ class DirectoryStore:
     durable: bool = True
 
     def keys(self, prefix: str) -> list[str]:  # noqa: D102
-        try:
-            names = os.listdir(self.path / prefix)
-        except FileNotFoundError:
-            return []
-        except OSError as err:
-            raise StorageError(f"cannot read {self.path / prefix}: {err.strerror}") from err
-        return sorted(key for name in names if KEY.fullmatch(key := f"{prefix}/{name}"))
+        with reading(self.path / prefix, StorageError), contextlib.suppress(FileNotFoundError):
+            return sorted(key for name in os.listdir(self.path / prefix) if KEY.fullmatch(key := f"{prefix}/{name}"))
+        return []
 
     def read(self, key: str) -> Content | None:  # noqa: D102
-        try:
-            with self._file(key).open("rb", buffering=0) as file:
-                if os.fstat(file.fileno()).st_size <= SMALL_BYTES:
-                    return file.readall()
-                return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-        except FileNotFoundError:
-            return None
-        except OSError as err:
-            raise StorageError(f"cannot read {self._file(key)}: {err.strerror}") from err
+        path = self._file(key)
+        with reading(path, StorageError), contextlib.suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
+            if os.fstat(file.fileno()).st_size <= SMALL_BYTES:
+                return file.readall()
+            return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+        return None
 
     def write(self, key: str, chunks: Iterable[bytes | memoryview]) -> None:  # noqa: D102
         path = self._file(key)

@@ -112,9 +112,7 @@ class Worker:
         if job and (warnings or recording):
             reply = self._with_data_checks(job, reply, warnings, recording)
         if job and job.site.access.is_lenient and not reply.failure and (job.release.columns or job.release.rows):
-            reply = dataclasses.replace(
-                reply, warnings=(BLANK_ROWS_WARNING,)
-            )  # whatever the data, so it reveals nothing
+            reply = dataclasses.replace(reply, warnings=(BLANK_ROWS_WARNING,))  # for any data, so it reveals nothing
         if (note := data_warnings._NO_ACCURACY) not in reply.warnings and any(it.public == note for it in warnings):
             reply = dataclasses.replace(reply, warnings=(note, *reply.warnings))
         if job and job.state_warning:

@@ -9,6 +9,7 @@ import ast
 import functools
 import importlib
 import inspect
+import pkgutil
 import re
 import subprocess
 import sys
@@ -57,7 +58,7 @@ def _method(cls, name):
     """A member as an instance has it, or None if it is not a Python function."""
     member = inspect.getattr_static(cls, name, None)
     if type(member).__name__ == "OldMember":
-        member = getattr(cls, name)
+        member = pkgutil.resolve_name(member.target)
     if name == "__init__" and issubclass(cls, tuple):
         return cls.__new__.__get__(cls)
     if isinstance(member, property) and hasattr(member, "new"):  # the old name of a renamed member

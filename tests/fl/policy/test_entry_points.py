@@ -2,6 +2,7 @@
 
 import json
 import types
+from pkgutil import resolve_name
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -173,3 +174,21 @@ def test_the_released_loaders_of_single_tables_use_the_same_loader(tmp_path):
     for read in readers:
         with raises_error(ConfigError, "policy_truncated"):
             read(path)
+
+
+@pytest.mark.filterwarnings("ignore:.* is deprecated in fedfleet:DeprecationWarning")
+def test_the_released_loaders_return_the_callers_subclass(tmp_path):
+    path, policy = tmp_path / "policy.toml", loader.Policy()
+    path.write_text(SAFE_POLICY)
+    for table in (policy.data, policy.privacy, policy.secagg):
+        subclass = type("Stricter", (type(table),), {})
+        assert type(subclass.from_file(path)) is subclass
+
+
+@pytest.mark.filterwarnings("ignore:.* is deprecated in fedfleet:DeprecationWarning")
+def test_the_released_lists_of_version_2_keys_follow_from_the_tables():
+    keys = resolve_name("edge.policy:VERSION_2_KEYS")
+    assert {*keys["data"]} >= {"min_cell", "columns", "id_column", "model_dirs"}
+    assert "min_rows" not in keys["data"]
+    restrictions = resolve_name("fl.worker.owner_policy:VERSION_2_RESTRICTIONS")
+    assert {*keys["data"]} - {*restrictions} == {"model_dirs"}
