@@ -98,7 +98,7 @@ def public_traceback(err: BaseException) -> str:
 def private(err: BaseException) -> str:
     """Return the full error in one line. It must not leave the site."""
     if isinstance(err, FLError):
-        return _join_lines(f"{err.message}; {err.hint}" if err.hint else err.message)
+        return _join_lines(err.message_with_hint)
     return f"{type(err).__name__}: {_join_lines(str(err))}"
 
 

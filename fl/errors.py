@@ -75,6 +75,11 @@ class FLError(Exception):
         name = "Failed" if type(self) is FLError else type(self).__name__.lstrip("_").removesuffix("Error")
         return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()
 
+    @property
+    def message_with_hint(self) -> str:
+        """The message, followed by a semicolon and the hint if there is one."""
+        return f"{self.message}; {self.hint}" if self.hint else self.message
+
     def __reduce__(self) -> tuple[Any, ...]:
         # The default calls the constructor with the message alone, which fails for subclasses with other parameters.
         return _restore, (type(self), self.args), vars(self)

@@ -101,7 +101,7 @@ def _check_one(
         try:
             yield from _check_content(name, dataset, path, policy, people)
         except FLError as err:
-            yield "data", "failed", err.message + (f"; {err.hint}" if err.hint else "")
+            yield "data", "failed", err.message_with_hint
     yield from (("data", "warning", warning.message) for warning in warnings)
 
 

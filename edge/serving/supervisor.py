@@ -72,7 +72,7 @@ class Supervisor:
             elif time.monotonic() >= self._start_at:
                 self._start()
         except FLError as err:
-            self._fail(err.message + (f"; {err.hint}" if err.hint else ""))
+            self._fail(err.message_with_hint)
         except OSError as err:
             self._fail(str(err))
         self._write()

@@ -170,7 +170,7 @@ def _record_failure(journal: Journal) -> Iterator[None]:
     except (InputError, RunError) as err:
         ended = journal.state.ended
         if ended is None or (ended is ended_before and ended.status != "completed"):
-            reason = f"{err.message}; {err.hint}" if err.hint else err.message
+            reason = err.message_with_hint
             spool.discard_sums(journal)
             journal.append(events.RunEnded(status="failed", reason=reason))
         raise

@@ -176,7 +176,7 @@ def _score(predictor: Predictor, request: Request) -> _Score:
     try:
         encoded = predictor.encode(request.columns)
     except InputError as err:
-        raise RequestError(err.message + (f"; {err.hint}" if err.hint else "")) from None
+        raise RequestError(err.message_with_hint) from None
     except Exception as err:  # encoding uses no weights and has passed the self-test, so the values are the cause
         raise RequestError(f"the request's values cannot be decoded ({type(err).__name__})") from None
     return _run(predictor, encoded, request.rows)

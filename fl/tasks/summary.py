@@ -92,7 +92,7 @@ def summarise(task: DataSource, site: Site) -> DataSummary:
 def format_error(err: Exception) -> str:
     """Format an error and its hint as one line."""
     if isinstance(err, FLError):
-        return f"{err.message}; {err.hint}" if err.hint else err.message
+        return err.message_with_hint
     return f"{type(err).__name__}: {' '.join(str(err).split())}"
 
 

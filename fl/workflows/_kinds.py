@@ -37,7 +37,7 @@ class AnalysisEngine(BaseEngine):
             if not self.state.measured:
                 run_analysis(self.exchange, self.config, self.credentials)
         except (InputError, RunError) as err:
-            self._end("failed", f"{err.message}; {err.hint}" if err.hint else err.message)
+            self._end("failed", err.message_with_hint)
             raise
 
     def _finish(self) -> str:

@@ -60,7 +60,7 @@ def recipients(home: Home, *, is_trial: bool) -> list[RecipientFacts]:
             try:
                 answer = send(recipient, [test], centre)
             except FLError as err:
-                answer, is_told = err.message + (f"; {err.hint}" if err.hint else ""), False
+                answer, is_told = err.message_with_hint, False
         addresses = ", ".join(recipient.email.to if recipient.email else ())
         to = recipient.webhook.receiver if recipient.webhook else addresses
         found.append(

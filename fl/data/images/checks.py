@@ -137,7 +137,7 @@ def check_files(files: Sequence[Path], window: Window | None, *, frames: bool, m
         budget -= headers[path].pixels
     _warn_of_contrast(contrasts, [path for path in contrasts if headers[path].is_truncated], window)
     for error in errors[:1]:  # the run fails when it reaches the file; `fl data check` would not reach it
-        message = f"{error.message}; {error.hint}" if error.hint else error.message
+        message = error.message_with_hint
         data_warnings.warn(message, public=error.public or "an image cannot be read")
     return bool(multi_frame)
 

@@ -32,5 +32,5 @@ def run_app(grid: AppGrid, context: Context, seed: bytes, call: Callable[[Grid, 
 def failure_reason(err: BaseException) -> str:
     """Describe an app's exception as the reason for its run's failure."""
     if isinstance(err, FLError):
-        return f"{err.message}; {err.hint}" if err.hint else err.message
+        return err.message_with_hint
     return moved.explain(err) or f"the ServerApp raised {type(err).__name__}: {err}"

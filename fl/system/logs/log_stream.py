@@ -180,7 +180,7 @@ def open_log(stream: TextIO | None, *, as_json: bool, logs_errors: bool = False)
             log.say("interrupted")
             raise SystemExit(130) from None
         if isinstance(err, FLError):
-            log.say(f"{err.message}; {err.hint}" if err.hint else err.message, level="error")
+            log.say(err.message_with_hint, level="error")
             raise SystemExit(err.exit_status) from None
         trace = traceback.format_exc().rstrip()[-MAX_TRACEBACK_CHARS:]
         log.emit(Event(part="fl", level="error", message="", traceback=trace))
