@@ -65,15 +65,9 @@ class SiteTask:
             ConfigError: If the column's entry in ``rename`` is malformed.
         """
         configured = self.rename.get(column, column)
-        own = (
-            {"column": configured}
-            if isinstance(configured, str)
-            else dict(configured)
-            if isinstance(configured, Mapping)
-            else {}
-        )
+        own = dict(configured) if isinstance(configured, Mapping) else {"column": configured}
         name, factor = own.pop("column", column), own.pop("factor", 1.0)
-        if own or not isinstance(configured, (str, Mapping)) or not isinstance(name, str) or not name:
+        if own or not isinstance(name, str) or not name:
             hint = f'{column} = "its name here", or {column} = {{ column = "its name here", factor = 18.02 }}'
             raise ConfigError(f"task.rename.{column} is {configured!r}, must be a name", hint=hint)
         if not isinstance(factor, (int, float)) or isinstance(factor, bool) or not factor:

@@ -376,10 +376,8 @@ def _average_precision(positives: F64, negatives: F64) -> float:
     The order within a bin is unknown, so the precision is taken at its midpoint.
     """
     positives, negatives = positives[::-1], negatives[::-1]
-    true_positives, false_positives = (
-        np.cumsum(positives) - positives + (positives + 1) / 2,
-        np.cumsum(negatives) - negatives / 2,
-    )
+    true_positives = np.cumsum(positives) - positives + (positives + 1) / 2
+    false_positives = np.cumsum(negatives) - negatives / 2
     return float((positives * true_positives / (true_positives + false_positives)).sum() / positives.sum())
 
 

@@ -129,7 +129,7 @@ def _serialise(serving: ServingModule, manifest: Manifest, inputs: GraphInputs, 
     try:
         direct = module(onnx_graph.arguments(inputs, stack=serving.stack_inputs)).numpy()
     except Exception as err:
-        raise TaskError(f"the serving module fails on its examples: {' '.join(str(err).split())[:300]}") from err
+        raise TaskError(f"the serving module fails on its examples: {one_line(str(err), 300)}") from err
     hint = "make its preprocessing equal to that of evaluation_data"
     export_file.compare(direct, expected, scores, "the serving module", hint)
     stored = export_file.selftest_inputs(inputs)

@@ -10,9 +10,8 @@ Each sum merges a numeric column's bins into fewer, at evenly spaced edges with 
 same time would otherwise repeat each other's splits. It also regularises the model, as in extremely randomised trees
 (Geurts et al. 2006), and makes the sums smaller.
 
-Shape letters: C columns, L leaves, M nodes of the deepest level, S statistics (gradient, Hessian, count).
-
-Shape letters: C columns, K cells of a histogram, O open nodes, S statistics (gradient, Hessian, count).
+Shape letters: C columns, K cells of a histogram, L leaves, M nodes of the deepest level, O open nodes, S statistics
+(gradient, Hessian, count).
 """
 
 from __future__ import annotations
@@ -174,7 +173,10 @@ class Split:
 
 
 class SplitFinder:
-    """Tries each bin as an upper bound, or each category against the rest, with missing values on either side."""
+    """Tries each bin as an upper bound, or each category against the rest, with missing values on either side.
+
+    The gain is that of Chen and Guestrin (2016, equation 7).
+    """
 
     def __init__(self, edges: Sequence[F64], categorical_C: Bools, *, l2: float, min_leaf: int) -> None:
         self._l2, self._min_leaf = l2, min_leaf

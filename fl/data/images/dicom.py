@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import importlib.util
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -123,12 +122,9 @@ def read(path: Source, frame: int | None, *, use_own_window: bool) -> Raster | n
     return values.astype(np.uint8) if bits <= 8 else Raster(values_HWC=values, default_window=(0, 2**bits - 1))
 
 
-@contextlib.contextmanager
-def _quiet() -> Iterator[None]:
+def _quiet() -> warnings.catch_warnings[None]:
     """Suppress pydicom's warnings, because they quote values of the file."""
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        yield
+    return warnings.catch_warnings(action="ignore")
 
 
 def _refused(path: Source, what: str, public: str) -> TaskError:

@@ -258,10 +258,7 @@ def _header(path: Path, columns: Columns) -> list[str]:
     """Return a CSV file's column names, or none for other formats, which default to ``file`` and ``label``."""
     if not path.name.lower().endswith((".csv", ".tsv", ".txt", ".gz")):
         return []
-    expected = [name for name in (columns.file, columns.label, columns.group) if name] + [
-        *_FILE_COLUMNS,
-        *_LABEL_COLUMNS,
-    ]
+    expected = [*filter(None, (columns.file, columns.label, columns.group)), *_FILE_COLUMNS, *_LABEL_COLUMNS]
     try:
         return csv_format.detect_format(path, expected, ",", ()).names
     except (OSError, EOFError):

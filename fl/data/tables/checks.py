@@ -97,10 +97,8 @@ def check_categories(
         counts: The number of rows with each value, after recoding and without missing values.
         is_number: Whether the file stores the column as numbers.
     """
-    find, names = (
-        words.value_matcher(categories, is_number=is_number),
-        [str(words.as_text(category)) for category in categories],
-    )
+    find = words.value_matcher(categories, is_number=is_number)
+    names = [str(words.as_text(category)) for category in categories]
     others, spellings = Counter[str](), dict[int, list[str]]()
     for text, count in counts.items():
         if (place := find(text)) is None:

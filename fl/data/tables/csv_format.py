@@ -81,37 +81,26 @@ def detect_format(
     text = start.decode(encoding, errors="ignore")
     lines = _LINE_END.split(text, maxsplit=_SAMPLE_ROWS + header.TITLE_ROWS)
     if len(lines) == 1 and len(start) == _HEAD:
-        raise header.too_many_columns_error(
-            path, f"more than {max(text.count(candidate_separator) for candidate_separator in SEPARATORS):,}"
-        )
+        raise header.too_many_columns_error(path, f"more than {max(text.count(mark) for mark in SEPARATORS):,}")
     del lines[_SAMPLE_ROWS + header.TITLE_ROWS :]  # the unsplit remainder
     found = []
-    for candidate_separator in dict.fromkeys([separator, *SEPARATORS]):
-        number, names, matches = header.best(_headers(lines, candidate_separator), columns)
-        found.append((matches, len(names) > 1, candidate_separator, number, names))
+    for mark in dict.fromkeys([separator, *SEPARATORS]):
+        number, names, matches = header.best(_headers(lines, mark), columns)
+        found.append((matches, len(names) > 1, mark, number, names))
         if matches == len({normalise(name) for name in columns}):
             break
     # ``max`` returns the first of equals, so the run file's separator wins a tie.
-    matches, _, candidate_separator, number, names = max(found, key=lambda candidate: candidate[:2])
-    if given and not header.is_header(names, columns):
-        candidate_separator, number = _without_header(path, lines, given, separator)
-        rows, titles = _rows(_Record(lines[number:], candidate_separator)), _count_titles(lines[:number])
-        return CsvFormat(
-            encoding, candidate_separator, has_quotes, number, titles, _fitted(list(given), rows), rows, False
-        )
-    record = _Record(lines[number:], candidate_separator)
-    record.next()
+    matches, _, mark, number, names = max(found, key=lambda candidate: candidate[:2])
+    has_header = not given or header.is_header(names, columns)
+    if given and not has_header:
+        mark, number = _without_header(path, lines, given, separator)
+        names = given
+    record = _Record(lines[number:], mark)
+    if has_header:
+        record.next()
     below = number + record.lines
-    rows = _rows(record)
-    return CsvFormat(
-        encoding,
-        candidate_separator,
-        has_quotes,
-        below,
-        _count_titles(lines[:number]),
-        _fitted(list(names), rows),
-        rows,
-    )
+    rows, titles = _rows(record), _count_titles(lines[:number])
+    return CsvFormat(encoding, mark, has_quotes, below, titles, _fitted(list(names), rows), rows, has_header)
 
 
 def _without_header(path: Path, lines: Sequence[str], names: Sequence[str], separator: str) -> tuple[str, int]:

@@ -59,12 +59,10 @@ def locate(path: Path, wanted: Sequence[str], header: Sequence[str]) -> dict[str
         loose.setdefault(normalise(name), []).append(index)
     indices: dict[str, int] = {}
     missing: list[str] = []
-    site_names: list[str] = []
     for column in wanted:
         found = exact.get(column) or loose.get(normalise(column), [])
         if not found:
-            missing.append(wanted_name(column))
-            site_names.append(column)
+            missing.append(column)
             continue
         if len(found) > 1:
             raise TaskError(
@@ -73,7 +71,7 @@ def locate(path: Path, wanted: Sequence[str], header: Sequence[str]) -> dict[str
             )
         indices[wanted_name(column)] = found[0]
     if missing:
-        raise _no_column(path, site_names, missing, header, has_some=bool(indices))
+        raise _no_column(path, missing, header, has_some=bool(indices))
     return indices
 
 
@@ -89,9 +87,8 @@ def wrong_width(path: Path, names: Sequence[str], width: int) -> TaskError:
     return TaskError(f"{path} {what}", hint="name every column of the file, in order", public=f"the table {what}")
 
 
-def _no_column(
-    path: Path, site_names: Sequence[str], missing: Sequence[str], header: Sequence[str], *, has_some: bool
-) -> TaskError:
+def _no_column(path: Path, site_names: Sequence[str], header: Sequence[str], *, has_some: bool) -> TaskError:
+    missing = [wanted_name(column) for column in site_names]
     lacks, public = f"has no column {', '.join(site_names)}", f"there is no column {', '.join(missing)}"
     named = [name for name in header if name.strip()][:1000]
     fix = HEADER_HINT

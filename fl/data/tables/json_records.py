@@ -49,9 +49,7 @@ def read(path: Path, request: Request) -> Table:
             continue
         if request.is_lenient:
             values = [None if isinstance(cell, list | dict) else cell for cell in values]
-        if (
-            row := next((n for n, cell in enumerate(values, start=1) if isinstance(cell, list | dict)), None)
-        ) is not None:
+        if row := next((n for n, cell in enumerate(values, start=1) if isinstance(cell, list | dict)), None):
             what = f"column {column} holds a list or an object in row {row}"
             raise TaskError(f"{path}: {what}", hint="export one value per column", public=what)
         found[column] = cells.to_arrow(values, is_number=request.parses_as_number(column))
@@ -81,14 +79,8 @@ def read_rows(path: Path, nested: Sequence[str] = ()) -> tuple[list[dict[str, An
     if len(documents) == 1:
         only = documents[0]
         inner = [member for name, member in only.items() if name not in nested] if isinstance(only, dict) else documents
-        if (
-            len(
-                arrays := [
-                    member for member in inner if isinstance(member, list) and member and isinstance(member[0], dict)
-                ]
-            )
-            == 1
-        ):
+        arrays = [member for member in inner if isinstance(member, list) and member and isinstance(member[0], dict)]
+        if len(arrays) == 1:
             rows, form = arrays[0], "JSON array"
     if rows == [[]]:
         raise TaskError(f"{path} is empty", public="the table is empty")

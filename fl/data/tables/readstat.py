@@ -50,29 +50,18 @@ def read_cells(
         places = (locate or functools.partial(header.locate, path, request.columns))(metadata.column_names)
         names = {column: metadata.column_names[place] for column, place in places.items()}
         # pyreadstat recognises only a few of Stata's display formats for dates.
-        stata = {
-            stata_format
-            for stata_format in metadata.original_variable_types.values()
-            if stata_format and stata_format.startswith("%")
-        }
+        stata = {code for code in metadata.original_variable_types.values() if code and code.startswith("%")}
         data, metadata = reader(
             str(path),
             usecols=list(dict.fromkeys(names.values())),
             output_format="dict",
-            extra_date_formats=[
-                stata_format for stata_format in stata if stata_format.lstrip("%-").startswith(("td", "d"))
-            ],
-            extra_datetime_formats=[
-                stata_format for stata_format in stata if stata_format.lstrip("%-").lower().startswith("tc")
-            ],
+            extra_date_formats=[code for code in stata if code.lstrip("%-").startswith(("td", "d"))],
+            extra_datetime_formats=[code for code in stata if code.lstrip("%-").lower().startswith("tc")],
         )
         labels = metadata.variable_value_labels
         if form.startswith("SAS") and (catalog := _catalog(path)):
             _, formats = pyreadstat.read_sas7bcat(str(catalog), output_format="dict")
-            labels = {
-                name: formats.value_labels.get(stata_format, {})
-                for name, stata_format in metadata.variable_to_label.items()
-            }
+            labels = {name: formats.value_labels.get(code, {}) for name, code in metadata.variable_to_label.items()}
     except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, OverflowError) as err:
         raise TaskError(f"cannot read {path}: {err}", public=f"the {form} file cannot be read") from err
     found, labelled = {}, []

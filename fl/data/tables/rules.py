@@ -80,11 +80,9 @@ class ColumnRules:
         if sources := [source for source, _ in self._numeric_recodings if words.number(source) is None]:
             texts = compute.if_else(_is_among(texts, sources), pa.scalar(None, pa.string()), texts)
         texts = notation.trimmed(texts)
-        return (
-            texts
-            if self.censored in (None, "refuse")
-            else compute.replace_substring_regex(texts, _CENSORED_PATTERN, r"\1")
-        )
+        if self.censored in (None, "refuse"):
+            return texts
+        return compute.replace_substring_regex(texts, _CENSORED_PATTERN, r"\1")
 
     @property
     def number_codes(self) -> dict[float | str, float]:

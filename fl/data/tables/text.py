@@ -2,9 +2,6 @@
 
 ``pyarrow`` parses the file. It converts plainly written numbers directly, and leaves the others as strings for
 ``notation`` to parse.
-
-Parsing the whole file would hold every number twice, in the parser's blocks and in its column, and allocating fresh
-memory costs a third as much time as parsing. Here each chunk reuses the memory of an earlier one.
 """
 
 from __future__ import annotations
@@ -124,7 +121,7 @@ class _Parser:
         else:
             places, lines_above, encoding = list(self._places.values()), 0, "utf-8"
 
-        def parse(source: Any, is_first: bool = True, *, use_threads: bool = False) -> Any:
+        def parse_stream(source: Any, is_first: bool = True, *, use_threads: bool = False) -> Any:
             block_bytes = 1 << 20 if use_threads and not has_quotes else 5 << 20  # a chunk is one block
             return arrow.read_csv(
                 source,
@@ -151,11 +148,11 @@ class _Parser:
             )
 
         if self._padded_copy is not None:
-            return parse(pa.BufferReader(self._padded_copy))
+            return parse_stream(pa.BufferReader(self._padded_copy))
         if not has_quotes and not is_gzip(self._path) and self._path.stat().st_size > CHUNK_BYTES:
-            return parse(self._path, parse)
+            return parse(self._path, parse_stream)
         with pa.input_stream(str(self._path), compression="gzip" if is_gzip(self._path) else None) as source:
-            return parse(source, use_threads=True)
+            return parse_stream(source, use_threads=True)
 
     def _handle_invalid_row(self, row: Any) -> str:
         """Skip blank and comment lines; fail on any other row with the wrong number of fields."""
@@ -169,7 +166,10 @@ class _Parser:
 
 
 def parse(path: Path, parser: Callable[[Any, bool], Any]) -> Any:
-    """Parse a file in which every line feed ends a row, and return a ``pyarrow`` table.
+    """Parse a large file in chunks, and return a ``pyarrow`` table. Every line feed must end a row.
+
+    Parsing the whole file would hold every number twice, in the parser's blocks and in its column, and allocating fresh
+    memory costs a third as much time as parsing. Here each chunk reuses the memory of an earlier one.
 
     Args:
         path: The file.

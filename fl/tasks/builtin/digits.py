@@ -167,13 +167,11 @@ def _of_site(site: Site) -> tuple[F32, I64]:
     if site.data_dir is None:
         images, labels = _pool(None)
         site_indices = shards.partition(len(labels), site)
-        images, labels = images[site_indices], labels[site_indices]
-    else:
-        path = site.data_dir if site.data_dir.is_file() else site.data_dir / SHARD
-        if site.access.is_confined:
-            check_inside(site.data_dir, path)
-        images, labels = _read(site, path)
-    return images, labels
+        return images[site_indices], labels[site_indices]
+    path = site.data_dir if site.data_dir.is_file() else site.data_dir / SHARD
+    if site.access.is_confined:
+        check_inside(site.data_dir, path)
+    return _read(site, path)
 
 
 def _read(site: Site, path: Path) -> tuple[F32, I64]:

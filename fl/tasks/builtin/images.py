@@ -491,16 +491,13 @@ def _lazy_dataset(
                     task.channels,
                     window=task.window,
                     ground=task.ground,
-                    frame=self._frame(index),
+                    frame=decoding.choose_frame(files[index], task.frames) if frames is None else frames[index],
                     on_unread_frames=self._warn_once if self._warns_of_frames else None,
                 )
                 if values.nbytes <= self._room_bytes:
                     self._cache[index] = values
                     self._room_bytes -= values.nbytes
             return torch.from_numpy(values / np.float32(127.5) - 1), int(labels[index])
-
-        def _frame(self, index: int) -> int | None:
-            return decoding.choose_frame(files[index], task.frames) if frames is None else frames[index]
 
         def _warn_once(self, path: Path) -> None:
             self._warns_of_frames = False

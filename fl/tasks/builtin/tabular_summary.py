@@ -68,13 +68,7 @@ def summarise(task: TabularData, site: Site) -> DataSummary:
     )
 
 
-def _column(
-    task: TabularData,
-    table: tables.Table,
-    column: str,
-    rows: I64,
-    attempt: Callable[[Callable[[], F64 | None]], F64 | None],
-) -> ColumnSummary:
+def _column(task: TabularData, table: tables.Table, column: str, rows: I64, attempt: Attempt) -> ColumnSummary:
     values = attempt(lambda: task.read_column(table, column))
     kinds = (("category", task.categories), ("date", task.dates), ("yes or no", task.yes_no))
     what = next((kind for kind, names in kinds if column in names), "number")

@@ -35,7 +35,8 @@ def survey(task: TabularData, site: Site) -> Survey:
         try:
             return read()
         except TaskError as err:
-            refused.append(disclosure.redact_error(err))
+            if (reason := disclosure.redact_error(err)) not in refused:
+                refused.append(reason)
             return None
 
     columns = columns_of(task)
@@ -50,7 +51,7 @@ def survey(task: TabularData, site: Site) -> Survey:
             readable[column.name] = values
     key = site.id_column(task.group)
     groups = attempt(lambda: table.keys(key)[site_rows]) if key else None
-    unreadable = tuple(dict.fromkeys(refused))
+    unreadable = tuple(refused)
     for name in task.columns:
         if name in readable:
             attempt(partial(task.check_missing, table, name, readable[name]))
@@ -59,9 +60,7 @@ def survey(task: TabularData, site: Site) -> Survey:
     # Statistics choose the preprocessing, which must not see the test set. Noised statistics never do.
     if not (holdout_of(site.split).is_default or site.secret):
         if parts is None:
-            return Survey(
-                columns=columns, unreadable=tuple(dict.fromkeys(refused)), refused=tuple(dict.fromkeys(refused))
-            )
+            return Survey(columns=columns, unreadable=tuple(refused), refused=tuple(refused))
         site_rows = parts["training" if len(parts["training"]) else "evaluation"]
         groups = table.keys(key)[site_rows] if key else None
     return Survey(
@@ -71,7 +70,7 @@ def survey(task: TabularData, site: Site) -> Survey:
         columns=columns,
         values={name: values[site_rows] for name, values in readable.items()},
         unreadable=unreadable,
-        refused=tuple(dict.fromkeys(refused)),
+        refused=tuple(refused),
     )
 
 

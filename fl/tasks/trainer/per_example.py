@@ -129,12 +129,8 @@ class Records:
         """Return part ``turn`` of ``turns`` equal, disjoint parts of the privacy units, drawn from a secret seed."""
         is_in = np.random.default_rng(seed).permutation(len(self)) % turns == turn
         places = np.flatnonzero(is_in[self.owners_N])
-        full_dataset = self.dataset
-        part = (
-            TensorDataset(*full_dataset[places])
-            if type(full_dataset) is TensorDataset
-            else Subset(full_dataset, places.tolist())
-        )
+        whole = self.dataset
+        part = TensorDataset(*whole[places]) if type(whole) is TensorDataset else Subset(whole, places.tolist())
         return Records(part, np.unique(self.owners_N[places], return_inverse=True)[1])
 
 
@@ -299,10 +295,8 @@ def sum_of_tensors(
     owners_N = np.arange(len(inputs)) if patients is None else np.asarray(patients)
     if not 0 < len(inputs) == len(targets) or owners_N.shape != (len(inputs),):
         raise TaskError("clipped_sum needs records, and one target and patient for each", public=True)
-    records, names = (
-        Records(TensorDataset(inputs, targets), np.unique(owners_N, return_inverse=True)[1]),
-        trainable_names(model),
-    )
+    records = Records(TensorDataset(inputs, targets), np.unique(owners_N, return_inverse=True)[1])
+    names = trainable_names(model)
     with deterministic(secrets.randbits(63), inputs.device, torch.get_num_threads()):
         check_model(loss, model, records.dataset)
         return RecordSum(clipped_sum(model, loss, records, names, clip, inputs.device), len(records), names)
@@ -633,12 +627,8 @@ def check_layers(model: nn.Module) -> None:
             raise _refused(model, name, "mixes records", "use GroupNorm, or freeze the layer and its statistics")
     owners = dict[int, str]()
     for name, tensor in model.state_dict(keep_vars=True).items():
-        owner = (
-            owners.setdefault(tensor.untyped_storage().data_ptr(), name)
-            if tensor.numel() and tensor.requires_grad
-            else name
-        )
-        if owner != name:
+        is_trained = tensor.numel() and tensor.requires_grad
+        if is_trained and (owner := owners.setdefault(tensor.untyped_storage().data_ptr(), name)) != name:
             raise TaskError(
                 f"the model's tensors {owner} and {name} share their memory, which a private round cannot bound",
                 hint="give each layer weights of its own",
@@ -656,10 +646,10 @@ def _sum_records(records: Records, device: torch.device, piece: Piece, size: int
     """Add up the sums of all micro-batches in float64."""
     micro_batches, total = memory.MicroBatches(MAX_RECORDS_PER_SUM, device), np.zeros(size)
     weights = torch.from_numpy(1 / np.bincount(records.owners_N)[records.owners_N])
-    for batch, batch_owners in zip(
+    for batch, batch_weights in zip(
         batches.batches(records.dataset, MAX_RECORDS_PER_SUM), torch.split(weights, MAX_RECORDS_PER_SUM), strict=True
     ):
-        total += _sum_batch(batch, batch_owners, micro_batches, device, piece, size)
+        total += _sum_batch(batch, batch_weights, micro_batches, device, piece, size)
     return total
 
 
@@ -668,9 +658,6 @@ def _sum_batch(
 ) -> F64:
     found: F64 = np.zeros(size)
 
-    def start() -> None:
-        found.fill(0.0)
-
     def add(start: int, stop: int) -> None:
         micro_batch = batches.to(batches.slice_batch(batch, start, stop), device)
         np.add(found, _checked_sum(piece, micro_batch, weights[start:stop]), out=found)
@@ -678,7 +665,7 @@ def _sum_batch(
     values = batch[0][0].numel() if isinstance(batch[0], Tensor) else 0
     if device.type == "cpu" and values >= LARGE_RECORD:
         micro_batches.size = min(micro_batches.size, MAX_RECORDS_PER_SUM // 4)
-    micro_batches.run(batches.size(batch), start=start, piece=add)
+    micro_batches.run(batches.size(batch), start=lambda: found.fill(0.0), piece=add)
     return found
 
 

@@ -76,10 +76,10 @@ def gradients(model: Any, names: Sequence[str], inputs: Any, targets: Any) -> li
         loss = functional.cross_entropy(values, targets, reduction="sum")
     output_gradients = dict(zip(layer_outputs, torch.autograd.grad(loss, list(layer_outputs.values())), strict=True))
     return [
-        _of_weight(layer_name, layer_inputs[layer_name], output_gradients[layer_name])
+        _of_weight(layer, layer_inputs[layer], output_gradients[layer])
         if kind == "weight"
-        else _by_channel(output_gradients[layer_name])
-        for layer_name, kind in wanted
+        else _by_channel(output_gradients[layer])
+        for layer, kind in wanted
     ]
 
 
