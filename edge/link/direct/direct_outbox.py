@@ -21,7 +21,7 @@ from edge.connection.channel import JITTER, LostError
 from edge.connection.files import Files, discard
 from edge.link.outbox import MAX_FAILURES, AbandonedError, DirectEntry, Outbox, pause_s
 from edge.spool.inbox import Inbox
-from fl.errors import RefusedError, StorageError
+from fl.errors import JournalError, RefusedError, StorageError
 from fl.flower.wire import heads, messages
 from fl.link import link_pb2 as link
 from fl.system.digests import is_intact
@@ -258,5 +258,5 @@ def _size(path: Path) -> int:
 def _is_intact(path: Path, digest: str) -> bool:
     try:
         return is_intact(path, digest)
-    except OSError:
+    except JournalError:
         return False

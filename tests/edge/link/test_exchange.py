@@ -214,14 +214,16 @@ async def test_the_stream_moves_to_the_new_connection_after_a_renewal(it):
     await arrived(it.home, await it.centre.deliver())
 
 
-@pytest.mark.parametrize("damaged", ["nothing", "file", "reply"])
+@pytest.mark.parametrize("damaged", ["nothing", "file", "missing file", "reply"])
 @scenario(start=False)
 async def test_a_restarted_link_resends_an_intact_reply_and_forgets_a_damaged_one(it, damaged):
     async with link(it):
         message = await it.centre.deliver()
         path = await answer(it.home, message, b"an update")
         await until(lambda: it.centre.answers)
-    if damaged != "nothing":
+    if damaged == "missing file":
+        path.unlink()
+    elif damaged != "nothing":
         (path if damaged == "file" else next(it.home.outbox.iterdir())).write_bytes(b"an upd")
     it.centre.frames.clear()
     async with link(it):
