@@ -222,135 +222,83 @@ def _check_node_config(key: str, value: bool | int | float | str) -> None:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class _Entry:
+    """An attribute of ``Home`` that is a fixed path in the state directory."""
+
+    relative: str
+
+    def __get__(self, home: Home | None, owner: type | None = None) -> Path:
+        return Path(self.relative) if home is None else home.path / self.relative
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class Home:
     """Paths in a site's state directory."""
 
     path: Path
 
-    @property
-    def site_file(self) -> Path:
-        """The site's configuration."""
-        return self.path / "site.toml"
-
-    @property
-    def policy(self) -> Path:
-        """The owner's policy."""
-        return self.path / "policy.toml"
-
-    @property
-    def datasets(self) -> Path:
-        """The owner's named datasets."""
-        return self.path / "datasets.toml"
-
-    @property
-    def removed_datasets(self) -> Path:
-        """The names, paths and populations of the datasets that the owner has removed."""
-        return self.path / "removed-datasets.toml"
-
-    @property
-    def approvals(self) -> Path:
-        """Directory of pending studies and the owner's decisions."""
-        return self.path / "approvals"
-
-    @property
-    def egress(self) -> Path:
-        """Directory of the egress log."""
-        return self.path / "egress"
-
-    @property
-    def studies(self) -> Path:
-        """Directory of the centre's descriptions of recent runs."""
-        return self.path / "studies"
-
-    @property
-    def keys(self) -> Path:
-        """Directory of private keys, readable by its owner only."""
-        return self.path / "keys"
-
-    @property
-    def certificates(self) -> Path:
-        """Directory of certificates."""
-        return self.path / "certificates"
-
-    @property
-    def chain(self) -> Path:
-        """The site's certificate chain, as PEM."""
-        return self.certificates / "chain.pem"
-
-    @property
-    def authorities(self) -> Path:
-        """The currently trusted CA certificates, as PEM."""
-        return self.certificates / "authorities.pem"
-
-    @property
-    def used_tokens(self) -> Path:
-        """The ids of the join tokens that enrolled this site, one per line."""
-        return self.certificates / "used-tokens"
-
-    @property
-    def joining(self) -> Path:
-        """Directory with the keys of an enrolment in progress."""
-        return self.path / "joining"
-
-    @property
-    def local_ca(self) -> Path:
-        """The throwaway CA of the link's loopback endpoint, which the SuperNode trusts."""
-        return self.certificates / "local.ca"
-
-    @property
-    def roster(self) -> Path:
-        """The latest signed roster received from the centre."""
-        return self.secagg / "roster"
-
-    @property
-    def transport_key(self) -> Path:
-        """The private key for mTLS."""
-        return self.keys / "transport.key"
-
-    @property
-    def node_key(self) -> Path:
-        """The SuperNode's signing key."""
-        return self.keys / "node.key"
-
-    @property
-    def executor_secret(self) -> Path:
-        """The secret shared by the SuperNode and the runner, regenerated at every start."""
-        return self.keys / "executor.secret"
-
-    @property
-    def secagg(self) -> Path:
-        """Directory of secure aggregation state."""
-        return self.path / "secagg"
-
-    @property
-    def app_state(self) -> Path:
-        """Directory of the stored state and replies of Flower apps."""
-        return self.path / "app-state"
-
-    @property
-    def site_state(self) -> Path:
-        """Directory of the state that the tasks of run files keep between rounds."""
-        return self.path / "site-state"
-
-    @property
-    def inbox(self) -> Path:
-        """Directory of the direct route's unanswered messages, with their runs, apps and contexts."""
-        return self.path / "inbox"
-
-    @property
-    def outbox(self) -> Path:
-        """Directory of replies waiting to be uploaded."""
-        return self.path / "outbox"
-
-    @property
-    def files(self) -> Path:
-        """Directory of downloaded models and of files attached to replies."""
-        return self.path / "files"
-
-    @property
-    def serving(self) -> Path:
-        """Directory of the rollout state, counters and drift baselines of the served models."""
-        return self.path / "serving"
+    site_file = _Entry("site.toml")
+    """The site's configuration."""
+    policy = _Entry("policy.toml")
+    """The owner's policy."""
+    datasets = _Entry("datasets.toml")
+    """The owner's named datasets."""
+    removed_datasets = _Entry("removed-datasets.toml")
+    """The names, paths and populations of the datasets that the owner has removed."""
+    approvals = _Entry("approvals")
+    """Directory of pending studies and the owner's decisions."""
+    egress = _Entry("egress")
+    """Directory of the egress log."""
+    studies = _Entry("studies")
+    """Directory of the centre's descriptions of recent runs."""
+    keys = _Entry("keys")
+    """Directory of private keys, readable by its owner only."""
+    certificates = _Entry("certificates")
+    """Directory of certificates."""
+    chain = _Entry("certificates/chain.pem")
+    """The site's certificate chain, as PEM."""
+    authorities = _Entry("certificates/authorities.pem")
+    """The currently trusted CA certificates, as PEM."""
+    used_tokens = _Entry("certificates/used-tokens")
+    """The ids of the join tokens that enrolled this site, one per line."""
+    joining = _Entry("joining")
+    """Directory with the keys of an enrolment in progress."""
+    local_ca = _Entry("certificates/local.ca")
+    """The throwaway CA of the link's loopback endpoint, which the SuperNode trusts."""
+    roster = _Entry("secagg/roster")
+    """The latest signed roster received from the centre."""
+    transport_key = _Entry("keys/transport.key")
+    """The private key for mTLS."""
+    node_key = _Entry("keys/node.key")
+    """The SuperNode's signing key."""
+    executor_secret = _Entry("keys/executor.secret")
+    """The secret shared by the SuperNode and the runner, regenerated at every start."""
+    secagg = _Entry("secagg")
+    """Directory of secure aggregation state."""
+    app_state = _Entry("app-state")
+    """Directory of the stored state and replies of Flower apps."""
+    site_state = _Entry("site-state")
+    """Directory of the state that the tasks of run files keep between rounds."""
+    inbox = _Entry("inbox")
+    """Directory of the direct route's unanswered messages, with their runs, apps and contexts."""
+    outbox = _Entry("outbox")
+    """Directory of replies waiting to be uploaded."""
+    files = _Entry("files")
+    """Directory of downloaded models and of files attached to replies."""
+    serving = _Entry("serving")
+    """Directory of the rollout state, counters and drift baselines of the served models."""
+    status = _Entry("status.json")
+    """The link's status."""
+    usage = _Entry("usage.json")
+    """Today's traffic and GPU time."""
+    devices = _Entry("devices.json")
+    """The requested and available devices in the cluster."""
+    pod_usage = _Entry("pod-usage.json")
+    """The measured usage and recommended requests of task pods."""
+    link_socket = _Entry("link.sock")
+    """Socket on which the link receives notifications from the runner."""
+    runner_socket = _Entry("runner.sock")
+    """Socket on which the runner receives notifications from the link."""
 
     def models(self, site: SiteFile) -> Path:
         """Return the model directory."""
@@ -359,36 +307,6 @@ class Home:
     def serving_token(self, site: SiteFile) -> Path:
         """Return the file with the model server's bearer token."""
         return self.path / (site.serving.token_file or "keys/serving.token")
-
-    @property
-    def status(self) -> Path:
-        """The link's status."""
-        return self.path / "status.json"
-
-    @property
-    def usage(self) -> Path:
-        """Today's traffic and GPU time."""
-        return self.path / "usage.json"
-
-    @property
-    def devices(self) -> Path:
-        """The requested and available devices in the cluster."""
-        return self.path / "devices.json"
-
-    @property
-    def pod_usage(self) -> Path:
-        """The measured usage and recommended requests of task pods."""
-        return self.path / "pod-usage.json"
-
-    @property
-    def link_socket(self) -> Path:
-        """Socket on which the link receives notifications from the runner."""
-        return self.path / "link.sock"
-
-    @property
-    def runner_socket(self) -> Path:
-        """Socket on which the runner receives notifications from the link."""
-        return self.path / "runner.sock"
 
     def site(self) -> SiteFile:
         """Load ``site.toml``.

@@ -37,7 +37,7 @@ class Scope:
     @functools.cached_property
     def text(self) -> str:
         """The scope as canonical JSON."""
-        return _canonical(self._fields())
+        return _canonical(field_values(self))
 
     @functools.cached_property
     def digest(self) -> str:
@@ -50,7 +50,7 @@ class Scope:
         settings = dict(self.settings)
         for key, *column in self._value_lists():
             settings[key] = {**settings[key], column[0]: []} if column else []
-        return hashlib.sha256(_canonical(self._fields() | {"settings": settings}).encode()).hexdigest()
+        return hashlib.sha256(_canonical(field_values(self) | {"settings": settings}).encode()).hexdigest()
 
     def includes(self, other: Scope) -> bool:
         """Return whether ``other`` is this scope, possibly after ``[data]`` has dropped some classes or categories."""
@@ -60,9 +60,6 @@ class Scope:
             and own.keys() == others.keys()
             and all(set(map(_canonical, others[key])) <= set(map(_canonical, own[key])) for key in own)
         )
-
-    def _fields(self) -> dict[str, Any]:
-        return field_values(self)
 
     def _value_lists(self) -> dict[tuple[str, ...], list[Any]]:
         """Return the non-empty lists that global standardisation may shorten, by their path in the settings."""

@@ -17,6 +17,7 @@ from typing import Any, Protocol
 import tomli_w
 
 from edge.cluster.owner_files import INITIAL_POLICY, link_policy
+from edge.egress import head_position
 from edge.home import Home, SiteFile, override
 from fl.config import load, read_toml
 from fl.errors import ConfigError
@@ -91,7 +92,6 @@ def restore(home: Home, store: Store) -> bool:
 
 def _stale_keys(home: Home, stored: Mapping[str, bytes]) -> set[str]:
     """Return the keys whose file is further advanced in the store, because the site ran without this volume."""
-    from edge.egress import head_position
     from fl.secagg.errors import SecAggError
     from fl.secagg.ledger import Ledger
 
@@ -118,8 +118,6 @@ def _stale_keys(home: Home, stored: Mapping[str, bytes]) -> set[str]:
 
 def save(home: Home, store: Store) -> bool:
     """Save the identity files to the store if they changed, and return whether they did."""
-    from edge.egress import head_position
-
     found = {name: path.read_bytes() for name, path in _paths(home).items() if path.is_file()}
     if "chain.pem" not in found:  # the fleet takes any key other than joining.* as a completed enrolment
         found.pop(INITIAL_POLICY, None)

@@ -145,9 +145,8 @@ class Channel:
         finally:
             watchdog.cancel()
             self._connected.clear()
-            closing = [c for c in (self._current,) if c is not None]
-            self._current = None
-            for connection in closing:
+            connection, self._current = self._current, None
+            if connection is not None:
                 await connection.channel.close(0)
 
     async def _wait_until_lost(self) -> None:

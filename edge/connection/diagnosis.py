@@ -23,7 +23,7 @@ from edge.connection import dial
 from edge.home import SiteFile, split_address
 from fl.link.identity import GATEWAY_NAME
 from fl.secagg.encoding import printable
-from fl.system._formatting import one_line
+from fl.system._formatting import format_utc, one_line
 
 PROBE_S = 4.0
 CENTRE_CA = "fedfleet transport authority"
@@ -187,7 +187,7 @@ def _check_certificate(
             f"ask the network administrator to exempt {names} from inspection, or the operator for TLS passthrough"
         )
     if not certificate.not_valid_before_utc.timestamp() <= time.time() <= certificate.not_valid_after_utc.timestamp():
-        now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
+        now = format_utc(time.time())
         return f"its certificate is not valid at this machine's time, {now}; check the clocks here and at the centre"
     if server_name != GATEWAY_NAME and server_name not in _dns_names(certificate):
         return (

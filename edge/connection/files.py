@@ -199,11 +199,9 @@ class Files:
             try:
                 await self._fetch_whole(path, digest)
                 self._evict(path)
-            except DamagedError as err:  # a power failure may have damaged the partial download
-                if tries_left:
-                    continue
-                self._report_missing(digest, err)
             except FLError as err:
+                if isinstance(err, DamagedError) and tries_left:  # a power failure may have damaged the partial file
+                    continue
                 self._report_missing(digest, err)
             return
 

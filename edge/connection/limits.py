@@ -205,9 +205,7 @@ class Limits:
         if reason := self.closed():
             return reason
         left, per_day = self.bytes_left(), self.policy.now().limits.mib_per_day
-        if left is None or per_day is None:
-            return ""
-        if left > per_day * MIB / 2 or needed_bytes <= left / 2:
+        if left is None or per_day is None or left > per_day * MIB / 2 or needed_bytes <= left / 2:
             return ""
         return "the rest of today's limits.mib_per_day is reserved for runs"
 

@@ -6,7 +6,6 @@ import getpass
 import hashlib
 import itertools
 import json
-import math
 import os
 import time
 from collections.abc import Iterable, Mapping
@@ -64,43 +63,12 @@ def record(
         StorageError: If the entry cannot be written. The reply must then not be sent.
     """
     is_verified = bool(refusal) or not is_from_app or (request.is_builtin and (release is not None or bool(error)))
-    entry = _describe_reply(request, dataset, release, bytes_sent, refusal, error, is_verified=is_verified)
-    entry |= _describe_texts([text for text in texts if not (release and text == release.refusal)])
-    if entry["protection"] == "none" and "texts" in entry:
-        entry["protection"] = "text"
-    run = _digest([entry["run"], entry["run_id"]])
-    with open_log(home.egress) as log:
-        now_s = int(time.time())
-        recent = {key: at_s for key, at_s in log.head.refusals.items() if 0 <= now_s - at_s < REPEAT_AFTER_S}
-        if not refusal:  # otherwise no task has run, and another task may be writing to a ledger
-            entry |= _ledger_changes(home, log, entry)
-        if entry["outcome"] == "refused":
-            key = f"{run} {_digest({**entry, 'bytes': 0})}"
-            if key in recent:
-                return
-            recent = dict([*recent.items(), (key, now_s)][-MAX_RECENT_REFUSALS:])
-        else:
-            recent = {key: at_s for key, at_s in recent.items() if not key.startswith(run)}
-            entry["reply"] = log.summary.replies + 1
-        log.append("reply", entry, refusals=recent)
-
-
-def _describe_reply(
-    request: SiteRequest,
-    dataset: str,
-    release: Release | None,
-    bytes_sent: int,
-    refusal: str,
-    error: str,
-    *,
-    is_verified: bool,
-) -> Entry:
-    """Return the fields of a reply's entry; the arguments are those of ``record``."""
+    has_run = not refusal
     refusal = refusal or (release.refusal if release else "")
     # Custom code can claim a refusal and still send data.
     outcome = "refused" if refusal and is_verified else "error" if error else "sent"
     protection = release.protection if release else "none"
-    entry = {
+    entry: Entry = {
         "outcome": outcome,
         **_describe_study(request.study),
         "run_id": str(request.run_id),
@@ -122,7 +90,30 @@ def _describe_reply(
         "refusal": _text(refusal, MAX_PURPOSE_CHARS) or None,
         "error": _text(error, MAX_PURPOSE_CHARS) if error and outcome == "error" else None,
     }
-    return entry | {key: value for key, value in optional.items() if value is not None}
+    entry |= {key: value for key, value in optional.items() if value is not None}
+    entry |= _describe_texts([text for text in texts if not (release and text == release.refusal)])
+    if entry["protection"] == "none" and "texts" in entry:
+        entry["protection"] = "text"
+    _append_reply(home, entry, has_run=has_run)
+
+
+def _append_reply(home: Home, entry: Entry, *, has_run: bool) -> None:
+    """Append a reply's entry with the ledgers' positions, unless it repeats a recent refusal."""
+    run = _digest([entry["run"], entry["run_id"]])
+    with open_log(home.egress) as log:
+        now_s = int(time.time())
+        recent = {key: at_s for key, at_s in log.head.refusals.items() if 0 <= now_s - at_s < REPEAT_AFTER_S}
+        if has_run:  # otherwise another task may be writing to a ledger
+            entry |= _ledger_changes(home, log, entry)
+        if entry["outcome"] == "refused":
+            key = f"{run} {_digest({**entry, 'bytes': 0})}"
+            if key in recent:
+                return
+            recent = dict([*recent.items(), (key, now_s)][-MAX_RECENT_REFUSALS:])
+        else:
+            recent = {key: at_s for key, at_s in recent.items() if not key.startswith(run)}
+            entry["reply"] = log.summary.replies + 1
+        log.append("reply", entry, refusals=recent)
 
 
 def record_decision(
@@ -201,7 +192,6 @@ def _ledger_changes(home: Home, log: Log, entry: Entry) -> Entry:
     found = ledgers.advance(home.secagg, known)
     moved = [budget for budget, position in found.items() if position != known.get(budget)]
     for budget in moved:
-        found[budget] = dict(found[budget])
         if len(moved) == 1 and entry["verified"] and "epsilon_total" in entry:
             found[budget] = {**found[budget], "epsilon": entry["epsilon_total"]}
         elif found[budget]["charges"] != known.get(budget, {}).get("charges"):  # the logged total is out of date
@@ -234,8 +224,7 @@ def _text(value: object, limit: int = MAX_NAME_CHARS) -> str:
 
 def _number(value: object) -> float | None:
     """Return a value from a task or the centre if it is a plausible count or ε."""
-    is_number = isinstance(value, int | float) and not isinstance(value, bool)
-    return value if is_number and 0 <= value < 2**53 and math.isfinite(value) else None  # type: ignore[operator,arg-type,return-value]
+    return value if isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value < 2**53 else None
 
 
 def _digest(value: Any) -> str:

@@ -6,6 +6,7 @@ can be parsed, with ``damaged`` set, and reading continues after it.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import hashlib
@@ -70,13 +71,11 @@ class Reader:
         self.last: Entry | None = None
         """The last of them."""
         self._head, self._problem, self._sizes = Head(), "", dict[int, int]()
-        try:
+        with _reading():
             if directory.exists():
                 with log.locked(directory):
                     self._head, self._problem = log.read_head(directory)
                     self._sizes = {number: self._path(number).stat().st_size for number in log.segments(directory)}
-        except OSError as err:
-            raise _unreadable(err) from err
 
     @property
     def open_findings(self) -> list[Finding]:
@@ -90,7 +89,7 @@ class Reader:
             ConfigError: If a later release has written a format that this one cannot read.
         """
         done_bytes, total_bytes, previous = 0, sum(self._sizes.values()), 0
-        try:
+        with _reading():
             for number, size_bytes in self._sizes.items():
                 self._note_missing(previous, number)
                 for entry, offset in self._read(number):
@@ -98,15 +97,13 @@ class Reader:
                         progress(done_bytes + offset, total_bytes)
                     yield entry
                 done_bytes, previous = done_bytes + size_bytes, number
-        except OSError as err:
-            raise _unreadable(err) from err
         self._note_missing(previous, self._head.segment + 1)
         for text in filter(None, (self._problem, self._head.summary.gap)):
             self._note(text, is_new=True)
 
     def backward(self) -> Iterator[Entry]:
         """Yield all entries, newest first. Each is verified against the line before it."""
-        try:
+        with _reading():
             for number in reversed(self._sizes):
                 with self._path(number).open("rb") as file:
                     later = None
@@ -116,8 +113,6 @@ class Reader:
                         later = line
                     if later is not None and (entry := _parse(later, "")):
                         yield entry
-        except OSError as err:
-            raise _unreadable(err) from err
 
     def is_end_intact(self) -> bool:
         """Return whether the log ends where its head says, without reading it."""
@@ -245,7 +240,10 @@ def _lines_backward(file: BinaryIO, size_bytes: int) -> Iterator[bytes]:
         yield rest
 
 
-def _unreadable(err: OSError) -> StorageError:
-    return StorageError(
-        f"cannot read {err.filename or 'the egress log'}: {err.strerror}", hint="run this as the user who runs the site"
-    )
+@contextlib.contextmanager
+def _reading() -> Iterator[None]:
+    try:
+        yield
+    except OSError as err:
+        hint = "run this as the user who runs the site"
+        raise StorageError(f"cannot read {err.filename or 'the egress log'}: {err.strerror}", hint=hint) from err

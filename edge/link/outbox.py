@@ -2,7 +2,7 @@
 
 Receiving and uploading a reply run concurrently, each at its own speed::
 
-    SuperNode ── announce ──► take, take, … ──► complete
+    SuperNode ── announce ──► store_object, … ──► complete
                     │
                     └─► _upload:  push-messages ──► push-object, 4 at a time ──► the message object, last ──► sent
                                   └── repeated after a lost connection, or when SuperLink's session expires (180 s)

@@ -73,12 +73,8 @@ def rows(status: SiteStatus | Mapping[str, Any], now_s: float) -> list[tuple[str
     if pending := status.pending:
         found.append(("pending studies", f"{', '.join(pending)}; see fl site study list"))
     if outbox := status.outbox:
-        found.append(
-            (
-                "outbox",
-                f"{counted(outbox.replies, 'reply', 'replies')}, {human_bytes(outbox.bytes)}; {outbox.sent} sent",
-            )
-        )
+        replies = counted(outbox.replies, "reply", "replies")
+        found.append(("outbox", f"{replies}, {human_bytes(outbox.bytes)}; {outbox.sent} sent"))
         found += [("abandoned", text) for text in outbox.given_up]
     if today := status.today:
         found.append(("today", f"{human_bytes(today.up_bytes)} up, {human_bytes(today.down_bytes)} down"))

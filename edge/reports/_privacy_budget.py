@@ -116,6 +116,6 @@ def has_logged_unprotected(home: Home, population: str, since: str) -> bool:
 def dataset_budgets(home: Home) -> dict[str, str]:
     """The budget of each declared dataset."""
     try:
-        return {name: dataset.access().budget for name, dataset in (datasets.declared(home) or {}).items()}
+        return {name: dataset.access().budget for name, dataset in datasets.load(home).items()}
     except InputError:  # the ledgers are worth showing anyway, and fl site dataset check reports the error
         return {}

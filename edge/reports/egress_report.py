@@ -88,7 +88,7 @@ def write(home: Home, out: Path, period: Selection, progress: Progress | None = 
         reader=reader,
         overview=overview,
         rollback=ledger_guard.rollback(home),
-        budgets=_budgets(home, has_gap=bool(reader.open_findings)),
+        budgets=[_budget(home, name, has_gap=bool(reader.open_findings)) for name in privacy.populations(home)],
         policy=_policy(home),
         explanations=summary.EXPLANATIONS,
         max_events=summary.MAX_EVENTS,
@@ -112,10 +112,6 @@ def _policy(home: Home) -> dict[str, Any]:
         return {"rows": [], "gaps": [f"the site refuses all work: {err.message}"]}
     gaps = [gap.message for gap in policy_report.gaps(policy, offered)]
     return {"rows": policy_report.protection_rows(policy, offered), "gaps": gaps}
-
-
-def _budgets(home: Home, *, has_gap: bool) -> list[Budget]:
-    return [_budget(home, population, has_gap=has_gap) for population in privacy.populations(home)]
 
 
 def _budget(home: Home, population: str, *, has_gap: bool) -> Budget:

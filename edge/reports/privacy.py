@@ -154,10 +154,8 @@ def recover(home: Home, because: str, spent: Mapping[str, float], *, only_privat
         )
     delta, totals = Policy.from_file(home.policy).privacy.delta, {}
     for population in sorted({*concerned, *spent}):
-        total, restored = (
-            max(spent.get(population, 0.0), rollback.epsilons.get(population, 0.0)),
-            ledger(home, population),
-        )
+        total = max(spent.get(population, 0.0), rollback.epsilons.get(population, 0.0))
+        restored = ledger(home, population)
         restored.recover(rho_of(total, delta) if total else 0.0, because)
         if (is_log_lost and not only_private) or has_logged_unprotected(home, population, restored.read().began):
             restored.note_unprotected("", LOST_WORK)

@@ -141,11 +141,10 @@ class InboxSource:
             self._notifications.await_file(task.message_id, digest, path, self.beat)
             with path.open("rb") as file:
                 for object_id, offset, size_bytes in task_file.index(file):
-                    start = os.pread(file.fileno(), min(size_bytes, TYPE_BYTES), offset)
-                    yield (
-                        object_id,
-                        os.pread(file.fileno(), size_bytes, offset) if messages.holds_config(start) else start,
-                    )
+                    content = os.pread(file.fileno(), min(size_bytes, TYPE_BYTES), offset)
+                    if messages.holds_config(content):
+                        content = os.pread(file.fileno(), size_bytes, offset)
+                    yield object_id, content
 
     def beat(self) -> None:
         """Raise ``MessageCancelledError`` if the link has removed the task's message."""

@@ -161,13 +161,8 @@ class Oversight:
         """
         request, admission, reply = self._request, self._admission, clientapp.read_reply(answered)
         release = self.release if self.is_from_app else None
-        if (
-            admission
-            and self.is_from_app
-            and release is None
-            and not request.is_run_file
-            and self._home.secagg.is_dir()
-        ):
+        is_own_code = self.is_from_app and release is None and not request.is_run_file
+        if admission and is_own_code and self._home.secagg.is_dir():
             run = request.study.run or str(request.run_id)
             note_unprotected(self._home.secagg, admission.access.budget, run, "a Flower app's own code")
         egress.record(

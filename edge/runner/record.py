@@ -11,7 +11,8 @@ import dataclasses
 import json
 from pathlib import Path
 
-from fl.flower.wire.superlink_route.runtime import Task
+from fl.config._fields import field_values
+from fl.flower.wire.task import Task
 from fl.system.files import write_atomic
 
 
@@ -40,12 +41,7 @@ class Record:
         Raises:
             StorageError: If the write fails.
         """
-        fields = {
-            "task": claimed.task.as_json(),
-            "session": claimed.session,
-            "wanted": claimed.wanted,
-            "is_logged": claimed.is_logged,
-        }
+        fields = field_values(claimed) | {"task": claimed.task.as_json()}
         write_atomic(self._path, json.dumps(fields), mode=0o600, sync=False)
 
     def read(self) -> ClaimedTask | None:

@@ -24,17 +24,12 @@ class ServingSummary:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON output, in which each model has the fields of ``served`` as its own."""
-        return dataclasses.asdict(self) | {
-            "models": [
-                {
-                    **dataclasses.asdict(model.served),
-                    "candidate": model.candidate,
-                    "features": [dataclasses.asdict(feature) for feature in model.features],
-                    "events": [dataclasses.asdict(event) for event in model.events],
-                }
-                for model in self.models
-            ],
-        }
+        found = dataclasses.asdict(self)
+        found["models"] = [
+            model.pop("served") | model | {key: list(model[key]) for key in ("features", "events")}
+            for model in found["models"]
+        ]
+        return found
 
 
 def serving_summary(home: Home, *, is_running: bool) -> ServingSummary | None:

@@ -237,13 +237,10 @@ class Model:
     def _is_intact(self, version: Installed) -> bool:
         if version.number not in self._verified:
             path = directory.model_path(self._volume.root, self.alias, version.number)
-            try:
-                if file_digest(path) != version.release.digest:
-                    return False
-            except FLError:
-                return False
-            self._verified.add(version.number)
-        return True
+            with contextlib.suppress(FLError):
+                if file_digest(path) == version.release.digest:
+                    self._verified.add(version.number)
+        return version.number in self._verified
 
     def _write(self, rollout: Rollout) -> None:
         storage.make_directory(self._path, 0o700)

@@ -152,10 +152,8 @@ def _describe(model: ServedModel) -> str:
         details += [f"p95 {model.p95_ms:g} ms"] if model.p95_ms else []
         details += [f"drift: {', '.join(model.drift)}"] if model.drift else []
         parts.append(", ".join(details))
-    elif not model.latest:
-        parts.append("no release yet")
     else:
-        parts.append("not served")
+        parts.append("not served" if model.latest else "no release yet")
     if model.latest and (model.latest, "active") != (model.active, model.state):
         parts.append(f"v{model.latest} {model.state.replace('_', ' ')}")
         return "; ".join(parts) + (f": {model.reason}" if model.reason else "")

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 
 from edge import supernode
 from edge.enrolment import first_policy
-from edge.home import Home, SiteFile
+from edge.home import PRIVATE_LOG, TASKS_LOG, Home, SiteFile
 from edge.link.superlink.local import local_certificate
 from edge.reports import policy_report
 from edge.runner.config import command
@@ -176,10 +176,10 @@ def _start(group: Group, home: Home, site: SiteFile, say: Callable[[str], None],
     group.start(LINK, fork_server.forked_command(argv), env=env, log=home.path / "link.log", restart=RESTART)
     # The runner polls for the SuperNode, so it can start early and do its imports meanwhile.
     argv = command(home.path, f"{supernode.HOST}:{runtime_port}")
-    private_log = home.path / site_log.PRIVATE_LOG
+    private_log = home.path / PRIVATE_LOG
     runner = group.start(RUNNER, fork_server.forked_command(argv), env=env, log=private_log, restart=RESTART)
     runner.is_log_private = True
-    group.rotate(home.path / site_log.TASKS_LOG)
+    group.rotate(home.path / TASKS_LOG)
     if site.identity_secret:
         argv = python("edge.cluster", "--home", str(home.path), "--secret", site.identity_secret)
         group.start(SECRET_SYNC, argv, env=env, log=home.path / "keeper.log", restart=RESTART)

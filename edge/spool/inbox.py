@@ -29,7 +29,8 @@ from fl.errors import RefusedError
 from fl.flower.wire.task import ids_of
 from fl.link import link_pb2 as link
 from fl.link.files import DIGEST
-from fl.system.files import storage_error, write_atomic
+from fl.system._file_errors import writing
+from fl.system.files import write_atomic
 
 MESSAGE, REPLY = ".message", ".reply"
 RUN_KEPT_S = 30 * 86400
@@ -181,13 +182,10 @@ def _checked(name: str) -> str:
 
 
 def _touch(path: Path) -> bool:
-    try:
+    with writing(path), contextlib.suppress(FileNotFoundError):
         os.utime(path)
-    except FileNotFoundError:
-        return False
-    except OSError as err:
-        raise storage_error(path, err) from err
-    return True
+        return True
+    return False
 
 
 def _oldest_first(directory: Path, suffix: str) -> list[Path]:

@@ -5,12 +5,10 @@ A day ends at midnight in the policy's time zone. The link and the runner both w
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import datetime
 import json
 import os
-from collections.abc import Iterator
 from pathlib import Path
 
 from fl.config import time_windows
@@ -52,7 +50,7 @@ class Usage:
 
     def today(self, now: datetime.datetime | None = None) -> Day:
         """Return the usage since midnight, which is zero if the file is from another day or unreadable."""
-        date = self._date(now)
+        date = self._local(now).date().isoformat()
         try:
             day = Day(**json.loads(self.path.read_text(encoding="utf-8")))
         except (OSError, ValueError, TypeError):
@@ -67,7 +65,7 @@ class Usage:
         Raises:
             StorageError: If the file cannot be written.
         """
-        with self._locked():
+        with open_descriptor(self.path.with_name(self.path.name + ".lock"), os.O_RDWR | os.O_CREAT, lock=True):
             day = self.today(now)
             day = Day(day.day, day.up_bytes + up_bytes, day.down_bytes + down_bytes, day.gpu_s + gpu_s)
             write_atomic(self.path, json.dumps(dataclasses.asdict(day)), mode=0o600)
@@ -121,9 +119,6 @@ class Usage:
             key="limits.mib_per_day",
         )
 
-    def _date(self, now: datetime.datetime | None) -> str:
-        return self._local(now).date().isoformat()
-
     def _midnight(self, now: datetime.datetime | None) -> datetime.datetime:
         """Return the end of today."""
         local = self._local(now)
@@ -133,8 +128,3 @@ class Usage:
         return (now or datetime.datetime.now(datetime.UTC)).astimezone(
             time_windows.find_zone(self.policy.hours.time_zone)
         )
-
-    @contextlib.contextmanager
-    def _locked(self) -> Iterator[None]:
-        with open_descriptor(self.path.with_name(self.path.name + ".lock"), os.O_RDWR | os.O_CREAT, lock=True):
-            yield

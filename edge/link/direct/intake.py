@@ -48,7 +48,7 @@ class _FailedError(FLError):
 @dataclasses.dataclass(eq=False, slots=True)
 class _Message:
     pending: fleet.PendingMessage
-    task: asyncio.Task[None] | None = None
+    task: asyncio.Task[None]
 
 
 class Intake:
@@ -124,17 +124,16 @@ class Intake:
     def stop(self) -> None:
         """Cancel all background work. The messages in the inbox stay there."""
         for message in self._messages.values():
-            if message.task:
-                message.task.cancel()
+            message.task.cancel()
 
     def _start(self, pending: fleet.PendingMessage, envelope: link.Envelope, *, is_in_inbox: bool) -> None:
-        message = self._messages[pending.message_id] = _Message(pending)
         self._status.set_direct_run(pending.run_id, is_busy=True)
-        message.task = asyncio.create_task(self._handle(pending, envelope, is_in_inbox=is_in_inbox))
+        task = asyncio.create_task(self._handle(pending, envelope, is_in_inbox=is_in_inbox))
+        self._messages[pending.message_id] = _Message(pending, task)
 
     def _forget(self, message_id: str) -> None:
         if (message := self._messages.pop(message_id, None)) is not None:
-            if message.task and message.task is not asyncio.current_task():
+            if message.task is not asyncio.current_task():
                 message.task.cancel()
             if not self._messages:
                 self._status.set_direct_run(message.pending.run_id, is_busy=False)

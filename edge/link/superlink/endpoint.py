@@ -85,7 +85,7 @@ class Endpoint:
             "get-run": self._get_run,
             "get-fab": self._get_fab,
             "push-object": self._push_object,
-            "pull-object": self._pull_object,
+            "pull-object": lambda body: self._fetch("pull-object", body),
             "confirm-message-received": self._confirm,
         }
 
@@ -246,9 +246,6 @@ class Endpoint:
             return Response(403, _error_body("the app is not the one that the run names"))
         return response
 
-    async def _pull_object(self, body: bytes) -> Response:
-        return await self._fetch("pull-object", body)
-
     async def _fetch(self, method: str, body: bytes) -> Response:
         """Download a large response once, even if the SuperNode times out and repeats the request."""
         key = (method, body)
@@ -256,13 +253,12 @@ class Endpoint:
         if task is None:
             task = self._fetches[key] = asyncio.create_task(self._fetch_with_retries(method, body))
         try:
-            response = await asyncio.wait_for(asyncio.shield(task), HOLD_S)
+            return await asyncio.wait_for(asyncio.shield(task), HOLD_S)
         except TimeoutError:
             raise LostError("the download is still in progress") from None
         finally:
             if task.done():
                 self._fetches.pop(key, None)
-        return response
 
     async def _fetch_with_retries(self, method: str, body: bytes) -> Response:
         while True:
@@ -282,7 +278,9 @@ class Endpoint:
         except LostError:
             is_confirmed = False
         if not is_confirmed:
-            self._in_background(self._retry_confirm(body))
+            task = asyncio.create_task(self._retry_confirm(body))
+            self._background.add(task)
+            task.add_done_callback(self._background.discard)
         return Response(200, b"")
 
     async def _retry_confirm(self, body: bytes) -> None:
@@ -296,11 +294,6 @@ class Endpoint:
             except FLError:
                 return
             await asyncio.sleep(0.2)
-
-    def _in_background(self, work: Any) -> None:
-        task = asyncio.create_task(work)
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
 
     def stop(self) -> None:
         """Cancel all downloads and background calls."""

@@ -233,8 +233,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
                 status, job = GONE, None
             self._json(status, {"number": job.number} | job.order if job else None)
             return
-        found = self._job(session)
-        if found is None:
+        if (found := self._job(session)) is None:
             return
         job, name = found
         if name not in job.inputs:

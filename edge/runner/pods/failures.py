@@ -94,11 +94,7 @@ def describe_wait(pod: Mapping[str, Any] | None) -> PodProblem:
     problem = diagnose(pod)
     if problem is not None:
         return problem
-    names = {
-        state: container_status
-        for container_status in _container(pod or {})
-        for state in container_status.get("state", {})
-    }
+    names = {state for container in _container((pod or {}).get("status", {})) for state in container.get("state", {})}
     return PodProblem("it was still being created" if "waiting" in names or not names else "it did not call the runner")
 
 
@@ -108,12 +104,8 @@ def _disruption(status: Mapping[str, Any]) -> PodProblem | None:
         if condition.get("type") == "DisruptionTarget" and condition.get("status") == "True":
             description = _DISRUPTION_REASONS.get(condition.get("reason", ""), "the cluster disrupted it")
             return PodProblem(description, _detail(condition.get("message")), is_lost=True)
-    reason = status.get("reason", "")
-    return (
-        PodProblem(_LOST_REASONS[reason], _detail(status.get("message")), is_lost=True)
-        if reason in _LOST_REASONS
-        else None
-    )
+    lost = _LOST_REASONS.get(status.get("reason", ""))
+    return PodProblem(lost, _detail(status.get("message")), is_lost=True) if lost else None
 
 
 def _failed(status: Mapping[str, Any]) -> PodProblem:
@@ -123,7 +115,7 @@ def _failed(status: Mapping[str, Any]) -> PodProblem:
     if reason.startswith("OutOf"):
         # The kubelet rejected the pod, because another pod used the resources after scheduling.
         return PodProblem("its node no longer had enough resources", _detail(status.get("message")), is_lost=True)
-    for container in _container({"status": status}):
+    for container in _container(status):
         terminated = container.get("state", {}).get("terminated")
         if not terminated:
             continue
@@ -140,7 +132,7 @@ def _waiting(status: Mapping[str, Any]) -> PodProblem | None:
             if condition.get("reason") == "SchedulingGated":
                 return PodProblem("its pod waits in a queue of the cluster", is_waiting=True)
             return PodProblem("no node can take its pod", _detail(condition.get("message")), is_waiting=True)
-    for container in _container({"status": status}):
+    for container in _container(status):
         state = container.get("state", {}).get("waiting") or {}
         reason, message = state.get("reason", ""), state.get("message")
         if reason in _IMAGE_ERRORS:
@@ -155,10 +147,9 @@ def _waiting(status: Mapping[str, Any]) -> PodProblem | None:
     return None
 
 
-def _container(pod: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
+def _container(status: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
     """Return the status of the task container."""
-    statuses = pod.get("status", {}).get("containerStatuses") or ()
-    return [container for container in statuses if container.get("name") == TASK]
+    return [container for container in status.get("containerStatuses") or () if container.get("name") == TASK]
 
 
 def _detail(message: str | None) -> str:

@@ -14,7 +14,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from edge.runner.warm.limits import MIB, descendants
+from edge.runner.warm.limits import MIB, _counters, descendants
 
 CGROUPS = Path("/sys/fs/cgroup")
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108
@@ -116,16 +116,3 @@ def _shared_memory_bytes() -> int:
     except OSError:
         return 0
     return (volume.f_blocks - volume.f_bfree) * volume.f_frsize
-
-
-def _counters(path: Path) -> dict[str, int]:
-    """Parse lines such as ``anon 4096`` or ``RssFile: 4 kB``, with sizes in bytes. A missing file has none."""
-    try:
-        lines = [line.split() for line in path.read_text(errors="replace").splitlines()]
-    except OSError:
-        return {}
-    return {
-        words[0].rstrip(":"): int(words[1]) * (1024 if words[-1] == "kB" else 1)
-        for words in lines
-        if len(words) > 1 and words[1].isdecimal()
-    }

@@ -93,26 +93,16 @@ def pod(config: PodConfig, wanted: PodParameters, owner: Owner) -> dict[str, Any
         "containers": [_container(config, wanted, mounts)],
         "volumes": _volumes(config, wanted, mounts),
     }
-    if config.runtime_class:
-        spec["runtimeClassName"] = config.runtime_class
-    if config.priority_class:
-        spec["priorityClassName"] = config.priority_class
-    if config.node_selector:
-        spec["nodeSelector"] = dict(config.node_selector)
-    if config.tolerations:
-        spec["tolerations"] = [dict(toleration) for toleration in config.tolerations]
-    if config.image_pull_secrets:
-        spec["imagePullSecrets"] = [{"name": name} for name in config.image_pull_secrets]
-    if config.claims:
-        spec["resourceClaims"] = [
-            {"name": name, "resourceClaimTemplateName": template} for name, template in config.claims.items()
-        ]
-    metadata = {
-        "name": wanted.name,
-        "namespace": config.namespace,
-        "labels": _labels(config, wanted),
-        "ownerReferences": [owner.reference()],
+    optional = {
+        "runtimeClassName": config.runtime_class,
+        "priorityClassName": config.priority_class,
+        "nodeSelector": dict(config.node_selector),
+        "tolerations": [dict(toleration) for toleration in config.tolerations],
+        "imagePullSecrets": [{"name": name} for name in config.image_pull_secrets],
+        "resourceClaims": [{"name": name, "resourceClaimTemplateName": claim} for name, claim in config.claims.items()],
     }
+    spec |= {key: value for key, value in optional.items() if value}
+    metadata = _metadata(config, wanted, owner)
     if config.annotations:
         metadata["annotations"] = dict(config.annotations)
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
@@ -124,12 +114,7 @@ def secret(config: PodConfig, wanted: PodParameters, owner: Owner, files: Mappin
         "apiVersion": "v1",
         "kind": "Secret",
         "type": "Opaque",
-        "metadata": {
-            "name": wanted.name,
-            "namespace": config.namespace,
-            "labels": _labels(config, wanted),
-            "ownerReferences": [owner.reference()],
-        },
+        "metadata": _metadata(config, wanted, owner),
         "data": {name: base64.b64encode(content).decode() for name, content in files.items()},
     }
 
@@ -144,7 +129,7 @@ def _ids(config: PodConfig) -> dict[str, int]:
     }
 
 
-def _labels(config: PodConfig, parameters: PodParameters) -> dict[str, str]:
+def _metadata(config: PodConfig, parameters: PodParameters, owner: Owner) -> dict[str, Any]:
     labels = dict(config.labels) | {
         "app.kubernetes.io/name": "fl-site",
         "app.kubernetes.io/component": COMPONENT,
@@ -152,7 +137,9 @@ def _labels(config: PodConfig, parameters: PodParameters) -> dict[str, str]:
         SITE: parameters.site,
         APP: parameters.digest[:32],
     }
-    return labels | ({"kueue.x-k8s.io/queue-name": config.queue} if config.queue else {})
+    labels |= {"kueue.x-k8s.io/queue-name": config.queue} if config.queue else {}
+    owners = [owner.reference()]
+    return {"name": parameters.name, "namespace": config.namespace, "labels": labels, "ownerReferences": owners}
 
 
 def _container(config: PodConfig, parameters: PodParameters, mounts: tuple[Mount, ...]) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import resource
@@ -38,7 +39,7 @@ def apply(limits: Limits) -> None:
     if limits.cpu_s is not None:
         resource.setrlimit(resource.RLIMIT_CPU, (limits.cpu_s, limits.cpu_s + 5))
     if limits.memory_mib is not None:
-        mapped = _status(os.getpid()).get("VmData", 0) + (limits.memory_mib + SLACK_MIB) * MIB
+        mapped = _counters(Path("/proc/self/status")).get("VmData", 0) + (limits.memory_mib + SLACK_MIB) * MIB
         resource.setrlimit(resource.RLIMIT_DATA, (mapped, mapped))
     # Make the OOM killer prefer a task to the SuperNode.
     Path("/proc/self/oom_score_adj").write_text("700")
@@ -111,15 +112,11 @@ def descendants(pid: int) -> Iterator[int]:
 
 def holds_gpu(pid: int) -> bool:
     """Return whether a process has a GPU context, judging by whether it has a compute device open."""
-    try:
+    with contextlib.suppress(OSError):
         for name in os.listdir(f"/proc/{pid}/fd"):
-            try:
+            with contextlib.suppress(OSError):
                 if os.readlink(f"/proc/{pid}/fd/{name}").startswith(GPU_DEVICES):
                     return True
-            except OSError:
-                continue
-    except OSError:
-        return False
     return False
 
 
@@ -130,32 +127,32 @@ def resident_mib(pid: int) -> int:
 
 def _resident(pid: int) -> int:
     """Return the resident anonymous and shared memory in bytes, excluding file-backed pages."""
-    status = _status(pid)
+    status = _counters(Path(f"/proc/{pid}/status"))
     return status.get("RssAnon", 0) + status.get("RssShmem", 0)
 
 
-def _status(pid: int) -> dict[str, int]:
-    """Return the sizes in ``/proc/PID/status`` in bytes; empty if the process has exited."""
+def _counters(path: Path) -> dict[str, int]:
+    """Parse lines such as ``anon 4096`` or ``RssFile: 4 kB``, with sizes in bytes. A missing file has none."""
     try:
-        lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+        lines = [line.split() for line in path.read_text(errors="replace").splitlines()]
     except OSError:
         return {}
-    fields = (line.split() for line in lines if line.endswith(" kB"))
-    return {name.rstrip(":"): int(size) * 1024 for name, size, _ in fields}
+    return {
+        words[0].rstrip(":"): int(words[1]) * (1024 if words[-1] == "kB" else 1)
+        for words in lines
+        if len(words) > 1 and words[1].isdecimal()
+    }
 
 
 def _oom_kills() -> int:
     """Return the number of OOM kills in this cgroup (v1 or v2). A container sees its own at the mount point."""
-    try:
+    with contextlib.suppress(OSError, ValueError):
         groups = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
         controller, name = ("memory", "memory.oom_control") if "memory" in groups else ("", "memory.events")
         mount = f"/sys/fs/cgroup/{controller}"
         for events_file in (f"{mount}{groups.get(controller, '')}/{name}", f"{mount}/{name}"):
             if os.path.exists(events_file):
-                events = dict(line.split() for line in Path(events_file).read_text().splitlines())
-                return int(events.get("oom_kill", 0))
-    except (OSError, ValueError):
-        return 0
+                return _counters(Path(events_file)).get("oom_kill", 0)
     return 0
 
 

@@ -87,8 +87,7 @@ class Zygotes:
                 self._discard(app.digest, f"its last task's imports cannot be preloaded: {problem}")
                 self._lazy_imports[app.digest] = []
                 cached = None
-        if cached is None:
-            cached = self._start(app, tick)
+        cached = cached or self._start(app, tick)
         if cached is None:
             return self.base
         self._cached.move_to_end(app.digest)
@@ -126,8 +125,7 @@ class Zygotes:
         try:
             pid = int(expect(parent_end, "alive", lambda: tick(0))["alive"])
             message = expect(parent_end, "ready", lambda: tick(pid))
-            problem = "" if message["ready"] else str(message["reason"])
-            problem = problem or _fork_problem(message)
+            problem = _fork_problem(message) if message["ready"] else str(message["reason"])
         except ZygoteGoneError:
             problem = "its import ended the process"
         except BaseException:
