@@ -77,7 +77,7 @@ class RandomRun:
             yield events.RoundAbandoned(**at, because=DEADLINE, landed=len(landed), quorum=1)
         survivors, missing = tuple(sorted(landed)), tuple(sorted(set(cohort) - landed))
         because = self.chance.choice(
-            [DEADLINE, *(["the app continued"] if is_app else [REASON_TARGET_REACHED, LINGERED])]
+            [DEADLINE, *(["the app continued", "every site replied"] if is_app else [REASON_TARGET_REACHED, LINGERED])]
         )
         if self.kind == "secure":
             because, total = "every site had answered", {"digest": "x", "receipt_digest": "r", "clipped": 0}

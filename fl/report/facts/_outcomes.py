@@ -35,6 +35,10 @@ class Change(NamedTuple):
     """``None`` for all sites that have not replied."""
 
 
-def unanswered_outcome(because: str, *, is_abandoned: bool) -> Outcome:
+def unanswered_outcome(because: str, *, is_abandoned: bool, is_masked: bool) -> Outcome:
     """Return the outcome of the requests that had no reply when their attempt ended for this reason."""
-    return "silent" if is_abandoned or "deadline" in because else "spare"
+    if because == "the privacy budget is spent" and not is_abandoned:
+        return "spare"
+    # The reason does not record a timeout of a masked stage, or of a Flower app's message other than the last.
+    has_timed_out = "deadline" in because or is_masked or because == "every site replied"
+    return "silent" if is_abandoned or has_timed_out else "spare"

@@ -9,11 +9,11 @@ server crash.
 from __future__ import annotations
 
 import dataclasses
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from fl.journal import events
-from fl.journal.events import RoundOpened
 from fl.journal.state import Record, RoundState
 from fl.report.facts import Answer, Attempt, Outcome, Round
 from fl.report.facts._outcomes import Change, unanswered_outcome
@@ -52,21 +52,13 @@ class _Request:
 
 
 @dataclasses.dataclass(slots=True)
-class _Attempt:
-    opened: RoundOpened
-    opened_s: float
-    closed_s: float | None = None
-    because: str | None = None
-    abandoned: bool = False
-    landed: int = 0
-
-
-@dataclasses.dataclass(slots=True)
 class _Round:
     number: int
     opened_s: float
     ended_s: float
-    attempts: list[_Attempt] = dataclasses.field(default_factory=list)
+    attempts: list[Attempt] = dataclasses.field(default_factory=list)
+    attempt: int = 1
+    """The journal's number of the latest attempt."""
     asked: list[_Request] = dataclasses.field(default_factory=list)
     waiting: dict[tuple[str, str], _Request] = dataclasses.field(default_factory=dict)
     missing: dict[tuple[str, str], _Request] = dataclasses.field(default_factory=dict)
@@ -168,21 +160,19 @@ class History:
         answers = [self._answer(entry.number, asked) for asked in entry.asked]
         answers.sort(key=lambda answer: (answer.site, answer.asked_s, answer.phase != "train"))
         cohort = set(state.opened[-1].cohort) if state.opened else set()
-        outcomes = final_outcomes(answer for answer in answers if answer.site in cohort)
-        counts = {kind: list(outcomes.values()).count(kind) for kind in set(outcomes.values())}
-        last = entry.attempts[-1] if entry.attempts else None
-        closed_s = last.closed_s if last else None
+        counts = Counter(final_outcomes(answer for answer in answers if answer.site in cohort).values())
+        closed_s = entry.attempts[-1].closed_s if entry.attempts else None
         return Round(
             number=state.number,
             state=_state(state),
-            attempts=tuple(_attempt(number, attempt) for number, attempt in enumerate(entry.attempts, 1)),
+            attempts=tuple(entry.attempts),
             cohort=len(cohort),
             survivors=len(state.closed.survivors if state.closed else state.landed),
-            failed=counts.get("failed", 0),
-            late=counts.get("late", 0),
-            silent=counts.get("silent", 0),
-            spare=counts.get("spare", 0),
-            waiting=counts.get("waiting", 0),
+            failed=counts["failed"],
+            late=counts["late"],
+            silent=counts["silent"],
+            spare=counts["spare"],
+            waiting=counts["waiting"],
             num_examples=state.committed.num_examples if state.committed else None,
             measured=measured(state, answers),
             opened_s=entry.opened_s,
@@ -209,8 +199,6 @@ class History:
         entry.asked = [asked for asked in entry.asked if asked.phase == "train" and asked.site in sites]
         entry.missing = {key: asked for key, asked in entry.missing.items() if key[1] in sites}
         entry.evaluation_opened = None
-        for attempt in entry.attempts:
-            attempt.opened = dataclasses.replace(attempt.opened, cohort=())
         return len(sites)
 
     def _round(self, number: int) -> _Round:
@@ -220,7 +208,21 @@ class History:
 
     def _open(self, event: events.RoundOpened) -> None:
         entry = self._round(event.round)
-        entry.attempts.append(_Attempt(event, self._at_s))
+        attempt = Attempt(
+            number=len(entry.attempts) + 1,
+            online=event.online,
+            cohort=len(event.cohort),
+            wanted=event.wanted,
+            quorum=event.quorum,
+            deadline_s=event.deadline_s,
+            opened_s=self._at_s,
+            closed_s=None,
+            because=None,
+            abandoned=False,
+            landed=0,
+        )
+        entry.attempts.append(attempt)
+        entry.attempt = event.attempt
         landed = {asked.site for asked in entry.asked if asked.phase == "train" and asked.outcome == "answered"}
         entry.phase = event.phase if event.phase in ("secagg", "query") else ""
         sites = [site for site in event.cohort if site not in landed]
@@ -239,9 +241,8 @@ class History:
         entry = self._round(event.round)
         self._ask(entry, event.sites, event.phase, 1, event.sent_bytes)
         if event.phase != "evaluate":
-            attempt = entry.attempts[-1]
-            cohort = attempt.opened.cohort + event.sites
-            attempt.opened = dataclasses.replace(attempt.opened, cohort=cohort, wanted=len(cohort))
+            cohort = entry.attempts[-1].cohort + len(event.sites)
+            entry.attempts[-1] = dataclasses.replace(entry.attempts[-1], cohort=cohort, wanted=cohort)
 
     def _discard(self, event: events.RoundsDiscarded) -> None:
         self._rounds = {number: entry for number, entry in self._rounds.items() if number <= event.last_round}
@@ -320,11 +321,10 @@ class History:
                 asked.facts |= {"code": "dropped", "reason": f"its update was corrupted on disk: {event.reason}"}
                 self._changes.append(Change("dropped", event.round, asked.attempt, entry.phase, (event.site,)))
         if entry.attempts and not entry.attempts[-1].abandoned:
-            attempt = entry.attempts[-1]
-            attempt.closed_s, attempt.because = None, None
+            entry.attempts[-1] = dataclasses.replace(entry.attempts[-1], closed_s=None, because=None)
             # times=0, because the RunStarted event that follows counts the request.
             entry.ask(_Request(event.site, "train", len(entry.attempts), self._at_s, times=0))
-            self._changes.append(Change("waiting", event.round, attempt.opened.attempt, entry.phase, (event.site,)))
+            self._changes.append(Change("waiting", event.round, entry.attempt, entry.phase, (event.site,)))
 
     def _failed(self, event: events.ReplyFailed) -> None:
         self._changes.append(Change("failed", event.round, event.attempt, event.phase, (event.site,)))
@@ -377,12 +377,16 @@ class History:
 
     def _close(self, event: events.RoundClosed | events.RoundAbandoned, *, landed: int) -> None:
         entry = self._round(event.round)
-        attempt = entry.attempts[-1]
-        attempt.closed_s, attempt.because = self._at_s, event.because
-        attempt.abandoned, attempt.landed = isinstance(event, events.RoundAbandoned), landed
+        is_abandoned = isinstance(event, events.RoundAbandoned)
+        attempt = entry.attempts[-1] = dataclasses.replace(
+            entry.attempts[-1], closed_s=self._at_s, because=event.because, abandoned=is_abandoned, landed=landed
+        )
         entry.ended_s = self._at_s
-        outcome = unanswered_outcome(event.because, is_abandoned=attempt.abandoned)
-        reason = _timeout_reason(attempt.opened) if outcome == "silent" else f"not waited for: {event.because}"
+        is_masked = entry.phase == "secagg" or bool(entry.masked_bytes)
+        outcome = unanswered_outcome(event.because, is_abandoned=is_abandoned, is_masked=is_masked)
+        reason = _timeout_reason(attempt) if outcome == "silent" else f"not waited for: {event.because}"
+        if outcome == "silent" and is_masked and not attempt.abandoned:  # round.linger_s may precede the deadline
+            reason = "no reply before a stage of secure aggregation closed"
         entry.give_up("train", outcome, reason)
         self._changes.append(Change(outcome, event.round, event.attempt, entry.phase, None))
 
@@ -419,23 +423,6 @@ def final_outcomes(answers: Iterable[Answer]) -> dict[str, Outcome]:
     return outcomes
 
 
-def _attempt(number: int, attempt: _Attempt) -> Attempt:
-    opened = attempt.opened
-    return Attempt(
-        number=number,
-        online=opened.online,
-        cohort=len(opened.cohort),
-        wanted=opened.wanted,
-        quorum=opened.quorum,
-        deadline_s=opened.deadline_s,
-        opened_s=attempt.opened_s,
-        closed_s=attempt.closed_s,
-        because=attempt.because,
-        abandoned=attempt.abandoned,
-        landed=attempt.landed,
-    )
-
-
 def _state(state: RoundState) -> str:
     if state.committed:
         if state.evaluation and "sites" not in state.evaluated:
@@ -451,5 +438,5 @@ def _phase(phase: str) -> str:
     return "train" if phase in ("", "secagg", "query") else phase
 
 
-def _timeout_reason(opened: events.RoundOpened | events.EvaluationOpened | None) -> str:
+def _timeout_reason(opened: Attempt | events.EvaluationOpened | None) -> str:
     return f"no reply by the deadline of {opened.deadline_s:g} s" if opened else "no reply"

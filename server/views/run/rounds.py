@@ -213,10 +213,12 @@ def _reasons(session: Session, run: int, shown: Sequence[Round]) -> dict[int, st
     by_number = {row.number: row for row in shown}
     by_round: dict[int, list[str]] = defaultdict(list)
     for number, outcome, reason, count, site, phase in found:
+        row = by_number[number]
+        unanswered = unanswered_outcome(row.because, is_abandoned=row.state == "abandoned", is_masked=phase == "secagg")
         label = {
             "failed": "failed",
             "late": "replied too late",
-            "missing": "not waited for" if _is_closed_early(by_number[number], phase) else "sent no answer",
+            "missing": "not waited for" if unanswered == "spare" else "sent no answer",
         }.get(outcome, "not approved yet" if is_pending(reason) else "outside the training window")
         by_round[number].append(f"{site if count == 1 else count} {label}{f': {reason}' if reason else ''}")
     return {
@@ -224,13 +226,6 @@ def _reasons(session: Session, run: int, shown: Sequence[Round]) -> dict[int, st
         + (f"; {counted(len(descriptions) - REASONS, 'more reason')}" if len(descriptions) > REASONS else "")
         for number, descriptions in by_round.items()
     }
-
-
-def _is_closed_early(row: Round, phase: str) -> bool:
-    # These reasons for closing do not record that a masked stage, or one of a Flower app's messages, had timed out.
-    if phase == "secagg" or row.because.startswith("every site"):
-        return False
-    return unanswered_outcome(row.because, is_abandoned=row.state == "abandoned") == "spare"
 
 
 def _row(

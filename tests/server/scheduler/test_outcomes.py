@@ -69,8 +69,8 @@ def test_the_report_the_store_and_the_views_agree_on_every_request(store, tmp_pa
         assert row.outcomes == Counter(map(stored_outcome, final))
         assert row.received_bytes == sum(answer.received_bytes for answer in final)
         unanswered = {answer.outcome for answer in final if stored_outcome(answer) == "missing"}
-        if kind == "secure" and unanswered:
-            unanswered = {"silent"}  # the views do not assume that a masked round closed early
+        if row.because in ("every site had answered", "every site replied"):
+            assert "spare" not in unanswered
         labels = {"spare": "not waited for", "silent": "sent no answer"}
         assert {outcome for outcome, label in labels.items() if label in row.why} == unanswered
 
