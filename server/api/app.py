@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import functools
+import json
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from fastapi import FastAPI, Request
 from fastapi.responses import PlainTextResponse
-from fastapi.routing import APIRoute
 
 from fl import __version__
 from fl.report.prices import NO_PRICES, Prices
@@ -49,6 +49,13 @@ with `fl user token NAME`. Lists are paginated: pass `next` as `after`. Errors a
 """
 
 
+class _Application(FastAPI):
+    def openapi(self) -> dict[str, Any]:
+        """Keep the released schema names. Pydantic prefixes the module if two classes have the same name."""
+        text = json.dumps(super().openapi())
+        return dict(json.loads(text.replace("server__views__site__", "server__views__")))
+
+
 def create_app(
     *,
     home: Home,
@@ -84,14 +91,14 @@ def create_app(
         ConfigError: If a secret's file cannot be used.
     """
     access = access or AccessConfig()
-    app = FastAPI(
+    app = _Application(
         title="fedfleet",
         version=__version__,
         description=DESCRIPTION,
         openapi_url=f"{PREFIX}/openapi.json",
         docs_url=None,  # Swagger UI and ReDoc load scripts from a CDN
         redoc_url=None,
-        generate_unique_id_function=_operation_id,
+        generate_unique_id_function=lambda route: route.name,
         responses={
             "4XX": {"description": "Request rejected: problem+json", "content": {errors.MEDIA_TYPE: {}}},
             503: {"description": "The store or SuperLink is unavailable", "content": {errors.MEDIA_TYPE: {}}},
@@ -152,7 +159,3 @@ def _health(request: Request) -> PlainTextResponse:
     with context_of(request).store.read() as session:
         session.connection()
     return PlainTextResponse("ok\n")
-
-
-def _operation_id(route: APIRoute) -> str:
-    return route.name
