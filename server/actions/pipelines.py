@@ -108,8 +108,7 @@ class PipelineActions:
         with self._context.store.write() as session:
             row = views.find_pipeline(session, name, project=project, visible=visible)
             _delete(session, actor, row, self._context.now())
-            project = row.project
-        self._publish(project, name)
+        self._publish(row.project, name)
 
     def trigger(
         self,
@@ -180,8 +179,7 @@ class PipelineActions:
             if row.suspended_reason == SUSPENDED_BY_DEFINITION:
                 row.suspended_by = ""  # replace that suspension with one that a later apply does not end
             stored.suspend(session, row, actor, reason, now_s=self._context.now())
-            project = row.project
-        self._publish(project, name)
+        self._publish(row.project, name)
 
     def resume(self, actor: Actor, name: str, *, project: str = "", visible: Visible = None) -> None:
         """End a suspension, without catching up on the times that it covered. The author does not change.
@@ -204,8 +202,7 @@ class PipelineActions:
                 )
             check_not_archived(session, row.project)
             stored.resume(session, row, actor, next_s=_next_s(config, now_s), now_s=now_s)
-            project = row.project
-        self._publish(project, name)
+        self._publish(row.project, name)
 
     def _check_all(
         self, actor: Actor, project: str, definitions: Mapping[str, Mapping[str, Any]], files: Mapping[str, str]

@@ -32,7 +32,8 @@ from fl.protocol.study import DEFAULT_DATASET, check_study
 from fl.runfile import RunConfig
 from fl.runfile._effects import with_task_directions
 from fl.system import state_directory
-from fl.system.files import storage_error, write_atomic
+from fl.system._file_errors import writing
+from fl.system.files import write_atomic
 from fl.tasks._outline import of_source
 from fl.tasks.frozen import check_complete
 from server import journals
@@ -364,8 +365,7 @@ class RunActions:
                 references.check_models_exist(session, self._context.home, row)
                 row.finished_s = None
             audit.append(session, actor, f"run.{trigger}", name, before={"state": before}, after={"state": row.state})
-            project, state = row.project, row.state
-        self._context.publish("run", name, project, state=state)
+        self._context.publish("run", name, row.project, state=row.state)
 
     def _sites_with_labels(self, labels: Mapping[str, str], candidates: Collection[str]) -> tuple[str, ...]:
         """Return the sites that have all the labels now. The run stores their ids, so resuming keeps the selection."""
@@ -531,10 +531,8 @@ def _top_level_module(import_path: str) -> str:
 def _removed_on_failure(folder: Path) -> Iterator[None]:
     """Remove the run's directory if the submission fails."""
     try:
-        yield
-    except OSError as err:
-        shutil.rmtree(folder, ignore_errors=True)
-        raise storage_error(folder, err) from err
+        with writing(folder):
+            yield
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise

@@ -105,7 +105,7 @@ def current_user(request: Request) -> CurrentUser:
     Raises:
         SignInError: If the user is not signed in and anonymous viewing is off.
         ForbiddenError: If a browser's change lacks its CSRF token or is cross-origin.
-        TooOftenError: After too many changes or invalid tokens.
+        RateLimitError: After too many changes or invalid tokens.
     """
     context = context_of(request)
     found = _authenticate(request, context)
@@ -208,7 +208,7 @@ def find_token(context: Context, secret: str, address: str, *, is_flower_cli: bo
     A token of ``flwr login`` is valid only with ``is_flower_cli``, so that it cannot create other tokens or a session.
 
     Raises:
-        TooOftenError: After too many invalid tokens from one address.
+        RateLimitError: After too many invalid tokens from one address.
     """
     context.sign_ins.check_only(address, what=f"invalid tokens from {address}")
     if context.local_token and hmac.compare_digest(digest(secret), context.local_token):

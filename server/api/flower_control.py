@@ -31,7 +31,6 @@ from server.scheduler.states import FINISHED
 from server.views.page import NotFoundError, find_run
 from server.views.run import flower_cli as views
 from server.views.run import run_condition
-from server.views.run.flower_cli import find_by_id
 from server.views.run.run_log import readable
 
 LOGIN_PAGE = "/flwr/login"
@@ -278,7 +277,7 @@ class LogStream:
         try:
             current = flower_cli_user(self._request)
             with context.store.read() as session:  # before the log, so that the log's end is not missed
-                run = find_by_id(session, self._run_id, current.visible)
+                run = views.find_by_id(session, self._run_id, current.visible)
         except (StorageError, RateLimitError) as err:
             return self._report(f"the log is delayed: {err.message}"), False
         except FLError as err:

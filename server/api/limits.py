@@ -23,7 +23,7 @@ class Limit:
     def __init__(self, per_minute: float, *, now: Callable[[], float] = time.monotonic) -> None:
         self._burst, self._per_s, self._now = max(1.0, per_minute), per_minute / 60, now
         self._buckets: dict[str, tuple[float, float]] = {}
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
 
     def check(self, who: str, *, what: str) -> None:
         """Consume one token, or reject the request.
@@ -32,10 +32,8 @@ class Limit:
             RateLimitError: If the bucket is empty.
         """
         with self._lock:
-            left = self._left(who)
-            if left < 1:
-                raise RateLimitError(f"too many {what}", again_after_s=(1 - left) / self._per_s)
-            self._put(who, left - 1)
+            self.check_only(who, what=what)
+            self.count(who)
 
     def check_only(self, who: str, *, what: str) -> None:
         """Reject the request if the bucket is empty, without consuming a token.

@@ -15,7 +15,6 @@ import math
 import threading
 import time
 from collections import Counter as Count
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, get_args
 
@@ -150,14 +149,11 @@ class _Collector:
         yield _gauge("scrape_seconds", "Time taken to read the store for this scrape.", took)
 
     def _certificates(self, now_s: float) -> Iterator[Family]:
-        family = GaugeMetricFamily(
-            "fedfleet_centre_certificate_left_seconds", "Time until the centre's certificates expire.", labels=["of"]
-        )
-        chain = self._context.home.gateway / "server.crt"
+        chain, left_s = self._context.home.gateway / "server.crt", {}
         if chain.exists():
             expires_s = x509.load_pem_x509_certificate(chain.read_bytes()).not_valid_after_utc.timestamp()
-            family.add_metric(["gateway"], expires_s - now_s)
-        yield family
+            left_s["gateway"] = expires_s - now_s
+        yield _gauges("centre_certificate_left_seconds", "Time until the centre's certificates expire.", "of", left_s)
 
     def _totals(self, session: Session) -> Iterator[Family]:
         rows = session.execute(select(Run.number, Run.state, Run.rounds_done)).all()
@@ -246,10 +242,8 @@ def _sites(session: Session, now_s: float) -> Iterator[Family]:
     is_up = gateway_down_since(session, now_s) is None
     yield _gauge("gateway_up", "0 if the gateway's heartbeat has stopped, so that no site can connect.", is_up)
     conditions, problem_sites = problems(session, now_s, most=MAX_NAMED)
-    family = GaugeMetricFamily("fedfleet_sites", "Sites by current condition.", labels=["condition"])
-    for condition in get_args(Condition):
-        family.add_metric([condition], conditions.get(condition, 0))
-    yield family
+    by_condition = {condition: conditions.get(condition, 0) for condition in get_args(Condition)}
+    yield _gauges("sites", "Sites by current condition.", "condition", by_condition)
     family = GaugeMetricFamily(
         "fedfleet_site_problem",
         f"1 for each of up to {MAX_NAMED} sites that need attention.",
@@ -292,20 +286,14 @@ def _disks(volumes: Sequence[DiskSpace]) -> Iterator[Family]:
         "low": ("0 if there is enough space, 1 if it is low, 2 if critical.", lambda volume: DISK_LEVELS[volume.level]),
     }
     for name, (help_text, value_of) in values.items():
-        family = GaugeMetricFamily(f"fedfleet_disk_{name}", help_text, labels=["volume"])
-        for volume in volumes:
-            family.add_metric([volume.name], value_of(volume))
-        yield family
+        yield _gauges(f"disk_{name}", help_text, "volume", {volume.name: value_of(volume) for volume in volumes})
 
 
 def _runs(session: Session, now_s: float) -> Iterator[Family]:
     current = {row.number: row for row in current_runs(session, now_s, most=MAX_NAMED)}
     yield from _conditions(session, now_s, current.values())
     states = dict(session.execute(select(Run.state, func.count()).group_by(Run.state)).all())
-    family = GaugeMetricFamily("fedfleet_runs", "Runs by state.", labels=["state"])
-    for state in TRANSITIONS:
-        family.add_metric([state], states.get(state, 0))
-    yield family
+    yield _gauges("runs", "Runs by state.", "state", {state: states.get(state, 0) for state in TRANSITIONS})
     yield from _queue(session, now_s)
     unfinished = select(Run).where(ACTIVE_OR_SUSPENDED, Run.number.in_(current)).order_by(Run.number.desc())
     yield from _active(session, now_s, session.scalars(unfinished).all(), current)
@@ -331,15 +319,10 @@ def _conditions(session: Session, now_s: float, current: Iterable[RunRow]) -> It
 def _queue(session: Session, now_s: float) -> Iterator[Family]:
     causes = [(cause_of(run, now_s), run) for run in session.scalars(select(Run).where(Run.state == "queued"))]
     by_cause = Count(cause for cause, _ in causes)
-    family = GaugeMetricFamily("fedfleet_queued_runs", "Queued runs by what they wait for.", labels=["cause"])
-    for cause in CAUSES:
-        family.add_metric([cause], by_cause[cause])
-    yield family
+    yield _gauges("queued_runs", "Queued runs by what they wait for.", "cause", {key: by_cause[key] for key in CAUSES})
     due = [run for cause, run in causes if cause == "slot"]
-    family = GaugeMetricFamily("fedfleet_queue_runs", "Queued runs that wait only for a slot.", labels=["project"])
-    for project, count in Count(run.project for run in due).most_common(MAX_NAMED):
-        family.add_metric([project], count)
-    yield family
+    by_project = dict(Count(run.project for run in due).most_common(MAX_NAMED))
+    yield _gauges("queue_runs", "Queued runs that wait only for a slot.", "project", by_project)
     oldest_s = min((max(run.changed_s, run.start_s) for run in due), default=now_s)
     yield _gauge("queue_oldest_seconds", "The longest time that a queued run has waited for a slot.", now_s - oldest_s)
 
@@ -391,11 +374,8 @@ def _active(session: Session, now_s: float, active: Any, current: Mapping[int, R
             families["survivor_sites"].add_metric(names, closed.survivors)
             if closed.fold_s:
                 families["fold_bytes_per_second"].add_metric(names, closed.received_bytes / closed.fold_s)
-        found: dict[tuple[str, str], float] = defaultdict(float)
-        for metric in session.scalars(
-            select(Metric).where(Metric.run == run.number, Metric.round >= run.rounds_done - 1).order_by(Metric.round)
-        ):
-            found[metric.place, metric.name] = metric.value
+        recent = select(Metric).where(Metric.run == run.number, Metric.round >= run.rounds_done - 1)
+        found = {(row.place, row.name): row.value for row in session.scalars(recent.order_by(Metric.round))}
         for (place, name), value in sorted(found.items())[:MAX_METRICS]:
             values.add_metric([*names, place, name], value)
     yield from families.values()
@@ -404,6 +384,13 @@ def _active(session: Session, now_s: float, active: Any, current: Mapping[int, R
 
 def _gauge(name: str, help_text: str, value: float) -> Family:
     return GaugeMetricFamily(f"fedfleet_{name}", help_text, value=value)
+
+
+def _gauges(name: str, help_text: str, label: str, values: Mapping[str, float]) -> Family:
+    family = GaugeMetricFamily(f"fedfleet_{name}", help_text, labels=[label])
+    for key, value in values.items():
+        family.add_metric([key], value)
+    return family
 
 
 def _counter(name: str, help_text: str, value: float) -> Family:

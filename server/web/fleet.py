@@ -12,7 +12,7 @@ from fastapi.responses import Response
 from fl.errors import InputError
 from fl.report import formatting
 from server.api.context import context_of
-from server.api.routes.sites import labels_from
+from server.api.routes.sites import _actions_on, labels_from
 from server.views import health
 from server.views.model import releases
 from server.views.site import fleet as views
@@ -104,20 +104,18 @@ def change_site(
     """Approve, reject, quarantine, release or revoke a site."""
     current = authenticate_form(request, csrf)
     current.check_sites()
-    actions = context_of(request).actions
-    with context_of(request).store.read() as session:
-        views.site(session, time.time(), site, visible=current.visible)
+    actions = _actions_on(request, current, site)
     match change:
         case "approve":
-            actions.sites.approve(current.actor, site, fingerprint)
+            actions.approve(current.actor, site, fingerprint)
         case "refuse":
-            actions.sites.refuse(current.actor, site, reason)
+            actions.refuse(current.actor, site, reason)
         case "quarantine":
-            actions.sites.quarantine(current.actor, site, reason)
+            actions.quarantine(current.actor, site, reason)
         case "release":
-            actions.sites.release(current.actor, site)
+            actions.release(current.actor, site)
         case "revoke":
-            actions.sites.revoke(current.actor, site, reason)
+            actions.revoke(current.actor, site, reason)
         case _:
             raise InputError(
                 f"unknown site action {change[:40]!r}", hint="approve, refuse, quarantine, release, revoke"

@@ -86,8 +86,7 @@ def key_metrics(model: views.ModelRow) -> list[tuple[str, str]]:
 @router.post("/models/promote")
 def promote(request: Request, csrf: Field = "", model: Field = "", name: Field = "") -> Response:
     """Point an alias at a model."""
-    current, context = authenticate_form(request, csrf), context_of(request)
-    current.check("operator")
+    current, context = authenticate_form(request, csrf, role="operator"), context_of(request)
     with context.store.read() as session:
         found = views.model(
             session, context.home, str(number(model, "model", least=1, most=2**31 - 1)), visible=current.visible
@@ -99,8 +98,7 @@ def promote(request: Request, csrf: Field = "", model: Field = "", name: Field =
 @router.post("/models/roll-back")
 def roll_back(request: Request, csrf: Field = "", name: Field = "", project: Field = "") -> Response:
     """Point an alias at its previous model."""
-    current = authenticate_form(request, csrf)
-    current.check("operator")
+    current = authenticate_form(request, csrf, role="operator")
     project = check_alias(request, current, name, must_exist=True, project=project)
     context_of(request).actions.models.roll_back_alias(current.actor, name, project)
     return redirect_with_message("/models", f"{name} was rolled back")
@@ -111,8 +109,7 @@ def show_audit(
     request: Request, who: str = "", action: str = "", subject: str = "", after: str = "", verify: str = ""
 ) -> Response:
     """Render the audit log; with ``verify``, also verify its hash chain."""
-    current = authenticate_view(request)
-    current.check("admin")
+    current = authenticate_view(request, role="admin")
     verified: tuple[int, str] | None = None
     problem: FLError | None = None
     with context_of(request).store.read() as session:

@@ -23,6 +23,7 @@ from fl.report.render.page import environment as report_environment
 from server.api.auth import SAFE_METHODS, CurrentUser, check_csrf, current_user
 from server.api.context import context_of
 from server.api.errors import SignInError
+from server.settings.access import Role
 from server.views.site.condition import span
 
 STATIC: Mapping[str, tuple[str, str, str]] = {
@@ -67,16 +68,17 @@ def render(
     return HTMLResponse(html, status)
 
 
-def authenticate_form(request: Request, csrf: str) -> CurrentUser:
+def authenticate_form(request: Request, csrf: str, *, role: Role = "viewer") -> CurrentUser:
     """Authenticate a form submission and check its CSRF token.
 
     Raises:
         SignInError: If the user is not signed in.
-        ForbiddenError: If the CSRF token or the origin is invalid.
+        ForbiddenError: If the CSRF token or the origin is invalid, or the user lacks the role.
     """
     current = current_user(request)
     current.check("viewer" if not current.is_anonymous else "operator")
     check_csrf(request, current, csrf)
+    current.check(role)
     return current
 
 
@@ -140,14 +142,15 @@ def when(time_s: float | None) -> str:
     return f"{datetime.datetime.fromtimestamp(time_s, datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
-def authenticate_view(request: Request) -> CurrentUser:
+def authenticate_view(request: Request, *, role: Role = "viewer") -> CurrentUser:
     """Authenticate a page view.
 
     Raises:
         SignInError: If the user is not signed in and anonymous viewing is off.
+        ForbiddenError: If the user lacks the role.
     """
     current = current_user(request)
-    current.check("viewer")
+    current.check(role)
     return current
 
 

@@ -96,8 +96,7 @@ def change_pipeline(
     ``execution`` is the one that the page showed. A stale page therefore cannot cancel a newer execution, and a trigger
     form that is submitted twice starts only one.
     """
-    current, actions = authenticate_form(request, csrf), context_of(request).actions.pipelines
-    current.check("operator")
+    current, actions = authenticate_form(request, csrf, role="operator"), context_of(request).actions.pipelines
     scope: dict[str, Any] = {"project": project, "visible": current.visible}
     path = f"/pipelines/{project}/{name}"
     if verb == "trigger":

@@ -84,8 +84,7 @@ def change_rollout(
     version: Field = "",
 ) -> Response:
     """Continue or withdraw a release. The form names its version, so that an old page cannot affect a newer one."""
-    current, context = authenticate_form(request, csrf), context_of(request)
-    current.check("operator")
+    current, context = authenticate_form(request, csrf, role="operator"), context_of(request)
     release = number(version, "version", least=1, most=2**31 - 1)
     with context.store.read() as session:
         project = releases.project_of(session, name, project=project, visible=current.visible)

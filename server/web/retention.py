@@ -21,8 +21,7 @@ Csrf = Annotated[str, Form(max_length=128)]
 @router.get("/runs/{name}/delete")
 def confirm_run(request: Request, name: RunName) -> Response:
     """Render what deleting a run removes and keeps."""
-    current, context = authenticate_view(request), context_of(request)
-    current.check("operator")
+    current, context = authenticate_view(request, role="operator"), context_of(request)
     with context.store.read() as session:
         find_run(session, name, current.visible)  # says when and by whom a deleted run was deleted
     deletion = context.actions.retention.delete_run(current.actor, name, dry_run=True, visible=current.visible)
@@ -32,8 +31,7 @@ def confirm_run(request: Request, name: RunName) -> Response:
 @router.post("/runs/{name}/delete")
 def delete_run(request: Request, name: RunName, csrf: Csrf = "") -> Response:
     """Delete a run."""
-    current = authenticate_form(request, csrf)
-    current.check("operator")
+    current = authenticate_form(request, csrf, role="operator")
     deletion = context_of(request).actions.retention.delete_run(current.actor, name, visible=current.visible)
     return redirect_with_message("/runs", f"Run {deletion.name} is deleted.")
 
@@ -41,8 +39,7 @@ def delete_run(request: Request, name: RunName, csrf: Csrf = "") -> Response:
 @router.get("/models/{number}/delete")
 def confirm_model(request: Request, number: ModelNumber) -> Response:
     """Render what deleting a model removes."""
-    current = authenticate_view(request)
-    current.check("operator")
+    current = authenticate_view(request, role="operator")
     actions = context_of(request).actions.retention
     deletion = actions.delete_model(current.actor, number, dry_run=True, visible=current.visible)
     return render(request, "delete.html", current, deletion=deletion, freed=human_bytes(deletion.freed_bytes))
@@ -51,7 +48,6 @@ def confirm_model(request: Request, number: ModelNumber) -> Response:
 @router.post("/models/{number}/delete")
 def delete_model(request: Request, number: ModelNumber, csrf: Csrf = "") -> Response:
     """Delete a model."""
-    current = authenticate_form(request, csrf)
-    current.check("operator")
+    current = authenticate_form(request, csrf, role="operator")
     context_of(request).actions.retention.delete_model(current.actor, number, visible=current.visible)
     return redirect_with_message("/models", f"Model {number} is deleted.")

@@ -24,6 +24,7 @@ from fl.report.render import charts, view
 from fl.report.summary import RunSummary
 from server.api import run_output
 from server.api.context import Context, context_of
+from server.api.routes.runs import _visible_run
 from server.store.tables import Run
 from server.views.page import Visible, find_run
 from server.views.run import run_results, stage_runs
@@ -222,19 +223,12 @@ def show_log(request: Request, name: str, everything: str = "") -> Response:
 @router.post("/runs/{name}/{change}")
 def change_run(request: Request, name: str, change: str, csrf: Annotated[str, Form(max_length=128)] = "") -> Response:
     """Pause, stop or resume a run."""
-    current, context = authenticate_form(request, csrf), context_of(request)
-    current.check("operator")
-    with context.store.read() as session:
-        found = find_run(session, name, current.visible).name
-    match change:
-        case "pause":
-            context.actions.runs.pause(current.actor, found)
-        case "stop":
-            context.actions.runs.stop(current.actor, found)
-        case "resume":
-            context.actions.runs.resume(current.actor, found)
-        case _:
-            raise InputError(f"unknown run action {change[:40]!r}", hint="pause, stop or resume")
+    current, context = authenticate_form(request, csrf, role="operator"), context_of(request)
+    found, runs = _visible_run(request, current, name).name, context.actions.runs
+    actions = {"pause": runs.pause, "stop": runs.stop, "resume": runs.resume}
+    if change not in actions:
+        raise InputError(f"unknown run action {change[:40]!r}", hint="pause, stop or resume")
+    actions[change](current.actor, found)
     return redirect_with_message(f"/runs/{found}", f"{change}: requested")
 
 

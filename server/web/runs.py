@@ -165,8 +165,7 @@ def list_runs(
 @router.get("/runs/new")
 def ask_for_run(request: Request) -> Response:
     """Render the form for submitting a run."""
-    current = authenticate_view(request)
-    current.check("operator")
+    current = authenticate_view(request, role="operator")
     form = dict.fromkeys(("file", "sites", "start", "dataset", "purpose", "tags", "note"), "")
     return _run_form(request, current, {**form, "project": only_project(current.visible), "priority": "0"})
 
@@ -186,11 +185,9 @@ def start_run(
     note: LongField = "",
 ) -> Response:
     """Submit a run. On an error, render the form again with the error and the entered values."""
-    current = authenticate_form(request, csrf)
-    current.check("operator")
+    current = authenticate_form(request, csrf, role="operator")
     try:
-        check_project(project)
-        current.check_project(project)
+        current.check_project(check_project(project))
         if not file.strip():
             raise InputError("the run file is empty", hint="paste one, or choose a file")
         config = RunConfig.from_dict(parse_toml(file, "the run file"))
@@ -214,8 +211,7 @@ def start_run(
 @router.get("/runs/{name}/tags")
 def ask_for_tags(request: Request, name: str) -> Response:
     """Render the form for a run's tags and note."""
-    current = authenticate_view(request)
-    current.check("operator")
+    current = authenticate_view(request, role="operator")
     return _tags_form(request, current, name)
 
 
@@ -230,8 +226,7 @@ def save_tags(
     old_note: LongField = "",
 ) -> Response:
     """Apply only what the user changed, so that a stale form does not undo another user's change, such as ``keep``."""
-    current = authenticate_form(request, csrf)
-    current.check("operator")
+    current = authenticate_form(request, csrf, role="operator")
     try:
         new, old = set(normalise_tags(split_tags(tags))), set(normalise_tags(split_tags(old_tags)))
         saved = context_of(request).actions.run_tags.edit(

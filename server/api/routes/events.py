@@ -12,10 +12,10 @@ from starlette.concurrency import run_in_threadpool
 
 from fl.errors import InputError, StorageError
 from server.api.auth import CurrentUser, current_user, signed_in
-from server.api.context import Context, context_of
+from server.api.context import context_of
 from server.api.errors import RateLimitError
+from server.api.routes.runs import _visible_run
 from server.events.hub import Batch, Change, as_event
-from server.views.page import find_run
 
 router = APIRouter(tags=["events"])
 
@@ -49,7 +49,7 @@ async def events(
     current = await run_in_threadpool(current_user, request)
     if unknown := set(topic or ()) - set(TOPICS):
         raise InputError(f"no topic {sorted(unknown)[0][:40]}", hint=f"one of {', '.join(TOPICS)}")
-    name = await run_in_threadpool(_name, context, current, run) if run else ""
+    name = (await run_in_threadpool(_visible_run, request, current, run)).name if run else ""
     if context.live.watching >= context.access.viewers:
         raise RateLimitError(f"{context.live.watching} live views are open, which is the limit", again_after_s=30)
     topics = frozenset(topic or TOPICS)
@@ -84,8 +84,3 @@ async def _stream(request: Request, current: CurrentUser, batches: AsyncIterator
             if now is None or (now.role, now.visible) != (current.role, current.visible):
                 return
         yield as_event(batch)
-
-
-def _name(context: Context, current: CurrentUser, run: str) -> str:
-    with context.store.read() as session:
-        return find_run(session, run, current.visible).name

@@ -40,8 +40,7 @@ def forecast_run(request: Request, current: Operator, body: ForecastRequest) -> 
     if bool(body.file) == (body.config is not None):
         raise InputError("a forecast needs exactly one of file and config", hint="file is the text of a run file")
     project = body.project or only_project(current.visible)
-    check_project(project)
-    current.check_project(project)
+    current.check_project(check_project(project))
     config = RunConfig.from_dict(parse_toml(body.file, "the run file") if body.config is None else body.config)
     context, now_s = context_of(request), time.time()
     with context.store.read() as session:

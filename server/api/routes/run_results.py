@@ -7,7 +7,7 @@ from fastapi import APIRouter, Request
 from fl.report.breakdown import Breakdown
 from server.api.auth import Viewer
 from server.api.context import context_of
-from server.api.routes.runs import Name
+from server.api.routes.runs import Name, _visible_run
 from server.views.page import find_run
 from server.views.run import run_results as views
 
@@ -17,10 +17,7 @@ router = APIRouter(tags=["runs"])
 @router.get("/runs/{name}/breakdown")
 def show_breakdown(request: Request, current: Viewer, name: Name) -> Breakdown:
     """Get each site's outcome in each round, and the range of each metric over the sites."""
-    context = context_of(request)
-    with context.store.read() as session:
-        run = find_run(session, name, current.visible)
-    return views.breakdown(context.home, run) or Breakdown()
+    return views.breakdown(context_of(request).home, _visible_run(request, current, name)) or Breakdown()
 
 
 @router.get("/runs/{name}/result")

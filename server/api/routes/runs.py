@@ -22,6 +22,7 @@ from server.api.errors import ForbiddenError
 from server.api.idempotency import KeyField, KeyHeader, submit_once
 from server.scheduler.states import ACTIVE
 from server.settings._submission import Submission
+from server.store.tables import Run
 from server.views import usage as usages
 from server.views.page import MAX_PAGE_SIZE, NotFoundError, Page, find_run
 from server.views.run import queue as queues
@@ -67,8 +68,7 @@ class _SubmissionRequest(BaseModel):
         if not is_named and current.visible is not None and project not in current.visible:
             known = ", ".join(sorted(current.visible))
             raise NotFoundError("the run names no project", hint=f"name one with --project; your projects: {known}")
-        check_project(project)
-        current.check_project(project)
+        current.check_project(check_project(project))
         return cast(Submission, self.model_dump(include=set(Submission.__annotations__)) | {"project": project})
 
 
@@ -261,9 +261,7 @@ def show_log(
     timestamps: bool = False,
 ) -> Log:
     """Get the ServerApp's log of all attempts since `after`. With `timestamps`, each line starts with its UTC time."""
-    context = context_of(request)
-    with context.store.read() as session:
-        run = find_run(session, name, current.visible)
+    context, run = context_of(request), _visible_run(request, current, name)
     read = run_output.with_timestamps(context.log) if timestamps else context.log
     text, after, is_finished = read(run.name, run.flower_run, after=after)
     return Log(text=text, after=after, is_finished=is_finished and run.state not in ACTIVE | {"queued"})
@@ -272,16 +270,13 @@ def show_log(
 @router.get("/runs/{name}/measured")
 def show_measured(request: Request, current: Viewer, name: Name) -> dict[str, Any]:
     """Get the result of a federated analytics or evaluation run (`[measure]`)."""
-    context = context_of(request)
-    with context.store.read() as session:
-        run = find_run(session, name, current.visible)
-    return journals.read_query_result(context.home.runs / run.name)
+    return journals.read_query_result(context_of(request).home.runs / _visible_run(request, current, name).name)
 
 
 @router.post("/runs/{name}/pause", status_code=202)
 def pause_run(request: Request, current: Operator, name: Name) -> RunName:
     """Pause a run after its current step, until it is resumed manually."""
-    found = _visible_run_name(request, current, name)
+    found = _visible_run(request, current, name).name
     context_of(request).actions.runs.pause(current.actor, found)
     return RunName(name=found)
 
@@ -289,7 +284,7 @@ def pause_run(request: Request, current: Operator, name: Name) -> RunName:
 @router.post("/runs/{name}/stop", status_code=202)
 def stop_run(request: Request, current: Operator, name: Name) -> RunName:
     """Stop a run. It can be resumed later, unless `resume_disabled` gives a reason."""
-    found = _visible_run_name(request, current, name)
+    found = _visible_run(request, current, name).name
     context_of(request).actions.runs.stop(current.actor, found)
     return RunName(name=found)
 
@@ -297,7 +292,7 @@ def stop_run(request: Request, current: Operator, name: Name) -> RunName:
 @router.post("/runs/{name}/resume", status_code=202)
 def resume_run(request: Request, current: Operator, name: Name) -> RunName:
     """Resume a paused, stopped or failed run from where it ended."""
-    found = _visible_run_name(request, current, name)
+    found = _visible_run(request, current, name).name
     context_of(request).actions.runs.resume(current.actor, found)
     return RunName(name=found)
 
@@ -346,7 +341,7 @@ def show_usage(
         )
 
 
-def _visible_run_name(request: Request, current: CurrentUser, name: str) -> str:
-    """Resolve a run's name or number to its name, if the user may see the run."""
+def _visible_run(request: Request, current: CurrentUser, name: str) -> Run:
+    """Return a run by name or number, if the user may see it."""
     with context_of(request).store.read() as session:
-        return find_run(session, name, current.visible).name
+        return find_run(session, name, current.visible)

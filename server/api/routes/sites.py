@@ -11,6 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from fl.errors import InputError
 from fl.link.token import JoinToken
+from server.actions.sites import SiteActions
 from server.api.auth import SiteOperator, Viewer
 from server.api.context import context_of
 from server.views.page import MAX_PAGE_SIZE
@@ -114,58 +115,50 @@ def add_site(request: Request, current: SiteOperator, wanted: NewSite) -> Invita
 @router.post("/sites/{id}/approve", status_code=204)
 def approve_site(request: Request, current: SiteOperator, id: Id, given: Approval) -> None:
     """Approve a pending site."""
-    _require_site(request, current, id)
-    context_of(request).actions.sites.approve(current.actor, id, given.fingerprint)
+    _actions_on(request, current, id).approve(current.actor, id, given.fingerprint)
 
 
 @router.post("/sites/{id}/refuse", status_code=204)
 def refuse_site(request: Request, current: SiteOperator, id: Id, given: Because) -> None:
     """Reject a pending site; its join token cannot be used again."""
-    _require_site(request, current, id)
-    context_of(request).actions.sites.refuse(current.actor, id, given.reason)
+    _actions_on(request, current, id).refuse(current.actor, id, given.reason)
 
 
 @router.post("/sites/{id}/quarantine", status_code=204)
 def quarantine_site(request: Request, current: SiteOperator, id: Id, given: Because) -> None:
     """Quarantine a site: it stays connected but receives no work."""
-    _require_site(request, current, id)
-    context_of(request).actions.sites.quarantine(current.actor, id, given.reason)
+    _actions_on(request, current, id).quarantine(current.actor, id, given.reason)
 
 
 @router.post("/sites/{id}/release", status_code=204)
 def release_site(request: Request, current: SiteOperator, id: Id) -> None:
     """Release a site from quarantine."""
-    _require_site(request, current, id)
-    context_of(request).actions.sites.release(current.actor, id)
+    _actions_on(request, current, id).release(current.actor, id)
 
 
 @router.post("/sites/{id}/revoke", status_code=204)
 def revoke_site(request: Request, current: SiteOperator, id: Id, given: Because) -> None:
     """Revoke a site, effective from its next message. Its keys are never accepted again."""
-    _require_site(request, current, id)
-    context_of(request).actions.sites.revoke(current.actor, id, given.reason)
+    _actions_on(request, current, id).revoke(current.actor, id, given.reason)
 
 
 @router.post("/sites/{id}/rejoin")
 def rejoin_site(request: Request, current: SiteOperator, id: Id, given: Again) -> Invitation:
     """Issue a new join token, shown once, for a site with lost keys, an expired certificate or revoked access."""
-    _require_site(request, current, id)
-    return _invitation(context_of(request).actions.sites.reinvite(current.actor, id, hours=given.hours))
+    return _invitation(_actions_on(request, current, id).reinvite(current.actor, id, hours=given.hours))
 
 
 @router.post("/sites/{id}/rename")
 def rename_site(request: Request, current: SiteOperator, id: Id, given: NewId) -> Invitation:
     """Change a site's id. The site must enrol again with the returned join token."""
-    _require_site(request, current, id)
-    token, _ = context_of(request).actions.sites.rename(current.actor, id, given.id)
+    token, _ = _actions_on(request, current, id).rename(current.actor, id, given.id)
     return _invitation(token)
 
 
 @router.patch("/sites/{id}/labels", status_code=204)
 def label_site(request: Request, current: SiteOperator, id: Id, given: Labels) -> None:
     """Set or remove the labels by which runs select a site."""
-    _require_site(request, current, id)
-    context_of(request).actions.sites.label(current.actor, id, given.labels)
+    _actions_on(request, current, id).label(current.actor, id, given.labels)
 
 
 def _invitation(token: JoinToken) -> Invitation:
@@ -187,7 +180,8 @@ def labels_from(given: list[str] | tuple[str, ...]) -> dict[str, str]:
     return labels
 
 
-def _require_site(request: Request, current: SiteOperator, id: str) -> None:
-    """Raise ``NotFoundError`` if the site does not exist."""
+def _actions_on(request: Request, current: SiteOperator, id: str) -> SiteActions:
+    """Return the site actions, or raise ``NotFoundError`` if the site does not exist."""
     with context_of(request).store.read() as session:
         views.site(session, time.time(), id, visible=current.visible)
+    return context_of(request).actions.sites

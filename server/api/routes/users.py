@@ -238,7 +238,7 @@ def sign_in(context: Context, token: str, address: str) -> tuple[Person, NewSess
 
     Raises:
         SignInError: If the token is invalid.
-        TooOftenError: After too many attempts from one address.
+        RateLimitError: After too many attempts from one address.
     """
     context.sign_ins.check_only(address, what=f"sign-ins from {address}")
     found = find_token(context, token.strip(), address)

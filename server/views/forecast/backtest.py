@@ -9,6 +9,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from server.store.tables import Run
+from server.views._rows import from_row
 from server.views.forecast.result import Backtest, Outcome, parse_stored
 from server.views.page import Visible, restrict
 
@@ -40,16 +41,9 @@ def backtest(
         elif not ran_through or (actual_s := (finished_s or 0.0) - stored.initial.start_s) <= 0:
             num_interrupted += 1
         else:
+            forecast_s, error = estimate.duration_s, estimate.duration_s / actual_s - 1
             outcomes.append(
-                Outcome(
-                    run=name,
-                    forecast_s=estimate.duration_s,
-                    low_s=estimate.low_s,
-                    high_s=estimate.high_s,
-                    is_lower_bound=estimate.is_lower_bound,
-                    actual_s=actual_s,
-                    error=estimate.duration_s / actual_s - 1,
-                )
+                from_row(Outcome, estimate, run=name, forecast_s=forecast_s, actual_s=actual_s, error=error)
             )
     return Backtest(
         outcomes=tuple(outcomes),

@@ -204,12 +204,9 @@ def model(session: Session, home: Home, reference: str, *, project: str = "", vi
     if number is None and (alias := find_alias(session, reference, project=project, visible=visible)):
         number = alias.model
     query = select(Model, Run).join(Run, Run.number == Model.run).where(Model.number == number)
-    found = (
-        session.execute(restrict_projects(query, _narrowed(visible, project))).first() if number is not None else None
-    )
+    found = session.execute(restrict_projects(query, _narrowed(visible, project))).first()
     if found is None:
-        if number is not None:
-            check_model_not_deleted(session, number, _narrowed(visible, project))
+        check_model_not_deleted(session, number, _narrowed(visible, project))
         where = f" in project {project[:63]}" if project else ""
         raise NotFoundError(f"no model {reference[:63]}{where}", hint="fl model list")
     return _row(session, home, found[0], found[1], _aliases_by_model(session))
@@ -246,7 +243,7 @@ def alias_history(session: Session, name: str, *, project: str = "", visible: Vi
     found = session.execute(restrict_projects(query, visible).order_by(Alias.number.desc())).all()
     earlier = [alias.model for alias, _, _ in found[1:]]
     return tuple(
-        _alias_row(alias, run, owner, before)
+        from_row(AliasRow, alias, run=run, project=owner, before=before)
         for (alias, run, owner), before in zip(found, [*earlier, None], strict=True)
     )
 
@@ -294,36 +291,20 @@ def audit(
 
 def audit_row(row: Audit) -> AuditRow:
     """Convert a stored audit log entry to its read model."""
-    return from_row(
-        AuditRow,
-        row,
-        before=json.loads(row.before) if row.before else {},
-        after=json.loads(row.after) if row.after else {},
-    )
+    return from_row(AuditRow, row, before=json.loads(row.before or "{}"), after=json.loads(row.after or "{}"))
 
 
 def users(session: Session) -> tuple[UserRow, ...]:
     """Return all users, ordered by name."""
     tokens: dict[int, list[TokenRow]] = defaultdict(list)
     for token in session.scalars(select(AccessToken).order_by(AccessToken.created_s)):
-        tokens[token.user].append(
-            TokenRow(
-                id=token.sha256[:12],
-                name=token.name,
-                created_s=token.created_s,
-                expires_s=token.expires_s,
-                used_s=token.used_s,
-                revoked_s=token.revoked_s,
-            )
-        )
+        tokens[token.user].append(from_row(TokenRow, token, id=token.sha256[:12]))
     return tuple(
-        UserRow(
-            name=user.name,
-            role=user.role,
+        from_row(
+            UserRow,
+            user,
             projects=tuple(json.loads(user.projects)),
             has_provider=user.subject is not None,
-            created_s=user.created_s,
-            disabled_s=user.disabled_s,
             tokens=tuple(tokens[user.number]),
             permissions=("submit-code",) if user.may_submit_code else (),
         )
@@ -378,7 +359,7 @@ def _current_aliases(
     rows = []
     for alias, run, owner in session.execute(restrict_projects(query, _narrowed(visible, project))).all():
         before = _previous_model(session, _history(alias.name, owner, is_global=alias.is_global))
-        rows.append(_alias_row(alias, run, owner, _if_visible(session, before, visible)))
+        rows.append(from_row(AliasRow, alias, run=run, project=owner, before=_if_visible(session, before, visible)))
     return tuple(rows)
 
 
@@ -393,12 +374,6 @@ def _narrowed(visible: Visible, project: str) -> Visible:
     if not project:
         return visible
     return (project,) if project.isprintable() and (visible is None or project in visible) else ()
-
-
-def _alias_row(alias: Alias, run: str, project: str, before: int | None) -> AliasRow:
-    return AliasRow(
-        name=alias.name, model=alias.model, run=run, project=project, by=alias.by, at_s=alias.at_s, before=before
-    )
 
 
 def _aliases_by_model(session: Session) -> dict[int, tuple[str, ...]]:

@@ -14,6 +14,7 @@ from typing import Literal
 from fl.config.names import printable
 from fl.serving.release import DEFAULT_PROJECT
 from fl.system._formatting import join_names
+from fl.system.text import counted
 from server.store.releases import CANARY_PHASE, ENDED, SITE_FAILURES
 from server.views.model.releases import ReleaseRow, Serving, ServingSite
 from server.views.site.condition import Level, clock
@@ -86,9 +87,9 @@ def describe_rollout(release: ReleaseRow, now_s: float) -> str:
 def describe_versions(serving: Serving) -> str:
     """Count the sites by active version, as in ``v3 at 2 sites, v2 at 1 site; 1 report is stale``."""
     counts = sorted(Counter(site.active for site in serving.sites).items(), reverse=True)
-    parts = [f"{f'v{number}' if number else 'no version'} at {_count(total, 'site')}" for number, total in counts]
+    parts = [f"{f'v{number}' if number else 'no version'} at {counted(total, 'site')}" for number, total in counts]
     stale = sum(site.is_stale for site in serving.sites)
-    note = f"; {_count(stale, 'report')} {'is' if stale == 1 else 'are'} stale" if stale else ""
+    note = f"; {counted(stale, 'report')} {'is' if stale == 1 else 'are'} stale" if stale else ""
     return ", ".join(parts) + note or "no site's policy allows this model yet"
 
 
@@ -203,16 +204,12 @@ def _describe_latest(site: ServingSite) -> str:
 
 def _describe_metrics(site: ServingSite) -> str:
     parts = [
-        "" if site.requests is None else _count(site.requests, "request"),
-        "" if site.errors is None else _count(site.errors, "error"),
+        "" if site.requests is None else counted(site.requests, "request"),
+        "" if site.errors is None else counted(site.errors, "error"),
         "" if site.p95_ms is None else f"p95 {site.p95_ms:,.{0 if site.p95_ms >= 1 else 1}f} ms",
         f"drift: {', '.join(site.drift)}" if site.drift else "",
     ]
     return ", ".join(filter(None, parts)) or "metrics not shared"
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'s' * (number != 1)}"
 
 
 def _names(sites: Sequence[ServingSite]) -> str:

@@ -184,7 +184,16 @@ def curves(
     Raises:
         NotFoundError: If there is no such run, or it is not visible.
     """
-    return _curves(session, find_run(session, name, visible).number, place, metric)
+    run = find_run(session, name, visible).number
+    query = select(Metric.place, Metric.name, Metric.round, Metric.value).where(Metric.run == run)
+    if place:
+        query = query.where(Metric.place == place)
+    if metric:
+        query = query.where(Metric.name == metric)
+    found: dict[str, list[tuple[float | None, ...]]] = defaultdict(list)
+    for where, what, number, value in session.execute(query.order_by(Metric.place, Metric.name, Metric.round)):
+        found[f"{where}/{what}"].append((number, value))
+    return {key: tuple(points) for key, points in found.items()}
 
 
 def headline_metrics(places: Mapping[str, Collection[str]]) -> list[str]:
@@ -256,18 +265,6 @@ def _newest(number: int) -> Any:
         & (Metric.round == last.c.round)
         & (Metric.run == number),
     )
-
-
-def _curves(session: Session, run: int, place: str, metric: str) -> dict[str, Curve]:
-    query = select(Metric.place, Metric.name, Metric.round, Metric.value).where(Metric.run == run)
-    if place:
-        query = query.where(Metric.place == place)
-    if metric:
-        query = query.where(Metric.name == metric)
-    found: dict[str, list[tuple[float | None, ...]]] = defaultdict(list)
-    for where, name, number, value in session.execute(query.order_by(Metric.place, Metric.name, Metric.round)):
-        found[f"{where}/{name}"].append((number, value))
-    return {key: tuple(points) for key, points in found.items()}
 
 
 def flatten(table: Mapping[str, Any], prefix: str = "") -> list[tuple[str, str]]:

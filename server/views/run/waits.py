@@ -78,40 +78,31 @@ def _is_online(now_s: float) -> ColumnElement[bool]:
     return (Site.seen_s > now_s - OFFLINE_AFTER_S) & Site.disconnected_s.is_(None)
 
 
-def _current_round(run: Run) -> int:
-    """Return the round that a run is in. The last evaluation belongs to the last round."""
-    return min(run.rounds_done + 1, run.rounds_wanted or run.rounds_done + 1)
+def _held_up(run: Run, words: str, sites: Sequence[str], since_s: float, until_s: float | None) -> Waits:
+    """Return the wait of a run that has no outstanding request. The last evaluation belongs to the last round."""
+    return Waits(
+        words=words,
+        round=min(run.rounds_done + 1, run.rounds_wanted or run.rounds_done + 1),
+        answered=0,
+        asked=0,
+        sites=tuple(sites[:100]),
+        since_s=since_s,
+        until_s=until_s,
+        is_held_up=True,
+    )
 
 
 def _for_windows(
     now_s: float, run: Run, sites: Sequence[str], since_s: float, until_s: float | None, total: int = 0
 ) -> Waits:
-    return Waits(
-        words=f"waits for the training window of {format_site_names(sites, total)}{_until(until_s, now_s)}",
-        round=_current_round(run),
-        answered=0,
-        asked=0,
-        sites=tuple(sites[:100]),
-        since_s=since_s,
-        until_s=until_s,
-        is_held_up=True,
-        is_for_hours=True,
-    )
+    words = f"waits for the training window of {format_site_names(sites, total)}{_until(until_s, now_s)}"
+    return dataclasses.replace(_held_up(run, words, sites, since_s, until_s), is_for_hours=True)
 
 
 def _for_approval(run: Run, sites: Sequence[str], since_s: float, until_s: float | None, total: int = 0) -> Waits:
     names = ", ".join(sites) if len(sites) <= MAX_NAMED_SITES else format_site_names(sites, total)
-    return Waits(
-        words=f"waiting for approval by {names}",
-        round=_current_round(run),
-        answered=0,
-        asked=0,
-        sites=tuple(sites[:100]),
-        since_s=since_s,
-        until_s=until_s,
-        is_held_up=True,
-        is_for_approval=True,
-    )
+    words = f"waiting for approval by {names}"
+    return dataclasses.replace(_held_up(run, words, sites, since_s, until_s), is_for_approval=True)
 
 
 def _app_waits(session: Session, now_s: float, run: Run) -> Waits | None:
@@ -238,16 +229,8 @@ def _for_sites(session: Session, now_s: float, run: Run, newest: Round | None, r
 
 
 def _for_offline_sites(now_s: float, run: Run, since_s: float, until_s: float | None) -> Waits:
-    return Waits(
-        words=f"waits for enough sites since {clock(since_s, now_s)}{_until(until_s, now_s)}",
-        round=run.rounds_done + 1,
-        answered=0,
-        asked=0,
-        sites=(),
-        since_s=since_s,
-        until_s=until_s,
-        is_held_up=True,
-    )
+    words = f"waits for enough sites since {clock(since_s, now_s)}{_until(until_s, now_s)}"
+    return dataclasses.replace(_held_up(run, words, (), since_s, until_s), round=run.rounds_done + 1)
 
 
 def format_site_names(sites: Sequence[str], total: int = 0) -> str:

@@ -13,6 +13,7 @@ from fl.link.report import OfferedDataset
 from fl.protocol.study import DEFAULT_DATASET
 from fl.system._formatting import join_names
 from server.store.tables import Site
+from server.views._rows import from_row
 from server.views.page import Visible
 from server.views.site.condition import report_of
 
@@ -53,14 +54,7 @@ def offers_of(site: str, datasets: Collection[OfferedDataset], visible: Visible)
     for dataset in datasets:
         projects = dataset.projects and tuple(name for name in dataset.projects if visible is None or name in visible)
         if visible is None or projects is None or projects or dataset.accepts_requests:
-            yield Offer(
-                dataset=dataset.name,
-                site=site,
-                description=dataset.description,
-                projects=projects,
-                columns=dataset.columns,
-                accepts_requests=dataset.accepts_requests,
-            )
+            yield from_row(Offer, dataset, dataset=dataset.name, site=site, projects=projects)
 
 
 def sites_offering(session: Session, dataset: str, project: str, candidates: Collection[str] = ()) -> tuple[str, ...]:

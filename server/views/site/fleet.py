@@ -416,7 +416,9 @@ def site(session: Session, now_s: float, id: str, *, visible: Visible = None) ->
     pending = (
         select(Run.name).where(Run.name.in_(report.pending), Run.state.in_([*ACTIVE, "queued"])).order_by(Run.name)
     )
-    return SiteDetail(
+    return from_row(
+        SiteDetail,
+        report,
         row=row,
         reason=found.reason,
         created_s=found.created_s,
@@ -425,11 +427,6 @@ def site(session: Session, now_s: float, id: str, *, visible: Visible = None) ->
         is_waiting=latest is not None and latest.state == "waiting",
         node_id=node or "",
         facts=dict(report.facts) if isinstance(report.facts, Mapping) else {},
-        waits_for=report.waits_for,
-        outbox_bytes=report.outbox_bytes,
-        bytes_left=report.bytes_left,
-        gpu_left_s=report.gpu_left_s,
-        given_up=report.given_up,
         refused=tuple(Refusal(entry.reason, entry.count, entry.last_s) for entry in report.refused),
         events=tuple(SiteEvent(event.at_s, event.what, event.words) for event in event_rows),
         replies=_replies(session, id, visible, only_bad=False),
@@ -443,28 +440,20 @@ def site(session: Session, now_s: float, id: str, *, visible: Visible = None) ->
 def row_of(facts: condition.Facts, now_s: float, sums: tuple[int, int] = (0, 0), visible: Visible = None) -> SiteRow:
     """Convert a site's facts to a row."""
     site = facts.site
-    current = condition.of(facts, now_s, visible=visible)
     found: Mapping[str, Any] = facts.report.facts if isinstance(facts.report.facts, Mapping) else {}
-    return SiteRow(
+    return from_row(
+        SiteRow,
+        condition.of(facts, now_s, visible=visible),
         id=site.id,
         state=site.state,
-        condition=current.condition,
-        level=current.level,
-        words=current.words,
-        advice=current.advice,
-        notes=current.notes,
         labels=labels_of(site),
-        run=current.run,
         seen_s=site.seen_s,
         certificate_ends_s=facts.certificate[0] if facts.certificate else None,
         release=str(found.get("fedfleet") or "")[:64],
         gpu=condition.describe_gpus(found.get("gpus")),
         up_bytes=sums[0],
         down_bytes=sums[1],
-        since_s=current.since_s,
-        count=current.count,
         hours=facts.report.hours,
-        label=current.label,
     )
 
 
