@@ -7,8 +7,9 @@ from typing import Annotated, Literal
 
 import typer
 
-from edge.commands.options import HomeOption
+from edge.commands.options import HomeOption, home_of
 from fl import console
+from fl.config.toml import read_text
 
 app = typer.Typer(help="Run a site, or manage the centre's sites.", no_args_is_help=True)
 
@@ -49,15 +50,13 @@ def enrol(
     from edge.cluster.identity import enrol as enrol_with
     from edge.cluster.secret import ClusterSecret
     from edge.commands.join_command import read_token
-    from edge.home import DEFAULT_HOME, Home
     from edge.reports import policy_report
-    from fl.config.toml import read_text
     from fl.policy.loader import Policy
     from fl.policy.templates import SAFE_POLICY
 
     is_missing = token is not None and token.startswith("@") and not Path(token[1:]).exists()
     text = "" if token is None or is_missing else read_token(token)
-    state = Home(home or DEFAULT_HOME)
+    state = home_of(home)
     if datasets is not None:
         declared.parse(read_text(datasets), datasets)  # so that an invalid file fails the release, and not each run
     policy = SAFE_POLICY if initial_policy else None

@@ -12,6 +12,7 @@ from edge.commands.options import HomeOption, KeyOption, home_of
 from fl import console
 from fl.commands._options import AsJson, PasswordFile
 from fl.commands._output import print_rows
+from fl.config import to_dict
 from fl.errors import ConfigError
 
 app = typer.Typer(help="Declare, list, check and remove this site's datasets.", no_args_is_help=True)
@@ -57,7 +58,6 @@ def add(
     from edge import owner_files
     from edge.datasets import dataset_edits
     from edge.reports import dataset_check
-    from fl.config import to_dict
     from fl.data.column_mapping import SiteTask
 
     task = to_dict(SiteTask.from_file(mapping)) if mapping else {"rename": {}}

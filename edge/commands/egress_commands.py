@@ -15,6 +15,8 @@ import typer
 from edge.commands.options import HomeOption, home_of
 from fl import console
 from fl.commands._options import AsJson
+from fl.config.names import printable
+from fl.errors import ConfigError, FLError
 
 if TYPE_CHECKING:
     from edge.egress.export import Selection
@@ -71,7 +73,6 @@ def show(
         return 0
     from edge.egress import export
     from edge.egress.reader import Reader
-    from fl.errors import ConfigError
 
     selection = export.Selection(
         since=export.parse_time(since, "--since"),
@@ -156,7 +157,6 @@ def _open(option: Path | None) -> Home:
 
 def _verify(reader: Reader, *, as_json: bool) -> int:
     from edge.egress.log import ACCEPT
-    from fl.errors import FLError
 
     with _progress("verifying the egress log") as progress:
         for _ in reader.forward(progress):
@@ -210,8 +210,6 @@ def _print_latest(home: Home, reader: Reader, selection: Selection, count: int) 
 
 
 def _print_table(columns: tuple[str, ...], rows: list[tuple[str, str]] | list[list[str]]) -> None:
-    from fl.config.names import printable
-
     console.print_table(columns, [[printable(cell) for cell in row] for row in rows])
 
 

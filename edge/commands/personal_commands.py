@@ -53,13 +53,9 @@ def list_models(home: HomeOption = None, simulation: SimulationOption = None, as
                 "updated": f"{datetime.datetime.fromtimestamp(stored.used_s, datetime.UTC):%Y-%m-%dT%H:%M:%SZ}",
             }
         )
-    if as_json:
-        console.print_json(facts)
-    elif facts:
-        keys = [key for key in facts[0] if any(fact[key] for fact in facts)]
-        console.print_table(keys, [[printable(fact[key]) for key in keys] for fact in facts])
-    else:
-        console.say("there is no personalised model; a run with [personalisation] stores one after its last round")
+    keys = [key for key in facts[0] if any(fact[key] for fact in facts)] if facts else []
+    empty = "there is no personalised model; a run with [personalisation] stores one after its last round"
+    print_rows(facts, keys, ([printable(fact[key]) for key in keys] for fact in facts), as_json=as_json, empty=empty)
 
 
 @app.command()

@@ -13,6 +13,8 @@ import typer
 from edge.commands.options import HomeOption, KeyOption, home_of
 from fl import console
 from fl.commands._options import AsJson, PasswordFile
+from fl.config import read_toml
+from fl.config.toml import parse_toml, read_text
 from fl.errors import ConfigError, InputError
 
 policy = typer.Typer(help="Check, upgrade and sign the site owner's policy file.", no_args_is_help=True)
@@ -106,7 +108,6 @@ def upgrade(
     """
     from edge import owner_files
     from edge.reports import policy_report
-    from fl.config.toml import parse_toml, read_text
     from fl.policy import policy_upgrade, signatures
     from fl.policy.loader import VERSION, Policy
     from fl.policy.templates import FIRST_POLICY
@@ -170,7 +171,6 @@ def sign(
     Copy the public key to HOME/keys/policy.pub at the site. The site then refuses all work without a valid signature.
     """
     from edge import datasets, owner_files
-    from fl.config import read_toml
     from fl.policy import loader
 
     signer = owner_files.read_key(key, password_file)

@@ -12,7 +12,8 @@ import typer
 from edge.commands.options import HomeOption, PolicyOption, home_of
 from fl import console
 from fl.commands._options import AsJson
-from fl.commands._output import print_result
+from fl.commands._output import print_rows
+from fl.errors import ConfigError, FLError
 from fl.system import portable
 
 
@@ -33,7 +34,6 @@ def run(
     portable.require_linux("fl site run")
     from edge import site
     from edge.commands.join_command import read_token
-    from fl.errors import ConfigError
 
     if policy is not None and token is None:
         raise ConfigError("--policy applies only to enrolment, and there is no --token", hint="edit HOME/policy.toml")
@@ -61,11 +61,9 @@ def status(
     document = status_now(home_of(home))  # the JSON output has exactly the keys that the link wrote
     report = as_record(SiteStatus, document)
     serving = serving_summary(home_of(home), is_running=report.is_running)
-
-    def show() -> None:
-        console.print_table(("", ""), rows(report, time.time()) + owner.summary_rows(serving))
-
-    print_result(document | {"serving": serving.as_dict() if serving else None}, show, as_json=as_json)
+    facts = document | {"serving": serving.as_dict() if serving else None}
+    cells = [] if as_json else rows(report, time.time()) + owner.summary_rows(serving)
+    print_rows(facts, ("", ""), cells, as_json=as_json)
     return 0 if report.state == "connected" else 4
 
 
@@ -82,7 +80,6 @@ def selftest(
     enrolled site. Exits with status 1 if a check fails.
     """
     from edge.status import selftest as checks
-    from fl.errors import FLError
 
     results = checks.run(require_gpu=require_gpu, analyses_only=analyses_only)
     last = results[-1]

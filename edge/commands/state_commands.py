@@ -12,6 +12,7 @@ from edge.commands.options import HomeOption, home_of
 from fl import console
 from fl.commands._options import AsJson
 from fl.commands._output import print_rows
+from fl.config.names import printable
 from fl.errors import ConfigError, StorageError
 
 app = typer.Typer(help="List or delete the state that runs keep at this site.", no_args_is_help=True)
@@ -24,7 +25,6 @@ def list_runs(home: HomeOption = None, as_json: AsJson = False) -> None:
     The round is the last one in which the centre reported the site's update as aggregated.
     """
     from edge.runner.site_state import stored_runs
-    from fl.config.names import printable
 
     site = home_of(home)
     site.site()

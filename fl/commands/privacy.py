@@ -11,6 +11,7 @@ import typer
 from fl import console
 from fl.commands._options import AsJson, JournalDirectory
 from fl.commands._output import print_rows
+from fl.errors import ConfigError, RunError
 from fl.system.text import counted
 
 if TYPE_CHECKING:
@@ -109,14 +110,13 @@ def plan(
     local_estimate = _planned(config, "local", asked, parameters, summed) if section.mode == "distributed" else None
     console.print_table(("", ""), _rows(facts, estimate, local_estimate, evaluated))
     for warning in warnings:
-        console.say(f"warning: {warning}")
+        console.warn(warning)
 
 
 def _plan_analysis(config: RunConfig, file: Path, sites: int, examples: int, *, as_json: bool, trial: bool) -> None:
     """Show the guarantee of a private analysis, and the noise of each of its counts."""
     from fl.aggregation.private import guaranteed_noisy_sites, terms_of
     from fl.analyses import Analysis
-    from fl.errors import ConfigError
     from fl.privacy.cost import attack_tpr_percent
     from fl.runfile import options
     from fl.tasks import registry
@@ -150,7 +150,7 @@ def _plan_analysis(config: RunConfig, file: Path, sites: int, examples: int, *, 
     ]  # fmt: skip
     console.print_table(("", ""), rows)
     for warning in warnings:
-        console.say(f"warning: {warning}")
+        console.warn(warning)
 
 
 def _warnings(config: RunConfig, section: PrivacySection, estimate: Plan, sites: int, examples: int) -> list[str]:
@@ -209,7 +209,6 @@ def _rows(facts: dict[str, Any], estimate: Plan, local_estimate: Plan | None, ev
 
 
 def _read(file: Path, sites: int) -> tuple[RunConfig, PrivacySection]:
-    from fl.errors import ConfigError
     from fl.runfile import RunConfig
     from fl.secagg.parameters import MIN_SITES
 
@@ -253,7 +252,6 @@ def audit(
 
     Simulates the run with canary records, and fails if the measured loss exceeds the configured guarantee.
     """
-    from fl.errors import ConfigError, RunError
     from fl.privacy.audit import BOUND_DELTA, GUESSES
     from fl.privacy.cost import epsilon_of
     from fl.system.extras import import_torch
@@ -294,7 +292,6 @@ def spent(directory: JournalDirectory, as_json: AsJson = False) -> None:
     This is the server's accounting. The privacy ledgers of the sites are authoritative.
     """
     from fl.aggregation.private import epsilon_so_far, terms_of
-    from fl.errors import ConfigError
     from fl.journal.event_log import load_config, load_state
     from fl.runfile import RunConfig
 

@@ -14,6 +14,7 @@ from fl import console
 from fl.commands._options import JournalDirectory, OpenBrowser
 from fl.errors import ConfigError
 from fl.report.facts import Format
+from fl.report.prices import NO_PRICES, read_prices
 
 
 class Choice(enum.StrEnum):
@@ -46,7 +47,6 @@ def report(
     """
     from fl.report.export import write_files
     from fl.report.facts.gather import gather
-    from fl.report.prices import NO_PRICES, read_prices
 
     chosen = _chosen(formats, out)
     where, file = (directory, None) if out is None else (out, None) if out.is_dir() else (out.parent, out)

@@ -110,7 +110,7 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
         yield Concern(
             level="warning",
             what=f"{plural(len(never), 'site')} never contributed to the model: {names(never)}",
-            why="; ".join(reasons[:3]) + (" …" if len(reasons) > 3 else ""),
+            why=_some(reasons),
             do=f"The model has learned nothing from {'its' if len(never) == 1 else 'their'} data. Fix the cause above",
         )
     if others := sorted(site for group in summary.missing_reasons for site in group.sites):
@@ -145,7 +145,7 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
         yield Concern(level="warning", what="Sites use different feature scales", why=summary.scaling_warning)
 
 
-def _some(groups: Sequence[SiteMessage]) -> str:
+def _some(groups: Sequence[SiteMessage | str]) -> str:
     return "; ".join(map(str, groups[:3])) + (" …" if len(groups) > 3 else "")
 
 

@@ -9,7 +9,7 @@ import ssl
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import Any, Self, TypeVar, cast
 from urllib.parse import quote
 
 import httpx
@@ -18,9 +18,6 @@ from pydantic import TypeAdapter
 from fl.errors import ConfigError, FLError, InputError, RefusedError, UnreachableError
 from server import views
 from server.client.errors import CentreTooOldError, error_from_response, translated_errors
-
-if TYPE_CHECKING:
-    pass
 
 T = TypeVar("T")
 

@@ -72,7 +72,7 @@ class ModelMethods(Connection):
 
     def roll_back_alias(self, name: str, *, project: str | None = None) -> None:
         """Point an alias at its previous model, and withdraw the release of the model that it leaves."""
-        self._change("POST", f"/aliases/{segment(name)}/rollback{_query(project)}")
+        self._request(object, "POST", f"/aliases/{segment(name)}/rollback", params=_scope(project))
 
     def releases(self, alias: str = "", *, project: str | None = None) -> tuple[views.releases.Serving, ...]:
         """Return the released aliases, with their rollouts and the version at each site."""
@@ -160,10 +160,6 @@ class ModelMethods(Connection):
 
 def _scope(project: str | None) -> dict[str, str]:
     return {"project": project} if project else {}
-
-
-def _query(project: str | None) -> str:
-    return f"?project={segment(project)}" if project else ""
 
 
 def _artifact_path(alias: str, digest: str) -> str:

@@ -40,9 +40,6 @@ from server.client.events import Event, parse_events
 from server.client.forecasts import ForecastMethods
 from server.client.pipelines import PipelineMethods
 
-if TYPE_CHECKING:
-    pass
-
 CONTROL = "control.json"
 """Written (0600) to the state directory while the control plane runs: ``url``, ``ca`` and the local ``token``."""
 

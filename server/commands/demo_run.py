@@ -24,6 +24,7 @@ from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Reader, load_config
 from fl.journal.state import Record, RunState
+from fl.predict import load as load_predictor
 from fl.report.condition import condition_of
 from fl.report.facts.gather import gather
 from fl.report.summary import summarise
@@ -32,6 +33,7 @@ from fl.secagg.parameters import MIN_SITES
 from fl.system import installing
 from fl.system.processes import interrupt_on_signals
 from fl.system.text import counted
+from fl.tasks import registry
 from server.client import Client
 from server.commands import progress
 from server.commands.federation import site_table
@@ -90,9 +92,6 @@ def export_and_predict(journal: Path) -> dict[str, Any] | None:
             f"to export the model and predict with it, install the extra export: {installing.command('export')}"
         )
         return None
-    from fl.predict import load as load_predictor
-    from fl.tasks import registry
-
     model, source = journal / "digits.onnx", journal / "held-out.npy"
     with console.busy("exporting the model"):
         export_model(None, str(journal), model)
@@ -164,7 +163,6 @@ def _background_baseline(config: RunConfig) -> Iterator[Callable[[], Future[Mapp
 
 def train_centralised(config: RunConfig, on_progress: Callable[[int, int], None] | None = None) -> Mapping[str, float]:
     """Train the same model on the pooled data for the same number of epochs, and return its held-out metrics."""
-    from fl.tasks import registry
     from fl.tasks.trainer.loop import centralised
 
     task = registry.create(TASK, {})

@@ -310,9 +310,8 @@ class LocalFederation:
         home = self._site_home(name)
         home.mkdir(mode=0o700, parents=True, exist_ok=True)
         # The egress log goes with the privacy ledger in secagg, or the new site would report a rolled-back ledger.
-        for earlier in ("keys", "secagg", "egress", "studies", "certificates", "joining", "outbox", "data"):
-            shutil.rmtree(home / earlier, ignore_errors=True)
-        for earlier in ("serving", "models"):
+        identity = ("keys", "secagg", "egress", "certificates", "joining")
+        for earlier in (*identity, "studies", "outbox", "data", "serving", "models"):
             shutil.rmtree(home / earlier, ignore_errors=True)
         opt_ins.allow_serving(home / "policy.toml", self.config.serve_keys, self.config.serve_models)
         opt_ins.allow_analyses(home / "policy.toml", self.config.analyses)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import datetime
 import hashlib
+import itertools
 import json
 import os
 import socket
 import statistics
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -87,7 +87,7 @@ def _run(
     history: History,
     timed: Sequence[tuple[float, Record]],
 ) -> Run:
-    sessions = _sessions(timed)
+    sessions = tuple(_sessions(timed))
     model = model_path(directory, state.committed_rounds)
     app, final = AppRun.of(config), state.final_model
     initial_parameters = state.initialised.parameters if state.initialised else None
@@ -126,33 +126,24 @@ def _run(
     )
 
 
-def _sessions(timed: Iterable[tuple[float, Record]]) -> tuple[Session, ...]:
-    starts: list[tuple[float, datetime.datetime, events.RunStarted]] = []
-    last: list[tuple[float, datetime.datetime]] = []
-    ended: list[str | None] = []
-    for at_s, record in timed:
-        if isinstance(record.event, events.RunStarted):
-            starts.append((at_s, record.time, record.event))
-            last.append((at_s, record.time))
-            ended.append(None)
-        elif starts:
-            last[-1] = at_s, record.time
+def _sessions(timed: Sequence[tuple[float, Record]]) -> Iterator[Session]:
+    starts = {i: record.event for i, (_, record) in enumerate(timed) if isinstance(record.event, events.RunStarted)}
+    for start, stop in itertools.pairwise([*starts, len(timed)]):
+        (at_s, first), (until_s, last), ended = timed[start], timed[stop - 1], None
+        for _, record in timed[start:stop]:
             if isinstance(record.event, events.RunEnded):
-                ended[-1] = f"{record.event.status}: {record.event.reason}"
+                ended = f"{record.event.status}: {record.event.reason}"
             elif isinstance(record.event, events.RunSuspended):
-                ended[-1] = f"suspended: {suspension.describe(record.event)}"
-    return tuple(
-        Session(
-            started=time,
+                ended = f"suspended: {suspension.describe(record.event)}"
+        yield Session(
+            started=first.time,
             at_s=at_s,
-            host=event.host,
-            pid=event.pid,
-            updated=updated,
+            host=starts[start].host,
+            pid=starts[start].pid,
+            updated=last.time,
             active_s=round(until_s - at_s, 3),
-            ended=end,
+            ended=ended,
         )
-        for (at_s, time, event), (until_s, updated), end in zip(starts, last, ended, strict=True)
-    )
 
 
 def _has_live_writer(directory: Path, session: Session) -> bool:

@@ -69,29 +69,18 @@ def _training_variables(facts: Facts) -> dict[str, Any]:
 
 def truncation_notes(facts: Facts, num_timelines: int) -> dict[str, str]:
     """Return a note for each section of the page that is truncated."""
-    found = {}
-    num_rounds, num_sites = len(facts.rounds), len(facts.sites)
-    if num_timelines < num_rounds:
-        found["timelines"] = (
-            f"Showing the latest {formatting.count(num_timelines)} of {formatting.count(num_rounds)} rounds."
-        )
-    if num_rounds > view.MAX_ROUNDS:
-        found["rounds"] = (
-            f"Showing the latest {formatting.count(view.MAX_ROUNDS)} of {formatting.count(num_rounds)} rounds."
-        )
-    if num_sites > view.MAX_SITES:
-        found["sites"] = (
-            f"Showing the {formatting.count(view.MAX_SITES)} of {formatting.count(num_sites)} sites "
-            "with the most problems."
-        )
-    if len(facts.reasons) > MAX_REASONS:
-        found["reasons"] = (
-            f"Showing the {MAX_REASONS} most frequent of {formatting.count(len(facts.reasons))} different reasons."
-        )
-    metrics = view.metric_names(facts.rounds)
-    if len(metrics) > view.MAX_METRICS:
-        found["metrics"] = f"Showing the first {view.MAX_METRICS} of {len(metrics)} metrics."
-    return found
+    sections = {
+        "timelines": (num_timelines, len(facts.rounds), "Showing the latest {} of {} rounds."),
+        "rounds": (view.MAX_ROUNDS, len(facts.rounds), "Showing the latest {} of {} rounds."),
+        "sites": (view.MAX_SITES, len(facts.sites), "Showing the {} of {} sites with the most problems."),
+        "reasons": (MAX_REASONS, len(facts.reasons), "Showing the {} most frequent of {} different reasons."),
+        "metrics": (view.MAX_METRICS, len(view.metric_names(facts.rounds)), "Showing the first {} of {} metrics."),
+    }
+    return {
+        section: note.format(formatting.count(shown), formatting.count(total))
+        for section, (shown, total, note) in sections.items()
+        if shown < total
+    }
 
 
 def environment(package: str = "fl.report") -> jinja2.Environment:

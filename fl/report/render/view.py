@@ -393,14 +393,7 @@ def config_tables(facts: Facts, schema: type = RunConfig) -> list[tuple[str, str
     found = []
     for name in sorted(facts.config, key=lambda name: [*known].index(name) if name in known else len(known)):
         table = facts.config[name]
-        cls = next(
-            (
-                annotation
-                for annotation in (known.get(name), *get_args(known.get(name)))
-                if dataclasses.is_dataclass(annotation)
-            ),
-            None,
-        )
+        cls = next(filter(dataclasses.is_dataclass, (known.get(name), *get_args(known.get(name)))), None)
         docs: dict[str, str] = {}
         defaults: dict[str, Any] = {}
         if isinstance(cls, type):

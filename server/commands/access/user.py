@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -13,6 +14,9 @@ from fl.commands._output import print_rows
 from fl.errors import StorageError
 from fl.system.files import write_atomic
 from server.commands._options import Centre, ConnectedGroup, TokenOut
+
+if TYPE_CHECKING:
+    from server.commands.access.user_admin import UserAdmin
 
 app = ConnectedGroup(help="Manage users, roles and access tokens.", no_args_is_help=True)
 
@@ -42,9 +46,7 @@ def add(
     The token is shown only once, and works for the dashboard and the API.
     """
     _check_out(out)
-    from server.commands.access.user_admin import user_admin
-
-    with user_admin(*centre) as admin:
+    with _admin(centre) as admin:
         admin.add_user(name, role, projects or ["*"])
         new_token = admin.add_token(name, "first", days)
     _output_token(name, new_token.secret, new_token.expires_s, out, as_json)
@@ -65,9 +67,7 @@ def token(
     A new token is shown only once.
     """
     _check_out(out)
-    from server.commands.access.user_admin import user_admin
-
-    with user_admin(*centre) as admin:
+    with _admin(centre) as admin:
         if revoke is not None:
             admin.revoke_token(name, revoke)
             console.say(f"token {revoke} of {name} is revoked")
@@ -79,11 +79,10 @@ def token(
 @app.command("list")
 def list_users(centre: Centre = Centre(), as_json: AsJson = False) -> None:
     """List users with their roles, projects and tokens."""
-    from server.commands.access.user_admin import user_admin
     from server.commands.centre.server import age
     from server.commands.run.run_client import as_plain
 
-    with user_admin(*centre) as admin:
+    with _admin(centre) as admin:
         found = admin.users()
     rows = [
         (
@@ -92,7 +91,7 @@ def list_users(centre: Centre = Centre(), as_json: AsJson = False) -> None:
             ", ".join(user.projects),
             access_token.id if access_token else "",
             (access_token.name or "no name") if access_token else "",
-            ("revoked" if access_token.revoked_s else _until(access_token.expires_s)) if access_token else "",
+            ("revoked" if access_token.revoked_s else f"until {_date(access_token.expires_s)}") if access_token else "",
             age(access_token.used_s) if access_token else "",
         )
         for user in found
@@ -113,9 +112,7 @@ def role(
 
     Takes effect with their next request. Projects are unchanged unless --project is given.
     """
-    from server.commands.access.user_admin import user_admin
-
-    with user_admin(*centre) as admin:
+    with _admin(centre) as admin:
         admin.set_role(name, wanted, projects)
     console.say(f"{name} is {wanted} now")
 
@@ -126,9 +123,7 @@ def grant(name: Name, permission: Permission, centre: Centre = Centre()) -> None
 
     No role includes it. The user must also be an operator or an admin.
     """
-    from server.commands.access.user_admin import user_admin
-
-    with user_admin(*centre) as admin:
+    with _admin(centre) as admin:
         admin.set_permission(name, permission, is_granted=True)
     console.say(f"{name} has the permission {permission}")
 
@@ -139,9 +134,7 @@ def revoke(name: Name, permission: Permission, centre: Centre = Centre()) -> Non
 
     Their queued and active runs continue; stop them with fl run stop.
     """
-    from server.commands.access.user_admin import user_admin
-
-    with user_admin(*centre) as admin:
+    with _admin(centre) as admin:
         admin.set_permission(name, permission, is_granted=False)
     console.say(f"{name} no longer has the permission {permission}")
 
@@ -149,9 +142,7 @@ def revoke(name: Name, permission: Permission, centre: Centre = Centre()) -> Non
 @app.command()
 def disable(name: Name, centre: Centre = Centre()) -> None:
     """Disable a user and revoke their tokens and sessions."""
-    from server.commands.access.user_admin import user_admin
-
-    with user_admin(*centre) as admin:
+    with _admin(centre) as admin:
         admin.change_user(name, "disable")
     console.say(f"{name} is disabled")
 
@@ -162,11 +153,15 @@ def enable(name: Name, centre: Centre = Centre()) -> None:
 
     The user needs a new token from fl user token.
     """
-    from server.commands.access.user_admin import user_admin
-
-    with user_admin(*centre) as admin:
+    with _admin(centre) as admin:
         admin.change_user(name, "enable")
     console.say(f"{name} is enabled; next: fl user token {name}")
+
+
+def _admin(centre: Centre) -> AbstractContextManager[UserAdmin]:
+    from server.commands.access.user_admin import user_admin
+
+    return user_admin(*centre)
 
 
 def _output_token(name: str, secret: str, expires_s: float, out: Path | None, as_json: bool) -> None:
@@ -185,10 +180,6 @@ def _output_token(name: str, secret: str, expires_s: float, out: Path | None, as
 def _check_out(out: Path | None) -> None:
     if out is not None and not out.parent.is_dir():
         raise StorageError(f"no such directory: {out.parent}")
-
-
-def _until(expires_s: float) -> str:
-    return f"until {_date(expires_s)}"
 
 
 def _date(at_s: float) -> str:

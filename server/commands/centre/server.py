@@ -15,6 +15,7 @@ import typer
 
 from fl import console
 from fl.commands._options import AsJson
+from fl.commands._output import print_rows
 from fl.config import unknown
 from fl.errors import ConfigError, UnreachableError
 from fl.secagg.identity import fingerprint
@@ -148,9 +149,6 @@ def show(home: HomeOption = None, as_json: AsJson = False) -> None:
         "roster_draft": str(centre.rosters.draft_file) if centre.rosters.draft_file.exists() else None,
         "unconfirmed_restore": as_facts(pending) if pending else None,
     }
-    if as_json:
-        console.print_json(facts)
-        return
     serving = authorities[-1]
     rows = [
         ("gateway", ", ".join(centre.config.addresses)),
@@ -169,7 +167,7 @@ def show(home: HomeOption = None, as_json: AsJson = False) -> None:
         rows.append(("draft", f"{facts['roster_draft']} must be signed with fl roster sign"))
     if pending:
         rows.append(("restore", f"from the backup of {iso(pending.backup_s)}; run fl server confirm"))
-    console.print_table(["", ""], rows)
+    print_rows(facts, ["", ""], rows, as_json=as_json)
 
 
 @app.command()
@@ -191,7 +189,8 @@ def roster(
         for line in lines:
             console.say(line)
         known = actions.registrar.registry.identities()
-        if missing := sorted(site for site, key in known.items() if not _is_in_roster(signed.sites, site, key)):
+        listed = {(site, entry.key) for site, entry in signed.sites.items() if not entry.revoked}
+        if missing := sorted(site for site, key in known.items() if (site, key) not in listed):
             console.say(f"not in the roster: {', '.join(missing)}; sign {actions.registrar.rosters.draft_file}")
 
 
@@ -350,26 +349,17 @@ def notify(
 
     where = choose(home)
     rows = delivery_status.recipients(where, is_trial=is_trial)
-    if as_json:
-        console.print_json([dataclasses.asdict(row) for row in rows])
-    elif is_trial:
-        console.print_table(["name", "to", "response"], [(row.name, row.to, row.answer) for row in rows])
+    if is_trial:
+        columns, cells = ["name", "to", "response"], [[row.name, row.to, row.answer] for row in rows]
     else:
         columns = ["name", "to", "about", "pending", "last response"]
         kinds = {row.name: "default" if set(row.about) == set(DEFAULT_KINDS) else ", ".join(row.about) for row in rows}
-        console.print_table(
-            columns, [(row.name, row.to, kinds[row.name], str(row.waiting), row.answer) for row in rows]
-        )
+        cells = [[row.name, row.to, kinds[row.name], str(row.waiting), row.answer] for row in rows]
+    print_rows([dataclasses.asdict(row) for row in rows], columns, cells, as_json=as_json)
     if missed := [row.name for row in rows if not row.is_told]:
         raise UnreachableError(
             f"could not deliver the test notification to {', '.join(missed)}", hint="check [[notify]] in server.toml"
         )
-
-
-def _is_in_roster(sites: object, site: str, key: bytes) -> bool:
-    assert isinstance(sites, dict)
-    entry = sites.get(site)
-    return entry is not None and entry.key == key and not entry.revoked
 
 
 def age(seconds: float | None) -> str:

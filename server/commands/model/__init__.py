@@ -10,7 +10,8 @@ import typer
 from fl import console
 from fl.commands._options import AsJson
 from fl.commands._output import print_result, print_rows
-from fl.errors import ConfigError, StorageError
+from fl.errors import ConfigError
+from fl.system._file_errors import writing
 from server.commands import retention
 from server.commands._options import Centre, ConnectedGroup
 from server.commands.connect import Dataset, Purpose, Sites
@@ -89,23 +90,15 @@ def download(
     project: Project = None,
 ) -> None:
     """Download a model as safetensors and verify its digest."""
-    from fl.system.digests import is_intact
-    from fl.system.files import storage_error
-
     with centre.client() as client:
         model = client.model(reference, project=project)
         part = out.with_name(f".{out.name}.part")
         if out.exists():
             raise ConfigError(f"{out} already exists", hint="choose another name, or remove the file")
         try:
-            with part.open("wb") as file:
-                for piece in client.download(str(model.number)):
-                    file.write(piece)
-            if not is_intact(part, model.digest):
-                raise StorageError("the downloaded file does not match the model's digest", hint="try again")
-            part.replace(out)
-        except OSError as err:
-            raise storage_error(out, err) from err
+            with writing(out):
+                model_export._fetch(client, model.number, model.digest, part)
+                part.replace(out)
         finally:
             part.unlink(missing_ok=True)
     console.say(f"wrote {out}: model {model.number} of {model.describe_origin()}")
@@ -134,14 +127,10 @@ def evaluate(
     from server.commands import data_client
     from server.commands.model import model_client
 
+    references = [reference, beside] if beside else [reference]
+    chosen, scope = data_client.parse_sites(sites), model_client.Scope(project, dataset, purpose)
     with centre.client() as client:
-        models, found = model_client.evaluate(
-            client,
-            [reference, *([beside] if beside else [])],
-            sites=data_client.parse_sites(sites),
-            secagg=secagg,
-            scope=model_client.Scope(project, dataset, purpose),
-        )
+        models, found = model_client.evaluate(client, references, sites=chosen, secagg=secagg, scope=scope)
     print_result(found, lambda: model_client.show(models, found), as_json=as_json)
 
 
@@ -163,14 +152,9 @@ def vote(
     from server.commands import data_client
     from server.commands.model import model_client
 
+    chosen, scope = data_client.parse_sites(sites), model_client.Scope(project, dataset, purpose)
     with centre.client() as client:
-        found = model_client.vote(
-            client,
-            reference,
-            sites=data_client.parse_sites(sites),
-            secagg=secagg,
-            scope=model_client.Scope(project, dataset, purpose),
-        )
+        found = model_client.vote(client, reference, sites=chosen, secagg=secagg, scope=scope)
     print_result(found, lambda: model_client.show_vote(found), as_json=as_json)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -51,9 +53,6 @@ def export(
 
     The file is verified against the task's evaluation. A journal directory needs no centre.
     """
-    import contextlib
-    import dataclasses
-
     from fl.workflows.export import ExportOptions
 
     if out.is_dir():
@@ -121,7 +120,8 @@ def _download(client: Client, reference: str, project: str | None, path: Path) -
     from server.commands.model.model_client import run_file
 
     model = client.model(reference, project=project)
-    _fetch(client, model.number, model.digest, path)
+    with writing(path):
+        _fetch(client, model.number, model.digest, path)
     return TrainedModel(
         path=path,
         config=None if model.app else run_file(client, model),
@@ -134,11 +134,11 @@ def _fetch(client: Client, number: int, digest: str, path: Path) -> None:
     """Download a registered model and verify its digest.
 
     Raises:
-        StorageError: If the file cannot be written, or differs from the digest.
+        StorageError: If the file differs from the digest.
     """
     from fl.system.digests import is_intact
 
-    with writing(path), path.open("wb") as file:
+    with path.open("wb") as file:
         file.writelines(client.download(str(number)))
     if not is_intact(path, digest):
         raise StorageError("the downloaded file does not match the model's digest", hint="try again")

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from fl import console
+from fl.system.files import check_exists
 from fl.system.text import counted
 
 
@@ -43,7 +44,6 @@ def predict(
     from fl.data import data_warnings
     from fl.data.column_mapping import SiteTask
     from fl.predict import ReadOptions, load
-    from fl.system.files import check_exists
 
     check_exists(model, source, mapping)
     out = None if out == Path("-") else out

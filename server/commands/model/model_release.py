@@ -10,7 +10,9 @@ import typer
 
 from fl import console
 from fl.commands._options import AsJson
+from fl.config import names
 from fl.errors import ConfigError
+from fl.system.files import read_secret, write_atomic
 from server.commands._options import Centre, connected
 from server.commands.model.model_export import Base, Code, TaskFile
 
@@ -35,9 +37,7 @@ def key(
     """Create or read a release key, and print the owners' policy lines."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-    from fl.config import names
     from fl.secagg.storage import read_identity, write_private_key
-    from fl.system.files import write_atomic
     from server.commands.model.release_client import policy_table
 
     names.MODEL.check(alias)
@@ -111,7 +111,6 @@ def release(
 
     The key is used only on this computer. Repeating the command follows the same release again.
     """
-    from fl.config import names
     from fl.secagg.storage import read_identity
     from fl.serving.release import Limits
     from server.commands.data_client import parse_sites
@@ -212,6 +211,4 @@ def _parse_labels(pairs: list[str] | tuple[()]) -> dict[str, str]:
 
 def read_password(path: Path | None) -> bytes | None:
     """Read the password of a release key; ``None`` without a file."""
-    from fl.system.files import read_secret
-
     return read_secret(path).encode() if path else None

@@ -104,7 +104,10 @@ def release(
         console.say(f"{alias} v{existing.number} is already the release of model {model.number}")
         return existing
     if not existing:
-        _check_not_in_canary_phase(live)
+        if live and live.state in CANARY_PHASE:  # the centre checks this too, but only after the export and the upload
+            from server.actions.releases import still_in_canary_phase
+
+            raise still_in_canary_phase(live.alias, live.number)
         if serving.releases and is_same(serving.releases[0]) and not retry:
             _check_promoted_again(client, serving.releases[0])
     with _artifact(client, model, source) as path:
@@ -223,14 +226,6 @@ def policy_table(project: str, alias: str, public_key: str) -> str:
     """Return the lines of ``policy.toml`` with which an owner allows a model."""
     model = alias if project == DEFAULT_PROJECT else f"{project}/{alias}"
     return f'[serving]\nmodels = ["{model}"]\nkeys = ["{public_key}"]'
-
-
-def _check_not_in_canary_phase(live: ReleaseRow | None) -> None:
-    """The centre checks this too, but only after the export and the upload."""
-    if live and live.state in CANARY_PHASE:
-        from server.actions.releases import still_in_canary_phase
-
-        raise still_in_canary_phase(live.alias, live.number)
 
 
 def _check_promoted_again(client: Client, ended: ReleaseRow) -> None:

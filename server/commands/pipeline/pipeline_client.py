@@ -139,27 +139,14 @@ def follow(client: Client, row: ExecutionRow, *, wait: bool, as_json: bool) -> N
         RefusedError: If the gate rejected the model.
         RunError: If the execution failed or was cancelled.
     """
-    subject, printed = f"execution {row.number} of {row.pipeline}", ""
-    if not wait:
-        console.say(f"{subject}: {_outcome(row)}")
-        if as_json:
-            console.print_json(as_plain(row))
-        return
-    try:
-        for detail in _poll(client, row):
-            row = detail.row
-            if row.state != "running":
-                break
-            if row.stage and row.stage != printed:
-                console.say(f"{subject}: stage {(printed := row.stage)}")
-    except KeyboardInterrupt:
-        console.say(f"{subject} continues; to end it, run: fl pipeline cancel {row.pipeline}")
-        raise
-    hint = f"fl pipeline show {row.pipeline} {row.number}"
-    if not as_json:
-        _print_verdict(detail)
-    if row.state in ("rejected", "failed", "cancelled"):
-        raise (RefusedError if row.state == "rejected" else RunError)(f"{subject}: {_outcome(row)}", hint=hint)
+    subject = f"execution {row.number} of {row.pipeline}"
+    if wait:
+        detail = _wait(client, row, subject)
+        row, hint = detail.row, f"fl pipeline show {row.pipeline} {row.number}"
+        if not as_json:
+            _print_verdict(detail)
+        if row.state in ("rejected", "failed", "cancelled"):
+            raise (RefusedError if row.state == "rejected" else RunError)(f"{subject}: {_outcome(row)}", hint=hint)
     console.say(f"{subject}: {_outcome(row)}")
     if as_json:
         console.print_json(as_plain(row))
@@ -172,19 +159,26 @@ def next_execution(row: PipelineRow) -> str:
     return "on trigger" if row.next_s is None else _time(row.next_s, find_zone(row.time_zone))
 
 
-def _poll(client: Client, row: ExecutionRow) -> Iterator[ExecutionDetail]:
-    """Yield an execution repeatedly, also across a restart of the centre."""
-    reached_s = monotonic()
-    while True:
-        try:
-            detail = client.execution(row.pipeline, row.number, project=row.project)
-        except (UnreachableError, StorageError):
-            if monotonic() - reached_s > RECONNECT_TIMEOUT_S:
-                raise
-        else:
-            reached_s = monotonic()
-            yield detail
-        sleep(POLL_S)
+def _wait(client: Client, row: ExecutionRow, subject: str) -> ExecutionDetail:
+    """Print an execution's stages while it is running, also across a restart of the centre."""
+    reached_s, printed = monotonic(), ""
+    try:
+        while True:
+            try:
+                detail = client.execution(row.pipeline, row.number, project=row.project)
+            except (UnreachableError, StorageError):
+                if monotonic() - reached_s > RECONNECT_TIMEOUT_S:
+                    raise
+            else:
+                reached_s, row = monotonic(), detail.row
+                if row.state != "running":
+                    return detail
+                if row.stage and row.stage != printed:
+                    console.say(f"{subject}: stage {(printed := row.stage)}")
+            sleep(POLL_S)
+    except KeyboardInterrupt:
+        console.say(f"{subject} continues; to end it, run: fl pipeline cancel {row.pipeline}")
+        raise
 
 
 def _print_verdict(detail: ExecutionDetail) -> None:

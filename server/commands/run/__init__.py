@@ -196,9 +196,7 @@ def list_runs(
                 raise InputError(
                     f"--{option} needs the control plane, which is not running", hint="fl up, or fl server up"
                 )
-            if (
-                centre.home is not None and not centre.home.exists()
-            ):  # only a warning: scripts poll before fl up creates it
+            if centre.home and not centre.home.exists():  # only a warning: scripts poll before fl up creates it
                 console.warn(f"no such directory: {centre.home}")
             offline.list_runs(where, **filters, as_json=as_json)
             return

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from server.client import Client
     from server.views.run.rounds import RoundRow
     from server.views.run.runs import RunDetail
-    from server.views.usage import Amount
 
 COLUMNS = ("run", "round", "at_s", "place", "metric", "value")
 """``place`` is where a metric was measured, or ``round`` for round statistics, or ``used`` for the run's total resource
@@ -80,16 +79,16 @@ def fetch_run(client: Client, reference: str | RunDetail) -> trackers.ExportedRu
     row = detail.row
     rounds = {entry.number: entry for entry in client.rounds(row.name)}
     began_s = min((entry.opened_s for entry in rounds.values()), default=row.submitted_s)
-    scalars = [scalar for entry in sorted(rounds.values(), key=_number) for scalar in _of_round(entry)]
+    scalars = [scalar for number in sorted(rounds) for scalar in _of_round(rounds[number])]
     for key, points in sorted(client.curves(row.name).items()):
         place, _, metric = key.partition("/")
         for number, value in points:
             at_s = _time(rounds[number]) if number in rounds else began_s
             scalars.append(trackers.Scalar(number, at_s, f"{metric}/{place}", math.nan if value is None else value))
-    last = max(rounds, default=0)
-    scalars += _of_usage(detail.usage, last, _time(rounds[last]) if rounds else began_s)
-    figures = _figures(client, detail).items()
-    scalars += [trackers.Scalar(0, row.finished_s or began_s, f"{name}/result", value) for name, value in figures]
+    last, used = max(rounds, default=0), detail.usage
+    usage = {"energy_j": used.energy_j, "cpu_s": used.cpu_s, "gpu_s": used.gpu_s, f"cost_{used.currency}": used.cost}
+    scalars += _scalars(usage, "used", last, _time(rounds[last]) if rounds else began_s)
+    scalars += _scalars(_figures(client, detail), "result", 0, row.finished_s or began_s)
     return trackers.ExportedRun(
         name=row.name,
         id=row.name,
@@ -140,28 +139,13 @@ def _rows(run: trackers.ExportedRun) -> Iterator[tuple[object, ...]]:
         yield run.name, point.round, point.at_s, place, metric, point.value
 
 
-def _of_round(entry: RoundRow) -> Iterator[trackers.Scalar]:
-    facts = {
-        "took_s": entry.took_s,
-        "fold_s": entry.fold_s,
-        "survivors": entry.survivors,
-        "cohort": entry.cohort,
-        "received_bytes": entry.received_bytes,
-    }
-    for name, value in facts.items():
-        if value is not None:
-            yield trackers.Scalar(entry.number, _time(entry), f"{name}/round", value)
+def _of_round(entry: RoundRow) -> list[trackers.Scalar]:
+    facts = {name: getattr(entry, name) for name in ("took_s", "fold_s", "survivors", "cohort", "received_bytes")}
+    return _scalars(facts, "round", entry.number, _time(entry))
 
 
-def _of_usage(used: Amount, round: int, at_s: float) -> Iterator[trackers.Scalar]:
-    facts = {"energy_j": used.energy_j, "cpu_s": used.cpu_s, "gpu_s": used.gpu_s, f"cost_{used.currency}": used.cost}
-    for name, value in facts.items():
-        if value is not None:
-            yield trackers.Scalar(round, at_s, f"{name}/used", value)
-
-
-def _number(entry: RoundRow) -> int:
-    return entry.number
+def _scalars(facts: Mapping[str, float | None], place: str, round: int, at_s: float) -> list[trackers.Scalar]:
+    return [trackers.Scalar(round, at_s, f"{key}/{place}", value) for key, value in facts.items() if value is not None]
 
 
 def _time(entry: RoundRow) -> float:

@@ -91,9 +91,5 @@ def facts(run: Any) -> dict[str, Any]:
     """Return a run and its rounds as JSON-serialisable data."""
     from fl.journal.event_log import load_state
 
-    state = load_state(run.journal)
-    return {**_plain(run), "rounds": [progress.round_facts(entry) for entry in state.rounds.values()]}
-
-
-def _plain(run: Any) -> dict[str, Any]:
-    return dataclasses.asdict(run) | {"journal": str(run.journal)}
+    rounds = [progress.round_facts(entry) for entry in load_state(run.journal).rounds.values()]
+    return dataclasses.asdict(run) | {"journal": str(run.journal), "rounds": rounds}

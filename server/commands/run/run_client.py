@@ -18,6 +18,7 @@ from fl.config import plugins, uploads
 from fl.config.names import printable
 from fl.config.overrides import parse_overrides
 from fl.errors import BusyError, ConfigError, RunError, StorageError, UnreachableError
+from fl.journal.event_log import load_state
 from fl.metrics import last_not_finite, not_finite
 from fl.report import formatting
 from fl.report.analysis import analysis_tables
@@ -73,8 +74,9 @@ def start(client: Client, file: Path, config: RunConfig, *, submission: AppField
     name = client.start_run(config=config.to_dict(), **submission, **code)
     _report_submission(name, submission.get("idempotency_key"))
     if warning := scaling_warning(config.to_dict()):
+        has_several = config.round.min_online > 1 or len(dict(first_round.hours_by_site(client, config, labels))) > 1
         # A single site loses no accuracy, but its model cannot be exported either.
-        console.say(f"{'warning' if _has_several_sites(client, config, labels) else 'note'}: {warning}")
+        console.say(f"{'warning' if has_several else 'note'}: {warning}")
     return name
 
 
@@ -102,10 +104,6 @@ def given(**fields: object) -> dict[str, Any]:
 def _report_submission(name: str, idempotency_key: str | None) -> None:
     # With a key, the run may be that of an earlier command and so in any state.
     console.say(f"run {name} has the key {idempotency_key}" if idempotency_key else f"run {name} is in the queue")
-
-
-def _has_several_sites(client: Client, config: RunConfig, labels: Mapping[str, str]) -> bool:
-    return config.round.min_online > 1 or len(dict(first_round.hours_by_site(client, config, labels))) > 1
 
 
 def start_app(client: Client, directory: Path, options: list[str], *, submission: AppFields) -> str:
@@ -211,8 +209,6 @@ def _summary(run: RunDetail, journals: Path | None) -> RunSummary:
     """The stored summary; for a run of an earlier release, that of its journal if it is on this machine."""
     if run.summary or not (journals and not run.row.is_app and (journals / run.row.name).is_dir()):
         return run.summary or RunSummary()
-    from fl.journal.event_log import load_state
-
     return summarise(load_state(journals / run.row.name), run.config, journals / run.row.name)
 
 
@@ -533,8 +529,6 @@ def journal_fields(run: RunRow, journals: Path | None) -> dict[str, Any]:
 def _rounds(run: RunRow, journals: Path) -> dict[str, Any]:
     if run.is_app and not run.has_journal:
         return {}
-    from fl.journal.event_log import load_state
-
     state = load_state(journals / run.name)
     return {"rounds": [progress.round_facts(entry) for entry in state.rounds.values()]}
 

@@ -10,7 +10,9 @@ import typer
 from fl import console
 from fl.commands._options import AsJson
 from fl.commands._output import print_result
+from fl.config.names import printable
 from fl.errors import ConfigError
+from fl.report.formatting import energy, seconds, size
 from fl.system.files import check_exists
 from fl.system.text import counted
 from server.commands._options import Centre, Labels, connected
@@ -68,18 +70,16 @@ def forecast(
 
 
 def _print_forecast(found: Forecast) -> None:
-    from fl.config.names import printable
-    from fl.report import formatting
     from server.commands.run.run_tables import format_time
 
     if (estimate := found.estimate) is None:
         rows = [("no forecast", found.reason)]
     else:
-        up, down = formatting.size(estimate.up_bytes), formatting.size(estimate.down_bytes)
+        up, down = size(estimate.up_bytes), size(estimate.down_bytes)
         rows = [
             ("duration", _duration(estimate)),
             ("completes", f"{format_time(found.start_s + estimate.duration_s)}, if it does not wait in the queue"),
-            ("traffic", f"{formatting.size(estimate.up_bytes + estimate.down_bytes)}: {down} to sites, {up} from them"),
+            ("traffic", f"{size(estimate.up_bytes + estimate.down_bytes)}: {down} to sites, {up} from them"),
             ("energy", _energy(estimate, found.num_sites)),
             ("cost", _cost(estimate)),
             *(("" if index else "limited by", _limit(it)) for index, it in enumerate(estimate.limiting_sites)),
@@ -90,16 +90,12 @@ def _print_forecast(found: Forecast) -> None:
 
 
 def _duration(estimate: Estimate) -> str:
-    from fl.report.formatting import seconds
-
     if estimate.is_lower_bound:
         return f"about {seconds(estimate.duration_s)} or more; see the notes"
     return f"{seconds(estimate.duration_s)} (80 % interval: {seconds(estimate.low_s)} to {seconds(estimate.high_s)})"
 
 
 def _energy(estimate: Estimate, num_sites: int) -> str:
-    from fl.report.formatting import energy
-
     if estimate.energy_j is None:
         return "not measured"
     return f"{energy(estimate.energy_j)}, measured at {estimate.energy_sites} of {counted(num_sites, 'site')}"
@@ -112,16 +108,12 @@ def _cost(estimate: Estimate) -> str:
 
 
 def _limit(site: LimitingSite) -> str:
-    from fl.report.formatting import seconds
-
     effects = [f"adds {seconds(site.delay_s)}"] if site.delay_s else []
     effects += [f"misses {counted(round(site.missed_rounds), 'round')}"] if round(site.missed_rounds) else []
     return f"{site.site} ({CAUSES.get(site.cause, site.cause)}): {', '.join(effects)}"
 
 
 def _print_backtest(tested: Backtest) -> None:
-    from fl.report.formatting import seconds
-
     if tested.median_error is None:
         facts = [("median error", "unknown: no completed run has a forecast to compare yet")]
     else:

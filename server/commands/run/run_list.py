@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fl import console
+from fl.commands._output import print_result
 from fl.config._run_kinds import CATEGORY_TITLES
 from fl.config.names import printable
 from fl.errors import InputError
@@ -71,32 +72,24 @@ def list_runs(
     optional = {"tags": [" ".join(run.tags) for run in found], "note": [_first_line(run.note) for run in found]}
     optional["completes"] = [run_tables.completion(run).partition(",")[0] for run in found]
     columns |= {name: cells for name, cells in optional.items() if any(cells)}
-    # A header is parsed as markup, and a Flower app chooses the names of its metrics.
-    headers = [printable(name).replace("[", r"\[") for name in columns]
-    console.print_table(headers, zip(*columns.values(), strict=True))
+    console.print_table([printable(name) for name in columns], zip(*columns.values(), strict=True))
 
 
 def tag(client: Client, reference: str, add: Sequence[str], remove: Sequence[str], *, as_json: bool) -> None:
     """Add and remove tags, then print the run's tags."""
     found = client.tag_run(reference, add=add, remove=remove) if add or remove else client.run(reference).row
-    if as_json:
-        console.print_json({"run": found.name, "tags": list(found.tags)})
-    elif found.tags:
-        console.out.print(printable(" ".join(found.tags)), markup=False, emoji=False, highlight=False, soft_wrap=True)
-    else:
-        console.say(f"run {found.name} has no tags")
+    _print_field(found.name, "tags", list(found.tags), printable(" ".join(found.tags)), as_json=as_json)
 
 
 def note(client: Client, reference: str, text: str | None, *, as_json: bool) -> None:
     """Replace the note unless ``text`` is ``None``, then print it."""
     found = client.run(reference).row if text is None else client.set_run_note(reference, text)
-    if as_json:
-        console.print_json({"run": found.name, "note": found.note})
-    elif found.note:
-        lines = "\n".join(map(printable, found.note.split("\n")))
-        console.out.print(lines, markup=False, emoji=False, highlight=False, soft_wrap=True)
-    else:
-        console.say(f"run {found.name} has no note")
+    _print_field(found.name, "note", found.note, "\n".join(map(printable, found.note.split("\n"))), as_json=as_json)
+
+
+def _print_field(run: str, key: str, value: object, text: str, *, as_json: bool) -> None:
+    shown = (lambda: console.print_text(text)) if value else f"run {run} has no {key}"
+    print_result({"run": run, key: value}, shown, as_json=as_json)
 
 
 def _rounds(run: RunRow) -> str:

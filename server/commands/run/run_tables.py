@@ -97,11 +97,8 @@ def rounds_table(
 def reported(summary: RunSummary | None, name: str, values: Mapping[str, float | None]) -> str:
     """As ``formatting.reported``, but an undefined metric is called undefined."""
     text = formatting.reported(name, values)
-    return (
-        formatting.UNDEFINED
-        if text == formatting.NOT_FINITE and summary and name in summary.undefined_in_any_round
-        else text
-    )
+    is_undefined = text == formatting.NOT_FINITE and summary and name in summary.undefined_in_any_round
+    return formatting.UNDEFINED if is_undefined else text
 
 
 def round_lines(entry: RoundRow, summary: RunSummary) -> Iterator[str]:
@@ -166,4 +163,4 @@ def usage_rows(amount: Amount) -> list[tuple[str, str]]:
 
 def format_time(at_s: float) -> str:
     """Format a Unix time in UTC."""
-    return datetime.datetime.fromtimestamp(at_s, datetime.UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+    return formatting.moment(datetime.datetime.fromtimestamp(at_s, datetime.UTC))
