@@ -151,8 +151,8 @@ class Home:
         """Write ``server.toml``."""
         import tomli_w
 
-        tables = configs.to_dict(config)
-        write_atomic(self.config_file, tomli_w.dumps(_written(tables, configs.to_dict(_defaults(config)))))
+        tables, defaults = configs.to_dict(config), configs.to_dict(ServerConfig(addresses=config.addresses))
+        write_atomic(self.config_file, tomli_w.dumps(_written(tables, defaults)))
 
     def relative(self, file: Path) -> str:
         """Return a path as it is stored: relative to this directory if it is inside, and otherwise absolute."""
@@ -217,10 +217,6 @@ class Home:
 def choose(option: Path | None) -> Home:
     """Choose the state directory: the option, else ``FEDFLEET_SERVER_HOME``, else ``./.fedfleet/server``."""
     return Home(option or Path(os.environ.get(VARIABLE) or DEFAULT))
-
-
-def _defaults(config: ServerConfig) -> ServerConfig:
-    return ServerConfig(addresses=config.addresses)
 
 
 def _written(tables: dict[str, Any], defaults: dict[str, Any]) -> dict[str, Any]:

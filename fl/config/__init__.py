@@ -219,14 +219,9 @@ def _field_docs(cls: type) -> dict[str, str]:
             continue
         body = typing.cast(ast.ClassDef, tree.body[0]).body
         for statement, after in itertools.pairwise(body):
-            if (
-                isinstance(statement, ast.AnnAssign)
-                and isinstance(statement.target, ast.Name)
-                and isinstance(after, ast.Expr)
-                and isinstance(after.value, ast.Constant)
-                and isinstance(after.value.value, str)
-            ):
-                docs[statement.target.id] = inspect.cleandoc(after.value.value)
+            match statement, after:
+                case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(doc))):
+                    docs[name] = inspect.cleandoc(doc)
     return docs
 
 
@@ -280,9 +275,8 @@ def _convert(hint: Any, value: Any, name: str) -> Any:
 
 def _convert_union(options: list[Any], value: Any, name: str) -> Any:
     """Convert to the first type that fits. An exact match wins, so that 1 stays a count and 1.0 a fraction."""
-    for option in options:
-        if option is type(value):
-            return value
+    if type(value) in options:
+        return value
     errors: list[ConfigError] = []
     for option in options:
         try:

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Any, TypeVar, cast, get_args
 
 from fl.config import type_hints
+from fl.config._fields import is_required
 
 T = TypeVar("T")
 
@@ -31,7 +32,7 @@ def as_record(cls: type[T], values: T | Mapping[str, Any]) -> T:
     arguments = {}
     for field in dataclasses.fields(cast(Any, cls)):
         key, hint = field.metadata.get("json", field.name), type_hints(cast(type, cls))[field.name]
-        if key in values or (field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING):
+        if key in values or is_required(field):
             arguments[field.name] = _nested(hint, values.get(key))
     return cls(**arguments)
 

@@ -143,9 +143,7 @@ def spans(
         return None
     begins_s, ends_s = now.timestamp(), now.timestamp() + days * 86_400
     marks = {begins_s, ends_s, *(float(mark) for mark in range(int(begins_s) // 900 * 900 + 900, int(ends_s), 900))}
-    for window in {
-        window for group in groups for window in group
-    }:  # daylight saving changes fall on the quarter hours above
+    for window in set(itertools.chain(*groups)):  # daylight saving changes fall on the quarter hours above
         for ahead in range(-1, days + 2):
             midnight = datetime.datetime.combine(now.astimezone(window.zone).date(), datetime.time(), window.zone)
             for minute in (window.start, window.end):

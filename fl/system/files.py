@@ -10,7 +10,6 @@ import os
 import secrets
 from collections.abc import Iterator
 from pathlib import Path
-from types import TracebackType
 from typing import BinaryIO
 
 from fl.errors import BusyError, ConfigError, StorageError
@@ -177,6 +176,14 @@ class Lock:
         os.close(self._fd)
         self._fd = None
 
+    def is_held(self) -> bool:
+        """Return whether another object or process holds the lock. Raises ``StorageError`` like ``acquire``."""
+        try:
+            with self:
+                return False
+        except BusyError:
+            return True
+
     def fileno(self) -> int:
         """Return the descriptor of the held lock, for a child process to inherit."""
         assert self._fd is not None, "not held"
@@ -186,9 +193,7 @@ class Lock:
         self.acquire()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc: object) -> None:
         self.release()
 
 

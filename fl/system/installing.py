@@ -16,16 +16,9 @@ def command(extra: str) -> str:
         >>> command("plot"), command("edge")
         ('pip install matplotlib', "pip install 'pyinfra==3.10.*'")
     """
-    return shlex.join(
-        [
-            "pip",
-            "install",
-            *(
-                requirement if "==" in requirement or "<" in requirement else requirement.partition(">=")[0]
-                for requirement in dict.fromkeys(_requirements(extra))
-            ),
-        ]
-    )
+    requirements = dict.fromkeys(_requirements(extra))
+    packages = [line if "==" in line or "<" in line else line.partition(">=")[0] for line in requirements]
+    return shlex.join(["pip", "install", *packages])
 
 
 def _requirements(extra: str) -> Iterator[str]:

@@ -24,7 +24,7 @@ from pathlib import Path
 from fl.errors import ProcessError
 from fl.system import watchdog
 from fl.system._backoff import backoff_s
-from fl.system._handles import Closing
+from fl.system._handles import Closing, open_descriptor
 from fl.system.logs import log_rotation
 
 MAX_LOG_BYTES = 32 * 1024 * 1024
@@ -240,20 +240,18 @@ class Group(Closing):
         self.children.clear()
 
     def _spawn(self, name: str, argv: Sequence[str], env: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:
-        fd = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        try:
-            return subprocess.Popen(
-                list(argv),
-                env=dict(env),
-                stdin=subprocess.DEVNULL,
-                stdout=fd,
-                stderr=subprocess.STDOUT,
-                process_group=self.number,
-            )
-        except OSError as err:
-            raise ProcessError(f"cannot start {name}: {err.strerror}: {argv[0]}") from err
-        finally:
-            os.close(fd)
+        with open_descriptor(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND) as fd:
+            try:
+                return subprocess.Popen(
+                    list(argv),
+                    env=dict(env),
+                    stdin=subprocess.DEVNULL,
+                    stdout=fd,
+                    stderr=subprocess.STDOUT,
+                    process_group=self.number,
+                )
+            except OSError as err:
+                raise ProcessError(f"cannot start {name}: {err.strerror}: {argv[0]}") from err
 
     def _on_exit(self, child: Child, now: float) -> list[str]:
         status = describe_status(child.process.returncode)

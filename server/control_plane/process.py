@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import json
 import logging
 import secrets
@@ -95,10 +96,7 @@ def run(home: Home) -> None:
         write_atomic(home.path / CONTROL, json.dumps({**facts, "token": token}), mode=0o600)
         # If a site is revoked through an API replica, notify the gateway so that it ends the site's open calls.
         stack.enter_context(services.relayed(lambda change: home.notify_gateway() if change.topic == "site" else None))
-
-        def publish_site(site: str) -> None:
-            services.live.publish("site", site)
-
+        publish_site = functools.partial(services.live.publish, "site")
         notifier = Notifier(
             services.store,
             config.notify,
@@ -113,21 +111,18 @@ def run(home: Home) -> None:
             services.live,
             is_paused=lambda: recovery.unconfirmed(services.centre.registry, home) is not None,
         )
-        threads = [
-            threading.Thread(target=controller.run, args=(stopped, executor.tick), name="controller"),
-            threading.Thread(target=certificate.keep, args=(stopped,), name="certificate"),
-            threading.Thread(
-                target=site_status.refresh_forever, args=(services.store, stopped, publish_site), name="standing"
-            ),
-            threading.Thread(target=notifier.run, args=(stopped,), name="notifications"),
-            threading.Thread(target=retention.run, args=(stopped,), name="retention"),
-            threading.Thread(target=summaries.rebuild, args=(services.store, home.runs, stopped), name="summaries"),
-            threading.Thread(target=Recorder(services.store).run, args=(stopped,), name="history"),
-            threading.Thread(
-                target=ForecastRecorder(services.store, config.prices).run, args=(stopped,), name="forecasts"
-            ),
-        ]
-        for thread in threads:
+        workers: dict[str, Callable[[threading.Event], None]] = {
+            "controller": lambda ended: controller.run(ended, executor.tick),
+            "certificate": certificate.keep,
+            "standing": lambda ended: site_status.refresh_forever(services.store, ended, publish_site),
+            "notifications": notifier.run,
+            "retention": retention.run,
+            "summaries": lambda ended: summaries.rebuild(services.store, home.runs, ended),
+            "history": Recorder(services.store).run,
+            "forecasts": ForecastRecorder(services.store, config.prices).run,
+        }
+        for name, work in workers.items():
+            thread = threading.Thread(target=work, args=(stopped,), name=name)
             thread.start()
             stack.callback(thread.join)
         stack.callback(controller.poke)
@@ -219,11 +214,8 @@ def _open_services(home: Home) -> Iterator[_Services]:
     config = ControlPlaneConfig.of(home.config())
     home.runs.mkdir(exist_ok=True)
     wait_for_store(home.open_store)
-    centre = Registrar(home)
-    try:
+    with contextlib.closing(Registrar(home)) as centre:
         yield _Services(home, config, centre, EventHub())
-    finally:
-        centre.close()
 
 
 class Certificate:

@@ -104,7 +104,7 @@ class EventHub:
     @property
     def now(self) -> str:
         """The current position, for a watcher that needs only future changes."""
-        return f"{self._instance_id}-{self._newest}"
+        return self._id(self._newest)
 
     def close(self) -> None:
         """End all watches."""

@@ -81,8 +81,7 @@ class Files:
         path = self.directory / str(run_id) / ask.digest
         async with contextlib.aclosing(self.stream(path, ask, node.site, run_id)) as pieces:
             async for piece in pieces:
-                if node.is_quarantined:
-                    raise RefusedError(f"site {node.site} is quarantined")
+                node.check_not_quarantined()
                 yield piece
 
     async def stream(self, path: Path, ask: link.FileAsk, site: str, run_id: int) -> AsyncGenerator[Piece]:
@@ -222,35 +221,32 @@ class Files:
         node: Node,
         delivery: Unanswered,
         partial: PartialFile,
-        file_request: link.FileAsk,
+        ask: link.FileAsk,
         pieces: AsyncIterator[bytes],
     ) -> None:
-        if partial.size_bytes != file_request.offset:
+        if partial.size_bytes != ask.offset:
             raise SupersededError
-        received_bytes = file_request.offset
+        received_bytes = ask.offset
         async with partial.appending(lambda size: self._counters.add(node.site, delivery.run_id, up=size)) as append:
             async for piece in pieces:
-                if (received_bytes := received_bytes + len(piece)) > file_request.size_bytes:
-                    raise RefusedError(f"the file exceeds its declared size of {file_request.size_bytes} bytes")
-                if node.is_quarantined:
-                    raise RefusedError(f"site {node.site} is quarantined")
+                if (received_bytes := received_bytes + len(piece)) > ask.size_bytes:
+                    raise RefusedError(f"the file exceeds its declared size of {ask.size_bytes} bytes")
+                node.check_not_quarantined()
                 await append(piece)
-        if partial.size_bytes == file_request.size_bytes:
+        if partial.size_bytes == ask.size_bytes:
             await asyncio.to_thread(partial.finish)
 
-    def _check_upload(self, node: Node, file_request: link.FileAsk) -> Unanswered:
+    def _check_upload(self, node: Node, ask: link.FileAsk) -> Unanswered:
         """Validate an upload request and return the message that it replies to.
 
         Raises:
             RefusedError: If the site has no such message, or the digest or size is not acceptable.
         """
-        if not DIGEST.fullmatch(file_request.digest):
+        if not DIGEST.fullmatch(ask.digest):
             raise RefusedError("the file's digest is not a SHA-256")
-        if file_request.size_bytes > self.most_bytes:
-            raise RefusedError(
-                f"the file has {file_request.size_bytes >> 20} MiB; the limit is {self._config.reply_mib} MiB"
-            )
-        return node.unanswered(file_request.message_id)
+        if ask.size_bytes > self.most_bytes:
+            raise RefusedError(f"the file has {ask.size_bytes >> 20} MiB; the limit is {self._config.reply_mib} MiB")
+        return node.unanswered(ask.message_id)
 
     def _upload_path(self, delivery: Unanswered, digest: str) -> Path:
         return self.directory / str(delivery.run_id) / f"{delivery.message_id}.{digest}"

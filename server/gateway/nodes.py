@@ -8,7 +8,6 @@ direct route) are kept only in memory.
 from __future__ import annotations
 
 import base64
-import binascii
 import dataclasses
 import time
 from collections.abc import Iterable, Iterator
@@ -105,10 +104,15 @@ class Node:
     def _check_key(self, signature: link.Signature) -> None:
         try:
             key = base64.b64decode(signature.public_key, validate=True)
-        except (binascii.Error, ValueError) as err:
+        except ValueError as err:
             raise RefusedError("the signature contains no valid public key") from err
         if key.strip() != self.public_key.strip():
             raise RefusedError(f"the signing key does not belong to site {self.site}")
+
+    def check_not_quarantined(self) -> None:
+        """Refuse a call of a quarantined site."""
+        if self.is_quarantined:
+            raise RefusedError(f"site {self.site} is quarantined")
 
     def unconfirmed(self) -> Delivery | None:
         """Return a message that was sent but never confirmed, which means that the response was lost."""

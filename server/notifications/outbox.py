@@ -94,15 +94,12 @@ class Outbox:
             described = [(row, *_describe(session, row)) for row in rows]
         if not rows:
             return 0
-        created: list[Notification] = []
-        for row, kind, subject, summary, action in described:
-            if kind is None:
-                continue
-            created += [
-                self._notification(name, kind, subject, row.at_s, summary, action)
-                for name, cursor in cursors.items()
-                if row.number > cursor and kind in self._subscribed_kinds[name]
-            ]
+        created = [
+            self._notification(name, kind, subject, row.at_s, summary, action)
+            for row, kind, subject, summary, action in described
+            for name, cursor in cursors.items()
+            if kind and row.number > cursor and kind in self._subscribed_kinds[name]
+        ]
         with self._store.write() as session:
             session.add_all(created)
             session.execute(update(Recipient).where(Recipient.audit < rows[-1].number).values(audit=rows[-1].number))
@@ -208,12 +205,9 @@ class Outbox:
 
 def pending_by_recipient(store: Store) -> dict[str, tuple[int, str]]:
     """Return each recipient's number of pending notifications and its last response."""
+    query = select(Notification.recipient, Notification.told_s, Notification.tries, Notification.answer)
     with store.read() as session:
-        rows = session.execute(
-            select(Notification.recipient, Notification.told_s, Notification.tries, Notification.answer).order_by(
-                Notification.number
-            )
-        ).all()
+        rows = session.execute(query.order_by(Notification.number)).all()
     by_recipient: dict[str, tuple[int, str]] = {}
     for name, delivered_s, tries, answer in rows:
         pending, last_response = by_recipient.get(name, (0, ""))

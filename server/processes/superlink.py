@@ -12,7 +12,6 @@ import os
 import shlex
 import ssl
 import sys
-import urllib.error
 import urllib.request
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -162,5 +161,5 @@ def is_healthy(port: int, ca: Path) -> bool:
     try:
         with opener.open(f"https://{HOST}:{port}/health", timeout=5) as answer:
             return bool(answer.status == 200)
-    except (urllib.error.URLError, OSError):
+    except OSError:
         return False

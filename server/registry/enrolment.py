@@ -142,18 +142,14 @@ def _join(enrolment: Enrolment, session: Session, der: bytes, request: link.Join
     return _reply(enrolment, session, row, pending)
 
 
-def _reply(enrolment: Enrolment, session: Session, row: Site, join_request: Request) -> link.JoinReply:
-    reply = link.JoinReply(
-        state=join_request.state, message=join_request.reason, fingerprint=join_request.fingerprint, site=row.id
-    )
-    if join_request.state == "waiting":
-        command = f"fl site approve {row.id} --fingerprint {join_request.fingerprint}"
+def _reply(enrolment: Enrolment, session: Session, row: Site, request: Request) -> link.JoinReply:
+    reply = link.JoinReply(state=request.state, message=request.reason, fingerprint=request.fingerprint, site=row.id)
+    if request.state == "waiting":
+        command = f"fl site approve {row.id} --fingerprint {request.fingerprint}"
         reply.message = f"waiting for an operator's approval: {command}"
-        reply.again_after_s = (
-            SOON_S if enrolment.registry.now() - join_request.asked_s < 2 * REISSUE_AFTER_S else LATER_S
-        )
-    elif join_request.state == "approved":
-        certificate = session.get_one(Certificate, join_request.certificate)
+        reply.again_after_s = SOON_S if enrolment.registry.now() - request.asked_s < 2 * REISSUE_AFTER_S else LATER_S
+    elif request.state == "approved":
+        certificate = session.get_one(Certificate, request.certificate)
         if certificate.ended_s is not None:
             reply.state, reply.message = "refused", certificate.ended_why
         elif enrolment.registry.now() > certificate.expires_s:
@@ -169,7 +165,7 @@ def _check_keys(session: Session, row: Site, keys: PublicKeys, *, must_be_new: b
     hint = "generate new keys: fl site join --new-keys"
     for kind, public in dataclasses.asdict(keys).items():
         known = session.get(Key, hashlib.sha256(public).hexdigest())
-        column = {"transport": Request.transport, "node": Request.node, "identity": Request.identity}[kind]
+        column = getattr(Request, kind)
         other_requests = select(Request).where(column == public, Request.site != row.number, Request.state == "waiting")
         if (known is not None and known.site != row.number) or session.scalar(other_requests.limit(1)):
             raise RefusedError(f"the {kind} key belongs to another site; {hint}")
@@ -197,15 +193,12 @@ def waiting(it: Enrolment) -> list[WaitingSite]:
     """Return the sites that await approval, the oldest request first."""
     with it.registry.store.read() as session:
         rows = session.execute(
-            select(Request, Site.id)
-            .join(Site, Site.number == Request.site)
+            select(Site.id, Request.fingerprint, Request.asked_s, Request.version)
+            .join_from(Request, Site, Site.number == Request.site)
             .where(Request.state == "waiting")
             .order_by(Request.asked_s)
         )
-        return [
-            WaitingSite(site, join_request.fingerprint, join_request.asked_s, join_request.version)
-            for join_request, site in rows
-        ]
+        return [WaitingSite(*row) for row in rows]
 
 
 def approve(it: Enrolment, site: str, *, fingerprint: str, by: str) -> None:
@@ -221,13 +214,13 @@ def approve(it: Enrolment, site: str, *, fingerprint: str, by: str) -> None:
         ConfigError: If the site has no pending request, or the fingerprint does not match.
     """
     with it.registry.store.write() as session:
-        row, join_request = _waiting(session, site)
-        if join_request.fingerprint != fingerprint.strip().lower():
+        row, request = _waiting(session, site)
+        if request.fingerprint != fingerprint.strip().lower():
             raise ConfigError(
                 f"{site} requested enrolment with other keys than {fingerprint.strip()[:40]}",
                 hint="do not approve; ask the site's owner what fl site join printed",
             )
-        _approve(it, session, row, join_request, by)
+        _approve(it, session, row, request, by)
 
 
 def refuse(it: Enrolment, site: str, *, reason: str, by: str) -> None:
@@ -237,43 +230,37 @@ def refuse(it: Enrolment, site: str, *, reason: str, by: str) -> None:
         ConfigError: If the site has no pending request.
     """
     with it.registry.store.write() as session:
-        row, join_request = _waiting(session, site)
+        row, request = _waiting(session, site)
         now_s = it.registry.now()
-        join_request.state, join_request.reason, join_request.decided_s, join_request.decided_by = (
-            "refused",
-            reason,
-            now_s,
-            by[:64],
-        )
+        request.state, request.reason = "refused", reason
+        request.decided_s, request.decided_by = now_s, by[:64]
         record_site_event(session, row.number, now_s, "refused", f"by {by}: {reason}")
 
 
 def _waiting(session: Session, site: str) -> tuple[Site, Request]:
     row = find(session, site)
-    join_request = session.scalar(select(Request).where(Request.site == row.number, Request.state == "waiting"))
-    if join_request is None:
+    request = session.scalar(select(Request).where(Request.site == row.number, Request.state == "waiting"))
+    if request is None:
         raise ConfigError(f"{site} is not waiting for approval; it is {row.state}", hint="fl site list")
-    return row, join_request
+    return row, request
 
 
-def _approve(enrolment: Enrolment, session: Session, row: Site, join_request: Request, by: str) -> None:
+def _approve(enrolment: Enrolment, session: Session, row: Site, request: Request, by: str) -> None:
     now_s = enrolment.registry.now()
-    keys = PublicKeys(join_request.transport, join_request.node, join_request.identity)
+    keys = PublicKeys(request.transport, request.node, request.identity)
     # Approval may come days after the request, so check the keys again.
-    _check_keys(session, row, keys, must_be_new=session.get_one(Token, join_request.token).new_keys)
-    session.execute(
-        update(Certificate)
-        .where(Certificate.site == row.number, Certificate.ended_s.is_(None))
-        .values(ended_s=now_s, ended_why=f"{row.id} joined again at {iso(now_s)}, with another certificate")
-    )
+    _check_keys(session, row, keys, must_be_new=session.get_one(Token, request.token).new_keys)
+    valid = update(Certificate).where(Certificate.site == row.number, Certificate.ended_s.is_(None))
+    reason = f"{row.id} joined again at {iso(now_s)}, with another certificate"
+    session.execute(valid.values(ended_s=now_s, ended_why=reason))
     for kind, public in dataclasses.asdict(keys).items():
         _activate_key(session, row, kind, public, now_s)
     issued = enrolment.ca.issue_site(row.id, keys.transport, days=enrolment.certificate_days, now_s=now_s)
-    join_request.certificate = store_certificate(session, row, keys.transport, issued, now_s).sha256
-    join_request.state, join_request.decided_s, join_request.decided_by = "approved", now_s, by[:64]
+    request.certificate = store_certificate(session, row, keys.transport, issued, now_s).sha256
+    request.state, request.decided_s, request.decided_by = "approved", now_s, by[:64]
     if row.state != "quarantined":  # only an operator can lift a quarantine
         row.state, row.reason, row.changed_s = "active", "", now_s
-    record_site_event(session, row.number, now_s, "approved", f"by {by}, keys {join_request.fingerprint}")
+    record_site_event(session, row.number, now_s, "approved", f"by {by}, keys {request.fingerprint}")
     bump_revision(session)
 
 
@@ -330,13 +317,8 @@ def renew(it: Enrolment, admitted: Admitted, request: link.CertificateRequest) -
             raise RefusedError("the transport key belongs to another site")
         if known is not None and (known.kind != "transport" or known.until_s is not None):
             raise RefusedError("the transport key was replaced earlier")
-        recent = session.scalar(
-            select(Certificate)
-            .where(
-                Certificate.key == digest, Certificate.ended_s.is_(None), Certificate.issued_s > now_s - REISSUE_AFTER_S
-            )
-            .limit(1)
-        )
+        valid = select(Certificate).where(Certificate.key == digest, Certificate.ended_s.is_(None))
+        recent = session.scalar(valid.where(Certificate.issued_s > now_s - REISSUE_AFTER_S).limit(1))
         if recent is None or now_s >= _due_s(recent):
             _activate_key(session, row, "transport", public, now_s)
             issued = it.ca.issue_site(row.id, public, days=it.certificate_days, now_s=now_s)

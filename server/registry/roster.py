@@ -180,9 +180,7 @@ def merge(before: Mapping[str, Entry], identities: Mapping[str, bytes], version:
     Raises:
         ConfigError: If two sites would have the same key. A renamed site must use new keys.
     """
-    sites: dict[str, Entry] = {}
-    for site, entry in before.items():
-        sites[site] = entry if site in identities else dataclasses.replace(entry, revoked=True)
+    sites = {site: dataclasses.replace(entry, revoked=True) for site, entry in before.items()}
     for site, key in identities.items():
         old = before.get(site)
         sites[site] = old if old and old.key == key and not old.revoked else Entry(key, version)

@@ -25,7 +25,6 @@ from fl.config import check_site_name
 from fl.errors import ConfigError, RefusedError
 from fl.link.identity import RENEW_AT
 from fl.link.report import from_json
-from fl.link.serving_report import ServedModel
 from fl.secagg.encoding import printable
 from fl.secagg.roster import iso
 from server.registry import presence, releases
@@ -206,7 +205,7 @@ class Registry:
                 serving = set(session.scalars(select(Served.site).distinct()))
                 for site, (at_s, report) in seen.items():
                     if row := rows.get(site):
-                        if report and ((served := _serving(report)) or row.number in serving):
+                        if report and ((served := from_json(report).serving) or row.number in serving):
                             releases.record_report(session, site, served, now_s=at_s)
                         presence.record_contact(row, at_s, report)
                 for site in {site for (site, run), (up, _, _) in counts.items() if run and up} & rows.keys():
@@ -279,7 +278,7 @@ class Registry:
         Raises:
             ConfigError: If there is no such site, or it is not active.
         """
-        self._set_state(site, {"active"}, "quarantined", reason)
+        self._set_state(site, "active", "quarantined", reason)
 
     def release(self, site: str) -> None:
         """Lift a quarantine.
@@ -287,7 +286,7 @@ class Registry:
         Raises:
             ConfigError: If there is no such site, or it is not quarantined.
         """
-        self._set_state(site, {"quarantined"}, "active", "")
+        self._set_state(site, "quarantined", "active", "")
 
     def revoke(self, site: str, reason: str) -> None:
         """Revoke a site, with effect from its next message. Its keys cannot be used again.
@@ -333,12 +332,8 @@ class Registry:
     def revoke_credentials(self, session: Session, row: Site, words: str) -> None:
         """Revoke a site's certificates, keys, tokens and pending requests, with a message for its owner."""
         now_s = self.now()
-        revocation = {"ended_s": now_s, "ended_why": words}
-        session.execute(
-            update(Certificate)
-            .where(Certificate.site == row.number, Certificate.ended_s.is_(None))
-            .values(**revocation)
-        )
+        valid = update(Certificate).where(Certificate.site == row.number, Certificate.ended_s.is_(None))
+        session.execute(valid.values(ended_s=now_s, ended_why=words))
         session.execute(update(Key).where(Key.site == row.number, Key.until_s.is_(None)).values(until_s=now_s))
         self.withdraw_tokens(session, row, words, now_s)
         bump_revision(session)
@@ -350,11 +345,11 @@ class Registry:
         pending = update(Request).where(Request.site == row.number, Request.state == "waiting")
         session.execute(pending.values(state="refused", reason=reason, decided_s=now_s))
 
-    def _set_state(self, site: str, allowed: set[str], state: str, reason: str) -> None:
+    def _set_state(self, site: str, expected: str, state: str, reason: str) -> None:
         with self.store.write() as session:
             row = find(session, site)
-            if row.state not in allowed:
-                raise ConfigError(f"{site} is {row.state}, not {' or '.join(sorted(allowed))}")
+            if row.state != expected:
+                raise ConfigError(f"{site} is {row.state}, not {expected}")
             self._change(session, row, state, reason)
             bump_revision(session)
 
@@ -399,11 +394,6 @@ def check_report(report: str) -> None:
         from_json(report)
     except (ValueError, RecursionError) as err:
         raise RefusedError(f"invalid status report: {printable(str(err), 200)}") from err
-
-
-def _serving(report: str) -> tuple[ServedModel, ...]:
-    """Return the served models of a valid status report."""
-    return from_json(report).serving or ()
 
 
 def _add_counts(session: Session, counts: Mapping[tuple[int, str], Sequence[int]]) -> None:

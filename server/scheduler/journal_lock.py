@@ -7,17 +7,12 @@ import os
 import signal
 from pathlib import Path
 
-from fl.errors import BusyError
 from fl.system.files import Lock
 
 
 def is_held(journal: Path) -> bool:
     """Return whether a process currently holds this journal's lock."""
-    try:
-        with Lock(journal / "lock"):
-            return False
-    except BusyError:
-        return True
+    return Lock(journal / "lock").is_held()
 
 
 def kill_holder(journal: Path) -> bool:

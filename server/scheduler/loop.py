@@ -136,10 +136,9 @@ class Controller:
         self._rollouts = Rollouts(store, home, now=lambda: self.now())
         self._submissions = Submissions(store, home, connect or home.connect)
         self._superlink = self._submissions.superlink
-        self._apps = Apps(
-            self.transitions, home.path.resolve() / "runs", home.run_folders, self._superlink, now=lambda: self.now()
-        )
-        self._suspended = SuspendedRuns(self.transitions, home.path.resolve() / "runs", now=lambda: self.now())
+        runs = home.path.resolve() / "runs"
+        self._apps = Apps(self.transitions, runs, home.run_folders, self._superlink, now=lambda: self.now())
+        self._suspended = SuspendedRuns(self.transitions, runs, now=lambda: self.now())
         self._runs_at_once, self._weights = runs_at_once, weights or {}
         self._traces = traces
         self._watched: dict[int, _Watched] = {}
@@ -174,11 +173,8 @@ class Controller:
 
     def _sleep(self) -> None:
         """Sleep until the next tick, a ``poke``, or the result of a query, for which a user is waiting."""
-        awaited = [
-            watched.answer
-            for watched in self._watched.values()
-            if watched.answer and not os.path.exists(watched.answer)
-        ]
+        answers = (watched.answer for watched in self._watched.values())
+        awaited = [path for path in answers if path and not os.path.exists(path)]
         until = time.monotonic() + TICK_S
         while not self._poked.wait(RESULT_POLL_S if awaited else TICK_S) and time.monotonic() < until:
             if any(map(os.path.exists, awaited)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 
 from fl.journal import events
@@ -14,36 +15,36 @@ RECENT_S = 60.0
 
 def publish(live: EventHub, name: str, project: str, records: Sequence[Record], *, now_s: float) -> None:
     """Publish an event for each record, on the topics ``round``, ``reply`` and ``metric``."""
+    emit = functools.partial(live.publish, name=name, project=project)
     for record in records:
         if record.time.timestamp() < now_s - RECENT_S:
             continue
         match record.event:
             case events.RoundOpened() as event:
-                live.publish("round", name, project=project, round=event.round, state="open", cohort=len(event.cohort))
+                emit("round", round=event.round, state="open", cohort=len(event.cohort))
             case events.CohortExtended() as event:
                 for site in event.sites:
-                    live.publish("reply", name, project=project, round=event.round, site=site, outcome="asked")
+                    emit("reply", round=event.round, site=site, outcome="asked")
             case events.StageClosed() as event:
-                live.publish("round", name, project=project, round=event.round, state="open", stage=event.stage)
+                emit("round", round=event.round, state="open", stage=event.stage)
             case events.SumRecorded() as event if event.workflow == "measure":  # an analysis has sums instead of rounds
-                live.publish("round", name, project=project, round=0, state="summed", sums=event.step)
+                emit("round", round=0, state="summed", sums=event.step)
             case events.RoundClosed() as event:
-                survivors = len(event.survivors)
-                live.publish("round", name, project=project, round=event.round, state="closed", survivors=survivors)
+                emit("round", round=event.round, state="closed", survivors=len(event.survivors))
             case events.RoundAbandoned() as event:
-                live.publish("round", name, project=project, round=event.round, state="abandoned")
+                emit("round", round=event.round, state="abandoned")
             case events.RoundCommitted() as event:
-                live.publish("round", name, project=project, round=event.round, state="committed")
-                live.publish("metric", name, project=project, round=event.round, place="training", values=event.metrics)
+                emit("round", round=event.round, state="committed")
+                emit("metric", round=event.round, place="training", values=event.metrics)
             case events.Evaluated() as event:
-                live.publish("metric", name, project=project, round=event.round, place=event.at, values=event.metrics)
+                emit("metric", round=event.round, place=event.at, values=event.metrics)
             case events.UpdateLanded() | events.EvaluationLanded() | events.ReplyLanded() as event:
-                live.publish("reply", name, project=project, round=event.round, site=event.site, outcome="landed")
+                emit("reply", round=event.round, site=event.site, outcome="landed")
             case events.ReplyFailed() as event:
-                live.publish("reply", name, project=project, round=event.round, site=event.site, outcome="failed")
+                emit("reply", round=event.round, site=event.site, outcome="failed")
             case events.SiteWaits() as event:
-                live.publish("reply", name, project=project, round=event.round, site=event.site, outcome="waits")
+                emit("reply", round=event.round, site=event.site, outcome="waits")
                 if event.attempt == 0:  # a wait for approval has changed; see fl.aggregation.approvals
-                    live.publish("round", name, project=project, round=event.round, state="waiting")
+                    emit("round", round=event.round, state="waiting")
             case events.ReplyLate() as event:
-                live.publish("reply", name, project=project, round=event.round, site=event.site, outcome="late")
+                emit("reply", round=event.round, site=event.site, outcome="late")

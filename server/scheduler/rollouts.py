@@ -16,7 +16,7 @@ import dataclasses
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session
@@ -199,5 +199,5 @@ def _waiting_for(pending: _Sites, absent: _Sites) -> str:
     return f"waiting for offline or quarantined sites: {_names(absent)}" if absent else "no site allows the model yet"
 
 
-def _names(sites: Sequence[tuple[Site, Served]], shown: int = 5) -> str:
-    return join_names([site.id for site, _ in sites], shown)
+def _names(sites: _Sites) -> str:
+    return join_names([site.id for site, _ in sites])

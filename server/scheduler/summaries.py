@@ -35,9 +35,8 @@ def rebuild(store: Store, runs_directory: Path, stopped: threading.Event) -> Non
     is_outdated = Run.state.in_(FINISHED | {"paused"}) & ~Run.summary.contains(NEWEST_KEY, autoescape=True)
     try:
         with store.read() as session:
-            names = session.scalars(
-                select(Run.name).where(is_outdated, Run.lines > 0).order_by(Run.number.desc())
-            ).all()
+            outdated = select(Run.name).where(is_outdated, Run.lines > 0)
+            names = session.scalars(outdated.order_by(Run.number.desc())).all()
         for name in names:
             if stopped.is_set():
                 return

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import binascii
 import dataclasses
 from email.errors import HeaderParseError
 from email.headerregistry import Address
@@ -112,7 +111,7 @@ class WebhookConfig:
         text = read_secret(self.secret_file).removeprefix(SECRET_PREFIX)
         try:
             secret = base64.b64decode(text, validate=True)
-        except (binascii.Error, ValueError):
+        except ValueError:
             secret = b""
         if len(secret) not in SECRET_BYTES:
             raise ConfigError(

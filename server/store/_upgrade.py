@@ -57,7 +57,7 @@ def without_older_centre(directory: Path, found: str, wanted: str) -> Iterator[N
         try:
             stack.enter_context(Lock(directory / "lock"))
         except BusyError as err:
-            if not _is_held(revision_lock(directory, wanted)):
+            if not revision_lock(directory, wanted).is_held():
                 raise BusyError(
                     f"cannot migrate the store from revision {found} to {wanted} while an older centre is running: "
                     f"{err.message}",
@@ -132,14 +132,6 @@ def batches(place: Backend, connection: sa.Connection, table: sa.Table) -> Itera
         found = connection.execute(sa.select(table), execution_options={"yield_per": BATCH_SIZE})
         for rows in found.mappings().partitions():
             yield [dict(row) for row in rows]
-
-
-def _is_held(lock: Lock) -> bool:
-    try:
-        with lock:
-            return False
-    except BusyError:
-        return True
 
 
 def _remove(file: Path, *suffixes: str) -> None:

@@ -96,17 +96,8 @@ def link(row: Audit, before: str) -> str:
 
 def as_dict(row: Audit) -> dict[str, Any]:
     """Convert a row to a dictionary, without its chain value."""
-    return {
-        "number": row.number,
-        "at_s": row.at_s,
-        "who": row.who,
-        "via": row.via,
-        "address": row.address,
-        "action": row.action,
-        "subject": row.subject,
-        "before": row.before,
-        "after": row.after,
-    }
+    fields = ("number", "at_s", "who", "via", "address", "action", "subject", "before", "after")
+    return {name: getattr(row, name) for name in fields}
 
 
 def rows(session: Session, *, after: int = 0) -> Iterator[Audit]:

@@ -77,8 +77,7 @@ def warn(old: str, new: str | None) -> None:
 
 
 def _is_internal(module: str) -> bool:
-    own = (__name__, "fl.system.deprecation.deprecated_members", "fl.system.deprecation._deprecated_calls")
-    return module in (*own, "abc") or module.partition(".")[0] == "importlib"
+    return module == "abc" or f"{module}.".startswith((f"{__name__}.", "importlib."))
 
 
 def _resolve(module: str, name: str) -> Any:

@@ -169,7 +169,7 @@ class Calls:
             RefusedError: If no reply of this node announced the object, or its size is too large or not as declared.
         """
         node.sign(head.signature)
-        _check_not_quarantined(node)
+        node.check_not_quarantined()
         return await self._uploads.push(node, head, pieces)
 
     def files(self, node: Node) -> Files:
@@ -178,7 +178,7 @@ class Calls:
         Raises:
             RefusedError: If its site is quarantined.
         """
-        _check_not_quarantined(node)
+        node.check_not_quarantined()
         return self._files
 
     def _file_transfer_info(self) -> dict[str, object]:
@@ -206,7 +206,7 @@ class Calls:
         if claimed_node_id not in (None, node.node_id) and call.method not in KEEPALIVE_METHODS:
             raise RefusedError(f"{call.method} names node {claimed_node_id}, which is not site {node.site}")
         if call.method not in ("activate-node", "send-node-heartbeat", "pull-messages"):
-            _check_not_quarantined(node)
+            node.check_not_quarantined()
         return request
 
     # ---- node lifecycle ----
@@ -310,8 +310,3 @@ class Calls:
         if status == 200 and not self.notices.is_noticed(reply.run_id):
             self.polls.expect_message(node)
         return status, body
-
-
-def _check_not_quarantined(node: Node) -> None:
-    if node.is_quarantined:
-        raise RefusedError(f"site {node.site} is quarantined")

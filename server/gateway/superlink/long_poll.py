@@ -123,11 +123,8 @@ class LongPolls:
             if time.monotonic() >= self._next_check_at:
                 self._next_check_at = time.monotonic() + CHECK_INTERVAL_S
                 self._check_pending()
-            for node_id in [
-                candidate
-                for candidate in self._pending
-                if candidate in self._waiting and candidate not in self._polling
-            ]:
+            due = [node_id for node_id in self._pending if node_id in self._waiting and node_id not in self._polling]
+            for node_id in due:
                 if len(self._polling) < MAX_CONCURRENT_POLLS:  # otherwise woken when a poll finishes
                     self._start(node_id)
             try:
@@ -157,10 +154,8 @@ class LongPolls:
         try:
             node, answer = self._waiting[node_id]
             polled = await self._poll(node)
-            if polled.status != 200 or (
-                polled.has_message and not polled.is_noticed
-            ):  # a notification may have been lost
-                self._round_robin.expect(node_id)
+            if polled.status != 200 or (polled.has_message and not polled.is_noticed):
+                self._round_robin.expect(node_id)  # a notification may have been lost
             # The waiting call may have been replaced or may have ended by now. The message is already recorded as
             # delivered, so the node's next call receives it.
             _, answer = self._waiting.get(node_id, (node, answer))
