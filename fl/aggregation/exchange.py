@@ -242,9 +242,8 @@ class Exchange:
             online = connected
             if excluded or unavailable:
                 online = [site for site in connected if site not in excluded and site not in unavailable]
-            shortfall = (needed or cohort.min_sites_online(self.config, len(online), minimum=self.minimum)) - len(
-                online
-            )
+            required = needed or cohort.min_sites_online(self.config, len(online), minimum=self.minimum)
+            shortfall = required - len(online)
             expected = [site for site in returning if site not in connected]
             pending = [site for site in self.approvals.pending(connected) if site not in excluded]
             hold_s = approval_timeout.left_s if shortfall > 0 and not self._is_starting else 0.0
@@ -252,7 +251,7 @@ class Exchange:
             if shortfall <= 0 and (not expected or window.passed_s >= self.config.rejoin_s):
                 return online
             candidates = (site for site in connected if site not in excluded)
-            cohort_of = {"needed": len(online) + shortfall, "online": num_connected}
+            cohort_of = {"needed": required, "online": num_connected}
             if pending and hold_s:
                 if self.config.wait_s == OFFLINE_WAIT_S:
                     window = self.window(OFFLINE_WAIT_S)  # a wait for approvals does not count
@@ -272,7 +271,7 @@ class Exchange:
                 reasons = "".join(f"; without {site}: {reason}" for site, reason in sorted(excluded.items())[:1])
                 if pending:
                     raise TooFewSitesError(
-                        f"{purpose}: {len(online)} of {len(online) + shortfall} needed sites are available{reasons}; "
+                        f"{purpose}: {len(online)} of {required} needed sites are available{reasons}; "
                         f"no approval by {', '.join(pending)}",
                         hint="ask the owners to decide (fl site study list), then fl run resume",
                     )
@@ -280,7 +279,7 @@ class Exchange:
                     until, sites_are = format_utc(opens_at[0]), counted(len(opens_at), "site is", "sites are")
                     reasons += f"; {sites_are} outside the training window until {until}"
                 raise TooFewSitesError(
-                    f"{purpose}: {counted(len(online), 'site')} online, {len(online) + shortfall} needed, "
+                    f"{purpose}: {counted(len(online), 'site')} online, {required} needed, "
                     f"after {max(window.passed_s, self.config.wait_s):.0f} s{reasons}",
                     hint=f"{'wait for the training windows' if opens_at else 'bring sites online'}, "
                     "then fl run resume; or raise round.wait_s for the next run",

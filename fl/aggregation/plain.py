@@ -14,6 +14,7 @@ from fl.aggregation.variables import Broadcast
 from fl.arrays import Layout
 from fl.journal import checkpoint, events, spool
 from fl.journal.checkpoint import BlockAggregator
+from fl.journal.participation import LINGERED
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Train
 from fl.protocol.port import Reply
@@ -144,12 +145,9 @@ class PlainCollector:
             to_ask = sorted(opening_later - self.exchange.closed().keys())
             opening_later.difference_update(to_ask)
         if sent_at.keys() <= entry.landed.keys():
-            return (
-                REASON_AVAILABLE_REPLIED
-                if self.exchange.closed().keys() & {*opened.cohort}
-                else "every site had answered"
-            )
-        return "the quorum had answered" if window.shortened else f"the deadline of {opened.deadline_s:g} s had passed"
+            has_closed_sites = self.exchange.closed().keys() & opened.cohort
+            return REASON_AVAILABLE_REPLIED if has_closed_sites else "every site had answered"
+        return LINGERED if window.shortened else f"the deadline of {opened.deadline_s:g} s had passed"
 
     def _store_late(self, reply: Reply) -> bool:
         """Count a straggler's update from an earlier round in the current or next round, discounted by staleness."""
@@ -169,19 +167,10 @@ class PlainCollector:
         except spool.UnusableError as err:
             log.warning("round %d: the late update of %s is ignored: %s", number, reply.site, err.message)
             return False
+        landed = _landed(reply, digest, layout, 0.0)
+        attempt, weight = max(1, len(entry.opened)), max(1, round(reply.num_examples / math.sqrt(1 + staleness)))
         self.journal.append(
-            events.UpdateLanded(
-                round=number,
-                attempt=max(1, len(entry.opened)),
-                site=reply.site,
-                digest=digest,
-                num_examples=max(1, round(reply.num_examples / math.sqrt(1 + staleness))),
-                metrics=dict(reply.metrics),
-                report=dict(reply.report),
-                size_bytes=spool.sent_bytes(reply.arrays, layout),
-                waited_s=0.0,
-                late_from=request.round,
-            )
+            dataclasses.replace(landed, round=number, attempt=attempt, num_examples=weight, late_from=request.round)
         )
         return True
 
@@ -192,16 +181,18 @@ class PlainCollector:
             raise spool.UnusableError("no_examples", f"trained on {reply.num_examples} examples")
         digest = spool.store_update(self.journal, request.round, reply.site, reply.arrays or {}, layout)
         record = self.journal.defer if layout.size_bytes <= MAX_DEFERRED_BYTES else self.journal.append
-        record(
-            events.UpdateLanded(
-                round=request.round,
-                attempt=request.attempt,
-                site=reply.site,
-                digest=digest,
-                num_examples=reply.num_examples,
-                metrics=dict(reply.metrics),
-                report=dict(reply.report),
-                size_bytes=spool.sent_bytes(reply.arrays, layout),
-                waited_s=waited_s,
-            )
-        )
+        record(_landed(reply, digest, layout, waited_s))
+
+
+def _landed(reply: Reply, digest: str, layout: Layout, waited_s: float) -> events.UpdateLanded:
+    return events.UpdateLanded(
+        round=reply.request.round,
+        attempt=reply.request.attempt,
+        site=reply.site,
+        digest=digest,
+        num_examples=reply.num_examples,
+        metrics=dict(reply.metrics),
+        report=dict(reply.report),
+        size_bytes=spool.sent_bytes(reply.arrays, layout),
+        waited_s=waited_s,
+    )

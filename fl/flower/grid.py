@@ -299,21 +299,12 @@ def _read(received: GridReply, file: Path | None, site: str, request: Request) -
         if kind := records.reply_fields(content).get(records.FILE):
             if file is None:
                 raise wire.ReplyLostError("its file was not received")
-            return records.decode_reply(
-                site,
-                request,
-                content,
-                update=read_update(file, received.file) if kind == UPDATE else None,
-                vector=read_chunks(file) if kind == VECTOR else None,
-            )
-        update, vector = arrays.get("update"), arrays.get("vector")
-        return records.decode_reply(
-            site,
-            request,
-            content,
-            update=_lazy(update, records.read_layout(content, "reply")) if update else None,
-            vector=_pieces(vector) if vector else None,
-        )
+            mapped = read_update(file, received.file) if kind == UPDATE else None
+            chunks = read_chunks(file) if kind == VECTOR else None
+            return records.decode_reply(site, request, content, update=mapped, vector=chunks)
+        update = _lazy(arrays["update"], records.read_layout(content, "reply")) if "update" in arrays else None
+        vector = _pieces(arrays["vector"]) if "vector" in arrays else None
+        return records.decode_reply(site, request, content, update=update, vector=vector)
     except (KeyError, TypeError, ValueError) as err:
         return records.malformed(site, request, err)
 

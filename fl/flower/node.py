@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import hmac
 import json
-from collections.abc import Iterator, MutableMapping
+from collections.abc import MutableMapping
 from pathlib import Path
+from typing import cast
 
 from flwr.app import ConfigRecord, Context
 
@@ -51,8 +52,10 @@ def run_of(context: Context) -> str:
 
 def secure_site_of(context: Context) -> SecureSite | None:
     """Return the site's secure aggregation state, or ``None`` if ``secagg-dir`` is not set."""
-    directory = context.node_config.get("secagg-dir")
-    return SecureSite(Path(str(directory)), _ContextState(context)) if directory else None
+    if not (directory := context.node_config.get("secagg-dir")):
+        return None
+    context.state.setdefault(RECORD, ConfigRecord())  # the site keeps it between the messages of a run
+    return SecureSite(Path(str(directory)), cast(MutableMapping[str, bytes], context.state.config_records[RECORD]))
 
 
 def fingerprint_key(context: Context) -> bytes:
@@ -80,29 +83,3 @@ def read_release(context: Context, message_id: str) -> Release | None:
         return load(Release, json.loads(str(record["release"])))
     except (KeyError, ValueError, TypeError, AttributeError, ConfigError):  # an app can write anything to its context
         return None
-
-
-class _ContextState(MutableMapping[str, bytes]):
-    """A view of ``context.state``, which the site keeps between the messages of a run."""
-
-    def __init__(self, context: Context) -> None:
-        if RECORD not in context.state:
-            context.state[RECORD] = ConfigRecord()
-        self._record = context.state.config_records[RECORD]
-
-    def __getitem__(self, key: str) -> bytes:
-        value = self._record[key]
-        assert isinstance(value, bytes)
-        return value
-
-    def __setitem__(self, key: str, value: bytes) -> None:
-        self._record[key] = value
-
-    def __delitem__(self, key: str) -> None:
-        del self._record[key]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(list(self._record))
-
-    def __len__(self) -> int:
-        return len(self._record)

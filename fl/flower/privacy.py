@@ -98,14 +98,8 @@ def privacy_mod(message: Message, context: Context, call_next: ClientAppCallable
     """
     stage_record = message.content.config_records.get(RECORD)
     if not is_training(message.metadata.message_type) or stage_record is None or TERMS not in stage_record:
-        raise mod.refuse(
-            message,
-            context,
-            SecAggError(
-                "the server asks for an answer without noise",
-                hint="its app needs SecureGrid(…, privacy=…) and fraction_evaluate=0.0",
-            ),
-        )
+        hint = "its app needs SecureGrid(…, privacy=…) and fraction_evaluate=0.0"
+        raise mod.refuse(message, context, SecAggError("the server asks for an answer without noise", hint=hint))
     site, (secure, request, payload, arrays) = site_of(context), mod.stage_of(message, context)
     release = releases.of_request(request)
     try:
@@ -120,10 +114,7 @@ def privacy_mod(message: Message, context: Context, call_next: ClientAppCallable
         def compute_and_charge(arrays: Arrays) -> LocalUpdate:
             nonlocal release
             if terms.protects == "site":
-                summed, rows = (
-                    _site_level_update(terms, arrays, lambda: _unpack_reply(call_next(message, context))),
-                    None,
-                )
+                summed, rows = _site_level_update(terms, arrays, lambda: call_next(message, context)), None
             else:
                 sums, facts = _unpack_reply(call_next(message, context))
                 summed = _record_level_sum(terms, arrays, sums, facts)
@@ -150,9 +141,6 @@ def _unpack_reply(reply: Message) -> tuple[dict[str, npt.NDArray[Any]], dict[str
     return {name: array.numpy() for name, array in found.items()}, dict(reply.content.config_records.get(BOUNDED, {}))
 
 
-_App = Callable[[], tuple[dict[str, npt.NDArray[Any]], dict[str, Any]]]
-
-
 def _record_level_sum(
     terms: Terms, arrays: Arrays, sums: dict[str, npt.NDArray[Any]], facts: dict[str, Any]
 ) -> LocalUpdate:
@@ -170,10 +158,10 @@ def _record_level_sum(
     return privacy.expand_to_layout(arrays, names, np.concatenate([sums[name] for name in names]), int(facts["count"]))
 
 
-def _site_level_update(terms: Terms, arrays: Arrays, app: _App) -> LocalUpdate:
+def _site_level_update(terms: Terms, arrays: Arrays, app: Callable[[], Message]) -> LocalUpdate:
     """Return the app's whole update, clipped, or zeros if training fails, as ``per_example`` does."""
     try:
-        after, facts = app()
+        after, facts = _unpack_reply(app())
         if facts:
             raise TaskError('the app answers with clipped_sum, and the run has protects="site"')
         parts = [

@@ -37,7 +37,7 @@ from fl.system.logs import log_records
 from fl.tasks._outline import of_source
 from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import PRIVATE_LOG, centre_evaluation
-from fl.workflows.training import CentreEvaluation
+from fl.workflows.training import CentreEvaluation, Engine
 
 app = ServerApp()
 log = logging.getLogger(__name__)
@@ -73,7 +73,7 @@ def main(grid: Grid, context: Context) -> None:
             deadline_of=partial(deadline_for, config, journal),
         )
         journal.recycle = sites.recycle
-        ENGINES[config.kind](
+        ENGINES.get(config.kind, Engine)(
             journal,
             config,
             sites,

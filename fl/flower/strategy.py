@@ -30,7 +30,7 @@ from fl.flower import records, strategy_config, strategy_state
 from fl.flower.wire.messages import ensure_identity
 from fl.journal import checkpoint, events
 from fl.journal.event_log import Journal
-from fl.runfile import RunConfig
+from fl.runfile import RunConfig, options
 from fl.strategies.averaging import example_shares
 from fl.strategies.base import Strategy, Update
 from fl.strategies.blockwise import AggregatedBlock
@@ -229,12 +229,7 @@ class FlowerAggregator:
         if "loss" in names:
             metrics.setdefault("train_loss", metrics["loss"])  # its name in Flower's templates and in QFedAvg
         metrics[records.NUM_EXAMPLES] = update.num_examples
-        local = {
-            name: part + change
-            for (name, part), change in zip(
-                layout.split(model_P).items(), layout.split(update.vector_P).values(), strict=True
-            )
-        }
+        local = layout.split(model_P + update.vector_P)
         content = RecordDict({"arrays": records.encode_arrays(local), "metrics": metrics})
         return Message(content, reply_to=Message(RecordDict(), number, "train"))
 
@@ -294,7 +289,7 @@ def _create_inner(table: Mapping[str, Any]) -> FlowerStrategy:
             f"the inner strategy {table['name'][:200]!r} is not from {flower_strategies.__name__}",
             hint="to wrap your own strategy, subclass the wrapper and create the inner strategy in its constructor",
         )
-    return create(flower_strategies, class_name, {key: value for key, value in table.items() if key != "name"})
+    return create(flower_strategies, class_name, options(table))
 
 
 def _prefixed(config: ConfigRecord) -> dict[str, Any]:

@@ -42,6 +42,7 @@ import numpy.typing as npt
 
 from fl import __version__
 from fl.arrays import ArrayFile
+from fl.config._fields import is_required
 from fl.config._run_kinds import APP, kind_of
 from fl.errors import JournalError, StorageError
 from fl.journal import events, stored_paths
@@ -50,7 +51,7 @@ from fl.journal.events import Event
 from fl.journal.state import Record, RunState
 from fl.metrics.diagnostic import Tables
 from fl.system import state_directory
-from fl.system._file_errors import writing
+from fl.system._file_errors import reading, writing
 from fl.system._handles import Closing, open_descriptor, write_all
 from fl.system.files import Lock, storage_error, sync_directory, write_atomic
 from fl.system.hash_chain import decode_line, encode_line
@@ -141,12 +142,7 @@ class Journal(Closing):
         self._deferred: list[tuple[Record, bytes]] = []
         self._unsynced: dict[Path, None] = {}
         if not self._events_path.is_file():
-            _require(directory)
-            raise JournalError(
-                f"{directory} is not a journal: it has no {EVENTS}",
-                hint="fl run list shows the existing journals",
-                code="not_a_journal",
-            )
+            raise _not_a_journal(directory, f"it has no {EVENTS}")
         self._lock = Lock(directory / "lock")
         self._lock.acquire()
         try:
@@ -221,8 +217,7 @@ class Journal(Closing):
         Raises:
             StorageError: If the disk is full or the write fails; the partial line is removed.
         """
-        if self._deferred:
-            self.flush()
+        self.flush()
         record = self._next_record(event)
         line, check = _encode(record, self._check)
         self._write(line)
@@ -272,9 +267,8 @@ class Journal(Closing):
         if self._unsynced:
             _sync_files(self._unsynced)
             self._unsynced.clear()
-        descriptor = self._file.fileno()
         try:
-            write_all(descriptor, lines, sync=self.durable)
+            write_all(self._file.fileno(), lines, sync=self.durable)
         except OSError as err:
             self._file.seek(self._end)
             self._file.truncate()
@@ -327,12 +321,7 @@ class Reader:
                 file.seek(self.offset)
                 content = file.read()
         except OSError as err:
-            _require(self.path.parent)
-            raise JournalError(
-                f"{self.path.parent} is not a journal: cannot read {self.path.name}: {err.strerror}",
-                hint="fl run list shows the existing journals",
-                code="not_a_journal",
-            ) from err
+            raise _not_a_journal(self.path.parent, f"cannot read {self.path.name}: {err.strerror}") from err
         records: list[Record] = []
         start = 0
         while (end := content.find(b"\n", start)) >= 0:
@@ -380,11 +369,10 @@ def load_config(directory: Path) -> dict[str, Any]:
         JournalError: If it is missing or was changed after the run was created.
     """
     path = directory / "config.json"
-    try:
+    with reading(path, JournalError):
+        if not directory.exists():
+            raise _not_a_journal(directory, "no such directory")
         text = path.read_text(encoding="utf-8")
-    except OSError as err:
-        _require(directory)
-        raise JournalError(f"cannot read {path}: {err.strerror}") from err
     first = read(directory)[0].event
     assert isinstance(first, events.RunCreated)
     if hashlib.sha256(text.encode()).hexdigest() != first.config_digest:
@@ -430,13 +418,9 @@ def _is_torn_group(tail: bytes) -> bool:
     )
 
 
-def _require(directory: Path) -> None:
-    if not directory.exists():
-        raise JournalError(
-            f"{directory} is not a journal: no such directory",
-            hint="fl run list shows the existing journals",
-            code="not_a_journal",
-        )
+def _not_a_journal(directory: Path, cause: str) -> JournalError:
+    message = f"{directory} is not a journal: {cause if directory.exists() else 'no such directory'}"
+    return JournalError(message, hint="fl run list shows the existing journals", code="not_a_journal")
 
 
 def _encode(record: Record, previous: str) -> tuple[bytes, str]:
@@ -457,9 +441,9 @@ def _encode(record: Record, previous: str) -> tuple[bytes, str]:
 @functools.cache
 def _line_format(cls: type[Event]) -> tuple[str, tuple[str, ...], frozenset[str], tuple[str, ...]]:
     """Return an event class's kind, its fields, those that are omitted when empty, and those that may name a file."""
-    missing, fields = dataclasses.MISSING, dataclasses.fields(cls)
+    fields = dataclasses.fields(cls)
     names = tuple(field.name for field in fields)
-    defaulted = frozenset(f.name for f in fields if f.default is not missing or f.default_factory is not missing)
+    defaulted = frozenset(field.name for field in fields if not is_required(field))
     texts = tuple(name for name in _TEXT_FIELDS if name in names)
     return events.kind_of(cls), names, defaulted.intersection(OPTIONAL_FIELDS), texts
 

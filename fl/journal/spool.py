@@ -158,9 +158,8 @@ def damaged(journal: Journal, number: int) -> Iterator[tuple[StoredUpdate, str]]
             yield update, "it was in memory when the process ended"
             continue
         try:
-            if is_intact(path, update.digest):
-                continue
-            yield update, "its digest does not match"
+            if not is_intact(path, update.digest):
+                yield update, "its digest does not match"
         except JournalError as err:
             yield update, err.message
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.config import check_range, load, read_toml, to_dict
+from fl.config._fields import field_values
 from fl.config._run_kinds import RunKind, kind_of
 from fl.config._task_specs import analysis_spec, spec_of
 from fl.data.holdout import Holdout
@@ -117,7 +118,7 @@ class RunConfig(_written.RemembersKeys):
         elif self.task["name"] in registry.ANALYSES and not self.analysis:
             object.__setattr__(self, "analysis", AnalysisSection())
         if self.analysis:
-            analysis_rules.check(self._sections())
+            analysis_rules.check(field_values(self))
             if not self.holdout and not analysis_spec(self.task["name"]).holds_out:
                 # Stored, so that queries use the same rows.
                 object.__setattr__(self, "holdout", Holdout(fraction=0.0))
@@ -194,7 +195,7 @@ class RunConfig(_written.RemembersKeys):
     @property
     def kind(self) -> RunKind:
         """The kind of run that the file describes."""
-        return kind_of(self._sections())
+        return kind_of(field_values(self))
 
     @property
     def uses_site_state(self) -> bool:
@@ -204,9 +205,6 @@ class RunConfig(_written.RemembersKeys):
     def analysis_split(self) -> str:
         """Return the split of an analysis. Without ``[holdout]``, only boosted trees hold out a test set."""
         return (self.holdout or Holdout()).as_split()
-
-    def _sections(self) -> dict[str, Any]:
-        return {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
 
     def _check_personalisation(self, table: PersonalisationConfig) -> None:
         cause = f'personalisation.method is "{table.method}"'

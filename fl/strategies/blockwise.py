@@ -22,13 +22,14 @@ import dataclasses
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import TypeVar
 
 import numpy as np
 
 from fl.arrays import F32, F64
 from fl.errors import RunError
-from fl.strategies.base import Rule, Strategy, Tiles, Update
+from fl.strategies.base import Strategy, Tiles, Update
 from fl.strategies.statistics import RunningStatistic, next_running_statistics
 from fl.system.portable import cpu_count
 
@@ -107,20 +108,8 @@ def aggregate(
         updates = [dataclasses.replace(update, num_examples=1) for update in updates]
     _check(strategy, model_P, updates, state)
     threads = threads or default_threads()
-    rule = strategy.rule(updates, _Scan(updates, threads))
-    return _aggregate_blocks(strategy, rule, model_P, updates, state, round, threads, statistics)
+    rule = strategy.rule(updates, partial(_scan, updates, threads))
 
-
-def _aggregate_blocks(
-    strategy: Strategy,
-    rule: Rule,
-    model_P: F32,
-    updates: Sequence[Update],
-    state: Mapping[str, F32],
-    round: int,
-    threads: int,
-    statistics: Sequence[RunningStatistic],
-) -> Iterator[AggregatedBlock]:
     def work(where: slice, outputs_B: F32, scratch: F32) -> AggregatedBlock:
         next_B, *state_B = outputs_B[:, : where.stop - where.start]
         block = AggregatedBlock(where.start, next_B, dict(zip(strategy.state_names, state_B, strict=True)))
@@ -140,25 +129,19 @@ def _aggregate_blocks(
     slots = threads + SPARE_SLOTS
     outputs = np.empty((slots, 1 + len(strategy.state_names), min(BLOCK_ELEMENTS, model_P.size)), np.float32)
     scratch = _scratch(slots, max(rule.scratch_rows, strategy.STEP_SCRATCH_ROWS))
-    yield from _in_order(work, model_P.size, zip(outputs, scratch, strict=True), threads)
+    return _in_order(work, model_P.size, zip(outputs, scratch, strict=True), threads)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class _Scan:
+def _scan(updates: Sequence[Update], threads: int, measure: Callable[[Tiles, F32], F64], *, scratch_rows: int) -> F64:
     """See ``fl.strategies.base.Scan``."""
 
-    updates: Sequence[Update]
-    threads: int
+    def work(where: slice, scratch: F32) -> F64:
+        # A malicious update may hold huge finite values; its distances then become inf, without a warning.
+        with np.errstate(over="ignore", invalid="ignore"):
+            return _sum(measure(*tile) for tile in _tiles(updates, where, scratch, threads))
 
-    def __call__(self, measure: Callable[[Tiles, F32], F64], *, scratch_rows: int) -> F64:
-        def work(where: slice, scratch: F32) -> F64:
-            # A malicious update may hold huge finite values; its distances then become inf, without a warning.
-            with np.errstate(over="ignore", invalid="ignore"):
-                return _sum(measure(*tile) for tile in _tiles(self.updates, where, scratch, self.threads))
-
-        size = self.updates[0].vector_P.size
-        scratch = _scratch(self.threads + SPARE_SLOTS, scratch_rows)
-        return _sum(_in_order(work, size, ((rows,) for rows in scratch), self.threads))
+    scratch = _scratch(threads + SPARE_SLOTS, scratch_rows)
+    return _sum(_in_order(work, updates[0].vector_P.size, ((rows,) for rows in scratch), threads))
 
 
 def _scratch(slots: int, rows: int) -> F32:

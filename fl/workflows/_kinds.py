@@ -1,16 +1,15 @@
-"""The engine of each kind of run that has a run file. A Flower app's engine is its own ServerApp."""
+"""The engine of each kind of run without rounds. ``training.Engine`` trains, and a Flower app has its own ServerApp."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from fl.config._run_kinds import ANALYSIS, EVALUATION, QUERY, TRAINING, RunKind
+from fl.config._run_kinds import ANALYSIS, EVALUATION, QUERY, RunKind
 from fl.errors import InputError, RunError
 from fl.system.text import counted
 from fl.workflows import analytics
 from fl.workflows._engine import BaseEngine
 from fl.workflows._value_checks import ValueChecks
-from fl.workflows.training import Engine
 
 
 class QueryEngine(BaseEngine):
@@ -47,7 +46,6 @@ class AnalysisEngine(BaseEngine):
 
 
 ENGINES: Mapping[RunKind, type[BaseEngine]] = {
-    TRAINING: Engine,
     ANALYSIS: AnalysisEngine,
     EVALUATION: QueryEngine,
     QUERY: QueryEngine,

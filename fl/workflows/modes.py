@@ -66,12 +66,8 @@ class Mode:
         Raises:
             RunError: If the run uses site state, and a site's release keeps none.
         """
-        is_needed = self.config.uses_site_state and isinstance(self.exchange.sites, MixesReleases)
-        if is_needed and (outdated := self._sites_without(SITE_STATE)):
-            raise RunError(
-                f"the run uses site state, which needs a newer release of fedfleet at {outdated}",
-                hint="upgrade these sites and their task images, then fl run resume; or list the others in round.sites",
-            )
+        if self.config.uses_site_state:
+            self._require(SITE_STATE, "the run uses site state, which")
 
     def check_variables(self, aggregator: BlockAggregator) -> None:
         """Before the first round, check that the sites can receive the strategy's variables.
@@ -80,13 +76,8 @@ class Mode:
             RunError: If a site's release cannot. Variables came with site state, so one capability covers both.
         """
         strategy = checkpoint.strategy_of(aggregator)
-        if not (strategy and strategy.site_variables()) or self.config.uses_site_state:  # ``check_sites`` does it
-            return
-        if isinstance(self.exchange.sites, MixesReleases) and (outdated := self._sites_without(SITE_STATE)):
-            raise RunError(
-                f"strategy {strategy.name} sends variables, which needs a newer release of fedfleet at {outdated}",
-                hint="upgrade these sites and their task images, then fl run resume; or list the others in round.sites",
-            )
+        if strategy and strategy.site_variables() and not self.config.uses_site_state:  # else ``check_sites`` does it
+            self._require(SITE_STATE, f"strategy {strategy.name} sends variables, which")
 
     def check_holdout(self) -> None:
         """Before any site reads its data, check that the sites can apply the run's ``[holdout]``.
@@ -94,10 +85,13 @@ class Mode:
         Raises:
             RunError: If a site's release would ignore it.
         """
-        is_needed = self.exchange.needs_holdout and isinstance(self.exchange.sites, MixesReleases)
-        if is_needed and (outdated := self._sites_without(HOLDOUT)):
+        if self.exchange.needs_holdout:
+            self._require(HOLDOUT, "[holdout]")
+
+    def _require(self, capability: str, subject: str) -> None:
+        if isinstance(self.exchange.sites, MixesReleases) and (outdated := self._sites_without(capability)):
             raise RunError(
-                f"[holdout] needs a newer release of fedfleet at {outdated}",
+                f"{subject} needs a newer release of fedfleet at {outdated}",
                 hint="upgrade these sites and their task images, then fl run resume; or list the others in round.sites",
             )
 

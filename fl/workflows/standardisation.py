@@ -49,11 +49,8 @@ def from_moments(
     if data.categories == "found":
         for name, values in task.get("categories", {}).items():
             category_counts = counts[name][:-1]
-            kept_indices = [
-                index
-                for index, count in enumerate(category_counts)
-                if count >= min(data.min_count, max(category_counts))
-            ]
+            min_count = min(data.min_count, max(category_counts, default=0))
+            kept_indices = [index for index, count in enumerate(category_counts) if count >= min_count]
             overrides.setdefault("categories", {})[name] = [values[index] for index in kept_indices]
             kept_counts = [category_counts[index] for index in kept_indices]
             counts[name] = [*kept_counts, sum(counts[name]) - sum(kept_counts)]

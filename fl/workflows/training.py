@@ -52,6 +52,7 @@ from fl.tasks.frozen import base_of, local_names
 from fl.workflows import analytics, class_counts, complete_model, personalisation, standardisation
 from fl.workflows._engine import BaseEngine
 from fl.workflows._engine import CentreEvaluation as CentreEvaluation
+from fl.workflows._kinds import ENGINES
 from fl.workflows._value_checks import ValueChecks
 from fl.workflows.modes import mode_for
 
@@ -88,10 +89,12 @@ class Engine(BaseEngine):
         """See ``BaseEngine``. Programs of earlier releases pass any run file, so other kinds go to their engines."""
         if self.config.kind.has_rounds:
             return super().run()
-        from fl.workflows._kinds import ENGINES
-
-        engine = ENGINES[self.config.kind]
-        return engine(self.journal, self.config, self.exchange.sites, self.strategy, credentials=self.credentials).run()
+        engine_type = ENGINES[self.config.kind]
+        engine = engine_type(
+            self.journal, self.config, self.exchange.sites, self.strategy, credentials=self.credentials
+        )
+        engine.exchange = self.exchange  # it has used up the scheduler's permission to suspend the run
+        return engine.run()
 
     def _recover(self) -> None:
         super()._recover()

@@ -21,6 +21,7 @@ from fl.journal.event_log import Journal, load_config
 from fl.report._kinds import RESULT_FORMATS
 from fl.runfile import RunConfig
 from fl.workflows._kinds import ENGINES
+from fl.workflows.training import Engine
 from server import backup, web
 from server.client import Client
 from server.commands import connect, query_result
@@ -88,7 +89,9 @@ def centre(tmp_path_factory):
 
 def execute(directory, config, data):
     with Journal.create(directory, config.to_dict()) as journal:
-        ENGINES[config.kind](journal, config, WorkingSites(config, data), create_aggregator(config.strategy)).run()
+        ENGINES.get(config.kind, Engine)(
+            journal, config, WorkingSites(config, data), create_aggregator(config.strategy)
+        ).run()
 
 
 @pytest.fixture
@@ -119,7 +122,7 @@ def check_words(text, name):
 
 def test_each_layer_has_an_entry_for_each_kind():
     assert set(EXAMPLES) == set(KIND_OF)
-    assert set(ENGINES) == set(KINDS) - {APP}
+    assert set(ENGINES) == {kind for kind in KINDS if not kind.has_rounds}
     assert set(_PAGES) == set(KINDS)
     assert set(RESULT_FORMATS) == {kind for kind in KINDS if not kind.has_rounds}
     assert set(query_result._PRINTERS) == {question for kind in KINDS for question in kind.questions}

@@ -2,9 +2,6 @@
 
 Nothing is imported or downloaded. A requirement with a URL is compared by its name only. The dependencies of an
 installed distribution are assumed to be met, except for those of the extras that the app asks for.
-
-The result decides whether a run is stopped, so it errs on the side of omission. An import in a function, a class, a
-``try`` or an ``if`` does not count, and an app that changes how imports work has no certain imports at all.
 """
 
 from __future__ import annotations
@@ -204,6 +201,9 @@ def _parse(entry: object) -> Requirement | None:
 
 def unconditional_imports(files: Mapping[str, bytes], reference: str) -> set[str]:
     """Return the top-level modules from outside the bundle that importing ``module:attribute`` needs.
+
+    The result decides whether a run is stopped, so it errs on the side of omission. An import in a function, a class, a
+    ``try`` or an ``if`` does not count, and an app that changes how imports work has no certain imports at all.
 
     Args:
         files: The bundle's files, by path.

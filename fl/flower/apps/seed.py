@@ -28,7 +28,7 @@ from fl.errors import JournalError
 from fl.flower.wire.jitter import own_jitter
 from fl.journal.app_run import CALLS, REPLAY, SEED
 from fl.system import random_state
-from fl.system._file_errors import writing
+from fl.system._file_errors import reading, writing
 from fl.system.files import sync_directory, write_atomic
 
 SEED_BYTES = 32
@@ -52,10 +52,8 @@ def load_or_create(journal_directory: Path) -> bytes:
             directory.mkdir(mode=0o700, exist_ok=True)
             sync_directory(journal_directory)
             write_atomic(path, secrets.token_bytes(SEED_BYTES), mode=0o600)
-    try:
+    with reading(f"the run's seed {path}", JournalError, hint="start a new run"):
         seed = path.read_bytes()
-    except OSError as err:
-        raise JournalError(f"cannot read the run's seed {path}: {err.strerror}", hint="start a new run") from err
     if len(seed) != SEED_BYTES:
         raise JournalError(f"{path} is damaged: it has {len(seed)} bytes, not {SEED_BYTES}", hint="start a new run")
     return seed

@@ -210,15 +210,14 @@ class SecAggWorkflow:
             return _ranges.Ranges()
         asked, limits = self._push("forget", dict.fromkeys(sites, b"")), {}
         for message_id, reply in _replies(self.grid, list(asked), min(self._timeout_s, self.section.stage_deadline_s)):
-            record = None if reply.has_error() else reply.content.config_records.get(RECORD)
-            if record and "payload" in record:
+            if "payload" in (record := _stage_record(reply)):
                 limits[asked[message_id]] = _ranges.announced(record.get(_flags.MAX_CLIP))
         return _ranges.choose(self.section.clip, buffers, self.counters.next_clips or {}, limits)
 
     def _read(self, model: ArrayRecord, result: RoundSum) -> tuple[F32, MetricRecord]:
         """Return the mean update and the metrics from an unmasked sum."""
         if self.terms is None:
-            return result.mean_P, _metrics(result)
+            return result.mean_P, MetricRecord({**result.side.metrics, records.NUM_EXAMPLES: result.side.num_examples})
         side, layout = result.side, Layout.of(float32(model))
         update_P, _ = private_sum.read(
             self.terms, layout, result.mean_P, side.num_examples, side.metrics, self._learning_rate
@@ -262,18 +261,18 @@ class SecAggWorkflow:
         waiting = self._push(stage, payloads)
         timeout_s = timeout_s if stage == "mask" else min(timeout_s, self.section.stage_deadline_s)
         for message_id, reply in _replies(self.grid, list(waiting), timeout_s):
-            site = waiting.pop(message_id)
+            site, record = waiting.pop(message_id), _stage_record(reply)
             if (answer := _answer(reply, site)) is not None:
-                self._withheld.update(_flags.metric_names(reply.content.config_records[RECORD].get(_flags.WITHHELD)))
+                self._withheld.update(_flags.metric_names(record.get(_flags.WITHHELD)))
                 yield (site, *answer)
-            else:
-                self._spent = _spent(reply) or self._spent
+            elif record.get("code") == private_sum.BUDGET_SPENT:
+                self._spent = str(record.get("failure"))[:256] or self._spent
         if waiting:
             log.warning("stage %s: no reply from: %s", stage, ", ".join(sorted(waiting.values())))
 
     def _push(self, stage: str, payloads: Mapping[str, bytes]) -> dict[str, str]:
         """Send a stage's messages, and return the sites by message id. Only ``mask`` includes the app's records."""
-        messages, names = [], []
+        messages = []
         for site, payload in payloads.items():
             message = self._messages[site]
             stage_record = ConfigRecord(
@@ -283,23 +282,19 @@ class SecAggWorkflow:
                 stage_record[STEP] = self._step
             if self.terms:
                 stage_record[TERMS] = json.dumps(private.option(self.terms, self._run))
-            content = (
-                RecordDict({**message.content, RECORD: stage_record})
-                if stage == "mask"
-                else RecordDict({RECORD: stage_record})
-            )
+            content = RecordDict(dict(message.content) if stage == "mask" else {})
+            content[RECORD] = stage_record
             metadata = message.metadata
             messages.append(
                 Message(content, metadata.dst_node_id, metadata.message_type, group_id=metadata.group_id or "")
             )
-            names.append(site)
         if stage in ("advertise", "share") and isinstance(self.grid, Delivery | DirectGrid):
             originals = [self._messages[site] for site in payloads]
             models = {m.metadata.dst_node_id: model_of(m.content, "the message to a site")[1] for m in originals}
             ids = self.grid.push_messages(messages, prefetch=self.grid.prefetch_file(models))
         else:
             ids = self.grid.push_messages(messages)
-        return {message_id: site for message_id, site in zip(ids, names, strict=True) if message_id}
+        return {message_id: site for message_id, site in zip(ids, payloads, strict=True) if message_id}
 
 
 def run_round(
@@ -574,14 +569,9 @@ def _terms(privacy: PrivacySection | None, rounds: int | None) -> Terms | None:
     return dataclasses.replace(privacy.terms(rounds), limits={})
 
 
-def _spent(reply: Message) -> str:
-    """Return a site's error message if its privacy budget is spent, else an empty string."""
-    secagg_record = None if reply.has_error() else reply.content.config_records.get(RECORD)
-    return (
-        str(secagg_record.get("failure"))[:256]
-        if secagg_record and secagg_record.get("code") == private_sum.BUDGET_SPENT
-        else ""
-    )
+def _stage_record(reply: Message) -> Mapping[str, Any]:
+    """Return a reply's record for the protocol; empty if it has none."""
+    return {} if reply.has_error() else reply.content.config_records.get(RECORD) or {}
 
 
 def _answer(reply: Message, site: str) -> tuple[bytes, Pieces | None] | None:
@@ -612,7 +602,3 @@ def _apply_update(model: ArrayRecord, mean_P: F32, wide: Sequence[str], wide_W: 
         result[name] = records.encode_array(after.astype(before.dtype))
         start += before.size
     return result
-
-
-def _metrics(result: RoundSum) -> MetricRecord:
-    return MetricRecord({**result.side.metrics, records.NUM_EXAMPLES: result.side.num_examples})

@@ -27,6 +27,7 @@ module          wraps                                                    used by
 ``simulation``  Flower's runs, nodes and simulation engine               simulations
 =============== ======================================================== =======================================
 
+``runtime`` and ``grid`` are in the subpackage ``superlink_route``.
 ``control_server`` is the server side of the Control API, through which the control plane answers the ``flwr`` command.
 
 ``names.PRIVATE`` lists every private name with the arguments that fedfleet passes, and ``names.TABLES`` the database

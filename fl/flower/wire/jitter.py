@@ -20,12 +20,8 @@ MODULES = (
 @contextlib.contextmanager
 def own_jitter() -> Iterator[None]:
     """Give those modules a generator of their own for the duration of the context."""
-    namespaces = [vars(importlib.import_module(name)) for name in MODULES]
-    previous = [namespace["random"] for namespace in namespaces]
-    for namespace in namespaces:
-        namespace["random"] = random.SystemRandom()
-    try:
+    with contextlib.ExitStack() as stack:
+        for module in map(importlib.import_module, MODULES):
+            stack.callback(setattr, module, "random", module.random)
+            vars(module)["random"] = random.SystemRandom()
         yield
-    finally:
-        for namespace, original in zip(namespaces, previous, strict=True):
-            namespace["random"] = original

@@ -160,6 +160,7 @@ def test_a_query_waits_for_a_training_window_that_it_needs_but_a_data_check_does
     sites._admits = admits
     assert run(sites).status == "completed"
     assert answer(sites.directory)["without"] == ({} if secure else {"site-3": "outside hours.work"})
+    assert bool(sites.events(events.RunSuspended)) == (secure and run is Federation.run_suspending)
 
 
 def test_a_query_lists_a_rejection_with_the_owners_reason_and_a_missing_decision(tmp_path):

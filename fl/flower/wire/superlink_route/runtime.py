@@ -182,10 +182,8 @@ class RuntimeApi:
                     detail = err.response.text[:256] or err.response.reason_phrase
                     raise TaskGoneError(f"the SuperNode refuses: {err.response.status_code} {detail}") from err
                 problem: Exception = err
-            except httpx.ConnectError as err:
-                raise SuperNodeUnreachableError(
-                    "the SuperNode doesn't answer"
-                ) from err  # it has exited, and lost the task
+            except httpx.ConnectError as err:  # it has exited, and lost the task
+                raise SuperNodeUnreachableError("the SuperNode doesn't answer") from err
             except httpx.TransportError as err:
                 problem = err  # for example, a keep-alive connection that was just closed
             if time.monotonic() >= deadline and delay_s:
