@@ -6,7 +6,6 @@ start of the run, and they are compared whenever the journal is reused.
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import dataclasses
 import hashlib
@@ -31,6 +30,7 @@ from fl.system.files import write_atomic
 from fl.tasks import _outline, fingerprints
 from fl.tasks.base import Task
 from fl.tasks.site import use_site
+from simulations.engine._imports import imports_of, module_file
 from simulations.engine.process import is_fork_safe, run_in_child
 from simulations.scenario import Scenario
 from simulations.world.population import site_paths
@@ -210,19 +210,13 @@ def _code_digest(cls: type, warnings: list[str]) -> str:
 
 def _add_sources(root: Path, module: str, sources: dict[str, bytes]) -> None:
     """Add a module, and the modules below the same directory that it imports."""
-    stem = root.joinpath(*module.split("."))
-    path = next((path for path in (stem / "__init__.py", Path(f"{stem}.py")) if path.is_file()), None)
+    path = module_file(root, module)
     if path is None or module in sources or module.partition(".")[0] in _outline.OWN_PACKAGES:
         return
-    with contextlib.suppress(OSError, SyntaxError, ValueError):
+    with contextlib.suppress(OSError, ValueError):
         sources[module] = path.read_bytes()
-        for node in ast.walk(ast.parse(sources[module])):
-            imported = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
-            if isinstance(node, ast.ImportFrom):
-                package = ".".join(filter(None, (*path.relative_to(root).parts[: -node.level], node.module)))
-                imported = [package, *(f"{package}.{alias.name}" for alias in node.names)]
-            for name in filter(None, imported):
-                _add_sources(root, name, sources)
+        for name in imports_of(sources[module], path.relative_to(root)):
+            _add_sources(root, name, sources)
 
 
 def _content(value: Any) -> Iterator[object]:

@@ -122,29 +122,22 @@ class Outcome:
         expected = tuple(
             Expected(figure, bound, figures.get(figure)) for figure, bound in scenario.scenario.expect.items()
         )
-        return dataclasses.replace(cls._of(directory, state, config, figures, expected), result=result)
+        return dataclasses.replace(cls._of(directory, state, config, figures), expected=expected, result=result)
 
     @classmethod
     def of_app(cls, directory: Path) -> Outcome:
         """The outcome in the journal of a Flower app."""
         records = read(directory)
-        return cls._of(directory, RunState.of(records), load_config(directory), figures_of(records, is_timed=False), ())
+        return cls._of(directory, RunState.of(records), load_config(directory), figures_of(records, is_timed=False))
 
     @classmethod
-    def _of(
-        cls,
-        directory: Path,
-        state: RunState,
-        config: Mapping[str, Any],
-        figures: Mapping[str, float],
-        expected: tuple[Expected, ...],
-    ) -> Outcome:
+    def _of(cls, directory: Path, state: RunState, config: Mapping[str, Any], figures: Mapping[str, float]) -> Outcome:
         return cls(
             directory,
             config["run"]["name"],
             state.status,
             figures,
-            expected,
+            (),
             state.model_digest,
             tuple(state.not_finite),
             tuple(

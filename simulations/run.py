@@ -21,8 +21,8 @@ from fl.aggregation.encoding import encoding_of
 from fl.errors import ConfigError, JournalError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
-from fl.journal.event_log import Journal, load_config, load_state, read
-from fl.journal.state import Record
+from fl.journal.event_log import Journal, load_config, read
+from fl.journal.state import Record, RunState
 from fl.policy.owner_policy import SIMULATED
 from fl.queries.evaluation import SelfEvaluating
 from fl.report.summary import sums_done
@@ -249,7 +249,7 @@ def simulate(
             stores=SiteStores.of(config, journal, directory),
         )
         stack.callback(port.close)
-        engine = ENGINES[config.kind](
+        engine = ENGINES.get(config.kind, Engine)(
             journal,
             config if virtual else _without_deadlines(config),
             port,
@@ -308,17 +308,16 @@ def _open(directory: Path, config: RunConfig, virtual: VirtualTime | None, task:
         return Journal.create(directory, {**config.to_dict(), "simulation": config.simulation or {}}, **keep)
     known = RunConfig.from_dict(load_config(directory))  # fills in keys that were added by later releases
     config = _with_stored_keys(config, known)
-    if _run_identity(json.loads(json.dumps(known.to_dict()))) != _run_identity(
-        json.loads(json.dumps(config.to_dict()))
-    ):
+    if _run_identity(known) != _run_identity(config):
         raise JournalError(f"{directory} is the journal of another run", hint="choose another directory")
     return Journal(directory, **keep)
 
 
-def _run_identity(config: Mapping[str, Any]) -> dict[str, Any]:
+def _run_identity(config: RunConfig) -> dict[str, Any]:
     """Return the settings that must not change on resume: everything except ``[engine]``."""
-    simulation = config.get("simulation") or {}
-    return {**config, "simulation": {key: simulation[key] for key in simulation if key != "engine"}}
+    tables = json.loads(json.dumps(config.to_dict()))
+    simulation = tables.get("simulation") or {}
+    return {**tables, "simulation": {key: simulation[key] for key in simulation if key != "engine"}}
 
 
 def _resumes_at_s(directory: Path) -> float:
@@ -328,19 +327,12 @@ def _resumes_at_s(directory: Path) -> float:
     """
     if not directory.exists():
         return 0.0
-    at_s = 0.0
-    for record in read(directory):
-        at_s = record.clock_s
-    state, opened_s = load_state(directory), 0.0
-    last = state.rounds.get(max(state.rounds, default=0))
-    if last is None:
-        return at_s
-    is_training = last.current is not None
-    is_evaluating = last.evaluation is not None and "sites" not in last.evaluated
-    for record in read(directory):
-        if isinstance(record.event, events.RoundOpened | events.EvaluationOpened):
-            opened_s = record.clock_s
-    return opened_s if is_training or is_evaluating else at_s
+    records = read(directory)
+    rounds = RunState.of(records).rounds
+    last = rounds.get(max(rounds, default=0))
+    if last and (last.current is not None or (last.evaluation is not None and "sites" not in last.evaluated)):
+        records = [one for one in records if isinstance(one.event, events.RoundOpened | events.EvaluationOpened)]
+    return records[-1].clock_s if records else 0.0
 
 
 def _with_keys(

@@ -142,15 +142,8 @@ class Connections:
                 if "step" in message:
                     step(site, message["step"])
                 elif site:
-                    del busy[message["id"]]
-                    yield Answer(
-                        site=site,
-                        ok=message["ok"],
-                        result=message.get("result"),
-                        kind=message.get("kind", ""),
-                        error=message.get("error", ""),
-                        seconds=message["seconds"],
-                    )
+                    del busy[message.pop("id")]
+                    yield Answer(site=site, **message)
             tick()
 
     def _messages(self) -> Iterator[dict[str, Any]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import hashlib
 import json
@@ -19,6 +20,7 @@ from edge.fleet.manifest import BLOBS, MANIFEST, SIGNATURE, File, Image, Manifes
 from fl.config import load, to_dict
 from fl.config.yaml import dump_yaml, parse_generated
 from fl.errors import ConfigError
+from fl.system._file_errors import reading
 
 JOIN_SECRET = "fl-site-join"  # noqa: S105 - the name of a Secret
 IDENTITY_SECRET = "fl-site-identity"  # noqa: S105
@@ -122,8 +124,7 @@ class DesiredState:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the desired state as a JSON-serialisable dictionary."""
-        values: dict[str, Any] = to_dict(self)
-        return values
+        return to_dict(self)
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> DesiredState:
@@ -157,23 +158,16 @@ def wanted(fleet: Fleet) -> dict[str, DesiredState]:
     chart_defaults = _chart_defaults(bundle, manifest.first("chart"))
     for site in fleet.sites:
         policy = _policy(site)
-        if chart_defaults and "datasets" not in chart_defaults:
-            _check_old_release(site, policy, manifest.version)
-        if chart_defaults and "wheelhouse" not in chart_defaults and (site.wheelhouse or site.app_images):
-            raise ConfigError(
-                f"site {site.id} has wheelhouse or app_images, which the chart in the bundle does not support",
-                hint="build the bundle with the chart and images of this release",
-            )
-        if chart_defaults and site.auto_size and "autoSize" not in chart_defaults.get("tasks", {}):
-            raise ConfigError(
-                f"site {site.id} has auto_size, which the chart in the bundle does not support",
-                hint="build the bundle with the chart and images of this release",
-            )
+        if chart_defaults:
+            _check_supported(site, policy, chart_defaults, manifest.version)
         files, images = _parts(manifest, site)
         images = task_images.select(site, images, cuda)
         parsed = chart_values(fleet, site, images)
-        if site.is_serving:
-            _check_serving(site, parsed, chart_defaults)
+        if site.is_serving and "image" not in parsed["serving"]:
+            raise ConfigError(
+                f"site {site.id} has no image for its model servers",
+                hint="add fl-serving to bundle.yaml with value: serving.image, or set values.serving.image",
+            )
         values = dump_yaml(parsed)
         task_image = task_images.reference(parsed, manifest.version)
         required = next((cuda.get(image.reference) for image in images if task_image.endswith(image.digest)), None)
@@ -306,34 +300,25 @@ def _has_version(policy: str | None) -> bool:
     return policy is not None and re.search(r"^\ufeff?\s*version\s*=", policy, re.MULTILINE) is not None
 
 
-def _check_old_release(site: Site, policy: str | None, version: str) -> None:
-    """Refuse settings that a bundle from before named datasets does not support."""
-    if site.datasets is not None or _has_version(policy):
-        setting = "datasets" if site.datasets is not None else "a policy with a version"
-        raise ConfigError(
-            f"site {site.id} has {setting}, which the chart in the bundle of {version} does not support",
-            hint="build the bundle with the chart and images of this release",
-        )
-
-
-def _check_serving(site: Site, values: Mapping[str, Any], chart_defaults: Mapping[str, Any]) -> None:
-    """Refuse a bundle that cannot run a site's model servers."""
-    if chart_defaults and "serving" not in chart_defaults:
-        raise ConfigError(
-            f"site {site.id} has serving.enabled, which the chart in the bundle does not support",
-            hint="build the bundle with the chart and images of this release",
-        )
-    if "image" not in values["serving"]:
-        raise ConfigError(
-            f"site {site.id} has no image for its model servers",
-            hint="add fl-serving to bundle.yaml with value: serving.image, or set values.serving.image",
-        )
+def _check_supported(site: Site, policy: str | None, chart_defaults: Mapping[str, Any], version: str) -> None:
+    """Refuse the settings for which the chart of an earlier release has no value."""
+    known = {*chart_defaults, *(f"tasks.{key}" for key in chart_defaults.get("tasks") or ())}
+    for setting, is_used, value in (
+        ("datasets", site.datasets is not None, "datasets"),
+        ("a policy with a version", _has_version(policy), "datasets"),
+        ("wheelhouse or app_images", bool(site.wheelhouse or site.app_images), "wheelhouse"),
+        ("auto_size", site.auto_size, "tasks.autoSize"),
+        ("serving.enabled", site.is_serving, "serving"),
+    ):
+        if is_used and value not in known:
+            bundle = f"the bundle of {version}" if value == "datasets" else "the bundle"
+            raise ConfigError(
+                f"site {site.id} has {setting}, which the chart in {bundle} does not support",
+                hint="build the bundle with the chart and images of this release",
+            )
 
 
 def _read(path: Path) -> str:
-    try:
+    with reading(path), contextlib.suppress(FileNotFoundError):
         return path.read_text(encoding="utf-8")
-    except FileNotFoundError:
-        return ""
-    except OSError as err:
-        raise ConfigError(f"cannot read {path}: {err.strerror}") from err
+    return ""

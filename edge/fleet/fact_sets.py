@@ -58,7 +58,7 @@ def health(wanted: DesiredState) -> list[Part]:
         *nodes,
         (cluster.Pods, {**scope, "selector": _selector(wanted)}),
         *serving,
-        (release.HelmRelease, _release(wanted)),
+        (release.HelmRelease, {"helm": wanted.helm, "release": site.release_name, "namespace": site.namespace}),
         (cluster.Objects, {"kubectl": wanted.kubectl, "namespace": site.namespace, "names": names}),
     ]
 
@@ -101,29 +101,24 @@ def examination(
     return parts
 
 
+def _objects(desired: DesiredState, namespace: str, *names: str) -> list[Part]:
+    return [(cluster.Objects, {"kubectl": desired.kubectl, "namespace": namespace, "names": name}) for name in names]
+
+
 def _of_release(desired: DesiredState) -> list[Part]:
     site = desired.site
-    names = [f"namespace/{site.namespace}"]
-    if site.gpu.count:
-        names += [f"namespace/{PLUGIN}"]
-    parts: list[Part] = [
-        (cluster.Objects, {"kubectl": desired.kubectl, "namespace": "default", "names": name}) for name in names
-    ]
+    namespaces = [f"namespace/{site.namespace}"] + ([f"namespace/{PLUGIN}"] if site.gpu.count else [])
     own = [f"secret/{JOIN_SECRET}", f"secret/{IDENTITY_SECRET}"] + ([f"configmap/{POLICY}"] if desired.policy else [])
-    parts += [
-        (cluster.Objects, {"kubectl": desired.kubectl, "namespace": site.namespace, "names": name}) for name in own
-    ]
     if token := serving_config.token_secret(desired.parsed_values):
-        scope = {"kubectl": desired.kubectl, "namespace": site.namespace}
-        parts += [(cluster.Objects, {**scope, "names": f"secret/{token[0]}"})]
+        own += [f"secret/{token[0]}"]
+    parts = _objects(desired, "default", *namespaces) + _objects(desired, site.namespace, *own)
     parts += health(desired)
     if (proxy := desired.proxy).secret:
         secret = {"namespace": site.namespace, "secret": proxy.secret, "key": proxy.key}
         parts += [(cluster.SecretDigest, {"kubectl": desired.kubectl, **secret})]
     parts += [(system.TextOf, {"path": f"{tools.HOME}/values-{site.release_name}.yaml"})]
     if site.gpu.count:
-        runtime_class = "runtimeclass/nvidia"
-        parts += [(cluster.Objects, {"kubectl": desired.kubectl, "namespace": "default", "names": runtime_class})]
+        parts += _objects(desired, "default", "runtimeclass/nvidia")
         plugin = {"helm": desired.helm, "release": PLUGIN, "namespace": PLUGIN}
         parts += [(release.HelmRelease, plugin)]
     return parts
@@ -133,10 +128,6 @@ def _selector(desired: DesiredState) -> str:
     """Select the release's pods, except for the model servers, which an autoscaler adds and removes."""
     selector = f"app.kubernetes.io/instance={desired.site.release_name}"
     return f"{selector},app.kubernetes.io/component!=serving" if desired.site.is_serving else selector
-
-
-def _release(desired: DesiredState) -> dict[str, str]:
-    return {"helm": desired.helm, "release": desired.site.release_name, "namespace": desired.site.namespace}
 
 
 def _files(desired: DesiredState) -> list[str]:

@@ -19,6 +19,7 @@ import sys  # noqa: E402
 import time  # noqa: E402
 import traceback  # noqa: E402
 from collections.abc import Callable, Iterable, Mapping  # noqa: E402
+from functools import partial  # noqa: E402
 from typing import Any  # noqa: E402
 
 import gevent  # noqa: E402
@@ -39,7 +40,7 @@ from edge.fleet.desired_state import DesiredState  # noqa: E402
 from edge.fleet.facts.network import LOGIN_VARIABLE  # noqa: E402
 from edge.fleet.facts.survey import Part, Survey, plain  # noqa: E402
 from edge.fleet.operations.command import FACT_CACHE  # noqa: E402
-from edge.fleet.transfer import FAILURE  # noqa: E402
+from edge.fleet.transfer import FAILURE, _privileges  # noqa: E402
 from fl.system import portable  # noqa: E402
 
 SURVEY_TIMEOUT_S = 90
@@ -119,9 +120,9 @@ class Worker:
             "plan": self._plan,
             "stage": self._stage,
             "release": self._release,
-            "enrolled": self._enrolled,
-            "roll_back": self._roll_back,
-            "remove": self._remove,
+            "enrolled": partial(self._run_without_survey, deploy=site.enrolled),
+            "roll_back": partial(self._run_without_survey, deploy=site.roll_back),
+            "remove": partial(self._run_without_survey, deploy=removal.remove),
             "health": self._health,
             "examine": self._examine,
             "collect": self._collect,
@@ -186,20 +187,10 @@ class Worker:
             self._survey(host)
         return self._run(host, site.release, join_token=token, rejoins=rejoins)
 
-    def _enrolled(self, host: Host) -> dict[str, Any]:
+    def _run_without_survey(self, host: Host, deploy: Callable[..., Any], **arguments: Any) -> dict[str, Any]:
         self._connect(host)
         host.connector_data[FACT_CACHE] = {}
-        return self._run(host, site.enrolled)
-
-    def _roll_back(self, host: Host, revision: int | None) -> dict[str, Any]:
-        self._connect(host)
-        host.connector_data[FACT_CACHE] = {}
-        return self._run(host, site.roll_back, revision=revision)
-
-    def _remove(self, host: Host) -> dict[str, Any]:
-        self._connect(host)
-        host.connector_data[FACT_CACHE] = {}
-        return self._run(host, removal.remove)
+        return self._run(host, deploy, **arguments)
 
     def _health(self, host: Host, joining: bool = False) -> dict[str, Any]:
         desired = self._connect(host)
@@ -221,7 +212,7 @@ class Worker:
         desired = self._connect(host)
         texts = {}
         for name, line in collection.commands(desired, since=since, lines=lines).items():
-            _, output = host.run_shell_command(f"{line} 2>&1", _timeout=SURVEY_TIMEOUT_S, **self._privileges(host))
+            _, output = host.run_shell_command(f"{line} 2>&1", _timeout=SURVEY_TIMEOUT_S, **_privileges(host))
             texts[name] = output.output
         return texts
 
@@ -254,7 +245,7 @@ class Worker:
         self, host: Host, parts: list[Part], timeout_s: int, *, remember: bool = False, proxy_login: str = ""
     ) -> dict[str, Any]:
         survey = Survey(parts)
-        script, arguments = survey.command, self._privileges(host)
+        script, arguments = survey.command, _privileges(host)
         if proxy_login:
             script = f"read -r {LOGIN_VARIABLE}\n{script}"
             arguments["_stdin"] = base64.b64encode(proxy_login.encode()).decode() + "\n"
@@ -271,15 +262,9 @@ class Worker:
         before = set(self.state.ops[host])
         host.connector_data.pop(FAILURE, None)
         deploy(**arguments)
-        operations = [data.operation_meta for key, data in self.state.ops[host].items() if key not in before]
-        changed = [
-            key for key, data in self.state.ops[host].items() if key not in before and data.operation_meta.executed
-        ]
-        names = [name_of(host, key) for key in changed]
+        operations = {key: data.operation_meta for key, data in self.state.ops[host].items() if key not in before}
+        names = [name_of(host, key) for key, operation in operations.items() if operation.executed]
         return {"operations": len(operations), "changed": names}
-
-    def _privileges(self, host: Host) -> dict[str, Any]:
-        return {"_sudo": True} if host.data.get("_sudo") else {}
 
     def _failure_result(self, host: Host, error: Exception) -> dict[str, str]:
         """Convert an exception into a failure result. Never raises, so that every request gets a reply."""

@@ -8,16 +8,21 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fl import console
+from fl.data import data_warnings
 from fl.errors import FLError, JournalError
+from fl.report.formatting import names as listed
+from fl.report.summary import group_by_message
+from fl.runfile._effects import NO_EFFECT
+from fl.tasks.trainer.loop import EvaluationResult
+from simulations.engine.ray.connection import RayOptions
+from simulations.outcome import Outcome
 from simulations.scenario import Scenario
 
 if TYPE_CHECKING:
-    from fl.tasks.trainer.loop import EvaluationResult
+    from simulations._sweep.pool import Failed
     from simulations.baselines.plan import Plan
     from simulations.baselines.results import Baselines
-    from simulations.commands.sweep_pool import Failed
-    from simulations.engine.ray.connection import RayOptions
-    from simulations.outcome import Outcome
 
 RUNS = "runs"
 """The subdirectory with one journal per run, which ``fl sim report`` reads as a sweep."""
@@ -68,11 +73,9 @@ def compare_baselines(
         >>> difference = result.differences["federated", "pooled"]                              # doctest: +SKIP
         >>> difference.get("all rows").get("accuracy").interval                                 # doctest: +SKIP
     """
-    from fl import console
-    from fl.data import data_warnings
+    from simulations._sweep import run_variants
     from simulations.baselines import evaluation, report
     from simulations.baselines.plan import plan
-    from simulations.commands.sweep import run_variants
 
     if directory.exists() and not directory.is_dir():
         raise JournalError(f"{directory} is not a directory", hint="pass a new directory to --out")
@@ -101,12 +104,8 @@ def compare_baselines(
 
 def _test(plan: Plan, directory: Path, outcomes: Mapping[str, Outcome | Failed]) -> Baselines:
     """Test the completed runs. An arm with a failed run is dropped, because its other seeds are a biased sample."""
-    from fl.report.formatting import names as listed
-    from fl.report.summary import group_by_message
-    from fl.runfile._effects import NO_EFFECT
     from simulations.baselines import evaluation, notes, results
     from simulations.baselines.plan import FEDERATED
-    from simulations.outcome import Outcome
 
     names = evaluation.metric_names(plan)
     tests: dict[str, dict[int, dict[str, list[EvaluationResult]]]] = defaultdict(

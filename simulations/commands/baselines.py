@@ -11,7 +11,11 @@ import typer
 
 from fl import console
 from fl.commands._options import AsCsv, AsJson
+from fl.config import unknown
 from fl.errors import ConfigError
+from fl.report.formatting import names, plural
+from fl.system.files import timestamped_path
+from simulations import sources
 from simulations.commands._options import Overrides, Source
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_options
 from simulations.commands.sweep import SweepError, parse_seeds
@@ -65,12 +69,8 @@ def baselines(
     Completed runs in --out are skipped and unfinished ones are resumed. If a run fails, its arm is not reported and
     the command exits with status 1.
     """
-    from fl.config import unknown
-    from fl.report.formatting import names, plural
-    from fl.system.files import timestamped_path
     from simulations.baselines import report
     from simulations.baselines.run import compare_baselines
-    from simulations.commands import sources
 
     if as_csv and as_json:
         raise ConfigError("--csv and --json both write to standard output", hint="choose one")

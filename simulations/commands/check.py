@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
 from fl import console
 from fl.commands._options import AsJson
-
-if TYPE_CHECKING:
-    from simulations.commands.sources import Source
+from fl.flower.strategy_factory import _preview_warnings
+from fl.report.formatting import names
+from fl.report.summary import group_by_message
+from fl.runfile import options
+from fl.tasks import registry
+from simulations import _effects, sources
+from simulations._inputs import Inputs
+from simulations.sources import Source
+from simulations.world.simulated import build
 
 
 def check(
@@ -24,33 +30,18 @@ def check(
 
     Checks every variant of the scenario's sweep. Exits with status 2 if one is invalid.
     """
-    from simulations.commands import sources
-
     facts = _app(Path(what)) if sources.is_app(what) else _scenario(sources.find(what))
     console.print_runnable(what, facts, as_json=as_json)
 
 
 def _scenario(source: Source) -> dict[str, Any]:
-    from fl.aggregation.secure import check_strategy
-    from fl.flower.strategy_factory import _preview_warnings, create_aggregator
-    from fl.report.formatting import names
-    from fl.report.summary import group_by_message
-    from fl.runfile import options
-    from fl.tasks import registry
-    from simulations import _effects
-    from simulations._inputs import Inputs
-    from simulations.world.simulated import build
-
     variants, lines = source.scenario.variants(), dict[str, list[str]]()
     for variant in variants:
-        scenario, config = variant.scenario.with_resolved_paths(source.directory), variant.scenario.config
+        scenario = variant.scenario.with_resolved_paths(source.directory)  # also checks the strategy
         task = registry.create(
             scenario.config.task["name"], options(scenario.config.task), search_path=source.directory
         )
         world, _ = build(scenario, task)
-        aggregator = create_aggregator(config.strategy, source.directory)
-        if config.secagg:
-            check_strategy(aggregator, config.strategy["name"])
         note = _effects.privacy_note(scenario)
         warnings = [*_effects.warnings(scenario, task), *Inputs.of(scenario, task, source.directory).warnings]
         warnings += _effects.about_sites(scenario, world)

@@ -10,7 +10,9 @@ import typer
 
 from fl import console
 from fl.commands._options import AsCsv, AsJson
+from fl.config.names import printable
 from fl.errors import ConfigError
+from fl.report.csv_format import table_csv
 from simulations.commands._options import Journals, Metric
 
 if TYPE_CHECKING:
@@ -38,7 +40,6 @@ def compare(
 
     Runs that differ only in their seed form one variant. The results of analyses are shown side by side.
     """
-    from fl.report.csv_format import table_csv
     from simulations.report import analyses
     from simulations.report.comparison import as_dict, rows
     from simulations.report.comparison import compare as compare_variants
@@ -80,7 +81,6 @@ def compare(
 
 
 def _compare_analyses(found: Found, *, as_csv: bool, as_json: bool) -> None:
-    from fl.config.names import printable
     from simulations.report import analyses
 
     runs = analyses.fitted(found.trials)

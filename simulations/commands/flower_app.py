@@ -13,12 +13,16 @@ import typer
 
 from fl import console
 from fl.errors import JournalError, RunError
+from fl.journal.checkpoint import MODEL
+from fl.journal.event_log import EVENTS
+from fl.system.files import timestamped_path
 from fl.system.portable import cpu_count
 from fl.system.text import counted
+from simulations.outcome import Outcome
+from simulations.sources import RUNS
 
 if TYPE_CHECKING:
     from simulations.app import AppResult, Backend
-    from simulations.outcome import Outcome
 
 SITES = 10
 """Default number of sites."""
@@ -50,7 +54,6 @@ def run_app(
         RunError: If every reply was an error.
     """
     from simulations.app import simulate_app
-    from simulations.outcome import Outcome
 
     sites = sites or SITES
     journal = out if backend == "ray" else _destination(directory, out)
@@ -87,8 +90,6 @@ def run_app(
 @contextlib.contextmanager
 def _naming_kept_model(journal: Path | None) -> Iterator[None]:
     """Print where the model is if the app fails, or is interrupted, after one was stored."""
-    from fl.journal.checkpoint import MODEL
-
     try:
         yield
     except (RunError, KeyboardInterrupt):
@@ -103,9 +104,6 @@ def _destination(directory: Path, out: Path | None) -> Path:
     Raises:
         JournalError: If ``out`` is not empty.
     """
-    from fl.journal.event_log import EVENTS
-    from fl.system.files import timestamped_path
-    from simulations.commands.sources import RUNS
     from simulations.engine.flower import project
 
     if out is None:
@@ -139,8 +137,6 @@ def _as_dict(directory: Path, sites: int, result: AppResult) -> dict[str, Any]:
 
 
 def _print(sites: int, result: AppResult, outcome: Outcome | None, site_log: Path | None) -> None:
-    from fl.journal.checkpoint import MODEL
-
     failed = sum(map(len, result.errors.values()))
     facts = [("sites", str(sites)), ("seconds", f"{result.seconds:.3g}")]
     if result.answered:

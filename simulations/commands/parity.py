@@ -12,6 +12,7 @@ import typer
 from fl import console
 from fl.commands._options import AsJson
 from fl.system.files import check_exists
+from simulations.progress import show_progress
 
 DIGITS = 16
 """Digest characters shown in the table; ``--json`` prints the full digest."""
@@ -39,7 +40,6 @@ def parity(
     the round and the cause, and exits with status 1.
     """
     from simulations import parity as proof
-    from simulations.commands.progress import show_progress
 
     check_exists(data)
     with contextlib.ExitStack() as stack:

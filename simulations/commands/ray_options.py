@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
-import sys
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-if TYPE_CHECKING:
-    from simulations.engine.ray.connection import RayOptions
+from simulations.engine.ray.connection import RayOptions
 
 RayAddress = Annotated[
     str | None,
@@ -23,8 +20,6 @@ RayGpus = Annotated[
 
 def ray_options(address: str | None, gpus: float | None) -> RayOptions | None:
     """Validate the options; see ``RayOptions.of``."""
-    from simulations.engine.ray.connection import RayOptions
-
     return RayOptions.of(address, gpus)
 
 
@@ -34,8 +29,3 @@ def ray_arguments(options: RayOptions | None) -> list[str]:
         return []
     gpus = [] if options.gpus is None else ["--ray-gpus", f"{options.gpus:g}"]
     return ["--ray-address", options.address, *gpus]
-
-
-def ray_output(options: RayOptions | None, *, quiet: bool) -> contextlib.AbstractContextManager[object]:
-    """Keep stdout free for JSON, because Ray prints its workers' output and its own notices there."""
-    return contextlib.redirect_stdout(sys.stderr) if options and quiet else contextlib.nullcontext()

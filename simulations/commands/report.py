@@ -10,6 +10,7 @@ import typer
 
 from fl import console
 from fl.commands._options import OpenBrowser
+from fl.report.formatting import plural
 from simulations.commands._options import Journals, Metric
 
 
@@ -39,7 +40,6 @@ def report(
     Runs that differ only in their seed form one variant. For per-site details of one run, use fl report.
     """
     from fl.report import trackers
-    from fl.report.formatting import plural
     from simulations.report import NAME, export, write
 
     for path in exports or []:

@@ -9,7 +9,7 @@ import json
 import math
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -17,13 +17,19 @@ from fl import console
 from fl.commands._options import AsJson
 from fl.commands._output import print_rows
 from fl.config import to_dict
+from fl.config.overrides import parse_overrides
 from fl.errors import ConfigError, FLError
-from simulations.commands.ray_options import RayAddress, RayGpus, ray_arguments, ray_options, ray_output
-
-if TYPE_CHECKING:
-    from simulations.engine.ray.connection import RayOptions
-    from simulations.outcome import Outcome
-    from simulations.scenario import Scenario
+from fl.journal.event_log import EVENTS, load_state
+from fl.report.summary import NewWarnings, group_by_message
+from fl.workflows.analytics import RESULT
+from simulations import scenario as scenarios
+from simulations import sources
+from simulations.commands.ray_options import RayAddress, RayGpus, ray_arguments, ray_options
+from simulations.engine.ray.connection import RayOptions, ray_output
+from simulations.outcome import ExpectationError, Outcome
+from simulations.progress import show_progress, without_site_warnings
+from simulations.run import simulate
+from simulations.scenario import Scenario, is_simulation
 
 
 class Mode(enum.StrEnum):
@@ -94,9 +100,6 @@ def run(
     Given a journal, resumes the run if it was interrupted. A completed run is repeated in a new directory and checked
     for a bit-identical model. A Flower app also gets a journal, but cannot be resumed.
     """
-    from fl.config.overrides import parse_overrides
-    from simulations.commands import sources
-
     changes = {**parse_overrides(run_config or []), **sources.settings(options or [])}
     if sources.is_app(what):
         from simulations.commands.flower_app import run_app
@@ -142,8 +145,6 @@ def run(
 
 def list_scenarios(as_json: AsJson = False) -> None:
     """List the built-in scenarios and their expected results."""
-    from simulations import scenario as scenarios
-
     found = {name: scenarios.Scenario.from_file(path) for name, path in scenarios.shipped().items()}
     rows = [
         (name, shipped_scenario.scenario.teaches or shipped_scenario.scenario.title, _bounds(shipped_scenario))
@@ -176,13 +177,6 @@ def execute(
         FLError: As ``simulate`` does, after printing the command that resumes the run.
         KeyboardInterrupt: Likewise.
     """
-    from fl.journal.event_log import EVENTS, load_state
-    from fl.report.summary import NewWarnings, group_by_message
-    from simulations.commands import sources
-    from simulations.commands.progress import show_progress, without_site_warnings
-    from simulations.outcome import Outcome
-    from simulations.run import simulate
-
     try:
         with (
             sources.prepared_journal(scenario, directory, search_path=search_path),
@@ -223,15 +217,9 @@ def _report_outcome(outcome: Outcome, repeats: Path | None, *, as_json: bool) ->
     Raises:
         ExpectationError: If an expectation is not met, or the repeated run has a different model.
     """
-    from fl.journal.event_log import load_state
-    from simulations.outcome import ExpectationError
-    from simulations.scenario import is_simulation
-
     is_same = repeats is None or load_state(repeats).model_digest == outcome.model_digest
     what = "model"
     if repeats is not None and (measured := load_state(repeats).measured) and measured.question == "analysis":
-        from fl.workflows.analytics import RESULT
-
         before, now = (json.loads((it / RESULT).read_bytes())["tables"] for it in (repeats, outcome.directory))
         is_same, what = is_same and before == now, "result"
     if as_json:

@@ -41,7 +41,7 @@ class Plan:
     """An execution plan for training sites.
 
     Attributes:
-        side_by_side: Whether several sites are trained in one batched computation.
+        is_vectorised: Whether several sites are trained in one batched computation.
         workers: Number of processes. With 1, sites are trained in this process.
         width: Number of sites per batched computation.
         is_compiled: Whether that computation is compiled.

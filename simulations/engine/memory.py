@@ -22,7 +22,7 @@ class HeapTrimmer:
     """Periodically trims the heap, because glibc would keep the memory of freed updates.
 
     Args:
-        most_bytes: Freed bytes after which the heap is trimmed.
+        threshold_bytes: Freed bytes after which the heap is trimmed.
     """
 
     def __init__(self, threshold_bytes: int = TRIM_BYTES) -> None:

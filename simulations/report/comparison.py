@@ -10,6 +10,7 @@ from typing import Any
 from fl.errors import ConfigError
 from fl.report.facts import Place
 from fl.report.formatting import is_share, labelled, names
+from fl.system._json_types import to_json_types
 from simulations.report.analyses import are_analyses
 from simulations.report.find import Found
 from simulations.report.reach import Reached, best_common, reached
@@ -216,10 +217,8 @@ def _line_dict(line: VariantSummary) -> dict[str, Any]:
     }
 
 
-def _stat(stat: Stat | None) -> dict[str, Any] | None:
-    if stat is None:
-        return None
-    return {name: value if math.isfinite(value) else None for name, value in dataclasses.asdict(stat).items()}
+def _stat(stat: Stat | None) -> Any:
+    return stat and to_json_types(dataclasses.asdict(stat))
 
 
 def _value(value: Any) -> Any:

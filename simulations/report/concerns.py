@@ -177,17 +177,13 @@ def _metrics(comparison: Comparison) -> Iterator[Concern]:
             what=f"the runs have unequal numbers of rounds: {names([str(number) for number in planned])}",
             why="the final metrics come from different rounds; the cost to reach a target is still comparable",
         )
-    if missing := _without_sites(trials, comparison.metric):
+    if missing := [trial for trial in trials if trial.points and trial.fairness(comparison.metric) is None]:
         yield Concern(
             level="note",
             what=f"fairness is unknown for {_describe_runs(missing, trials)}",
             why="no model was evaluated at individual sites",
             do="set evaluation.sites_every",
         )
-
-
-def _without_sites(trials: Sequence[Trial], metric: str) -> list[Trial]:
-    return [trial for trial in trials if trial.points and trial.fairness(metric) is None]
 
 
 def _is_evaluated(trial: Trial, metric: str) -> bool:

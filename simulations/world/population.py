@@ -19,7 +19,7 @@ import numpy.typing as npt
 
 from fl import seeding
 from fl.arrays import I64
-from fl.config import as_typed, unknown
+from fl.config import as_typed, located, unknown
 from fl.config._bounds import NonNegativeInt, Positive, PositiveInt, Range, check_bounds
 from fl.data.column_mapping import SiteTask
 from fl.data.groups import Groups
@@ -28,6 +28,7 @@ from fl.data.partitioning import SplitConfig
 from fl.errors import ConfigError, TaskError
 from fl.protocol.site_names import NumberedSiteNames
 from fl.queries.evaluation import SelfEvaluating
+from fl.system._file_errors import reading
 from fl.system.text import counted
 from fl.tasks import holdout_marks
 from fl.tasks.base import Site, Task
@@ -333,10 +334,8 @@ def site_paths(directory: Path) -> dict[str, Path]:
     Raises:
         ConfigError: If there is neither, or two tables give the same name.
     """
-    try:
+    with located("population.data"), reading(directory):
         folders = [entry for entry in directory.iterdir() if entry.is_dir() and not entry.name.startswith(".")]
-    except OSError as err:
-        raise ConfigError(f"population.data: cannot read {directory}: {err.strerror}") from err
     if folders := [folder for folder in folders if folder.name != "__MACOSX"]:
         return {folder.name: folder for folder in sorted(folders)}
     from fl.data.site_naming import site_names

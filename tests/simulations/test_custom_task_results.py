@@ -12,7 +12,7 @@ from fl.tasks import Site, TrainingConfig, _outline, registry
 from fl.tasks.trainer import per_example
 from fl.tasks.trainer.loop import initial_arrays
 from simulations import Scenario, simulate
-from simulations.commands.sweep import run_variants
+from simulations._sweep import run_variants
 from simulations.outcome import Outcome
 from simulations.report.comparison import compare
 from simulations.report.find import find

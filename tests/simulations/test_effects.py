@@ -12,9 +12,9 @@ from fl.strategies.registry import STRATEGIES
 from fl.tasks import registry
 from server.commands.run.run_check import check
 from simulations import Scenario, _effects, simulate
-from simulations.commands.sources import settings
 from simulations.run import create_task
 from simulations.scenario import shipped
+from simulations.sources import settings
 from simulations.world.simulated import build
 
 BASE = {"task": {"name": "digits", "network": "linear"}, "run": {"rounds": 2}, "population": {"sites": 3}}

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
+from edge.fleet import skew
 from edge.fleet.commands.bundle_commands import app as bundle_app
 from edge.fleet.commands.maintenance_commands import File, Home, Labels, Names, Parallel, open_session, run_on_sites
 from edge.fleet.commands.maintenance_commands import app as care_app
@@ -261,8 +262,8 @@ def _run_rollout(
 
     session.check_proxy_credentials()
     centre = None if without_centre else CentreCommand(session.fleet.centre)
-    if centre is not None:
-        _check_skew(centre.version(), session)
+    if centre is not None and (problem := skew.problem(centre.version(), session.fleet.release.version)):
+        raise InputError(problem, hint="upgrade the centre first, one minor version at a time")
     with (
         session.connect(executes=True, hold=[session.store.lock.fileno()]) as connections,
         live_progress(state) as (say, changed),
@@ -311,13 +312,6 @@ def _print_initial_policies(session: Session) -> None:
 
         console.say(f"a site that has no policy yet gets {path}:")
         console.print_table(("", ""), protection_rows(Policy.from_tables(parse_toml(text, str(path))), None))
-
-
-def _check_skew(centre: str, session: Session) -> None:
-    from edge.fleet import skew
-
-    if problem := skew.problem(centre, session.fleet.release.version):
-        raise InputError(problem, hint="upgrade the centre first, one minor version at a time")
 
 
 def _plans(session: Session, parallel: int) -> list[SitePlan]:

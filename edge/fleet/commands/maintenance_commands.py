@@ -138,10 +138,7 @@ def doctor(
     ]
     rows += [(answer.site, "ssh", "problem", answer.error, "") for answer in answers if not answer.ok]
     print_rows(facts, ["site", "check", "", "found", "fix"], rows, as_json=as_json)
-    with_problems = [
-        name for name, site_findings in found.items() if any(finding.level == "problem" for finding in site_findings)
-    ]
-    with_problems += [answer.site for answer in answers if not answer.ok]
+    with_problems = {name for name, _, level, _, _ in rows if level == "problem"}
     if with_problems:
         raise SitesError(
             f"{len(with_problems)} of {len(answers)} sites have a problem: {', '.join(sorted(with_problems)[:5])}"

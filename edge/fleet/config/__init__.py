@@ -10,11 +10,12 @@ import logging
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, cast
 
 from edge.fleet.config.site_config import Site, check_name, labels_text, split_address
 from fl.config import load, unknown
 from fl.config._bounds import NonNegative, Positive, PositiveShare, Range, Share, ShareOrCount, check_bounds
+from fl.config._fields import field_values
 from fl.errors import ConfigError
 
 log = logging.getLogger(__name__)
@@ -256,7 +257,7 @@ class Fleet:
             if not any(site.has_labels(wave.select) for site in fleet.sites):
                 # Warn, because the intended sites would otherwise be upgraded all at once in the next wave.
                 log.warning("the wave %s selects no site: none has %s", wave.name, labels_text(wave.select))
-        return _with_paths(fleet, beside.resolve())
+        return cast(Fleet, _with_paths(fleet, beside.resolve()))
 
 
 def merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
@@ -280,30 +281,11 @@ def _with_defaults(defaults: Mapping[str, Any], site: Mapping[str, Any]) -> dict
     return merged(defaults, site) | ({"proxy": proxy} if has_own_proxy else {})
 
 
-def _with_paths(fleet: Fleet, base_dir: Path) -> Fleet:
-    """Return the fleet with its relative paths made absolute."""
-
-    def absolute(path: Path) -> Path:
-        return base_dir / path.expanduser()
-
-    def located(site: Site) -> Site:
-        key_file = absolute(site.ssh.key_file) if site.ssh.key_file else None
-        ssh = dataclasses.replace(site.ssh, key_file=key_file, known_hosts=absolute(site.ssh.known_hosts))
-        credentials = site.proxy.credentials_file
-        proxy = dataclasses.replace(site.proxy, credentials_file=absolute(credentials) if credentials else None)
-        return dataclasses.replace(site, ssh=ssh, proxy=proxy, policy=absolute(site.policy) if site.policy else None)
-
-    release = dataclasses.replace(
-        fleet.release,
-        bundle=absolute(fleet.release.bundle),
-        signers=absolute(fleet.release.signers) if fleet.release.signers else None,
-    )
-    centre = dataclasses.replace(
-        fleet.centre,
-        token_file=absolute(fleet.centre.token_file) if fleet.centre.token_file else None,
-        ca_file=absolute(fleet.centre.ca_file) if fleet.centre.ca_file else None,
-    )
-    rollout = dataclasses.replace(fleet.rollout, smoke=absolute(fleet.rollout.smoke) if fleet.rollout.smoke else None)
-    return dataclasses.replace(
-        fleet, centre=centre, release=release, rollout=rollout, sites=tuple(located(site) for site in fleet.sites)
-    )
+def _with_paths(value: Any, base_dir: Path) -> Any:
+    """Return a section or value of the fleet file with its relative paths made absolute."""
+    if isinstance(value, tuple):
+        return tuple(_with_paths(item, base_dir) for item in value)
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        changed = {key: new for key, old in field_values(value).items() if (new := _with_paths(old, base_dir)) != old}
+        return dataclasses.replace(value, **changed) if changed else value
+    return base_dir / value.expanduser() if isinstance(value, Path) else value

@@ -47,11 +47,8 @@ class Release:
     @property
     def last_good(self) -> Revision | None:
         """The deployed revision, or else the most recently superseded one."""
-        for revision in reversed(self.revisions):
-            if revision.status == "deployed":
-                return revision
-        good = [revision for revision in self.revisions if revision.status == "superseded"]
-        return good[-1] if good else None
+        latest = {revision.status: revision for revision in self.revisions}
+        return latest.get("deployed", latest.get("superseded"))
 
 
 class HelmRelease(FactBase[Release | None]):

@@ -41,7 +41,7 @@ class Stopped(Exception):  # noqa: N818
     Args:
         reason: Why it stopped.
         wave: The wave in which it stopped.
-        guilty: The sites that caused the stop.
+        failing: The sites that caused the stop.
     """
 
     def __init__(self, reason: str, wave: WaveState, failing: Sequence[str]) -> None:
@@ -211,11 +211,9 @@ class Rollout:
 
     def _record_failure(self, answer: Answer) -> None:
         """Mark a site as failed, or as deferred if it is unreachable, because a later attempt can finish the work."""
-        if answer.kind == UNREACHABLE:
-            self._set(answer.site, "deferred", answer.error)
-        else:
-            self._set(answer.site, "failed", answer.error)
-        self._say(f"{answer.site}: {'deferred' if answer.kind == UNREACHABLE else 'failed'}: {answer.error}")
+        status = "deferred" if answer.kind == UNREACHABLE else "failed"
+        self._set(answer.site, status, answer.error)
+        self._say(f"{answer.site}: {status}: {answer.error}")
 
     def _has_token(self, name: str) -> bool:
         """Return whether the site can get a join token if it needs one. The token is created just before use."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import json
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal
@@ -111,10 +112,7 @@ class RolloutState:
 
     def counts(self) -> dict[str, int]:
         """How many sites have each status."""
-        counts: dict[str, int] = {}
-        for site in self.sites.values():
-            counts[site.status] = counts.get(site.status, 0) + 1
-        return counts
+        return dict(Counter[str](site.status for site in self.sites.values()))
 
 
 def begin(fleet: Fleet, wanted: Mapping[str, DesiredState], *, force: bool) -> RolloutState:

@@ -147,24 +147,21 @@ def _has_enough_nodes(count_nodes: Callable[[], int], required: int, timeout_s: 
 
 def _dispatcher(app: App, client: Client, contexts: Contexts, workers: int, sites: int) -> Dispatcher:
     """Return a dispatcher with this many workers, or a sequential one if the process cannot be forked."""
-    if workers > 1 and multiprocessing.current_process().daemon:
-        log.warning("clients run in one process: a daemonic process cannot start workers")
-        workers = 1
-    if workers > 1 and not is_fork_safe():
-        log.info("clients run in one process: %s", FORK_IS_UNSAFE)
-        workers = 1
-    if workers > 1 and _has_xla():
-        log.warning("clients run in one process: JAX or TensorFlow has started threads that do not survive a fork")
-        workers = 1
-    if workers > 1 and app.directory and (held := random_state.module_generators(app.directory)):
-        log.warning("clients run in one process: each worker would draw the same numbers from %s", held[0])
-        workers = 1
-    if workers > 1 and not cuda.can_fork():
-        log.warning("clients run in one process: %s; do not put tensors on the GPU at import", cuda.USED_BEFORE_FORK)
-        workers = 1
     if workers == 1:
         return SequentialDispatcher(client, contexts)
-    return ForkedDispatcher(client, contexts, min(workers, sites))
+    if multiprocessing.current_process().daemon:
+        log.warning("clients run in one process: a daemonic process cannot start workers")
+    elif not is_fork_safe():
+        log.info("clients run in one process: %s", FORK_IS_UNSAFE)
+    elif _has_xla():
+        log.warning("clients run in one process: JAX or TensorFlow has started threads that do not survive a fork")
+    elif app.directory and (held := random_state.module_generators(app.directory)):
+        log.warning("clients run in one process: each worker would draw the same numbers from %s", held[0])
+    elif not cuda.can_fork():
+        log.warning("clients run in one process: %s; do not put tensors on the GPU at import", cuda.USED_BEFORE_FORK)
+    else:
+        return ForkedDispatcher(client, contexts, min(workers, sites))
+    return SequentialDispatcher(client, contexts)
 
 
 def _has_xla() -> bool:

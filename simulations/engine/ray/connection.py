@@ -12,6 +12,7 @@ import secrets
 import signal
 import site
 import socket
+import sys
 import tempfile
 import threading
 import warnings
@@ -117,6 +118,11 @@ def connected(address: str, *, cpus: int | None = None, runtime_env: Mapping[str
             stack.callback(ray.shutdown)
             _init(ray, address, arguments)
         yield ray
+
+
+def ray_output(options: RayOptions | None, *, quiet: bool) -> contextlib.AbstractContextManager[object]:
+    """Keep stdout free for JSON, because Ray prints its workers' output and its own notices there."""
+    return contextlib.redirect_stdout(sys.stderr) if options and quiet else contextlib.nullcontext()
 
 
 def last_line(err: BaseException) -> str:

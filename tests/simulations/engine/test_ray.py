@@ -8,7 +8,7 @@ import pytest
 
 from fl import cli
 from fl.errors import ConfigError
-from simulations.commands import sweep_ray
+from simulations._sweep import ray as sweep_ray
 from simulations.engine.ray.actors import Resources
 from simulations.engine.ray.connection import RayOptions
 from simulations.engine.ray.environment import Environment, fingerprint, imported_files

@@ -18,7 +18,7 @@ from typing import Any
 
 from fl.errors import FLError, JournalError, StorageError
 from fl.journal.event_log import EVENTS, Journal, load_state
-from simulations.commands.sweep_pool import EXIT_GRACE_S, Failed, Run, RunEvent, RunWorker, crash_of
+from simulations._sweep.pool import EXIT_GRACE_S, Failed, Run, RunEvent, RunWorker, crash_of
 from simulations.engine.ray.actors import ATTEMPTS, POLL_S, Actor, ActorBase, ActorLostError, Actors, Resources
 from simulations.engine.ray.connection import RayOptions, connected
 from simulations.engine.ray.environment import Environment
@@ -37,7 +37,7 @@ JOURNAL = "journal"
 def execute_runs_on_ray(
     runs: Sequence[Run], options: RayOptions, processes: int | None
 ) -> Generator[tuple[int, RunEvent]]:
-    """As ``sweep_pool.execute_runs``, with up to ``processes`` actors; by default as many as fit on the cluster.
+    """As ``pool.execute_runs``, with up to ``processes`` actors; by default as many as fit on the cluster.
 
     Raises:
         ConfigError: If the cluster cannot run the sweep.

@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from fl import console
-from simulations.commands.progress import bars
-from simulations.commands.sweep_pool import Failed, RunEvent
+from simulations._sweep.pool import Failed, RunEvent
+from simulations.outcome import Outcome
+from simulations.progress import bars
 from simulations.run import Progress
 
 if TYPE_CHECKING:
     from rich.progress import Progress as Bars
 
-    from simulations.outcome import Outcome
 
 LINE_EVERY_S = 10.0
 """Interval between progress lines. Each finished run also gets a line."""
@@ -25,7 +25,7 @@ LINE_EVERY_S = 10.0
 def show_progress(rounds: Mapping[str, int], *, quiet: bool) -> Iterator[Callable[[str, RunEvent], None]]:
     """Yield a callback that displays the runs' events in the form that suits the output stream."""
     if quiet or not rounds:
-        yield _Tracker(rounds)
+        yield lambda name, event: None
     elif console.err.is_terminal and any(rounds.values()):  # analyses have no rounds for a bar
         with bars() as drawn:
             yield _Bar(rounds, drawn)
@@ -34,7 +34,7 @@ def show_progress(rounds: Mapping[str, int], *, quiet: bool) -> Iterator[Callabl
 
 
 class _Tracker:
-    """Tracks progress without printing; the base class of the displays.
+    """Tracks progress, and prints a line for each finished run; the base class of the displays.
 
     Args:
         rounds: The number of rounds of each run.
@@ -51,7 +51,7 @@ class _Tracker:
             self._before += event.round - 1 if is_first and event.round else 0  # rounds completed before a resume
         else:
             self._ended += 1
-            self.say(_line(name, event))
+            console.say(_line(name, event))
         self.draw()
 
     @property
@@ -75,9 +75,6 @@ class _Tracker:
         new = self.done - self._before
         return (self.total - self.done) * (time.monotonic() - self._began_s) / new if new > 0 else None
 
-    def say(self, line: str) -> None:
-        """Print the line for a finished run."""
-
     def draw(self) -> None:
         """Refresh the display."""
 
@@ -90,9 +87,6 @@ class _Bar(_Tracker):
         self._drawn = drawn
         self._bar = drawn.add_task("sweep", total=self.total, facts=self.facts)
 
-    def say(self, line: str) -> None:
-        console.say(line)
-
     def draw(self) -> None:
         self._drawn.update(self._bar, completed=self.done, facts=self.facts)
 
@@ -101,9 +95,6 @@ class _Lines(_Tracker):
     """A line for each finished run, and a periodic progress line."""
 
     _printed_s = time.monotonic()
-
-    def say(self, line: str) -> None:
-        console.say(line)
 
     def draw(self) -> None:
         if time.monotonic() - self._printed_s < LINE_EVERY_S or self.done == self.total:

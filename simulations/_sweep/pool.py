@@ -24,7 +24,7 @@ from types import FrameType
 
 from fl.errors import FLError
 from fl.system.portable import CPU_LIMIT_VARIABLE, allowed_cpus, pin_to_cpus
-from simulations.commands import sources
+from simulations import sources
 from simulations.engine._worker_pool import Crash, WorkerPool
 from simulations.engine.process import WorkerProcess
 from simulations.outcome import Outcome

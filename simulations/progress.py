@@ -9,12 +9,14 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from fl import console
+from fl.report import formatting
+from fl.report.summary import NewWarnings, group_by_message
 from fl.system.text import counted
+from simulations.run import Progress
 
 if TYPE_CHECKING:
     from rich.progress import Progress as Bars
 
-    from simulations.run import Progress
 
 LINE_EVERY_S = 10.0
 """Interval between progress lines; the last round always gets one."""
@@ -32,7 +34,6 @@ def show_progress(name: str, *, quiet: bool = False, is_analysis: bool = False) 
     if quiet:
         yield lambda progress: None
         return
-    from fl.report.summary import NewWarnings, group_by_message
 
     new = NewWarnings()
     with _print_engine_log(), (_display_sums if is_analysis else _display)(name) as show:
@@ -143,8 +144,6 @@ class _Lines:
 
 def _facts(progress: Progress) -> list[str]:
     """Return the speed, the main metric and the simulated time, where available."""
-    from fl.report import formatting
-
     facts = [f"{progress.rounds_per_s:.3g} rounds/s"]
     if name := next((name for name in ("accuracy", "loss") if name in progress.metrics), None):
         label = formatting.labelled(name, is_training=name not in progress.evaluated)
