@@ -130,11 +130,13 @@ def protection_rows(policy: Policy, offered: Mapping[str, Dataset] | None, spend
     """
     return [
         ("policy version", f"{policy.version}" if policy.is_strict else "none; fl site policy upgrade converts it"),
-        *policy.apps.describe(policy),
+        *policy.apps.describe(
+            approvals=policy.approvals, allows_any_code=policy.allows_any_code, is_strict=policy.is_strict
+        ),
         *([] if offered is None else _dataset_rows(policy, offered)),
-        *policy.data.describe(policy),
-        *policy.analyses.describe(policy),
-        *policy.privacy.describe(policy),
+        *policy.data.describe(is_strict=policy.is_strict),
+        *policy.analyses.describe(limits=policy.analysis_limits, has_approvals=policy.approvals.enabled),
+        *policy.privacy.describe(needs_noise=policy.needs_noise),
         *(("", line) for line in spending),
         *policy.secagg.describe(),
         *policy.serving.describe(),

@@ -16,7 +16,6 @@ from fl.system.text import counted
 
 if TYPE_CHECKING:
     from fl.policy.data import DataPolicy
-    from fl.policy.loader import Policy
     from fl.secagg.policy import SitePolicy
 
 DISCLOSES: Mapping[str, str] = {kind: spec.discloses for kind, spec in ANALYSIS_KINDS.items()}
@@ -72,9 +71,8 @@ class AnalysisPolicy:
             sums=sums if self.max_sums or is_strict or counts_queries else {},
         )
 
-    def describe(self, policy: Policy) -> list[tuple[str, str]]:
+    def describe(self, *, limits: AnalysisLimits, has_approvals: bool) -> list[tuple[str, str]]:
         """Return the table's rows of ``fl site policy check``."""
-        limits, has_approvals = policy.analysis_limits, policy.approvals.enabled
         if not (limits.allowed or has_approvals):
             return [("analyses", "none")]
         allowed = ", ".join(limits.allowed) + "; others if approved" * has_approvals

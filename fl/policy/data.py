@@ -22,7 +22,6 @@ from fl.system.text import counted
 
 if TYPE_CHECKING:
     from fl.arrays import I64
-    from fl.policy.loader import Policy
     from fl.queries.base import Query
     from fl.secagg.ledger import Ledger
     from fl.tasks.base import Site, Task
@@ -224,12 +223,12 @@ class DataPolicy:
             if self.count_in(state, answer, covers, leaves, now_s):
                 save_ledger(ledger, state)
 
-    def describe(self, policy: Policy) -> list[tuple[str, str]]:
+    def describe(self, *, is_strict: bool) -> list[tuple[str, str]]:
         """Return the table's rows of ``fl site policy check``."""
         minimums = [f"{self.min_rows} rows"] * (self.min_rows > 1)
         minimums += [counted(self.min_people, "person", "people")] if self.min_people else []
-        scope = "for training, evaluation and queries" if policy.is_strict else "for queries only, not for training"
-        is_suppressed = policy.is_strict and self.min_cell > 1
+        scope = "for training, evaluation and queries" if is_strict else "for queries only, not for training"
+        is_suppressed = is_strict and self.min_cell > 1
         queries = ["no daily limit" if self.questions_per_day is None else f"at most {self.questions_per_day} per day"]
         queries += ["only with secure aggregation"] * self.secagg_only
         holdouts = ["any"] if self.holdouts == "any" else self.holdouts or ()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from fl.config import unknown
 from fl.config._bounds import Positive, Range, check_bounds
@@ -12,9 +12,6 @@ from fl.errors import ConfigError, RefusedError
 from fl.privacy.cost import Cost, epsilon_of
 from fl.privacy.ledger import Ledger, unit_cost_factor
 from fl.privacy.terms import UNITS, Unit
-
-if TYPE_CHECKING:
-    from fl.policy.loader import Policy
 
 MODES = ("distributed", "local")
 
@@ -138,9 +135,9 @@ class PrivacyPolicy:
                 key=key,
             )
 
-    def describe(self, policy: Policy) -> list[tuple[str, str]]:
+    def describe(self, *, needs_noise: bool) -> list[tuple[str, str]]:
         """Return the table's rows of ``fl site policy check``."""
         limits = [] if self.epsilon is None else [f"ε = {self.epsilon:g} in total"]
         limits += [] if self.epsilon_per_run is None else [f"ε = {self.epsilon_per_run:g} per run"]
         budget = f"private runs may spend {' and '.join(limits)}, per {self.protects}" if limits else "no budget"
-        return [("differential privacy", f"{'required' if policy.needs_noise else 'not required'}; {budget}")]
+        return [("differential privacy", f"{'required' if needs_noise else 'not required'}; {budget}")]

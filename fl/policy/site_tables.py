@@ -5,16 +5,13 @@ from __future__ import annotations
 import datetime
 import re
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from fl.config import names, time_windows
 from fl.config._bounds import NonNegative, Range, check_bounds
 from fl.errors import ConfigError
 from fl.link.serving_report import MAX_MODELS
 from fl.serving.release import DEFAULT_PROJECT
-
-if TYPE_CHECKING:
-    from fl.policy.loader import Policy
 
 MIB = 1024 * 1024
 _DIGEST = re.compile(r"[0-9a-f]{64}")
@@ -40,18 +37,17 @@ class AppsPolicy:
         _check_digests("apps.allow", self.allow or (), "{!r}, must be a SHA-256 in lower-case hexadecimal", hint)
         _check_public_keys("apps.trusted_keys", self.trusted_keys, "developer")
 
-    def describe(self, policy: Policy) -> list[tuple[str, str]]:
+    def describe(self, *, approvals: ApprovalsPolicy, allows_any_code: bool, is_strict: bool) -> list[tuple[str, str]]:
         """Return the rows of ``fl site policy check`` about code and approvals."""
-        approvals = policy.approvals
         listed = [("", digest) for digest in self.allow or ()]
         count = f"{len(listed)} allowed" if listed else "none"
-        if policy.allows_any_code:
+        if allows_any_code:
             count = "any; custom code can bypass all rules about data and privacy below"
         elif listed:
             count += "; the rules about data and privacy below hold only if that code follows them"
-        if not policy.is_strict:
+        if not is_strict:
             return [("apps", count), *listed]
-        if not listed and not policy.allows_any_code and (self.trusted_keys or approvals.enabled):
+        if not listed and not allows_any_code and (self.trusted_keys or approvals.enabled):
             ways = " or ".join(["signed"] * bool(self.trusted_keys) + ["approved"] * approvals.enabled)
             count = f"only if {ways}; the rules about data and privacy below hold only if that code follows them"
         pending = "every study" if approvals.every_study else "code, projects, columns and analyses outside the policy"

@@ -11,6 +11,7 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from fl.config import located
 from fl.config._task_specs import spec_of
 from fl.errors import ConfigError
 from fl.metrics import pooled
@@ -23,7 +24,7 @@ from server.actions.runs import RunActions
 from server.gates import _preflight, plan
 from server.gates.queries import TrainedModel
 from server.settings.gate import Gate
-from server.settings.pipeline import MAX_DEFINITION_BYTES, PipelineConfig, located, to_json
+from server.settings.pipeline import MAX_DEFINITION_BYTES, PipelineConfig, to_json
 from server.store.audit import Actor
 from server.store.tables import Model
 from server.views.model.models import find_alias

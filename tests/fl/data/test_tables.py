@@ -3,6 +3,8 @@
 import datetime
 import gzip
 import logging
+import sys
+from unittest import mock
 
 import numpy as np
 import pyarrow as pa
@@ -316,12 +318,15 @@ def test_the_deprecated_functions_still_work(save):
 def test_chunked_parsing_loses_no_row(tmp_path, monkeypatch, encoding, end):
     """The first rows are long, so the row count that is estimated from them is too low."""
     monkeypatch.setattr("fl.data.tables.text.CHUNK_BYTES", 200)
+    chunked = mock.Mock(wraps=sys.modules["fl.data.tables.text"].parse)
+    monkeypatch.setattr("fl.data.tables.text.parse", chunked)
     rows = [f"{n},5;{'ä' * (60 if n < 3 else 1)}" for n in range(400)]
     lines = ["Ward 7", "weight;note", *rows[:200], "# a remark", *[""] * 500, ";", "n/a;ä", *rows[200:]]
     (tmp_path / "t.csv").write_bytes(end.join(lines).encode(encoding))
     table = tables.open_table(tmp_path / "t.csv", ["weight", "note"], numbers=["weight"])
     np.testing.assert_equal(table.numbers("weight"), np.insert(np.arange(400) + 0.5, 200, np.nan))
     assert table.texts("note").to_pylist()[3:] == ["ä"] * 398
+    assert chunked.called or encoding != "utf-8-sig"
     assert table.format_description.endswith("1 title row left out; 1 comment line left out; 1 empty row left out")
 
 
