@@ -22,7 +22,7 @@ ALLOWED = {
     "edge/fleet/operations/images.py: ctr images",
     "edge/link/direct/direct_outbox.py: failures attempts",
     "edge/link/outbox.py: failures attempts",
-    "edge/link/show.py: entry['count'] times",
+    "edge/link/show.py: crash.count times",
     "edge/personal_models.py: len(found) runs",
     "edge/runner/app_state.py: KEPT_S // 86400 days",
     "edge/runner/pods/executor.py: attempt + 1 times",
