@@ -1,3 +1,5 @@
 """Site software: the link, the SuperNode and the runner, the site's keys and policy, and fleet rollouts."""
 
-import fl  # noqa: F401  # installs the import hook for deprecated names
+from fl.system.deprecation import _add_lookup
+
+_add_lookup(globals())

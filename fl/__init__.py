@@ -47,3 +47,4 @@ def __getattr__(name: str) -> object:
 
 
 sys.meta_path.insert(0, deprecation.Finder())
+deprecation._add_lookup(globals())

@@ -1,3 +1,5 @@
 """The centre of a federation: the gateway that sites connect to, the scheduler, the API and the dashboard."""
 
-import fl  # noqa: F401  # installs the import hook for deprecated names
+from fl.system.deprecation import _add_lookup
+
+_add_lookup(globals())

@@ -1,9 +1,11 @@
 """Simulate federations on one machine, with the same tasks, strategies, round engine and journal as a deployment."""
 
+from fl.system.deprecation import _add_lookup
 from simulations.engine.cuda import use_nvml_check
 from simulations.run import Progress, simulate
 from simulations.scenario import Scenario
 
 __all__ = ["Progress", "Scenario", "simulate"]
 
+_add_lookup(globals())
 use_nvml_check()  # before a task or an app selects its device

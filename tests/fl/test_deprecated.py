@@ -226,3 +226,16 @@ def test_old_member_and_parameter_names_reach_the_new_ones():
     assert instance.thresholds == 3
     assert asyncio.run(Base.create(n=4)).thresholds == 4
     assert set(warned) == {"report", "thresholds", "size"}
+
+
+@pytest.mark.parametrize(
+    "old", ["edge.policy", "fl.ports", "fl.report.view", "server.tokens", "server.views.waits", "simulations.clock"]
+)
+def test_a_moved_module_is_an_attribute_of_its_old_package(monkeypatch, old):
+    parent, _, name = old.rpartition(".")
+    package = importlib.import_module(parent)
+    monkeypatch.delitem(vars(package), name, raising=False)
+    monkeypatch.delitem(sys.modules, old, raising=False)
+    with pytest.warns(DeprecationWarning, match=old):
+        assert getattr(package, name).__name__ == old
+    assert not hasattr(package, "never_existed")

@@ -177,16 +177,28 @@ class _MovedNamesLoader(SourceFileLoader):
             from fl.system.deprecation import deprecated_members
 
             deprecated_members.install(module, RENAMED_MEMBERS[self.name], warn)
-        own = vars(module).get("__getattr__")
+        _add_lookup(vars(module))
 
-        def look_up(name: str) -> Any:
-            if name in MOVED_NAMES.get(self.name, ()):
-                return _resolve(self.name, name)
-            if own:
+
+def _add_lookup(namespace: dict[str, Any]) -> None:
+    """Make the names and submodules that a module has lost its attributes. Top-level packages call this themselves."""
+    module, own = namespace["__name__"], namespace.get("__getattr__")
+
+    def look_up(name: str) -> Any:
+        if name in MOVED_NAMES.get(module, ()):
+            return _resolve(module, name)
+        is_moved = f"{module}.{name}" in MOVED_MODULES
+        if own:
+            try:
                 return own(name)
-            raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
+            except AttributeError:
+                if not is_moved:
+                    raise
+        if is_moved:  # importing one of its siblings used to bind it
+            return importlib.import_module(f"{module}.{name}")
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
-        vars(module)["__getattr__"] = look_up
+    namespace["__getattr__"] = look_up
 
 
 class Finder:
@@ -202,6 +214,6 @@ class Finder:
         if spec is None or spec.origin is None:  # without an origin, it is a directory that an upgrade left behind
             loader: Any = _MovedModuleLoader()
             return ModuleSpec(fullname, loader, is_package=fullname in _PARENTS)
-        if fullname in _CHANGED and isinstance(spec.loader, SourceFileLoader):
+        if (fullname in _CHANGED or fullname in _PARENTS) and isinstance(spec.loader, SourceFileLoader):
             spec.loader = _MovedNamesLoader(fullname, spec.origin)
         return spec
