@@ -228,7 +228,11 @@ class _Entry:
     relative: str
 
     def __get__(self, home: Home | None, owner: type | None = None) -> Path:
-        return Path(self.relative) if home is None else home.path / self.relative
+        if home is None:
+            return Path(self.relative)
+        parent, _, name = self.relative.rpartition("/")
+        directory: Path = getattr(home, parent or "path")  # a subclass may have moved it
+        return directory / name
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
