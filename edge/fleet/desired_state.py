@@ -18,6 +18,7 @@ from edge.fleet.config.proxy_config import PROXY_SECRET, Proxy
 from edge.fleet.config.site_config import Site
 from edge.fleet.manifest import BLOBS, MANIFEST, SIGNATURE, File, Image, Manifest, read_manifest
 from fl.config import load, to_dict
+from fl.config.toml import read_text
 from fl.config.yaml import dump_yaml, parse_generated
 from fl.errors import ConfigError
 from fl.system._file_errors import reading
@@ -320,5 +321,8 @@ def _check_supported(site: Site, policy: str | None, chart_defaults: Mapping[str
 
 def _read(path: Path) -> str:
     with reading(path), contextlib.suppress(FileNotFoundError):
-        return path.read_text(encoding="utf-8")
+        try:
+            return path.read_text(encoding="utf-8")  # keeps a byte order mark, which is part of deployed digests
+        except UnicodeDecodeError:
+            return read_text(path)
     return ""

@@ -72,7 +72,7 @@ def verdicts(tmp_path, caplog):
     def verdict(name, text):
         home = Home(tmp_path / name)
         home.path.mkdir()
-        home.policy.write_text(text)
+        home.policy.write_bytes(text if isinstance(text, bytes) else text.encode())
         caplog.clear()
         try:
             if ALL[name](home) is True:
@@ -87,6 +87,11 @@ def verdicts(tmp_path, caplog):
 @pytest.mark.parametrize("text", [SAFE_POLICY, FIRST_POLICY, "# anything"], ids=["safe", "first", "comment"])
 def test_every_entry_point_accepts_a_valid_file(verdicts, text):
     assert verdicts(text) == dict.fromkeys(ALL, "accepts")
+
+
+@pytest.mark.parametrize(("encoding", "verdict"), [("utf-16", "accepts"), ("latin-1", "refuses")])
+def test_every_entry_point_reads_the_same_encodings(verdicts, encoding, verdict):
+    assert verdicts(f"{V2}# Zürich".encode(encoding)) == dict.fromkeys(ALL, verdict)
 
 
 TRUNCATED = {
