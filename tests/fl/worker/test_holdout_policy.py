@@ -82,6 +82,13 @@ def test_differential_privacy_allows_only_holdouts_by_hash(tmp_path):
     assert 120 < site.ask(Train(), private=privacy("other"), split=split(folds=2)).num_examples < 180
 
 
+@pytest.mark.parametrize(("policy", "is_private"), [("", True), ("[privacy]\nrequired = true\n", False)])
+def test_noise_rules_out_a_marked_test_set_whether_the_run_or_the_owner_asks_for_it(tmp_path, policy, is_private):
+    site = PolicySite(tmp_path, V2 + policy + '[data]\nholdouts = "any"\n')
+    operation, private = (Train(), privacy()) if is_private else (CheckData(), None)
+    assert "holdout.column" in site.ask(operation, private=private, split=split(**WARD)).failure.reason
+
+
 def test_the_privacy_ledger_notices_another_fold_of_the_same_size():
     terms = PrivacySection(epsilon=1, mode="local", spare_rounds=0, rounds_each=1).terms(2)
     sites = [Site("a", secret=1, split=split(folds=2, fold=fold), examples=np.arange(20)) for fold in (0, 1)]
