@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Unpack
 
 from fl.errors import AliasMovedError, ConfigError, InputError
@@ -16,9 +14,6 @@ from server.client._parameters import ModelQuery
 
 if TYPE_CHECKING:
     from fl.serving.release import SignedRelease
-
-UPLOAD_TIMEOUT_S = 300.0
-"""The centre syncs an artifact of up to 2 GiB to disk before it responds."""
 
 
 class ModelMethods(Connection):
@@ -93,33 +88,6 @@ class ModelMethods(Connection):
                 raise
             return False
         return True
-
-    def upload_artifact(
-        self,
-        alias: str,
-        file: Path,
-        digest: str,
-        *,
-        project: str | None = None,
-        progress: Callable[[int], None] = lambda sent_bytes: None,
-    ) -> None:
-        """Stream an ONNX file to the centre, which verifies its SHA-256 ``digest``."""
-
-        def chunks() -> Iterator[bytes]:
-            while chunk := source.read(1 << 20):
-                yield chunk
-                progress(source.tell())
-
-        with file.open("rb") as source, self._errors():
-            size_bytes = os.fstat(source.fileno()).st_size
-            response = self._http.put(
-                _artifact_path(alias, digest),
-                params=_scope(project),
-                content=chunks(),
-                headers={"Content-Type": "application/octet-stream", "Content-Length": str(size_bytes)},
-                timeout=UPLOAD_TIMEOUT_S,
-            )
-            self._check(response)
 
     def create_release(
         self,

@@ -16,7 +16,7 @@ import functools
 import json
 import os
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
 from urllib.parse import urlsplit
@@ -31,7 +31,7 @@ from server.client._admin import Verified as Verified
 from server.client._connection import TIMEOUT_S, segment
 from server.client._connection import Me as Me
 from server.client._connection import T as T
-from server.client._models import ModelMethods
+from server.client._models import ModelMethods, _artifact_path, _scope
 from server.client._parameters import EventQuery, SiteQuery
 from server.client._runs import Log as Log
 from server.client._runs import RunMethods
@@ -48,6 +48,9 @@ STREAM_TIMEOUT_S = 40.0
 RECONNECT_DELAY_S = 1.0
 RECONNECT_TIMEOUT_S = 600.0
 """How long to wait for a restarting control plane; an upgrade on a busy node takes minutes."""
+
+UPLOAD_TIMEOUT_S = 300.0
+"""The centre syncs an artifact of up to 2 GiB to disk before it responds."""
 
 
 class Client(RunMethods, ModelMethods, AdminMethods, ForecastMethods, PipelineMethods):
@@ -163,6 +166,33 @@ class Client(RunMethods, ModelMethods, AdminMethods, ForecastMethods, PipelineMe
                     is_unreachable = True
                     yield Event("away", {})
             time.sleep(RECONNECT_DELAY_S)
+
+    def upload_artifact(
+        self,
+        alias: str,
+        file: Path,
+        digest: str,
+        *,
+        project: str | None = None,
+        progress: Callable[[int], None] = lambda sent_bytes: None,
+    ) -> None:
+        """Stream an ONNX file to the centre, which verifies its SHA-256 ``digest``."""
+
+        def chunks() -> Iterator[bytes]:
+            while chunk := source.read(1 << 20):
+                yield chunk
+                progress(source.tell())
+
+        with file.open("rb") as source, self._errors():
+            size_bytes = os.fstat(source.fileno()).st_size
+            response = self._http.put(
+                _artifact_path(alias, digest),
+                params=_scope(project),
+                content=chunks(),
+                headers={"Content-Type": "application/octet-stream", "Content-Length": str(size_bytes)},
+                timeout=UPLOAD_TIMEOUT_S,
+            )
+            self._check(response)
 
 
 def _time_range(last: str, from_s: float | None, to_s: float | None) -> dict[str, object]:
