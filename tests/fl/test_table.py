@@ -32,5 +32,5 @@ def test_html_aligns_and_escapes_cells():
 
 def test_the_old_table_of_an_analysis_takes_its_name_first():
     with pytest.warns(DeprecationWarning, match=r"fl\.console\.Table"):
-        table = resolve_name("fl.report.analysis.analysis_tables:Table")("name", ["ab", "cd"], [["1", "2"]])
+        table = resolve_name("fl.report.analysis_tables:Table")("name", ["ab", "cd"], [["1", "2"]])
     assert (table.name, dataclasses.replace(table, note="n").lines()) == ("name", ["ab  cd", "1    2"])
