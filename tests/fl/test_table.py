@@ -30,6 +30,7 @@ def test_html_aligns_and_escapes_cells():
     assert "22" not in html
 
 
+@pytest.mark.filterwarnings("ignore:fl.report.analysis_tables is deprecated")
 def test_the_old_table_of_an_analysis_takes_its_name_first():
     with pytest.warns(DeprecationWarning, match=r"fl\.console\.Table"):
         table = resolve_name("fl.report.analysis_tables:Table")("name", ["ab", "cd"], [["1", "2"]])

@@ -6,9 +6,10 @@ import numpy as np
 import pytest
 
 from fl.errors import ConfigError
+from fl.metrics.thresholds import Bound
 from fl.runfile import RunConfig
 from server.gates import _preflight
-from server.gates.verdicts import describe_failures, judge
+from server.gates.verdicts import Verdict, _with_value, describe_failures, judge
 from server.settings.gate import Gate
 
 ROW = SimpleNamespace(app=None, metrics={})
@@ -103,3 +104,9 @@ def test_a_private_gate_without_a_baseline_warns_only_of_thresholds_that_it_cann
     config = RunConfig.from_dict({"task": {"name": "digits"}, "privacy": {"epsilon": 1.0, "mode": "local"}})
     gate = Gate.from_dict({table: {"accuracy": {"at_least": 0.8}}})
     assert len(list(_preflight.warnings(gate, config, sites=3, examples=examples, compares=False))) == count
+
+
+@pytest.mark.parametrize(("value", "warnings"), [(1.95, 1), (1.96, 0), (-1.95, 1), (-1.96, 0)])
+def test_a_verdict_warns_only_inside_the_95_percent_interval_of_the_noise(value, warnings):
+    failed = Verdict(where="sites", metric="loss", wanted="", found=None, holds=False, words="")
+    assert len(_with_value(failed, Bound(at_most=0.0), value, noise=1.0).warnings) == warnings
