@@ -39,7 +39,7 @@ def quick_files(recorded: timings.Timings, seconds: float = QUICK_S) -> set[str]
     for file in sorted(best_first, key=lambda file: max(cost_s[file], _LONG_FILE_S)):
         by_directory.setdefault(os.path.dirname(file), file)
     chosen = set(by_directory.values())
-    seconds -= sum(cost_s.get(file, 0) for file in chosen)
+    seconds -= sum(cost_s.get(file, 0) for file in sorted(chosen))  # every worker must round in the same way
     for file in best_first:
         if file not in chosen and cost_s[file] <= seconds:
             chosen.add(file)
