@@ -86,7 +86,9 @@ def test_differential_privacy_allows_only_holdouts_by_hash(tmp_path):
 def test_noise_rules_out_a_marked_test_set_whether_the_run_or_the_owner_asks_for_it(tmp_path, policy, is_private):
     site = PolicySite(tmp_path, V2 + policy + '[data]\nholdouts = "any"\n')
     operation, private = (Train(), privacy()) if is_private else (CheckData(), None)
-    assert "holdout.column" in site.ask(operation, private=private, split=split(**WARD)).failure.reason
+    # The reader checks this too. Only the policy's check comes before the refusal of the column.
+    reply = site.ask(operation, private=private, split=split(**WARD), access=DataAccess(columns=("age", "crp", "ill")))
+    assert (reply.failure.code, "holdout.column" in reply.failure.reason) == ("task_failed", True)
 
 
 def test_the_privacy_ledger_notices_another_fold_of_the_same_size():
