@@ -96,7 +96,8 @@ class HoursPolicy:
     """Windows in which models and updates may be sent, such as `Sat 01:00-05:00 Europe/Berlin`; empty means always."""
 
     def __post_init__(self) -> None:
-        time_windows.find_zone(self.time_zone)
+        if self.time_zone != "UTC":  # a confined app creates the default, and may be unable to read the zone database
+            time_windows.find_zone(self.time_zone)
         for name in ("work", "transfer"):
             _ = self.windows(name)
 
