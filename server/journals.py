@@ -218,8 +218,9 @@ def read_query_result(directory: Path) -> dict[str, Any]:
     Raises:
         FileNotFoundError: If the result file was deleted.
     """
+    state = load_state(directory)  # a missing journal stays a JournalError
     try:
-        return read_result(directory)
+        return read_result(directory, state=state)
     except JournalError as err:
         if isinstance(err.__cause__, FileNotFoundError):
             raise err.__cause__ from None
