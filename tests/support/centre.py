@@ -12,6 +12,7 @@ import json
 import os
 import threading
 from pathlib import Path
+from socket import create_server
 
 import grpc
 from cryptography import x509
@@ -259,8 +260,10 @@ def centre(home, sites=("site-1", "site-2"), *, executor=False, **config):
     address = f"{superlink.HOST}:{port}"
     socket = {"FEDFLEET_GATEWAY_SOCKET": str(home / "gateway.sock")}
     env = processes.environment(home=home / "flower", extra=socket)
-    listen = (f"127.0.0.1:{ports.free_port()}",)
     with contextlib.ExitStack() as ends:
+        # Another test could take the gateway's port while SuperLink starts.
+        reserved = ends.enter_context(create_server(("127.0.0.1", ports.free_port())))
+        listen = (f"127.0.0.1:{reserved.getsockname()[1]}",)
         group = ends.enter_context(Group())
         superlink.start(group, home=home / "superlink", port=port, files=files, env=env)
         ready = lambda: superlink.is_healthy(port, files.ca)  # noqa: E731
@@ -272,6 +275,7 @@ def centre(home, sites=("site-1", "site-2"), *, executor=False, **config):
             made.add_site(name)
         if executor:
             superlink.start_executor(group, home=home / "superlink", port=port, files=files, env=env)
+        reserved.close()
         running.start()
         ends.callback(running.stop)
         yield made
