@@ -3,12 +3,14 @@
 import contextlib
 import os
 import zipfile
+from pathlib import Path
 
 
 def occurrences(directory, path, skip=()):
     """Return each file, archive member and link target below ``directory`` that contains ``path``, with an excerpt."""
     wanted, found = os.fsencode(path), []
-    for file in sorted(directory.rglob("*")):
+    # Unlike rglob, os.walk tolerates a directory that a running process removes.
+    for file in sorted(Path(parent, name) for parent, folders, files in os.walk(directory) for name in folders + files):
         for content in () if any(map(file.match, skip)) else _contents(file):
             if (at := content.find(wanted)) >= 0:
                 found.append(f"{file.relative_to(directory)}: {content[max(0, at - 80) : at + len(wanted) + 60]!r}")
