@@ -113,8 +113,9 @@ class Outcome:
     result: AnalysisResult | None = None
 
     @classmethod
-    def of(cls, directory: Path, state: RunState, scenario: Scenario) -> Outcome:
+    def of(cls, directory: Path | str, state: RunState, scenario: Scenario) -> Outcome:
         """The outcome of a run of a scenario."""
+        directory = Path(directory)
         config = {**scenario.config.to_dict(), "evaluation": load_config(directory)["evaluation"]}  # with directions
         has_estimates = scenario.config.kind.has_estimates and state.measured
         result = AnalysisResult(read_result(directory, state)) if has_estimates else None
@@ -125,8 +126,9 @@ class Outcome:
         return dataclasses.replace(cls._of(directory, state, config, figures), expected=expected, result=result)
 
     @classmethod
-    def of_app(cls, directory: Path) -> Outcome:
+    def of_app(cls, directory: Path | str) -> Outcome:
         """The outcome in the journal of a Flower app."""
+        directory = Path(directory)
         records = read(directory)
         return cls._of(directory, RunState.of(records), load_config(directory), figures_of(records, is_timed=False))
 

@@ -204,28 +204,30 @@ class Scenario:
         return dataclasses.replace(self, defaulted=defaulted)
 
     @classmethod
-    def from_file(cls, path: Path) -> Scenario:
+    def from_file(cls, path: Path | str) -> Scenario:
         """Load a scenario file or a journal's ``config.json``. Relative paths are resolved against the file.
 
         Raises:
             ConfigError: Also if the file is missing or cannot be read.
             TaskError: If a custom task cannot be imported.
         """
+        path = Path(path)
         if path.suffix == ".json":
             return cls.from_journal(path.parent) if (path.parent / EVENTS).exists() else cls.from_dict(_read_json(path))
         return cls.from_dict(read_toml(path)).with_resolved_paths(path.resolve().parent)
 
     @classmethod
-    def from_journal(cls, directory: Path) -> Scenario:
+    def from_journal(cls, directory: Path | str) -> Scenario:
         """Load a journal's scenario, including the execution mode that the run chose.
 
         Raises:
             JournalError: If it is not a journal, or its configuration was changed.
         """
+        directory = Path(directory)
         found = cls.from_dict(load_config(directory))
         return dataclasses.replace(found, engine=recorded(directory, found.engine))
 
-    def with_resolved_paths(self, directory: Path) -> Scenario:
+    def with_resolved_paths(self, directory: Path | str) -> Scenario:
         """Return the scenario with paths resolved against a directory, after validating its task and strategy.
 
         A model that is named on the Hugging Face Hub is downloaded, and its name is replaced by its folder.
@@ -237,6 +239,7 @@ class Scenario:
         from fl.flower.strategy_factory import create_aggregator
         from fl.tasks import hub, registry
 
+        directory = Path(directory)
         config = dataclasses.replace(self.config, task=hub.with_downloaded_models(self.config.task, directory))
         task = registry.create(config.task["name"], options(config.task), search_path=directory)
         table = {

@@ -22,6 +22,7 @@ from fl.secagg.profiles import _WIDE_CLIP
 from fl.secagg.roster import read_roster, roster_hash
 from fl.secagg.storage import AGGREGATOR_KEY, AUTHORITY, ROSTER, load_roster, read_identity, read_public_key
 from fl.secagg.vectors import vector_digest
+from fl.system.files import _convert_paths
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,14 +41,18 @@ class Credentials:
     roster_file: Path | None = dataclasses.field(default=None, compare=False)
     """The file that is checked for newer rosters."""
 
+    def __post_init__(self) -> None:
+        _convert_paths(self, "roster_file")
+
     @classmethod
-    def from_directory(cls, directory: Path) -> Credentials:
+    def from_directory(cls, directory: Path | str) -> Credentials:
         """Load ``aggregator.key``, ``roster.json`` and ``authority.pub`` from a directory.
 
         Raises:
             ConfigError: If a file is missing, or the key is accessible to other users.
             RosterError: If the roster cannot be trusted.
         """
+        directory = Path(directory)
         authority = read_public_key(str(directory / AUTHORITY))
         _, roster = load_roster(directory / ROSTER, authority)
         identity = read_identity(directory / AGGREGATOR_KEY, "aggregator")

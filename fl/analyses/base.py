@@ -22,6 +22,7 @@ from fl.analyses.steps import Fit, FitOptions, Step
 from fl.arrays import F64, I64, Arrays
 from fl.errors import ConfigError, TaskError
 from fl.queries.evaluation import SelfEvaluating
+from fl.system.files import _convert_paths
 from fl.system.text import counted
 from fl.tasks.base import Site, Task
 from fl.tasks.builtin.tabular_data import TableOptions
@@ -149,6 +150,7 @@ class Analysis(TableOptions, SelfEvaluating):
         return TableSource(**options, target=target, classes=tuple(classes), hidden=(), missing="mean")
 
     def __post_init__(self) -> None:
+        _convert_paths(self, "path")
         self.source()
 
     def read(self, site: Site, part: Part = "training") -> Rows:

@@ -346,16 +346,16 @@ class Reader:
         return records
 
 
-def read(directory: Path) -> list[Record]:
+def read(directory: Path | str) -> list[Record]:
     """Return all complete records of a journal, even while another process writes it.
 
     Raises:
         JournalError: If it is not a journal, damaged, or of a newer format.
     """
-    return Reader(directory).more()
+    return Reader(Path(directory)).more()
 
 
-def load_state(directory: Path) -> RunState:
+def load_state(directory: Path | str) -> RunState:
     """Replay a journal's events into a ``RunState``."""
     return RunState.of(read(directory))
 

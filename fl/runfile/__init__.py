@@ -303,13 +303,13 @@ class RunConfig(_written.RemembersKeys):
         return config
 
     @classmethod
-    def from_file(cls, path: Path) -> RunConfig:
+    def from_file(cls, path: Path | str) -> RunConfig:
         """Load a run file.
 
         Raises:
             ConfigError: If the file is missing, is not valid TOML, or fails the checks of ``from_dict``.
         """
-        return cls.from_dict(read_toml(path))
+        return cls.from_dict(read_toml(Path(path)))
 
     def to_dict(self) -> dict[str, Any]:
         """Convert to plain data; the inverse of ``from_dict``."""

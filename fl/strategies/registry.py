@@ -36,7 +36,7 @@ STRATEGIES: Mapping[str, type[Strategy]] = {
 """Every built-in strategy, by name."""
 
 
-def create(name: str, options: Mapping[str, Any], *, search_path: Path | None = None) -> Strategy:
+def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | None = None) -> Strategy:
     """Create a strategy from its name and options.
 
     Args:
@@ -52,6 +52,7 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | None = 
         >>> create("trimmed_mean", {"trimmed_fraction": 0.1})
         TrimmedMean(trimmed_fraction=0.1)
     """
+    search_path = None if search_path is None else Path(search_path)
     if ":" in name:
         base: type[Any] = Strategy
         cls: type[Strategy] = plugins.find_class(name, base, "strategy", search_path=search_path, error=ConfigError)

@@ -203,3 +203,10 @@ def _is_at(fd: int, path: Path) -> bool:
         return os.path.samestat(os.fstat(fd), path.stat())
     except FileNotFoundError:
         return False
+
+
+def _convert_paths(instance: object, *fields: str) -> None:
+    """Replace text with a ``Path`` in these fields of a frozen dataclass."""
+    for field in fields:
+        if isinstance(value := getattr(instance, field), str):
+            object.__setattr__(instance, field, Path(value))

@@ -81,7 +81,7 @@ def divide(
     groups: npt.NDArray[Any] | None = None,
     keys: Keys = None,
     columns: Mapping[str, Any] | None = None,
-    paths: Sequence[Path] | None = None,
+    paths: Sequence[Path | str] | None = None,
 ) -> I64:
     """Select a site's training or evaluation examples as ``[holdout]`` asks; by default about a fifth is held out.
 
@@ -110,7 +110,8 @@ def divide(
         TaskError: Naming the site, if it has no examples, or none for training; or if the holdout needs ``columns`` or
             ``paths``, or puts a group in both sets.
     """
-    is_test = holdout_marks.of_custom_task(site, columns, paths) if num_examples else None
+    files = None if paths is None else list(map(Path, paths))
+    is_test = holdout_marks.of_custom_task(site, columns, files) if num_examples else None
     return select(num_examples, site, part, where=where, groups=groups, keys=keys, is_test=is_test)[part]
 
 

@@ -15,6 +15,7 @@ import numpy.typing as npt
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import TaskError
+from fl.system.files import _convert_paths
 from fl.tasks.state import SiteState
 
 
@@ -59,6 +60,9 @@ class Site:
 
     state: SiteState = dataclasses.field(default_factory=SiteState, compare=False, repr=False)
     """What the site keeps between the rounds of this run; see ``run.site_state``. Outside a run it is empty."""
+
+    def __post_init__(self) -> None:
+        _convert_paths(self, "data_dir")
 
     def id_column(self, group: str | None) -> str | None:
         """Return the column that groups the rows: the run file's ``task.group``, or else the owner's ID column."""

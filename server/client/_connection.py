@@ -42,7 +42,7 @@ class Connection:
         url: str,
         token: str,
         *,
-        ca: Path | None = None,
+        ca: Path | str | None = None,
         name: str | None = None,
         transport: httpx.BaseTransport | None = None,
     ):

@@ -126,7 +126,7 @@ class RunMethods(Connection):
 
     def start_app(
         self,
-        directory: Path,
+        directory: Path | str,
         run_config: Mapping[str, bool | int | float | str] | None = None,
         **wanted: Unpack[AppFields],
     ) -> str:
@@ -144,6 +144,7 @@ class RunMethods(Connection):
             ConfigError: If the directory is not a Flower app, or exceeds the limits of an upload.
             RefusedError: If the user may not submit code.
         """
+        directory = Path(directory)
         body: AppFields = {"app_config": dict(run_config or {}), **wanted}
         if self.me().name == "local":
             return self.start_run(app=str(directory.resolve()), **body)

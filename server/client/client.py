@@ -64,7 +64,7 @@ class Client(RunMethods, ModelMethods, AdminMethods, ForecastMethods, PipelineMe
     """
 
     @classmethod
-    def of_home(cls, home: Path, *, at: str | None = None) -> Client:
+    def of_home(cls, home: Path | str, *, at: str | None = None) -> Client:
         """Connect as the local operator to the control plane that runs from a state directory.
 
         A restart of the centre changes the token and possibly the port. One call then fails with ``UnreachableError``,
@@ -77,6 +77,7 @@ class Client(RunMethods, ModelMethods, AdminMethods, ForecastMethods, PipelineMe
         Raises:
             UnreachableError: If the control plane is not running.
         """
+        home = Path(home)
         try:
             facts = json.loads((home / CONTROL).read_text(encoding="utf-8"))
             ca = home / facts["ca"] if facts.get("ca") else None
@@ -92,7 +93,7 @@ class Client(RunMethods, ModelMethods, AdminMethods, ForecastMethods, PipelineMe
         return client
 
     @classmethod
-    def at(cls, url: str, token_file: Path, *, ca: Path | None = None, name: str | None = None) -> Client:
+    def at(cls, url: str, token_file: Path | str, *, ca: Path | str | None = None, name: str | None = None) -> Client:
         """Connect to a control plane by URL, with an access token from a file that only its owner can read.
 
         Raises:
@@ -100,7 +101,7 @@ class Client(RunMethods, ModelMethods, AdminMethods, ForecastMethods, PipelineMe
         """
         if not url.startswith(("https://", "http://")):
             raise ConfigError(f"{url[:100]!r} is not a valid control plane URL", hint="https://HOST:8444")
-        return cls(url, read_secret(token_file), ca=ca, name=name)
+        return cls(url, read_secret(Path(token_file)), ca=ca, name=name)
 
     def status(self) -> views.health.Status:
         """Return the health summary and the problems in order of severity."""
@@ -170,7 +171,7 @@ class Client(RunMethods, ModelMethods, AdminMethods, ForecastMethods, PipelineMe
     def upload_artifact(
         self,
         alias: str,
-        file: Path,
+        file: Path | str,
         digest: str,
         *,
         project: str | None = None,
@@ -183,7 +184,7 @@ class Client(RunMethods, ModelMethods, AdminMethods, ForecastMethods, PipelineMe
                 yield chunk
                 progress(source.tell())
 
-        with file.open("rb") as source, self._errors():
+        with Path(file).open("rb") as source, self._errors():
             size_bytes = os.fstat(source.fileno()).st_size
             response = self._http.put(
                 _artifact_path(alias, digest),

@@ -30,7 +30,7 @@ RUNS = "runs"
 
 def compare_baselines(
     scenario: Scenario,
-    directory: Path,
+    directory: Path | str,
     *,
     seeds: Sequence[int] | None = None,
     folds: int | None = None,
@@ -38,7 +38,7 @@ def compare_baselines(
     arms: Sequence[str] = ("federated", "pooled", "local"),
     baseline_settings: Mapping[str, Any] | None = None,
     metric: str | None = None,
-    search_path: Path | None = None,
+    search_path: Path | str | None = None,
     jobs: int | None = None,
     ray: RayOptions | None = None,
     quiet: bool = True,
@@ -77,6 +77,8 @@ def compare_baselines(
     from simulations.baselines import evaluation, report
     from simulations.baselines.plan import plan
 
+    directory = Path(directory)
+    search_path = None if search_path is None else Path(search_path)
     if directory.exists() and not directory.is_dir():
         raise JournalError(f"{directory} is not a directory", hint="pass a new directory to --out")
     planned = plan(

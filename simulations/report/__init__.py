@@ -23,7 +23,7 @@ NAME = "simulation.html"
 
 
 def compare(
-    directories: Path | Sequence[Path], *, metric: str | None = None, target: float | None = None
+    directories: Path | str | Sequence[Path | str], *, metric: str | None = None, target: float | None = None
 ) -> Comparison:
     """Compare the variants of some runs.
 
@@ -43,9 +43,9 @@ def compare(
 
 
 def write(
-    directories: Path | Sequence[Path],
+    directories: Path | str | Sequence[Path | str],
     *,
-    out: Path | None = None,
+    out: Path | str | None = None,
     metric: str | None = None,
     target: float | None = None,
 ) -> Path:
@@ -67,7 +67,7 @@ def write(
     """
     from simulations.report.page import render, title_of
 
-    paths = [directories] if isinstance(directories, Path) else list(directories)
-    path = out or (paths[0] / NAME if len(paths) == 1 else Path(NAME))
+    paths = [Path(directories)] if isinstance(directories, Path | str) else list(map(Path, directories))
+    path = Path(out or (paths[0] / NAME if len(paths) == 1 else NAME))
     write_atomic(path, render(compare(paths, metric=metric, target=target), title=title_of(paths)))
     return path

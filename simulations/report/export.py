@@ -46,7 +46,7 @@ MAX_LABEL_LENGTH = 50
 """Maximum label length in a directory name, which is limited to 255 bytes; a character takes up to 4."""
 
 
-def frame(directories: Path | Sequence[Path], *, sites: bool = False) -> pd.DataFrame:
+def frame(directories: Path | str | Sequence[Path | str], *, sites: bool = False) -> pd.DataFrame:
     """Return all measurements as a data frame in long format.
 
     Args:
@@ -85,7 +85,7 @@ def table(comparison: Comparison) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=columns).set_index("variant")
 
 
-def to_parquet(directories: Path | Sequence[Path], path: Path, *, sites: bool = True) -> Path:
+def to_parquet(directories: Path | str | Sequence[Path | str], path: Path | str, *, sites: bool = True) -> Path:
     """Write all measurements to a Parquet file, in the format of ``frame``.
 
     Returns:
@@ -96,6 +96,7 @@ def to_parquet(directories: Path | Sequence[Path], path: Path, *, sites: bool = 
         ConfigError: If pyarrow is not installed.
         StorageError: If the file cannot be written.
     """
+    path = Path(path)
     require("pyarrow")
     import pyarrow as pa
     import pyarrow.parquet as pq
@@ -113,7 +114,7 @@ def to_parquet(directories: Path | Sequence[Path], path: Path, *, sites: bool = 
     return path
 
 
-def to_csv(directories: Path | Sequence[Path], path: Path, *, sites: bool = True) -> Path:
+def to_csv(directories: Path | str | Sequence[Path | str], path: Path | str, *, sites: bool = True) -> Path:
     """Write all measurements to a CSV file, in the format of ``frame``.
 
     Returns:
@@ -122,11 +123,12 @@ def to_csv(directories: Path | Sequence[Path], path: Path, *, sites: bool = True
     Raises:
         JournalError, StorageError: As for ``to_parquet``.
     """
+    path = Path(path)
     write_atomic(path, table_csv(list(COLUMNS), _rows(variants(find(directories).trials), sites=sites)))
     return path
 
 
-def to_tensorboard(directories: Path | Sequence[Path], path: Path) -> Path:
+def to_tensorboard(directories: Path | str | Sequence[Path | str], path: Path | str) -> Path:
     """Write TensorBoard logs: each run in ``<variant>/seed-<seed>``, with tags ``<metric>/<place>``.
 
     The step is the round, and timestamps follow the simulation's clock. Exporting again replaces the earlier export.
@@ -139,6 +141,7 @@ def to_tensorboard(directories: Path | Sequence[Path], path: Path) -> Path:
         ConfigError: If tensorboard is not installed.
         StorageError: If the files cannot be written.
     """
+    path = Path(path)
     require("tensorboard")
     all_variants = variants(find(directories).trials)
     for name, variant in zip(directory_names([entry.label for entry in all_variants]), all_variants, strict=True):
@@ -147,7 +150,9 @@ def to_tensorboard(directories: Path | Sequence[Path], path: Path) -> Path:
     return path
 
 
-def to_mlflow(directories: Path | Sequence[Path], experiment: str, *, tracking_uri: str | None = None) -> list[str]:
+def to_mlflow(
+    directories: Path | str | Sequence[Path | str], experiment: str, *, tracking_uri: str | None = None
+) -> list[str]:
     """Log the runs to an MLflow experiment: settings as parameters, and curves as metrics ``<metric>/<place>``.
 
     The step is the round, and timestamps follow the simulation's clock. Exporting again replaces the earlier export.
@@ -170,12 +175,13 @@ def to_mlflow(directories: Path | Sequence[Path], experiment: str, *, tracking_u
     return trackers.to_mlflow(runs, experiment, tracking_uri=tracking_uri)
 
 
-def check(path: Path) -> None:
+def check(path: Path | str) -> None:
     """Validate an export path before any work is done.
 
     Raises:
         ConfigError: If the file extension is unknown, or the format's package is not installed.
     """
+    path = Path(path)
     kind = _kind(path)
     if kind == "parquet":
         require("pyarrow")
@@ -183,7 +189,7 @@ def check(path: Path) -> None:
         require("tensorboard")
 
 
-def write(directories: Path | Sequence[Path], path: Path) -> Path:
+def write(directories: Path | str | Sequence[Path | str], path: Path | str) -> Path:
     """Export in the format that the path implies: ``.parquet``, ``.csv``, or a directory for TensorBoard.
 
     Returns:
@@ -192,6 +198,7 @@ def write(directories: Path | Sequence[Path], path: Path) -> Path:
     Raises:
         ConfigError, JournalError, StorageError: As the format's function does.
     """
+    path = Path(path)
     formats = {"parquet": to_parquet, "csv": to_csv, "tensorboard": to_tensorboard}
     return formats[_kind(path)](directories, path)
 

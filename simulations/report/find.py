@@ -38,7 +38,7 @@ class Found:
     unread: tuple[Unread, ...]
 
 
-def find(directories: Path | Sequence[Path]) -> Found:
+def find(directories: Path | str | Sequence[Path | str]) -> Found:
     """Read the journals in some directories, ignoring duplicates.
 
     A damaged journal inside a sweep is reported and skipped. One that is named directly raises an error.

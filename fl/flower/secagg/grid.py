@@ -78,7 +78,7 @@ class SecAggWorkflow:
         section: SecAggSection | None = None,
         *,
         attempts: int = 3,
-        receipts: Path | None = None,
+        receipts: Path | str | None = None,
         privacy: PrivacySection | None = None,
         rounds: int | None = None,
         learning_rate: float = 0.5,
@@ -88,7 +88,7 @@ class SecAggWorkflow:
         self.terms, self._learning_rate = _terms(privacy, rounds), learning_rate
         self._answers, self._spent = 0, ""
         self.grid, self._masking, self.section = grid, SecureAggregator(credentials), section or SecAggSection()
-        self.attempts, self.receipts = attempts, receipts
+        self.attempts, self.receipts = attempts, None if receipts is None else Path(receipts)
         self.results: list[RoundSum] = []
         # A run may have several workflows, and each counts its own rounds.
         self._run = f"{RUN_PREFIX}{grid.run.run_id} {secrets.token_hex(4)}"
@@ -463,7 +463,7 @@ class SecureGrid(Grid):
         section: SecAggSection | None = None,
         *,
         evaluate_in_clear: bool = False,
-        receipts: Path | None = None,
+        receipts: Path | str | None = None,
         privacy: PrivacySection | None = None,
         rounds: int | None = None,
         learning_rate: float = 0.5,

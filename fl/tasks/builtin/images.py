@@ -28,6 +28,7 @@ from fl.data.images.pixels import Window
 from fl.data.tables import BLANK, holdout_rows
 from fl.errors import ConfigError, TaskError
 from fl.system.extras import require
+from fl.system.files import _convert_paths
 from fl.system.text import counted
 from fl.tasks import shards
 from fl.tasks.base import Site, Task
@@ -112,6 +113,7 @@ class Images(Task):
     """The table's column with the classes. Unset: ``label``, or a usual name."""
 
     def __post_init__(self) -> None:
+        _convert_paths(self, "path", "centre")
         check_bounds(self, "task.")
         if self.width % 8:
             raise ConfigError(f"task.width is {self.width}, must be a multiple of 8")

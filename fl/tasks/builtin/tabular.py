@@ -20,6 +20,7 @@ from fl.data import scaling, tables
 from fl.data.tables import holdout_rows
 from fl.errors import ConfigError, TaskError
 from fl.system.extras import require
+from fl.system.files import _convert_paths
 from fl.system.text import counted
 from fl.tasks import shards
 from fl.tasks.base import Site, weighted_cross_entropy
@@ -60,6 +61,7 @@ class Tabular(TabularData):
     """
 
     def __post_init__(self) -> None:
+        _convert_paths(self, "path", "centre")
         super().__post_init__()
         if self.split_categories is not None:
             _check_split_categories(self, self.split_categories)

@@ -22,6 +22,7 @@ from fl.data.tables import holdout_rows
 from fl.data.texts import read_texts
 from fl.errors import ConfigError, TaskError
 from fl.system.extras import require
+from fl.system.files import _convert_paths
 from fl.system.text import counted
 from fl.tasks import shards
 from fl.tasks.base import Site, Task, weighted_cross_entropy
@@ -113,6 +114,7 @@ class Text(Task):
     """What to do with a row without a class: refuse the table (the default), or skip and count the row."""
 
     def __post_init__(self) -> None:
+        _convert_paths(self, "base", "path", "centre")
         check_bounds(self, "task.")
         if len(self.classes) == 1:
             raise ConfigError(
