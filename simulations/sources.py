@@ -6,17 +6,16 @@ import contextlib
 import dataclasses
 import shlex
 import shutil
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
 
 from fl import console
 from fl.config import plugins
-from fl.config.toml import parse_toml
 from fl.errors import ConfigError, InputError, JournalError, UnreachableError
 from fl.journal.app_run import AppRun
 from fl.journal.event_log import EVENTS, Journal, load_config, load_state
 from fl.runfile._effects import with_task_directions
+from fl.runfile._tables import settings as settings
 from fl.system.files import timestamped_path
 from fl.tasks._outline import of_task
 from simulations import scenario as scenarios
@@ -129,28 +128,6 @@ def _count_sites(population: PopulationConfig) -> int:
     if population.data:
         return len(site_paths(Path(population.data)))
     return 2 if population.column else population.sites  # a site column is not read only for this warning
-
-
-def settings(options: Sequence[str]) -> dict[str, Any]:
-    """Parse ``--set`` options. A value is parsed as TOML (``5``, ``0.1``, ``true``), or else kept as a string.
-
-    Raises:
-        ConfigError: If one is not ``key=value``.
-
-    Example:
-        >>> settings(["training.epochs=5", "strategy.name=fedadam"])
-        {'training.epochs': 5, 'strategy.name': 'fedadam'}
-    """
-    found = {}
-    for option in options:
-        key, equals, text = option.partition("=")
-        if not key or not equals:
-            raise ConfigError(f"cannot read {option!r} as key=value", hint="--set training.learning_rate=0.1")
-        try:
-            found[key] = parse_toml(f"value = {text}", option)["value"]
-        except ConfigError:
-            found[key] = text
-    return found
 
 
 def destination(source: Source, scenario: Scenario, out: Path | None, *, resume: bool) -> Path:

@@ -20,8 +20,9 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from fl.config import DOCUMENTED_KEYS, check_range
+from fl.config import check_range
 from fl.errors import ConfigError
+from fl.runfile._tables import put as put
 
 SEEDS = "seeds"
 SEED_KEY = "run.seed"
@@ -95,36 +96,6 @@ class Sweep:
             )
             for seed in self.seeds or (None,):
                 yield Point(label, settings, seed)
-
-
-def put(tables: dict[str, Any], key: str, value: Any) -> None:
-    """Set a dotted key in nested tables, creating missing intermediate tables.
-
-    Raises:
-        ConfigError: If an intermediate value is not a table, or a list index is out of range.
-    """
-    *parents, last = key.split(".")
-    node: Any = tables
-    for number, word in enumerate(parents):
-        if isinstance(node, list):
-            node = node[_entry(node, word, ".".join(parents[:number]))]
-        else:
-            node = node.setdefault(word, {})
-        if not isinstance(node, (dict, list)):
-            raise ConfigError(f"unknown key {key}: {'.'.join(parents[: number + 1])} is {node!r}, not a table")
-    if isinstance(node, list):
-        node[_entry(node, last, ".".join(parents))] = value
-    else:
-        # Replace the value under the key's other spelling, if the table has one.
-        spellings = next((pair for pair in DOCUMENTED_KEYS.items() if last in pair), ())
-        node[next((name for name in spellings if name in node), last)] = value
-
-
-def _entry(entries: Sequence[Any], word: str, where: str) -> int:
-    if not word.isdecimal() or int(word) >= len(entries):
-        known = f"{where}.0 to {where}.{len(entries) - 1}" if entries else f"no entry of [[{where}]]"
-        raise ConfigError(f"unknown key {where}.{word}", hint=f"there is {known}")
-    return int(word)
 
 
 def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import dataclasses
+import logging
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,7 @@ from fl.data.holdout import Holdout
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.privacy.section import PrivacySection
-from fl.runfile import _written, analysis_rules, privacy_defaults, privacy_rules
+from fl.runfile import _tables, _written, analysis_rules, privacy_defaults, privacy_rules
 from fl.runfile.sections import (
     AnalysisSection,
     DataSection,
@@ -289,10 +290,12 @@ class RunConfig(_written.RemembersKeys):
 
         With ``[privacy]``, unset keys get the defaults of a private run (``fl.runfile.privacy_defaults``). The
         constructor cannot tell which keys are unset, so it takes the values of its sections as they are.
+        The tables of a simulation, such as ``[population]``, are ignored with a logged note.
 
         Raises:
             ConfigError: On an unknown key, a wrong type, or a value out of its range.
         """
+        note, values = _tables.ignored_note(values), _tables.deployed(values)
         training = values.get("training")
         if isinstance(training, Mapping) and "personalisation" in training:
             raise ConfigError("training.personalisation is not a run file key", hint="use the table [personalisation]")
@@ -300,16 +303,18 @@ class RunConfig(_written.RemembersKeys):
         object.__setattr__(config, "_written", _written.keys_in(values))
         if config.analysis:
             analysis_rules.check_written(values)
+        if note:
+            logging.getLogger(__name__).warning("note: %s", note)  # Python shows no lower level by default
         return config
 
     @classmethod
-    def from_file(cls, path: Path | str) -> RunConfig:
-        """Load a run file.
+    def from_file(cls, path: str | Path, *, overrides: Mapping[str, Any] | None = None) -> RunConfig:
+        """Load a run file. ``overrides`` replaces dotted keys, as ``--set`` does: ``{"run.rounds": 5}``.
 
         Raises:
             ConfigError: If the file is missing, is not valid TOML, or fails the checks of ``from_dict``.
         """
-        return cls.from_dict(read_toml(Path(path)))
+        return cls.from_dict(_tables.overridden(read_toml(Path(path)), overrides or {}))
 
     def to_dict(self) -> dict[str, Any]:
         """Convert to plain data; the inverse of ``from_dict``."""

@@ -1,0 +1,97 @@
+"""Prepares a run file's tables for validation: applies ``--set``, and separates the tables of a simulation."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from fl.config import DOCUMENTED_KEYS
+from fl.config.toml import parse_toml
+from fl.errors import ConfigError
+from fl.runfile import privacy_defaults
+
+SIMULATION_TABLES = ("population", "split", "devices", "links", "faults", "hostile", "engine", "scenario", "sweep")
+
+
+def deployed(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the tables without those of a simulation. A misplaced key such as ``split = "hash"`` is not a table."""
+    return {
+        name: table
+        for name, table in tables.items()
+        if not (name in SIMULATION_TABLES and isinstance(table, Mapping | list | tuple))
+    }
+
+
+def ignored_note(tables: Mapping[str, Any]) -> str:
+    """Name the tables that ``deployed`` removes; empty if there are none."""
+    kept = deployed(tables)
+    names = ", ".join(f"[{name}]" for name in tables if name not in kept)
+    return names and f"ignoring the simulation settings in {names}"
+
+
+def overridden(tables: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of a file's tables with dotted keys replaced, with the same result as ``Scenario.changed``.
+
+    Raises:
+        ConfigError: As ``put`` does.
+    """
+    if "strategy.name" not in overrides and any(key.startswith("strategy.") for key in overrides):
+        tables = {"strategy": {"name": "fedavg"}, **privacy_defaults.resolve(tables)}
+    changed = copy.deepcopy(dict(tables))
+    for key, value in overrides.items():
+        is_off = key == "personalisation" and value in ({}, "none")
+        put(changed, key, {"method": "none"} if is_off else copy.deepcopy(value))
+    return changed
+
+
+def settings(options: Sequence[str]) -> dict[str, Any]:
+    """Parse ``--set`` options. A value is parsed as TOML (``5``, ``0.1``, ``true``), or else kept as a string.
+
+    Raises:
+        ConfigError: If one is not ``key=value``.
+
+    Example:
+        >>> settings(["training.epochs=5", "strategy.name=fedadam"])
+        {'training.epochs': 5, 'strategy.name': 'fedadam'}
+    """
+    found = {}
+    for option in options:
+        key, equals, text = option.partition("=")
+        if not key or not equals:
+            raise ConfigError(f"cannot read {option!r} as key=value", hint="--set training.learning_rate=0.1")
+        try:
+            found[key] = parse_toml(f"value = {text}", option)["value"]
+        except ConfigError:
+            found[key] = text
+    return found
+
+
+def put(tables: dict[str, Any], key: str, value: Any) -> None:
+    """Set a dotted key in nested tables, creating missing intermediate tables.
+
+    Raises:
+        ConfigError: If an intermediate value is not a table, or a list index is out of range.
+    """
+    *parents, last = key.split(".")
+    node: Any = tables
+    for number, word in enumerate(parents):
+        if isinstance(node, list):
+            node = node[_entry(node, word, ".".join(parents[:number]))]
+        else:
+            node = node.setdefault(word, {})
+        if not isinstance(node, (dict, list)):
+            raise ConfigError(f"unknown key {key}: {'.'.join(parents[: number + 1])} is {node!r}, not a table")
+    if isinstance(node, list):
+        node[_entry(node, last, ".".join(parents))] = value
+    else:
+        # Replace the value under the key's other spelling, if the table has one.
+        spellings = next((pair for pair in DOCUMENTED_KEYS.items() if last in pair), ())
+        node[next((name for name in spellings if name in node), last)] = value
+
+
+def _entry(entries: Sequence[Any], word: str, where: str) -> int:
+    if not word.isdecimal() or int(word) >= len(entries):
+        known = f"{where}.0 to {where}.{len(entries) - 1}" if entries else f"no entry of [[{where}]]"
+        raise ConfigError(f"unknown key {where}.{word}", hint=f"there is {known}")
+    return int(word)
