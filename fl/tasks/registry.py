@@ -1,4 +1,4 @@
-"""Creates the task that a run file names: a built-in one, or a custom class by its import path."""
+"""Creates the task that a run file names: a built-in one, or a custom class or object by its import path."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any
 from fl.config import _task_specs, load, plugins, unknown
 from fl.errors import ConfigError, TaskError
 from fl.tasks import _unsupported
+from fl.tasks._inline import naming
 from fl.tasks.base import Task
 
 BUILT_IN = {name: spec.path for name, spec in _task_specs.TASKS.items()}
@@ -24,7 +25,7 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | None = 
     """Create a task from its name and options.
 
     Args:
-        name: A built-in name, or ``package.module:Class``.
+        name: A built-in name, ``package.module:Class``, or ``package.module:variable`` for a task object.
         options: The other keys of the ``[task]`` table.
         search_path: A directory to search first for the module, such as the run file's. It stays on ``sys.path``, and
             relative paths in the options are resolved against it.
@@ -36,6 +37,8 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | None = 
     if name in BUILT_IN:
         cls = _import(BUILT_IN[name])
     elif ":" in name:
+        if (found := naming.find(name, options, search_path)) is not None:
+            return _resolve_paths(found, search_path) if search_path else found
         base: type[Any] = Task  # mypy rejects an abstract class as type[T]
         cls = plugins.find_class(name, base, "task", search_path=search_path, error=TaskError)
     else:
