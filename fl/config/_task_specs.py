@@ -145,7 +145,7 @@ TASKS: Mapping[str, TaskSpec] = {
         path="fl.tasks.builtin.images:Images",
         outcome="classes",
         lists_classes_from_path=True,
-        model_options=("width", "normalisation", "size", "channels", "window", "ground"),
+        model_options=("width", "normalisation", "size", "channels", "window", "ground", "fine_tune"),
         model_size="large",
     ),
     "tabular": TaskSpec(

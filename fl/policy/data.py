@@ -64,7 +64,7 @@ class DataPolicy:
     train/evaluation split, and can never be a feature or a target."""
 
     model_dirs: tuple[str, ...] = dataclasses.field(default=(), metadata={"since": 2})
-    """Version 2: absolute paths of directories from which the task `text` may load `task.base`, besides the dataset.
+    """Version 2: absolute paths of directories from which a built-in task may load `task.base`, besides the dataset.
     The centre can fetch the weights of any model in them."""
 
     holdouts: tuple[Holdout, ...] | Literal["any"] | None = None

@@ -237,6 +237,8 @@ RULES = (
         "boosted trees and penalised estimates have no confidence intervals",
     ),
     # [task]
+    Rule("task.width task.normalisation", lambda c: c.has_option("fine_tune") and c["task.base"], "task.base is set"),
+    Rule("task.fine_tune", lambda c: c.has_option("fine_tune") and not c["task.base"], "task.base is not set"),
     Rule("task.hidden", lambda c: c.has_option("network") and c["task.network"] == "linear", "the network is linear"),
     Rule(
         "task.centre",

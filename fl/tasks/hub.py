@@ -1,26 +1,29 @@
 """Downloads the Hugging Face models that a run file names, for commands that train on the user's own computer.
 
 Simulations, ``fl task`` and ``fl up`` replace a name such as ``org/model`` or ``org/model@revision`` by the folder of
-one commit before the run starts. Tasks only ever load folders, so nothing here runs at a deployed site or centre.
+one commit before the run starts. Tasks only ever load folders, so a deployed site or centre downloads nothing.
 """
 
 from __future__ import annotations
 
+import contextlib
 import fnmatch
 import json
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
 from fl import console
+from fl.data.access import is_inside
 from fl.errors import TaskError
 from fl.system._formatting import one_line
 from fl.system.extras import require
 from fl.system.files import write_atomic
 from fl.tasks import registry
+from fl.tasks.site import Site
 
 FILES = (
     "model*.safetensors",
@@ -143,6 +146,52 @@ def name_of(folder: Path) -> str | None:
     """Return ``org/model@commit`` for a folder of Hugging Face's cache, otherwise ``None``."""
     found = _SNAPSHOT.search(folder.as_posix())
     return f"{found[1]}/{found[2]}@{found[3]}" if found else None
+
+
+def _check_declared(base: Path, site: Site, *, is_uploaded: bool = False) -> None:
+    """Refuse a base model outside the directories that a confined site's owner has declared.
+
+    Only a version 2 policy has ``data.model_dirs``, so version 1 restricts only a base whose weights leave the site.
+    """
+    roots = [*map(Path, site.access.model_dirs), *filter(None, [site.data_dir])]
+    is_confined = site.access.is_confined and (site.access.is_strict or is_uploaded)
+    if is_confined and not any(is_inside(root, base) for root in roots):
+        policy = "the site's policy" if site.access.is_strict else "a version 2 policy"
+        raise TaskError(
+            f"task.base is {base}, which is not in a directory that the site's owner has declared",
+            hint=f"ask the owner to add its directory to data.model_dirs in {policy}",
+            public=True,
+        )
+
+
+@contextlib.contextmanager
+def _reading(folder: Path) -> Iterator[None]:
+    """Silence the progress bars and logs of transformers, and turn any loading error into a one-line ``TaskError``."""
+    import transformers
+
+    for pattern in ("config.json", "*.safetensors"):
+        if not any(folder.glob(pattern)):
+            command = download_command(name_of(folder) or "NAME", folder)
+            raise TaskError(
+                f"task.base: {folder} has no {pattern}" if folder.is_dir() else f"task.base: no folder {folder}",
+                hint=f"sites never download a model; put it there with {command}",
+                public=True,
+            )
+    logs = transformers.logging
+    verbosity, had_bars = logs.get_verbosity(), logs.is_progress_bar_enabled()
+    logs.set_verbosity_error()
+    logs.disable_progress_bar()
+    try:
+        yield
+    except (MemoryError, TaskError):
+        raise
+    except Exception as err:  # safetensors and tokenizers raise classes of their own, and plain ones
+        what = f"task.base: cannot read the model in {folder}"
+        raise TaskError(f"{what}: {' '.join(str(err).split())[:300]}", public=what) from err
+    finally:
+        logs.set_verbosity(verbosity)
+        if had_bars:
+            logs.enable_progress_bar()
 
 
 def _list_files(repository: str, revision: str | None) -> tuple[str, list[str]]:

@@ -30,12 +30,12 @@ from fl.errors import ConfigError, TaskError
 from fl.system.extras import require
 from fl.system.files import _convert_paths
 from fl.system.text import counted
-from fl.tasks import shards
+from fl.tasks import hub, shards
 from fl.tasks.base import Site, Task
 from fl.tasks.summary import DataSummary, summarise
 
 if TYPE_CHECKING:
-    from torch import nn
+    from torch import Tensor, nn
     from torch.utils.data import Dataset
 
     from fl.tasks.serving import ServingModule
@@ -53,9 +53,16 @@ _CENTRE = Site("centre")
 _SHARED_TEST_FILE = "the task images supports holdout.file only at sites that have their own data directory"
 
 
+class _Unset(int):
+    """A default that can be distinguished from the same number in a run file."""
+
+
+_DEFAULT_SIZE = _Unset(32)
+
+
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Images(Task):
-    """Images in class folders or listed in a table: classification by a small convolutional network.
+    """Images in class folders or listed in a table: classification by a small CNN or a pretrained model.
 
     A site's data directory has one folder per class, with images at any depth, or a table with the label of each
     image. A site without a data directory takes its part of ``path``. Images are resized, and their values are mapped
@@ -65,8 +72,8 @@ class Images(Task):
     classes: tuple[str, ...] = ()
     """The folder names or labels, in the order of the model's outputs; by default those in ``path``, sorted."""
 
-    size: Annotated[int, Range(at_least=8)] = 32
-    """Height and width to which images are resized, in pixels."""
+    size: Annotated[int, Range(at_least=8)] = _DEFAULT_SIZE
+    """Height and width to which images are resized, in pixels. With ``base``, the default is 224."""
 
     channels: Literal[1, 3] = 3
     """1 for grey, 3 for colour."""
@@ -112,7 +119,33 @@ class Images(Task):
     label_column: str | None = None
     """The table's column with the classes. Unset: ``label``, or a usual name."""
 
+    base: Path | None = None
+    """The folder of a pretrained transformers or timm model, the same at every site; it needs the extra ``text``.
+    Simulations, ``fl task`` and ``fl up`` also take a name on the Hub, ``org/model`` or ``org/model@revision``."""
+
+    fine_tune: bool | None = None
+    """Whether to train and upload all of ``base``. Unset: it is frozen, and only a new linear head is trained."""
+
+    @property
+    def HUB_OPTIONS(self) -> tuple[str, ...]:  # noqa: N802
+        """The options that may name a model on the Hugging Face Hub."""
+        return ("base",) if self._base else ()
+
+    @property
+    def _base(self) -> Path | None:
+        """``base``, unless a subclass has an option of its own with that name."""
+        return (
+            Path(self.base)
+            if self.__dataclass_fields__["base"] is Images.__dataclass_fields__["base"] and self.base
+            else None
+        )
+
     def __post_init__(self) -> None:
+        if isinstance(self.size, _Unset):
+            object.__setattr__(self, "size", 224 if self._base else int(self.size))
+        if self._base and type(self).is_shared is Task.is_shared:
+            # Not a method of the class, because a task that assigns roles cannot be vectorised.
+            object.__setattr__(self, "is_shared", self._is_trained)
         _convert_paths(self, "path", "centre")
         check_bounds(self, "task.")
         if self.width % 8:
@@ -143,11 +176,19 @@ class Images(Task):
         if len(self.classes) == 1:
             raise ConfigError(f"task.classes names only {self.classes[0]}", hint="name at least two")
 
+    def _is_trained(self, name: str, tensor: Tensor) -> bool:
+        return self.fine_tune or tensor.requires_grad
+
     def model(self) -> nn.Module:
-        """Build three convolution blocks, by default with group normalisation, which has no batch statistics."""
+        """Load ``base`` with a new head, or build three convolution blocks, by default with group normalisation."""
         require("torch")
         from torch import nn
 
+        if self._base:
+            require("transformers", extra="text")
+            from fl.tasks.builtin._backbone import Classifier
+
+            return Classifier(self._base, len(self._classes()), self.size, fine_tune=bool(self.fine_tune))
         layers: list[nn.Module] = []
         widths = [self.channels, self.width, 2 * self.width, 4 * self.width]
         for width, following in itertools.pairwise(widths):
@@ -183,7 +224,9 @@ class Images(Task):
             )
 
     def check_export(self) -> None:
-        """Refuse a model whose class names are only known from a folder that is not on this computer."""
+        """Refuse a model whose base or class names are in a folder that is not on this computer."""
+        if self._base and not self._base.is_dir():
+            raise TaskError(f"task.base: no folder {self.base}", hint="name a copy of the base model with --base DIR")
         if not self.classes and not (self.path and self.path.is_dir()):
             raise TaskError(
                 f"cannot export this model: task.classes is not set, and its folder {self.path} is not here",
@@ -220,8 +263,10 @@ class Images(Task):
         return tuple(name for name in (self.file_column, self.label_column, group) if name)
 
     def check_access(self, site: Site) -> None:
-        """Also refuse ``task.path`` at a confined site, from which ``model`` would read the classes."""
+        """Also confine ``task.base``, and ``task.path``, from which ``model`` would read the classes."""
         site.check_source()
+        if self._base:
+            hub._check_declared(self._base, site, is_uploaded=bool(self.fine_tune))
         if site.access.is_confined and not self.classes:
             raise TaskError(
                 "task.classes is not set, and the site's policy does not allow reading them from task.path",

@@ -1,4 +1,4 @@
-"""LoRA fine-tuning of a Hugging Face model for the task ``text``; the only module that uses transformers and peft.
+"""LoRA fine-tuning of a Hugging Face model for the task ``text``; the only module that uses peft.
 
 An adapter adds ``B @ A`` to a frozen weight (LoRA, Hu et al. 2022). By default ``A`` is frozen too, and only ``B`` is
 trained (FFA-LoRA, Sun et al. 2024), so that averaging the sites' ``B`` averages the products exactly. If both factors
@@ -13,7 +13,6 @@ Shape letters: N texts, T tokens, C classes, V words of the vocabulary.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import json
 import math
@@ -24,7 +23,6 @@ from typing import Any, Protocol
 import numpy as np
 import peft
 import torch
-import transformers
 from torch import Tensor, nn
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
 from transformers.pytorch_utils import Conv1D
@@ -167,7 +165,7 @@ def tokenizer(folder: Path) -> Any:
     Raises:
         TaskError: If there is none.
     """
-    with _reading(folder):
+    with hub._reading(folder):
         found = AutoTokenizer.from_pretrained(folder, **_LOCAL)
     if len(found) <= len(found.all_special_ids):  # transformers' stub for missing files
         raise TaskError(f"task.base: {folder} has no tokenizer", hint="put its tokenizer.json there", public=True)
@@ -265,7 +263,7 @@ def _pretrained(task: Options) -> Any:
     options: dict[str, Any] = {"dtype": getattr(torch, task.dtype), "use_safetensors": True, **_LOCAL}
     if task.classes:
         options |= {"num_labels": len(task.classes), "ignore_mismatched_sizes": True}
-    with _reading(task.base):
+    with hub._reading(task.base):
         base, loaded = kind.from_pretrained(task.base, output_loading_info=True, **options)
     if not task.classes and {module.is_causal for module in base.modules() if hasattr(module, "is_causal")} == {False}:
         raise TaskError(
@@ -307,31 +305,3 @@ def _initialise(name: str, parameter: Tensor) -> None:
     """Initialise like torch's linear layers, but from integers, so that the result is bit-identical on every CPU."""
     steps = seeding.generator(torch.initial_seed(), name).integers(-(2**15), 2**15, parameter.shape)
     parameter.data.copy_(torch.from_numpy(steps / 2**15 / math.sqrt(parameter.shape[-1]) * (parameter.dim() > 1)))
-
-
-@contextlib.contextmanager
-def _reading(folder: Path) -> Iterator[None]:
-    """Silence the progress bars and logs of transformers, and turn any loading error into a one-line ``TaskError``."""
-    for pattern in ("config.json", "*.safetensors"):
-        if not any(folder.glob(pattern)):
-            command = hub.download_command(hub.name_of(folder) or "NAME", folder)
-            raise TaskError(
-                f"task.base: {folder} has no {pattern}" if folder.is_dir() else f"task.base: no folder {folder}",
-                hint=f"sites never download a model; put it there with {command}",
-                public=True,
-            )
-    logs = transformers.logging
-    verbosity, had_bars = logs.get_verbosity(), logs.is_progress_bar_enabled()
-    logs.set_verbosity_error()
-    logs.disable_progress_bar()
-    try:
-        yield
-    except MemoryError:
-        raise
-    except Exception as err:  # safetensors and tokenizers raise classes of their own, and plain ones
-        what = f"task.base: cannot read the model in {folder}"
-        raise TaskError(f"{what}: {' '.join(str(err).split())[:300]}", public=what) from err
-    finally:
-        logs.set_verbosity(verbosity)
-        if had_bars:
-            logs.enable_progress_bar()

@@ -15,7 +15,6 @@ import numpy.typing as npt
 from fl.arrays import I64
 from fl.config._bounds import Positive, Range, check_bounds
 from fl.data import conversations, data_warnings, identities, tables
-from fl.data.access import is_inside
 from fl.data.conversations import Conversation, ConversationError, Message
 from fl.data.holdout import DEFAULT, holdout_of
 from fl.data.tables import holdout_rows
@@ -24,7 +23,7 @@ from fl.errors import ConfigError, TaskError
 from fl.system.extras import require
 from fl.system.files import _convert_paths
 from fl.system.text import counted
-from fl.tasks import shards
+from fl.tasks import hub, shards
 from fl.tasks.base import Site, Task, weighted_cross_entropy
 from fl.tasks.builtin.tabular_split import of_group
 from fl.tasks.summary import DataSummary, format_error
@@ -244,14 +243,7 @@ class Text(Task):
         """Also confine ``task.path``, and ``task.base``, whose weights the centre can fetch."""
         site.check_source()
         super().check_access(site)
-        roots = [*map(Path, site.access.model_dirs), *filter(None, [site.data_dir])]
-        is_confined = site.access.is_confined and site.access.is_strict  # only version 2 has data.model_dirs
-        if is_confined and not any(is_inside(root, self.base) for root in roots):
-            raise TaskError(
-                f"task.base is {self.base}, which is not in a directory that the site's owner has declared",
-                hint="ask the owner to add its directory to data.model_dirs in the site's policy",
-                public=True,
-            )
+        hub._check_declared(self.base, site)
 
     def labels(self, source: Path | None) -> I64:
         """Return the class of each text, or 0 for text generation."""
