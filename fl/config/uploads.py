@@ -13,6 +13,7 @@ import re
 import sys
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from fl.config.plugins import SIGNATURE_SUFFIX
 from fl.errors import ConfigError, JournalError
@@ -109,6 +110,18 @@ def load(journal: Path) -> dict[str, bytes]:
     if not files:
         raise JournalError(f"{journal / FILE} contains no module", hint="submit the run again")
     return files
+
+
+def _file_digests(encoded: Mapping[str, str]) -> dict[str, str]:
+    """Replace each encoded file with its SHA-256, unless it already is one."""
+    files = decode({name: text for name, text in encoded.items() if not text.startswith("sha256:")})
+    return {**encoded, **{name: f"sha256:{hashlib.sha256(content).hexdigest()}" for name, content in files.items()}}
+
+
+def _with_code_digests(definition: str) -> dict[str, Any]:
+    """Parse a pipeline's stored definition, with digests in place of its ``code``, which the centre never returns."""
+    tables: dict[str, Any] = json.loads(definition)
+    return tables | ({"code": _file_digests(tables["code"])} if "code" in tables else {})
 
 
 def _serialised(files: Mapping[str, bytes]) -> bytes:

@@ -11,14 +11,14 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fl.config import located
+from fl.config import located, uploads
 from fl.config._task_specs import spec_of
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.report.formatting import names
 from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig
-from fl.tasks import comparison, registry
+from fl.tasks import comparison
 from server.actions.context import ActionContext
 from server.actions.runs import RunActions
 from server.gates import _preflight, plan
@@ -55,7 +55,11 @@ def check(context: ActionContext, author: Actor, project: str, definition: Mappi
         _check_supported(config, run, gate)
         runs = RunActions(context)
         with located("run"):
-            run = runs.validate(author, config.run or {}, project)
+            code = None if config.code is None else uploads.decode(config.code)
+            if code is not None:
+                uploads.check(run.task["name"], code)
+            # As with a run, the local operator's code is trusted.
+            run = runs.validate(author, config.run or {}, project, upload=None if author.via == "cli" else code)
         try:
             run = runs.select_sites(run, project, config.sites)
         except ConfigError as err:  # sites may enrol later
@@ -85,17 +89,22 @@ def _check_form(definition: Mapping[str, Any]) -> None:
             raise ConfigError(
                 f"{key} is a path, but the centre needs the file's tables", hint="fl pipeline apply inlines the file"
             )
-    size_bytes = len(to_json(definition))
+    size_bytes = len(to_json({key: value for key, value in definition.items() if key != "code"}))
     if size_bytes > MAX_DEFINITION_BYTES:
         raise ConfigError(f"the definition has {size_bytes} bytes as JSON, must have at most {MAX_DEFINITION_BYTES}")
 
 
 def _check_supported(config: PipelineConfig, run: RunConfig, gate: Gate | None) -> None:
     """Refuse a run file that is valid on its own, but not in this pipeline."""
-    if ":" in run.task["name"]:
+    if ":" in run.task["name"] and run.kind.runs_task_at_centre:
         raise ConfigError(
-            f"run: task.name is {run.task['name'][:200]!r}, but a pipeline cannot store a custom task's code",
-            hint=f"use a built-in task ({', '.join(registry.BUILT_IN)}), or schedule fl run start in CI",
+            f"run: task.name is {run.task['name'][:200]!r}, but a pipeline cannot run a custom analysis",
+            hint="schedule fl run start on the centre's host",
+        )
+    if ":" in run.task["name"] and not config.code:
+        raise ConfigError(
+            f"run: task.name is {run.task['name'][:200]!r}, and its module was not submitted",
+            hint="put the module next to the run file, and submit both with fl pipeline apply",
         )
     if not (run.kind.has_rounds or run.kind.has_estimates):
         raise ConfigError(
@@ -160,7 +169,7 @@ def _written_task(model: TrainedModel) -> dict[str, Any]:
 def _gate_warnings(gate: Gate, run: RunConfig, baseline: TrainedModel | None) -> Iterator[str]:
     measured = {*pooled.MEAN_METRICS, *(run.evaluation.metrics or ())}
     for table, metric, _ in gate.bounds():
-        if metric not in measured:
+        if metric not in measured and ":" not in run.task["name"]:  # a custom task has its own metrics
             yield f"gate: {table}.{metric} is not in the run's evaluation.metrics, so the gate may fail to find it"
     if gate.against and run.data and run.data.classes == "found":
         yield 'gate: [against] fails once a class appears that the baseline lacks; set data.classes = "listed"'

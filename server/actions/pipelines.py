@@ -15,7 +15,7 @@ from typing import Any
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from fl.config import names
+from fl.config import names, uploads
 from fl.errors import BusyError, ConfigError, InputError
 from server.actions import pipeline_checks
 from server.actions.context import ActionContext
@@ -194,10 +194,10 @@ class PipelineActions:
                 raise BusyError(
                     f"pipeline {name} cannot be resumed: {SUSPENDED_BY_DEFINITION}", hint="remove the key, and apply it"
                 )
-            if lost_access(session, row.author, row.author_via, row.project):
+            if lost_access(session, row.author, row.author_via, row.project, has_code=bool(config.code)):
                 raise BusyError(
                     f"pipeline {name} cannot be resumed: its author {row.author} may no longer start runs in "
-                    f"project {row.project}",
+                    f"project {row.project}{' with a custom task' if config.code else ''}",
                     hint="apply the pipeline to become its author, then resume it",
                 )
             check_not_archived(session, row.project)
@@ -225,7 +225,7 @@ class PipelineActions:
 
 
 def _plan(name: str, row: Pipeline | None, checked: pipeline_checks.Checked, actor: Actor, source: str) -> Change:
-    after, warnings = json.loads(checked.config.to_json()), list(checked.warnings)
+    after, warnings = uploads._with_code_digests(checked.config.to_json()), list(checked.warnings)
     if row is None or row.deleted_s is not None:
         defaults = flattened(PipelineConfig(run={}).to_dict())
         differences = [item for item in _differences(defaults, flattened(after)) if item.after is not None]
@@ -237,7 +237,13 @@ def _plan(name: str, row: Pipeline | None, checked: pipeline_checks.Checked, act
             epsilon=checked.epsilon,
             warnings=tuple(warnings),
         )
-    differences = list(_differences(flattened(json.loads(row.definition)), flattened(after)))
+    before = uploads._with_code_digests(row.definition)
+    differences = list(_differences(flattened(before), flattened(after)))
+    if before.get("code") != after.get("code") and (after.get("warm_start") or after.get("gate", {}).get("against")):
+        warnings.append(
+            "the task's code changed, and warm_start and gate.against load the earlier model into the new code; "
+            "if the network or its inputs changed, leave them out for one execution"
+        )
     generation = row.generation + bool(differences)
     owner = {"author": actor.who, "source": source or row.source}
     differences += _differences({"author": row.author, "source": row.source}, owner)
@@ -311,7 +317,7 @@ def _next_s(config: PipelineConfig, now_s: float) -> float | None:
     return schedule.next_after(now_s) if (schedule := config.cron) else None
 
 
-def lost_access(session: Session, author: str, via: str, project: str) -> str:
+def lost_access(session: Session, author: str, via: str, project: str, *, has_code: bool = False) -> str:
     """Return why an author may no longer start runs in a project, such as "is disabled"; empty if they may."""
     if via == "cli":
         return ""
@@ -320,6 +326,8 @@ def lost_access(session: Session, author: str, via: str, project: str) -> str:
         return "is disabled"
     if user.role == "viewer":
         return "no longer has the role operator"
+    if has_code and not user.may_submit_code:
+        return "no longer has the permission submit-code"
     projects = person(user).projects
     return "" if projects is None or project in projects else f"no longer has access to project {project}"
 

@@ -76,6 +76,7 @@ class RunActions:
         *,
         beside: Path | None = None,
         upload: Mapping[str, bytes] | None = None,
+        modules: Mapping[str, bytes] | None = None,
         idempotency: Idempotency | None = None,
         **submission: Unpack[Submission],
     ) -> str:
@@ -86,6 +87,7 @@ class RunActions:
             wanted: A run file's text, or its tables.
             beside: Directory that contains the custom task's module; also the base of relative paths.
             upload: The custom task's module by relative path, instead of ``beside``. The centre does not trust it.
+            modules: As ``upload``, but from the local operator, and so trusted like the module in ``beside``.
             idempotency: The request's key. If the user has used it, ``Idempotency.check_unused`` raises its errors.
             submission: The run's project, priority, sites, start, tags and note.
 
@@ -104,7 +106,7 @@ class RunActions:
         task = str(config.task["name"])
         if config.measure and config.measure.models and not beside and not upload:
             beside, upload = self._code_of(Path(config.measure.models[0]), task)
-        files = plugins.module_files(task, beside) if ":" in task and not upload else {}
+        files = modules or (plugins.module_files(task, beside) if ":" in task and not upload else {})
         if ":" in task and not files and not upload:
             raise ConfigError(
                 f"task.name is {task!r}, and its module was not submitted",

@@ -16,6 +16,7 @@ from typing import Any
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
+from fl.config import uploads
 from fl.config.names import printable
 from fl.errors import ConfigError, RunError
 from fl.protocol.private_sum import BUDGET_SPENT
@@ -267,7 +268,9 @@ class Stages:
     # ---- utilities ----
 
     def _submit(self, config: RunConfig, role: str, labels: Mapping[str, str]) -> None:
-        options = {"priority": self._config.priority, "sites": labels}
+        options: dict[str, Any] = {"priority": self._config.priority, "sites": labels}
+        if self._config.code and self._execution.stage != "gate":  # a gate's runs get the code of their model's run
+            options["modules" if self._execution.author_via == "cli" else "upload"] = uploads.decode(self._config.code)
         self._submitter.submit(self._session, self._execution, config, role, **options)
 
     def _run_config(self) -> RunConfig:

@@ -7,6 +7,7 @@ removed here, because ``server.scheduler.recover`` would otherwise adopt it as a
 from __future__ import annotations
 
 import contextlib
+import json
 import shutil
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -130,9 +131,11 @@ def author_of(session: Session, execution: Execution, project: str) -> Actor:
     """Return the actor of an execution's stages, after the checks that the API applies to a request.
 
     Raises:
-        AccessLostError: If the author is disabled, is no operator, or is no member of the project.
+        AccessLostError: If the author is disabled, is no operator, is no member of the project, or may not submit the
+            execution's code.
     """
-    if cause := lost_access(session, execution.author, execution.author_via, project):
+    has_code = "code" in json.loads(execution.definition)
+    if cause := lost_access(session, execution.author, execution.author_via, project, has_code=has_code):
         raise AccessLostError(
             f"the pipeline's author {execution.author} {cause}",
             hint="restore the access, or apply the pipeline as another user; then resume it",

@@ -22,7 +22,7 @@ from fl.system.text import counted
 from server.settings.schedule import Schedule, check_time_zone
 
 MAX_DEFINITION_BYTES = 256 * 1024
-"""Maximum size of a definition as JSON, including its run and gate."""
+"""Maximum size of a definition as JSON, including its run and gate, but not its code."""
 MAX_PIPELINES = 500
 """Maximum number of pipelines per project."""
 MAX_DESCRIPTION = 500
@@ -119,7 +119,13 @@ class PipelineConfig:
     release: ReleaseConfig | None = None
     """Release the promoted model to the sites. Without the table, an execution ends with the promotion."""
 
+    code: dict[str, str] | None = None
+    """API only: the files of a custom task by relative path, in Base64. ``fl pipeline apply`` reads them from the run
+    file's directory. Responses have each file's SHA-256 instead."""
+
     def __post_init__(self) -> None:
+        if not all(isinstance(text, str) for text in (self.code or {}).values()):
+            raise ConfigError("code must map the path of each file to its content in Base64")
         if len(self.description) > MAX_DESCRIPTION or not self.description.isprintable():
             raise ConfigError(f"description must be one line of at most {MAX_DESCRIPTION} printable characters")
         for key in ("model", "warm_start", "against", "promote"):
@@ -147,7 +153,7 @@ class PipelineConfig:
             raise ConfigError("neither run nor model is set", hint="set run to train, or model to evaluate an alias")
         if self.gate is None:
             raise ConfigError("gate is missing", hint="a pipeline without run evaluates model against a gate")
-        for key in ("min_new_data", "warm_start", "promote", "release"):
+        for key in ("min_new_data", "warm_start", "promote", "release", "code"):
             if getattr(self, key) is not None:
                 raise ConfigError(f"{key} applies to training, but run is unset", hint=f"remove {key}, or set run")
         if self.against == self.model:

@@ -10,6 +10,7 @@ from typing import Any, Literal
 from sqlalchemy import ColumnElement, func, select, true
 from sqlalchemy.orm import Session
 
+from fl.config import uploads
 from fl.errors import ConfigError, InputError
 from server.store.pipelines import EXECUTOR, STATES, UNFINISHED
 from server.store.tables import Execution, Pipeline, Run, StageRun
@@ -182,7 +183,7 @@ def pipeline(session: Session, name: str, *, project: str = "", visible: Visible
     """Return a pipeline with its definition; errors as for ``find_pipeline``."""
     found = find_pipeline(session, name, project=project, visible=visible)
     (row,) = _pipeline_rows(session, Pipeline.number == found.number)
-    return PipelineDetail(row=row, definition=json.loads(found.definition))
+    return PipelineDetail(row=row, definition=uploads._with_code_digests(found.definition))
 
 
 def executions(
@@ -228,7 +229,7 @@ def execution(
     found = find_execution(session, owner, number)
     return ExecutionDetail(
         row=execution_row(session, found),
-        definition=json.loads(found.definition),
+        definition=uploads._with_code_digests(found.definition),
         data_check=json.loads(found.data_check or "null"),
         verdict=json.loads(found.verdict or "null"),
     )

@@ -48,7 +48,7 @@ def find(directories: Path | str | Sequence[Path | str]) -> Found:
     """
     trials: dict[Path, Trial] = {}
     unread: dict[Path, Unread] = {}
-    for directory in [directories] if isinstance(directories, Path) else directories:
+    for directory in map(Path, [directories] if isinstance(directories, Path | str) else directories):
         if (directory / EVENTS).exists():
             trials.setdefault(directory.resolve(), read_trial(directory))
             continue

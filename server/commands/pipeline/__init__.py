@@ -12,7 +12,7 @@ from fl.commands._options import AsJson
 from fl.config import names
 from fl.errors import ConfigError
 from server.commands._options import Centre, ConnectedGroup
-from server.commands.model.model_export import Base
+from server.commands.model.model_export import Base, Code
 from server.commands.model.model_release import PasswordFile, read_password
 
 app = ConnectedGroup(help="Retrain, gate and promote models on a schedule.", no_args_is_help=True)
@@ -216,12 +216,15 @@ def release(
     base: Base = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
+    *,
+    code: Code = None,
 ) -> None:
     """Sign and roll out the models that pipelines have promoted.
 
     The key is used only on this computer. The command is idempotent, and succeeds if no execution waits for a release.
     """
     from fl.secagg.storage import read_identity
+    from fl.system.files import check_exists
     from fl.system.processes import interrupt_on_signals
     from server.commands.model import release_client
     from server.commands.pipeline import pipeline_releaser
@@ -235,10 +238,11 @@ def release(
         pipeline=None if name is None else names.PIPELINE.check(name),
         definitions=definitions,
     )
+    check_exists(code)
     scope.read_definitions()  # so that invalid files fail now, not at the next promotion
     key = read_identity(key_file, "release", read_password(password_file)).key
     with centre.client() as client:
-        releaser = pipeline_releaser.Releaser(client, key, scope, release_client.Source(base=base))
+        releaser = pipeline_releaser.Releaser(client, key, scope, release_client.Source(base=base, code=code))
         if watch:
             with interrupt_on_signals():
                 releaser.watch()

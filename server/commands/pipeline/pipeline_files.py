@@ -11,10 +11,11 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config import located, names
+from fl.config import located, names, plugins, uploads
 from fl.config.toml import read_toml
 from fl.errors import ConfigError, InputError
 from fl.runfile import RunConfig, options
+from fl.system._file_errors import reading
 from fl.tasks import registry
 from server.settings.gate import Gate
 from server.settings.pipeline import MAX_SOURCE, PipelineConfig, to_json
@@ -34,7 +35,7 @@ class PipelineFiles:
     files: dict[str, str] = dataclasses.field(default_factory=dict)
     """The file of each of them."""
     referenced: list[Path] = dataclasses.field(default_factory=list)
-    """The run and gate files that pipelines name."""
+    """The run files, gate files and modules that pipelines name."""
     unused: list[Path] = dataclasses.field(default_factory=list)
     """The directory's run and gate files that no pipeline names."""
     problems: list[ConfigError] = dataclasses.field(default_factory=list)
@@ -119,6 +120,8 @@ def _is_run_or_gate(tables: Mapping[str, Any]) -> bool:
 def _inlined(tables: dict[str, Any], directory: Path, referenced: list[Path]) -> dict[str, Any]:
     if "task" in tables:
         raise ConfigError("[task] belongs in a run file", hint='set run = "FILE", or write [run.task]')
+    if "code" in tables:
+        raise ConfigError("code is not a key of a pipeline file", hint="put the task's module next to the run file")
     definition = dict(tables)
     for key in ("run", "gate"):
         value, location, base = tables.get(key), key, directory
@@ -131,9 +134,22 @@ def _inlined(tables: dict[str, Any], directory: Path, referenced: list[Path]) ->
                 if key == "gate":
                     Gate.from_dict(value)
                 definition[key] = _with_absolute_paths(value, base) if key == "run" else value
+                if key == "run" and ":" in (task := value["task"]["name"]):
+                    files = _read_code(task, base)
+                    definition["code"] = uploads.encode(files)
+                    referenced += [base / name for name in files]
     PipelineConfig.from_dict(definition)
     plain: dict[str, Any] = json.loads(to_json(definition))
     return plain
+
+
+def _read_code(task: str, directory: Path) -> dict[str, bytes]:
+    """Read a custom task's files without importing them."""
+    uploads.check(task, {f"{re.split('[.:]', task)[0]}.py": b""})  # the name must not lead out of the directory
+    with reading(directory, ConfigError):
+        files = plugins.module_files(task, directory)
+    uploads.check(task, files)
+    return files
 
 
 def _with_absolute_paths(tables: dict[str, Any], directory: Path) -> dict[str, Any]:
@@ -141,7 +157,7 @@ def _with_absolute_paths(tables: dict[str, Any], directory: Path) -> dict[str, A
     config, base = RunConfig.from_dict(tables), Path(os.path.abspath(directory))
     if model := config.run.initial_model:
         tables = {**tables, "run": {**tables["run"], "initial_model": os.path.normpath(base / model)}}
-    if ":" in config.task["name"]:  # the centre refuses it
+    if ":" in config.task["name"]:  # it is validated where it runs
         return tables
     try:
         task = registry.create(config.task["name"], options(config.task), search_path=base)

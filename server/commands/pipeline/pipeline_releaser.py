@@ -5,21 +5,26 @@ accepts once per release number and only for the model that the alias points at.
 (``server.pipelines.releases``). A releaser can therefore be killed at any point, and several can run at once.
 
 What the key signs is limited by a ``Scope`` from the command line, which no response of the centre can widen. The
-model's parameters and the gate's verdict come from the centre, and cannot be verified here.
+model's parameters and the gate's verdict come from the centre, and cannot be verified here. A custom task is imported
+only from the holder's own ``--code`` directory, never from the centre.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import math
 import os
-from collections.abc import Mapping
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from fl import console
+from fl.config import plugins, uploads
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError, RefusedError, StorageError, UnreachableError
 from server.commands.model import release_client
@@ -176,15 +181,48 @@ class Releaser:
             console.say(f"{subject} promoted model {model} to {alias}")
             expected = release_client.Expected(model=model, number=serving.next_number)
             try:
-                return release_client.release(
-                    client, alias, self._key, _plan(config.release), self._source, project=project, expected=expected
-                )
+                with _verified_code(config, self._source.code) as code:
+                    source = dataclasses.replace(self._source, code=code)
+                    return release_client.release(
+                        client, alias, self._key, _plan(config.release), source, project=project, expected=expected
+                    )
             except FLError:
                 # Another releaser may have been faster, or only the centre's response was lost.
                 if not (row := _release_of(client.serving(alias, project=project), model)):
                     raise
         console.say(f"{alias} v{row.number} is already the release of model {model}")
         return row
+
+
+@contextlib.contextmanager
+def _verified_code(config: PipelineConfig, directory: Path | None) -> Iterator[Path | None]:
+    """Yield a copy of the holder's module if it equals the execution's; ``None`` for a built-in task.
+
+    The copy cannot change after the comparison, and its new path makes ``--watch`` import an updated module again.
+    """
+    from server.commands.pipeline import pipeline_files
+
+    if not config.code or (run := config.run_config()) is None:
+        yield None
+        return
+    if directory is None:
+        raise RefusedError(
+            f"its task is {run.task['name']}, and exporting it runs that code on this computer",
+            hint="review the module, and add --code DIR with the directory that holds it",
+        )
+    files = pipeline_files._read_code(run.task["name"], directory)
+    if differing := dict(uploads._file_digests(uploads.encode(files)).items() ^ config.code.items()):
+        raise RefusedError(
+            f"its code differs from {directory} in {', '.join(sorted(differing)[:10])}",
+            hint="review and check out the revision that the execution ran, or cancel the execution",
+        )
+    with tempfile.TemporaryDirectory(prefix="fl-code-") as temporary:
+        copy = Path(temporary).resolve()
+        plugins.write_files(files, copy)
+        try:
+            yield copy
+        finally:
+            sys.path[:] = [entry for entry in sys.path if entry != str(copy)]
 
 
 def _release_of(serving: Serving, model: int) -> ReleaseRow | None:
@@ -204,7 +242,7 @@ def _plan(config: ReleaseConfig) -> release_client.Plan:
 
 def _comparable(config: PipelineConfig) -> Mapping[str, str]:
     """Return a definition's values as JSON. A task's paths lose their directory, which differs between checkouts."""
-    values = flattened(json.loads(config.to_json()))
+    values = flattened(uploads._with_code_digests(config.to_json()))
     for key, value in values.items():
         if key.startswith("run.task.") and isinstance(value, str) and os.path.isabs(value):
             values[key] = os.path.basename(value)

@@ -118,7 +118,7 @@ def test_pruning_deletes_only_within_the_project_and_source(control_plane):
         ({"gate": {"worst_site": GATE["sites"]}, "run": {**RUN, "secagg": {}}}, "gate: worst_site needs"),
         ({"run": {**RUN, "run": {"rounds": 0}}}, "run: run.rounds is 0"),
         ({"run": {**RUN, "strategy": {"name": "fedavrg"}}}, "run: unknown strategy fedavrg"),
-        ({"run": {"task": {"name": "mine:Task"}}}, "cannot store a custom task's code"),
+        ({"run": {"task": {"name": "mine:Task"}}}, "its module was not submitted"),
         ({"run": {**RUN, "measure": {"question": "readiness"}}}, "[measure] trains no model"),
         ({"run": {**RUN, "simulation": {}}}, "[simulation] is for fl sim"),
         ({"run": {**RUN, "personalisation": {"method": "fedbn"}}, "release": {}}, "needs a complete model"),
