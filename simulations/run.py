@@ -32,6 +32,7 @@ from fl.runfile._written import written_of
 from fl.system.extras import import_torch
 from fl.tasks._outline import of_task
 from fl.tasks.base import Site, Task
+from fl.tasks.site import use_site
 from fl.worker.worker import Worker
 from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import centre_evaluation
@@ -161,17 +162,20 @@ def simulate(
     if config.personalisation and config.kind.has_rounds:
         from fl.tasks.personalisation.site import initial_arrays
 
-        initial_arrays(task, config.personalisation, config.run.seed)  # fails before there is a journal
+        with use_site(world.population.site(world.population.names[0])):
+            initial_arrays(task, config.personalisation, config.run.seed)  # fails before there is a journal
     if config.privacy:
         from simulations.privacy.seeded_worker import SeededWorker
 
         worker = SeededWorker
     if config.privacy and (config.kind.has_rounds or config.kind.is_query):
-        from fl.tasks.trainer.per_example import check_task
+        from fl.tasks.trainer.per_example import _rehearse, check_task
         from simulations.privacy import private_cohort
 
         if config.kind.has_rounds:
             check_task(task, config.task, config.privacy.protects, config.privacy.terms(1).metrics)
+            if ":" in config.task["name"]:
+                _rehearse(task, world.population.site(world.population.names[0]), config.privacy.protects)
         is_batched = private_cohort.is_one_batch(scenario, aggregator, is_timed=world.is_timed, exact=exact)
         if not (noise or is_batched):
             raise ConfigError(

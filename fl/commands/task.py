@@ -28,6 +28,7 @@ from fl.system.files import check_exists
 from fl.system.text import counted
 from fl.tasks import Site, Task, TrainingConfig, available, create, hub
 from fl.tasks._outline import of_task
+from fl.tasks.site import use_site
 from fl.tasks.summary import DataSummary, check_data
 from fl.tasks.trainer.loop import CentralResult, centralised
 
@@ -137,7 +138,8 @@ def check(
     if training.personalisation:
         from fl.tasks.personalisation.site import initial_arrays
 
-        initial_arrays(task_instance, training.personalisation, 0)  # refuses a method that does not suit the model
+        with use_site(dataclasses.replace(local, data_dir=data)):
+            initial_arrays(task_instance, training.personalisation, 0)  # refuses a method that does not suit the model
     site_options = load(SiteTask, read_toml(site).get("task", {}), table="task") if site else SiteTask()
     natural, num_sites = ([], 0) if data else _natural_sites(task, task_instance)
     by_site = {it.id: check_data(task_instance, it) for it in natural}

@@ -18,7 +18,7 @@ from fl.secagg._flags import MAX_CLIP
 EVALUATE, CLASSES, WORK, EFFORT, PRIVACY = "evaluate", "classes", "work", "effort", "privacy"
 PERSONALISE, PERSONALISED = "personalise", "personalised"
 BASE, FROZEN, COUNT, QUESTION, NUMBERS, KNOWN = "base", "frozen", "count", "question", "numbers", "known"
-VARIABLES, METHOD, _BUFFERS = "variables", "method", "buffers"
+VARIABLES, METHOD, _BUFFERS, _PROTECTS = "variables", "method", "buffers", "protects"
 """The keys of ``Request.options``. Any other key of a request to train overrides a key of ``[training]``."""
 
 ANALYSIS = "analysis"
@@ -73,10 +73,14 @@ class Initialise(Operation):
     list_buffers: bool = False
     """Send no tensors, but report the names of those that are buffers. Sites before 0.3.0 ignore this."""
 
+    protects: str = ""
+    """The privacy unit of a private run: refuse a model that it cannot train. Sites before 0.3.0 ignore this."""
+
     phase: ClassVar[Phase] = "initialise"
 
     def options(self) -> dict[str, Any]:  # noqa: D102
-        return {key: True for key, is_set in ((BASE, not self.send_frozen), (_BUFFERS, self.list_buffers)) if is_set}
+        options = {BASE: not self.send_frozen, _BUFFERS: self.list_buffers, _PROTECTS: self.protects}
+        return {key: value for key, value in options.items() if value}
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -242,7 +246,8 @@ def operation_of(request: Request) -> Operation:
         case "initialise" if FROZEN in options:
             return FetchBase(entry=options[FROZEN])
         case "initialise":
-            return Initialise(send_frozen=BASE not in options, list_buffers=_BUFFERS in options)
+            protects = str(options.get(_PROTECTS, ""))
+            return Initialise(send_frozen=BASE not in options, list_buffers=_BUFFERS in options, protects=protects)
         case "evaluate":
             return Evaluate()
         case "train" | "secagg":

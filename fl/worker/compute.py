@@ -73,7 +73,11 @@ def _compute(job: Job) -> Result:
     match job.operation:
         case operations.Initialise(list_buffers=True):
             return Result(report={operations._BUFFERS: _buffer_names(job.task, job.request.seed)})
-        case operations.Initialise(send_frozen=send_frozen):
+        case operations.Initialise(send_frozen=send_frozen, protects=protects):
+            if protects:
+                from fl.tasks.trainer.per_example import _rehearse  # imports torch
+
+                _rehearse(job.task, job.site, protects)
             method = job.training.personalisation
             return Result(arrays=initial_arrays(job.task, method, job.request.seed, with_frozen=send_frozen))
         case operations.FetchBase(entry=entry):

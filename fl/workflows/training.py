@@ -201,6 +201,8 @@ class Engine(BaseEngine):
         if self.config.run.initial_model:
             initial = FileArrays(Path(self.config.run.initial_model), "")  # releases its pages as they are read
             with initial.file:
+                if self.terms and ":" in self.config.task["name"]:  # a site checks that the model can train privately
+                    self._fetch_initial_model(path)
                 arrays = complete_model.trained_arrays(initial.file) or initial
                 if self.config.personalisation or local_names(arrays):  # only a site can tell which tensors are local
                     local = local_names(dict(self._fetch_initial_model(path)[0].entries))
@@ -234,7 +236,9 @@ class Engine(BaseEngine):
         With a frozen base model, ask until two sites agree, so that a damaged base cannot exclude all other sites.
         """
         seed = seeding.derive(self.config.run.seed, "initialise")
-        request = Initialise(send_frozen=bool(self.config.run.send_frozen)).request(round=0, attempt=1, seed=seed)
+        protects = self.terms.protects if self.terms else ""
+        operation = Initialise(send_frozen=bool(self.config.run.send_frozen), protects=protects)
+        request = operation.request(round=0, attempt=1, seed=seed)
         candidates: list[tuple[Layout, str, str]] = []
         refused, max_wait = set[str](), self.exchange.training_window_timeout()
         while True:

@@ -22,6 +22,7 @@ from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
 from fl.system.text import counted
 from fl.tasks.base import Site, Task
+from fl.tasks.site import use_site
 from fl.tasks.trainer import loop, parameters, per_example
 from fl.tasks.trainer.per_example import Records
 from fl.worker import privacy
@@ -58,7 +59,8 @@ def check_run(config: RunConfig, *, sites: int, examples: int, search_path: Path
     model = per_example.check_task(task, config.task, terms.protects, terms.metrics)
     cohort_size = _cohort_size(config, terms, sites, search_path)
     centre_evaluation(config, task)
-    arrays = _initial_arrays(config, task)
+    with use_site(Site("plan")):
+        arrays = _initial_arrays(config, task)
     terms.grid(
         Layout.of(arrays).size + terms.metric_elements,
         sites=cohort_size if config.secagg else 1,
@@ -67,7 +69,7 @@ def check_run(config: RunConfig, *, sites: int, examples: int, search_path: Path
     if terms.protects != "site":
         privacy.check_partitions("a site", examples // sites, terms)
     return Preflight(
-        parameters=sum(tensor.numel() for tensor in model.parameters() if tensor.requires_grad),
+        parameters=sum(arrays[name].size for name in per_example._trained_names(model, arrays)),
         cohort=cohort_size,
         unreadable=_answer_one_record(config, terms, task, arrays),
     )

@@ -26,6 +26,7 @@ from fl.tasks.personalisation.fedper import FedPer
 from fl.tasks.personalisation.finetune import FineTuning
 from fl.tasks.state import SiteState
 from fl.tasks.trainer import loop, parameters
+from fl.tasks.trainer._dry_run import build
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose
 from fl.tasks.trainer.hooks import TrainingHook
@@ -69,7 +70,7 @@ def initial_arrays(
     if config is not None:
         model_seed = seeding.derive(seed, "initial parameters")
         with deterministic(model_seed, choose("cpu"), cpu_threads=1):
-            model = task.model()
+            model = build(task)
             shared = [name for name, role in parameters.roles(task, model).items() if role == "shared"]
             if local := method_of(config).local_tensors(task, model, shared):
                 return parameters.shared_arrays(task, model, model_seed, local)

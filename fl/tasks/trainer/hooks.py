@@ -74,6 +74,7 @@ class ProximalTerm(TrainingHook):
     def __init__(self, mu: float, anchor: Mapping[str, Tensor] | None = None) -> None:
         self._mu, self._given = mu, anchor
         self._anchor: dict[str, Tensor] = {}
+        self._used: set[str] = set()
 
     def before_training(self, model: nn.Module, training: TrainingConfig) -> None:  # noqa: D102
         if self._given is None:
@@ -87,6 +88,9 @@ class ProximalTerm(TrainingHook):
         for name, anchor in self._anchor.items():
             if (gradient := parameters[name].grad) is not None:
                 gradient.add_(parameters[name].detach() - anchor, alpha=self._mu)
+                self._used.add(name)
+            elif name in self._used:  # an earlier batch moved it, so the term still has a gradient
+                parameters[name].grad = (parameters[name].detach() - anchor) * self._mu
 
     def after_training(self, model: nn.Module, steps: int) -> None:  # noqa: D102
         self._anchor = {}  # as large as the model, and the update needs the memory

@@ -22,8 +22,10 @@ from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.tasks import fingerprints
 from fl.tasks.base import Site, Task, assigns_roles, has_fit
+from fl.tasks.frozen import base_of
 from fl.tasks.site import use_site
 from fl.tasks.trainer import batches, memory, parameters
+from fl.tasks.trainer._dry_run import build
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose, choose_precision, warn_of_unused_gpus
 from fl.tasks.trainer.hooks import ProximalTerm, TrainingHook, trainable
@@ -135,9 +137,11 @@ def initial_arrays(task: Task, seed: int, *, with_frozen: bool = True) -> dict[s
     """
     seed = seeding.derive(seed, "initial parameters")
     with deterministic(seed, choose("cpu"), cpu_threads=1):
-        if with_frozen and not assigns_roles(task):
-            return parameters.get(task.model())
-        return parameters.shared_arrays(task, task.model(), seed)
+        model, is_whole = build(task), with_frozen and not assigns_roles(task)
+        arrays = parameters.get(model) if is_whole else parameters.shared_arrays(task, model, seed)
+        if not base_of(arrays):  # with a base, every site builds the model from the same seed
+            parameters._check_unsent_buffers(task, model)
+        return arrays
 
 
 def train(
@@ -268,8 +272,9 @@ def centralised(
         TaskError: As ``train`` and ``evaluate`` do.
         ConfigError: If ``training.device`` is unavailable.
     """
-    arrays = parameters.with_initial_local(task, initial_arrays(task, seed))
     data_site = site or Site("centre")
+    with use_site(data_site):
+        arrays = parameters.with_initial_local(task, initial_arrays(task, seed))
     centre = task.centre_data()
     evaluation = task.evaluation_data(data_site) if centre is None else centre
 
@@ -512,10 +517,14 @@ class _Trainer:
                 pieces.append(self._measured.measure(stop - start))
 
         self.micro_batches.run(num_examples, start=start, piece=piece)
-        for hook in self._corrections:
-            hook.correct_gradients(self._trained)
-        if self._training.max_gradient_norm is not None:
-            torch.nn.utils.clip_grad_norm_(self._trained.values(), self._training.max_gradient_norm)
+        if self._corrections or self._training.max_gradient_norm is not None:
+            from fl.tasks.trainer.optimisers import _dense_gradients  # imports torch
+
+            with _dense_gradients(self._trained.values()):
+                for hook in self._corrections:
+                    hook.correct_gradients(self._trained)
+                if self._training.max_gradient_norm is not None:
+                    torch.nn.utils.clip_grad_norm_(self._trained.values(), self._training.max_gradient_norm)
         self._optimiser.step()
         self.num_seen += num_examples
         self.steps += 1

@@ -6,7 +6,8 @@ The functional API gives bit-identical results without that import.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import contextlib
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Protocol
 
 import torch
@@ -34,11 +35,26 @@ class Optimiser(Protocol):
         ...
 
 
+@contextlib.contextmanager
+def _dense_gradients(parameters: Iterable[nn.Parameter]) -> Iterator[None]:
+    """Make sparse gradients dense for hooks and clipping, and then sparse again, as ``SparseAdam`` requires."""
+    sparse = []
+    for parameter in parameters:
+        if parameter.grad is not None and parameter.grad.is_sparse:
+            sparse.append((parameter, parameter.grad.sparse_dim()))
+            parameter.grad = parameter.grad.to_dense()
+    yield
+    for parameter, dimensions in sparse:
+        if parameter.grad is not None:
+            parameter.grad = parameter.grad.to_sparse(dimensions)
+
+
 class SGD:
     """Equivalent of ``torch.optim.SGD``, with optional momentum and weight decay.
 
     Args:
-        parameters: The parameters to train; those without a gradient are not changed.
+        parameters: The parameters to train; those without a gradient are not changed. A sparse gradient has the same
+            effect as a dense one.
         training: The hyperparameters.
     """
 
@@ -55,7 +71,7 @@ class SGD:
         """Perform one optimisation step."""
         pairs = [(parameter, parameter.grad) for parameter in self._parameters if parameter.grad is not None]
         with torch.no_grad():
-            self._update([parameter for parameter, _ in pairs], [gradient for _, gradient in pairs])
+            self._update([parameter for parameter, _ in pairs], [gradient.to_dense() for _, gradient in pairs])
 
     def _update(self, parameters: list[Tensor], gradients: list[Tensor]) -> None:
         config, velocities = self._training, [self._velocities.get(parameter) for parameter in parameters]

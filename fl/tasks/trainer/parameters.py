@@ -21,6 +21,7 @@ from fl.arrays import F32, ArrayFile, Arrays, FileArrays, Layout
 from fl.errors import TaskError
 from fl.tasks.base import Task, assigns_roles
 from fl.tasks.frozen import LOCAL, BaseMismatchError, FrozenBase, Role, base_of, check_complete, local_names
+from fl.tasks.trainer._dry_run import build
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose
 from fl.tasks.trainer.frozen_statistics import freeze_statistics
@@ -117,9 +118,22 @@ def whole_model(task: Task, entry: str) -> dict[str, F32] | None:
     if base is None or assigns_roles(task):
         return None
     with deterministic(base.seed, choose("cpu"), cpu_threads=1):
-        model = task.model()
+        model = build(task)
     _check_base(model, trained_tensors(task, model), base)
     return get(model)
+
+
+def _check_unsent_buffers(task: Task, model: nn.Module) -> None:
+    """Refuse a random buffer that is not sent, such as a permutation, because each site would draw its own."""
+    unsent = {name: it for name, it in model.named_buffers() if it.numel() > 1 and not it.is_floating_point()}
+    again = dict(build(task).named_buffers()) if unsent else {}
+    for name, buffer in unsent.items():
+        if not buffer.to_dense().equal(again[name].to_dense()):
+            raise TaskError(
+                f"the integer buffer {name} is random and is not sent, so it would differ between sites and rounds",
+                hint="draw it with generator=torch.Generator().manual_seed(0)",
+                public=True,
+            )
 
 
 def _buffer_names(task: Task, seed: int) -> list[str]:
@@ -167,11 +181,11 @@ def load_model(task: Task, arrays: Arrays | Path | str, local: Arrays | None = N
     if local is None:
         check_complete(arrays)
     if (base := base_of(arrays)) is None:
-        model = task.model()
+        model = build(task, arrays)
         chosen = _floating(model)
     else:
         with deterministic(base.seed, choose("cpu"), cpu_threads=1):
-            model = task.model()
+            model = build(task, arrays, local or {})
         chosen = trained_tensors(task, model)
         _check_base(model, chosen, base)
         freeze_statistics(model, lambda name, _: name not in chosen)

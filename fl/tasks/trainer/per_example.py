@@ -46,7 +46,8 @@ from fl.metrics import risk_scores
 from fl.privacy.noise import clip_to_unit_norm
 from fl.tasks import shards, units
 from fl.tasks.base import Site, Task, check_weights, overrides
-from fl.tasks.trainer import batches, loop, memory, parameters, per_example_layers
+from fl.tasks.site import use_site
+from fl.tasks.trainer import _dry_run, batches, loop, memory, parameters, per_example_layers
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose, has_failed_assert, warn_of_unused_gpus
 from fl.tasks.trainer.frozen_statistics import freeze_statistics
@@ -68,6 +69,8 @@ LARGE_RECORD = 2048
 
 CLIP_NORM = 1 - 2**-10
 """The L2 norm to which gradients are clipped: 1, minus a margin for rounding errors."""
+
+_BUILT_IN = ("fl.tasks.builtin.", "fl.tasks.base")
 
 MIN_CLIP = 1e-9
 """The smallest allowed ``clip``. Below it, squares underflow in float32 and norms would be underestimated."""
@@ -152,6 +155,35 @@ def check_task(task: Task, table: Mapping[str, Any], protects: str, metrics: Col
     freeze_statistics(model, lambda name, tensor: task.role(name, tensor) == "frozen")
     check_layers(model)
     return model
+
+
+def _rehearse(task: Task, site: Site, protects: str) -> None:
+    """Refuse a model that would fail in a private round, before any budget is spent. Only a record's shapes are used.
+
+    Raises:
+        TaskError: With the reason.
+    """
+    is_built_in = all(getattr(it, "__module__", "").startswith(_BUILT_IN) for it in (task.model, task.loss))
+    with use_site(site), _dry_run.unreported(), deterministic(0, torch.device("cpu"), cpu_threads=1):
+        model = _dry_run.build(task)
+        freeze_statistics(model, lambda name, tensor: task.role(name, tensor) == "frozen")
+        check_layers(model)
+        if is_built_in:
+            return
+        try:
+            dataset = task.train_data(site)
+            batch = _dry_run.first_example(dataset, site.id)
+        except Exception:  # a fault of the data, which the site reports in the first round
+            return
+        check_model(task, model, dataset)
+        if protects == "site" or not (names := trainable_names(model)):
+            return
+        gradients = _record_gradients(model, task.loss, names)
+        try:
+            with torch.no_grad():
+                gradients(*batches.blank(batch))
+        except (RuntimeError, ValueError, IndexError) as err:
+            raise _unsupported(err) from err
 
 
 def _default_metric_names(task: Task, table: Mapping[str, Any]) -> Iterable[str]:
@@ -260,17 +292,10 @@ def clipped_sum(
     if not names:
         raise TaskError("none of the model's tensors is trained", hint="leave requires_grad on for some", public=True)
     model.train()
-    tensors = {f"model.{name}": model.get_parameter(name).detach() for name in names}
-    module = _Loss(loss, model)
     by_layers = (
         device.type == "cpu" and per_example_layers.is_cross_entropy(loss) and per_example_layers.is_supported(model)
     )
-
-    def of_one(tensors: Mapping[str, Tensor], inputs: Any, targets: Any) -> Tensor:
-        record_loss: Tensor = torch.func.functional_call(module, dict(tensors), (inputs, targets))
-        return record_loss
-
-    per_record_gradients = _PerRecord(lambda *record: list(torch.func.grad(of_one)(tensors, *record).values()))
+    per_record_gradients = _record_gradients(model, loss, names)
 
     def piece(batch: tuple[Any, Any], weights: Tensor) -> Tensor:
         if class_weights:  # a label out of range matches no class, and gets the weight 0
@@ -285,7 +310,22 @@ def clipped_sum(
                     found = list(per_record_gradients(*batch))
             return torch.cat(clip_and_sum(found, clip, weights))
 
-    return _sum_records(records, device, piece, sum(tensor.numel() for tensor in tensors.values()))
+    return _sum_records(records, device, piece, sum(model.get_parameter(name).numel() for name in names))
+
+
+def _record_gradients(model: nn.Module, loss: Loss, names: Sequence[str]) -> _PerRecord:
+    """Return the function that computes the dense gradient of each record of a batch."""
+    tensors = {f"model.{name}": model.get_parameter(name).detach() for name in names}
+    module = _Loss(loss, model)
+    for layer in model.modules():
+        if isinstance(layer, nn.Embedding | nn.EmbeddingBag):
+            layer.sparse = False
+
+    def of_one(tensors: Mapping[str, Tensor], inputs: Any, targets: Any) -> Tensor:
+        record_loss: Tensor = torch.func.functional_call(module, dict(tensors), (inputs, targets))
+        return record_loss
+
+    return _PerRecord(lambda *record: list(torch.func.grad(of_one)(tensors, *record).values()))
 
 
 def sum_of_tensors(
@@ -548,10 +588,10 @@ class _PerRecord:
             except (RuntimeError, IndexError) as err:  # an embedding raises IndexError
                 if memory.is_out_of_memory(err):
                     raise
-            # Failing on an all-zero record does not depend on the data, so that error may be reported.
+            # Failing on a placeholder does not depend on the data, so that error may be reported.
             self._nan_result = [
                 torch.full_like(output.float(), torch.nan)
-                for output in self._of_one(*batches.blank(batches.slice_batch(batch, 0, 1)))
+                for output in _dry_run.on_placeholder(self._of_one, batches.slice_batch(batch, 0, 1))
             ]
         per_record = (
             self._try_record(batches.slice_batch(batch, place, place + 1)) or self._nan_result
@@ -612,7 +652,7 @@ def check_model(task: Task | Loss, model: nn.Module, dataset: Dataset[Any]) -> N
         return
     blank = batches.blank(next(batches.batches(Subset(dataset, [0]), 1)))
     with torch.no_grad():
-        (task.loss if isinstance(task, Task) else task)(model, *blank)
+        _dry_run.on_placeholder(functools.partial(task.loss if isinstance(task, Task) else task, model), blank)
     for name, buffer in model.named_buffers():
         if not torch.equal(buffer, before[name]):
             layer = name.rpartition(".")[0]
@@ -627,7 +667,7 @@ def check_layers(model: nn.Module) -> None:
             raise _refused(model, name, "mixes records", "use GroupNorm, or freeze the layer and its statistics")
     owners = dict[int, str]()
     for name, tensor in model.state_dict(keep_vars=True).items():
-        is_trained = tensor.numel() and tensor.requires_grad
+        is_trained = not nn.parameter.is_lazy(tensor) and tensor.numel() and tensor.requires_grad
         if is_trained and (owner := owners.setdefault(tensor.untyped_storage().data_ptr(), name)) != name:
             raise TaskError(
                 f"the model's tensors {owner} and {name} share their memory, which a private round cannot bound",
@@ -676,6 +716,11 @@ def _checked_sum(piece: Piece, batch: tuple[Any, Any], weights: Tensor) -> np.nd
     except RuntimeError as err:
         if memory.is_out_of_memory(err):
             raise
-        problem = "the model, or its loss, cannot run on single records"
-        reason = str(err).split("\n", 1)[0]
-        raise TaskError(f"{problem}: {reason}", hint="try other layers", public=problem) from err
+        raise _unsupported(err) from err
+
+
+def _unsupported(err: Exception) -> TaskError:
+    problem = "the model, or its loss, cannot run on single records"
+    reason = str(err).split("\n", 1)[0]
+    hint = "[privacy] computes each record's gradient with torch.func.grad; try other layers"
+    return TaskError(f"{problem}: {reason}", hint=hint, public=problem)

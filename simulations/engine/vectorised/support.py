@@ -59,6 +59,10 @@ def is_from_torch(module: nn.Module) -> bool:
 def _of_module(module: nn.Module) -> str | None:
     if isinstance(module, nn.modules.batchnorm._NormBase) and module.track_running_stats:
         return "keeps running batch statistics"
+    if isinstance(module, nn.modules.lazy.LazyModuleMixin):
+        return "is lazy"
+    if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse:
+        return "has sparse gradients"
     if parametrize.is_parametrized(module):
         return "has a parametrisation"
     if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None:
