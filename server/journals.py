@@ -18,7 +18,7 @@ from fl.journal.event_log import Journal, load_config, load_state
 from fl.report.condition import condition_of
 from fl.report.result import read_result
 from fl.report.summary import summarise
-from fl.runfile import RunConfig, options
+from fl.runfile import RunConfig, _tables, options
 from fl.system.files import storage_error, timestamped_path
 from fl.tasks import hub, registry
 
@@ -78,18 +78,22 @@ def create_directory(runs: Path, title: str) -> Path:
         return directory
 
 
-def read_run_file(path: Path, *, for_centre: bool = False, is_local: bool = False) -> RunConfig:
+def read_run_file(
+    path: Path, *, for_centre: bool = False, is_local: bool = False, overrides: Sequence[str] | None = None
+) -> RunConfig:
     """Read and validate a run file, including its task and strategy options, and make its paths absolute.
 
     Args:
         path: The run file.
         for_centre: As for ``validate_config``.
         is_local: Whether the sites are on this computer, so that a model named on the Hub is downloaded for them.
+        overrides: The values of ``--set``.
 
     Raises:
         ConfigError: If the file is invalid. The message names the key.
     """
-    return _prepare(RunConfig.from_file(path), path, for_centre=for_centre, is_local=is_local)
+    loaded = RunConfig.from_file(path, overrides=_tables.settings(overrides or ()))
+    return _prepare(loaded, path, for_centre=for_centre, is_local=is_local)
 
 
 def _prepare(config: RunConfig, path: Path, *, for_centre: bool = False, is_local: bool = False) -> RunConfig:

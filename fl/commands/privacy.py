@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fl import console
-from fl.commands._options import AsJson, JournalDirectory
+from fl.commands._options import AsJson, JournalDirectory, Overrides
 from fl.commands._output import print_rows
 from fl.errors import ConfigError, RunError
 from fl.system.text import counted
@@ -42,6 +42,8 @@ def plan(
         bool,
         typer.Option("--simulate", "--try", help="Also simulate the run with and without noise, on the task's data."),
     ] = False,
+    *,
+    overrides: Overrides = None,
 ) -> None:
     """Check a private run file, and show its guarantee and noise.
 
@@ -53,7 +55,7 @@ def plan(
     from fl.secagg.parameters import thresholds
     from fl.system.extras import import_torch
 
-    config, section = _read(file, sites)
+    config, section = _read(file, sites, overrides)
     terms, unit = terms_of(config), section.protects
     assert terms
     if config.kind.has_estimates:
@@ -208,11 +210,11 @@ def _rows(facts: dict[str, Any], estimate: Plan, local_estimate: Plan | None, ev
     return rows
 
 
-def _read(file: Path, sites: int) -> tuple[RunConfig, PrivacySection]:
-    from fl.runfile import RunConfig
+def _read(file: Path, sites: int, overrides: list[str] | None = None) -> tuple[RunConfig, PrivacySection]:
+    from fl.runfile import RunConfig, _tables
     from fl.secagg.parameters import MIN_SITES
 
-    config = RunConfig.from_file(file)
+    config = RunConfig.from_file(file, overrides=_tables.settings(overrides or []))
     if config.privacy is None:
         raise ConfigError(f"{file} has no [privacy] table", hint="[privacy]\nepsilon = 4.0")
     if config.secagg and sites < MIN_SITES:

@@ -23,7 +23,7 @@ from fl.errors import ConfigError, TaskError
 from fl.metrics import pooled
 from fl.queries.evaluation import SelfEvaluating
 from fl.report import formatting
-from fl.runfile import RunConfig, options
+from fl.runfile import RunConfig, _tables, options
 from fl.system.files import check_exists
 from fl.system.text import counted
 from fl.tasks import Site, Task, TrainingConfig, available, create, hub
@@ -40,7 +40,7 @@ EPOCHS = 10
 MAX_CHECKED_SITES = 100
 """How many sites of a scenario ``fl task check`` reads."""
 
-SIMULATION_TABLES = ("population", "split", "devices", "links", "faults", "hostile", "engine", "scenario", "sweep")
+SIMULATION_TABLES = _tables.SIMULATION_TABLES
 """The tables that a scenario adds to a run file. ``check`` reads natural sites from them; the rest is ignored."""
 _Data = Annotated[Path | None, typer.Option(help="A site's data directory, or its only file.")]
 
@@ -184,7 +184,7 @@ def sign(
     else:
         name, directory = code, Path()
         if Path(code).is_file():
-            tables = {table: keys for table, keys in read_toml(Path(code)).items() if table not in SIMULATION_TABLES}
+            tables = _tables.deployed(read_toml(Path(code)))
             name, directory = str(RunConfig.from_dict(tables).task["name"]), Path(code).parent
         if ":" not in name:
             raise ConfigError(f"{name} is a built-in task, so there is no code to sign")
@@ -254,7 +254,7 @@ def _read(name: str) -> tuple[Task, TrainingConfig, Site]:
     path = Path(name)
     if not name.endswith(".toml") and "/" not in name:
         return _checked(create(name, {}, search_path=Path.cwd())), TrainingConfig(), Site("local")
-    config = RunConfig.from_dict({key: table for key, table in read_toml(path).items() if key not in SIMULATION_TABLES})
+    config = RunConfig.from_dict(_tables.deployed(read_toml(path)))
     site = Site("local", split=config.holdout.as_split() if config.holdout else config.evaluation.split or "hash")
     table = hub.with_downloaded_models(config.task, path.parent)
     return _checked(create(table["name"], options(table), search_path=path.parent)), config.training, site

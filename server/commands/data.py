@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from fl.commands._options import AsJson
+from fl.commands._options import AsJson, Overrides
 from fl.system import memory
 from server.commands._options import Centre, ConnectedGroup
 from server.commands.connect import Dataset, Project, Purpose, Sites
@@ -51,6 +51,8 @@ def check(
     project: Project = None,
     dataset: Dataset = None,
     purpose: Purpose = None,
+    *,
+    overrides: Overrides = None,
 ) -> None:
     """Check that each site's data is ready for a run.
 
@@ -59,7 +61,13 @@ def check(
     from server.commands import data_client
 
     config = data_client.query_config(
-        file, "readiness", sites=sites, dataset=dataset, purpose=purpose, is_local=centre.is_local_federation
+        file,
+        "readiness",
+        sites=sites,
+        dataset=dataset,
+        purpose=purpose,
+        is_local=centre.is_local_federation,
+        overrides=overrides,
     )
     with centre.client() as client:
         data_client.check(client, file, config, as_json=as_json, project=project)
@@ -78,6 +86,8 @@ def describe(
     project: Project = None,
     dataset: Dataset = None,
     purpose: Purpose = None,
+    *,
+    overrides: Overrides = None,
 ) -> None:
     """Compute column statistics across all sites.
 
@@ -93,6 +103,7 @@ def describe(
         dataset=dataset,
         purpose=purpose,
         is_local=centre.is_local_federation,
+        overrides=overrides,
     )
     with centre.client() as client:
         data_client.describe(client, file, config, as_json=as_json, html=html, project=project)
@@ -107,6 +118,8 @@ def scale(
     project: Project = None,
     dataset: Dataset = None,
     purpose: Purpose = None,
+    *,
+    overrides: Overrides = None,
 ) -> None:
     """Compute the values for global standardisation.
 
@@ -122,6 +135,7 @@ def scale(
         dataset=dataset,
         purpose=purpose,
         is_local=centre.is_local_federation,
+        overrides=overrides,
     )
     with centre.client() as client:
         data_client.scale(client, file, config, project=project)

@@ -39,13 +39,14 @@ def query_config(
     dataset: str | None = None,
     purpose: str | None = None,
     is_local: bool = False,
+    overrides: list[str] | None = None,
 ) -> RunConfig:
     """Turn a run file into a query of its sites, or of the comma-separated ``sites``.
 
     Raises:
         ConfigError: If the run file cannot be used.
     """
-    config = journals.with_study(journals.read_run_file(file, is_local=is_local), dataset, purpose)
+    config = journals.with_study(journals.read_run_file(file, is_local=is_local, overrides=overrides), dataset, purpose)
     measure = dataclasses.replace(config.measure or MeasureSection(question=what), question=what, models=())
     name = f"{what}-{config.run.name}"[:128]
     return as_query(config, name, measure, sites=parse_sites(sites) or config.round.sites, secagg=secagg)

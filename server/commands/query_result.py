@@ -14,6 +14,7 @@ from server.client.errors import CentreTooOldError
 
 if TYPE_CHECKING:
     from server.client import Client
+    from server.commands._journal_runs import JournalRuns
     from server.views.run.run_results import QueryResult
     from server.views.run.runs import RunDetail
 
@@ -28,7 +29,7 @@ def has_rounds(run: RunDetail) -> bool:
     return run.run_kind.has_rounds
 
 
-def fetch(client: Client, run: RunDetail) -> QueryResult | None:
+def fetch(client: Client | JournalRuns, run: RunDetail) -> QueryResult | None:
     """Return the result of a completed query or analysis; ``None`` for any other run."""
     from server.views.run.run_results import QueryModel, QueryResult
 
@@ -42,7 +43,7 @@ def fetch(client: Client, run: RunDetail) -> QueryResult | None:
         return QueryResult(question=measure["question"], models=models, result=found)
 
 
-def _figures(client: Client, run: RunDetail) -> dict[str, float]:
+def _figures(client: Client | JournalRuns, run: RunDetail) -> dict[str, float]:
     """Return the main numbers of a run's result, if it has one. A query's unreadable result is only a warning."""
     try:
         answer = fetch(client, run)

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from fl.errors import FLError, InputError
+from fl.errors import FLError, InputError, UnreachableError
 from fl.flower.gateway_client import SOCKET_ENV_VAR as GATEWAY_SOCKET
 from fl.flower.wire.control import Control, FlowerRun
 from fl.journal import run_log
@@ -30,6 +30,7 @@ from server.processes import superlink
 
 HOST = superlink.HOST
 READY_WITHIN_S = 300.0
+_GIVE_UP_AFTER_S = 3600.0
 TICK_S = 0.1
 CONTROL_PLANE = "control plane"
 SERVERAPP = "serverapp"
@@ -77,19 +78,51 @@ def start(group: Group, home: Home, *, say: Callable[[str], None]) -> Control:
     def ready() -> bool:
         return superlink.is_healthy(port, files.ca) and gateway.is_ready(home.path)
 
-    group.wait(ready, what="the start of SuperLink and gateway", timeout_s=READY_WITHIN_S, say=say, tick_s=TICK_S)
+    _wait(group, ready, "the start of SuperLink and gateway", say)
     control = Control(f"{superlink.HOST}:{port}", files.ca)
     # Unfinished Flower runs from before this start have lost their ServerApps and would start again from scratch.
     # Stop them, so that they are resumed from their journals instead.
-    for run in control.runs():
-        if not run.is_finished:
-            with contextlib.suppress(InputError):  # SuperLink has just ended the run itself
-                control.stop(run.run_id)
+    _wait(group, lambda: _stop_unfinished(control), "the list of earlier runs", say)
     # Flower discards a ServerApp's output after storing it as the run's log, so the engine also logs to this file.
     env[log_records.SERVERAPP_LOG_ENV_VAR] = str(logs(home)[SERVERAPP].resolve())
     group.rotate(logs(home)[SERVERAPP])
     superlink.start_executor(group, home=home.superlink, port=port, files=files, env=env)
     return control
+
+
+def _wait(
+    group: Group, until: Callable[[], bool], what: str, say: Callable[[str], None], tick_s: float = TICK_S
+) -> None:
+    """Wait for a step of the start-up, and repeat calls that get no answer. A busy computer is slow, not broken.
+
+    Raises:
+        ProcessError: If a process keeps crashing, or the step takes an hour.
+    """
+    remind_at, has_failed = time.monotonic() + READY_WITHIN_S, False
+
+    def is_done() -> bool:
+        nonlocal remind_at, has_failed
+        if time.monotonic() > remind_at:
+            remind_at = time.monotonic() + READY_WITHIN_S
+            files = ", ".join(sorted({str(child.log) for child in group.children.values()}))
+            say(f"{what} is slow; still waiting; the logs are {files}")
+        try:
+            return until()
+        except UnreachableError as err:
+            if not has_failed:
+                say(f"{err.message}; still waiting")
+            has_failed = True
+            return False
+
+    group.wait(is_done, what=what, timeout_s=_GIVE_UP_AFTER_S, say=say, tick_s=tick_s)
+
+
+def _stop_unfinished(control: Control) -> bool:
+    for run in control.runs():
+        if not run.is_finished:
+            with contextlib.suppress(InputError):  # SuperLink has just ended the run itself
+                control.stop(run.run_id)
+    return True
 
 
 def _environment(home: Home) -> dict[str, str]:
@@ -134,7 +167,7 @@ def wait_for_control_plane(group: Group, home: Home, *, say: Callable[[str], Non
         ProcessError: If the process keeps crashing, or is not ready in time.
     """
     facts = home.path / "control.json"
-    group.wait(facts.exists, what="the start of the control plane", timeout_s=READY_WITHIN_S, say=say, tick_s=TICK_S)
+    _wait(group, facts.exists, "the start of the control plane", say)
     return str(json.loads(facts.read_text(encoding="utf-8"))["url"])
 
 

@@ -20,10 +20,11 @@ from server.store import Store, audit
 from server.store.tables import Run
 
 
-def adopt(store: Store, folder: Path) -> list[str]:
+def adopt(store: Store, folder: Path, *, with_models: bool = True) -> list[str]:
     """Add each journal that has no row in the store, and ingest its rounds.
 
     An unfinished run is marked as stopped, not started, so that the operator decides whether to resume it.
+    ``with_models`` registers the models of completed runs.
 
     Returns:
         The names of the runs that were adopted.
@@ -64,7 +65,10 @@ def adopt(store: Store, folder: Path) -> list[str]:
                 _describe_app(row, app, directory / BUNDLE)
             session.add(row)
             audit.append(session, CONTROLLER_ACTOR, "run.found", directory.name, after={"state": status})
-        _fill(store, row, directory)
+        if with_models:
+            _fill(store, row, directory)
+        else:
+            ingest_all(store, row, directory)
         found.append(directory.name)
     return found
 

@@ -16,7 +16,7 @@ from fl.config import check_range, check_site_name, dotted, load, located, names
 from fl.config._bounds import Range, check_bounds
 from fl.config.toml import MAX_DEPTH
 from fl.errors import ConfigError
-from fl.runfile import RunConfig
+from fl.runfile import RunConfig, _tables
 from fl.serving.release import MAX_SHADOW_S, Limits
 from fl.system.text import counted
 from server.settings.schedule import Schedule, check_time_zone
@@ -188,7 +188,7 @@ class PipelineConfig:
             ConfigError: If it is not a valid run file.
         """
         with located("run"):
-            return None if self.run is None else RunConfig.from_dict(self.run)
+            return None if self.run is None else RunConfig.from_dict(_tables.deployed(self.run))
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> PipelineConfig:

@@ -14,7 +14,7 @@ from fastapi.responses import Response
 from fl.config._run_kinds import CATEGORY_TITLES
 from fl.config.toml import parse_toml
 from fl.errors import FLError, InputError
-from fl.runfile import RunConfig
+from fl.runfile import RunConfig, _tables
 from server import journals
 from server.actions.runs import only_project
 from server.actions.users import check_project
@@ -190,7 +190,7 @@ def start_run(
         current.check_project(check_project(project))
         if not file.strip():
             raise InputError("the run file is empty", hint="paste one, or choose a file")
-        config = RunConfig.from_dict(parse_toml(file, "the run file"))
+        config = RunConfig.from_dict(tables := parse_toml(file, "the run file"))
         name = context_of(request).actions.runs.submit(
             current.actor,
             journals.with_study(config, dataset.strip() or None, purpose.strip() or None).to_dict(),
@@ -205,7 +205,9 @@ def start_run(
         form = {"file": file, "project": project, "priority": priority, "sites": sites, "start": start}
         form |= {"dataset": dataset, "purpose": purpose, "tags": tags, "note": note}
         return _run_form(request, current, form, err)
-    return redirect_with_message(f"/runs/{name}", "in the queue")
+    return redirect_with_message(
+        f"/runs/{name}", "; ".join(filter(None, ["in the queue", _tables.ignored_note(tables)]))
+    )
 
 
 @router.get("/runs/{name}/tags")

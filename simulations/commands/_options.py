@@ -5,11 +5,10 @@ from typing import Annotated
 
 import typer
 
+from fl.commands._options import Overrides as Overrides
+
 Source = Annotated[
     str, typer.Argument(metavar="FILE|NAME", help="A scenario file, or the name of a built-in scenario.")
-]
-Overrides = Annotated[
-    list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a dotted key; repeatable.")
 ]
 Journals = Annotated[
     list[Path], typer.Argument(metavar="DIR...", help="Journals or sweep directories, finished or not.")

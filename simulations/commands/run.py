@@ -21,6 +21,7 @@ from fl.config.overrides import parse_overrides
 from fl.errors import ConfigError, FLError
 from fl.journal.event_log import EVENTS, load_state
 from fl.report.summary import NewWarnings, group_by_message
+from fl.system.files import check_exists
 from fl.workflows.analytics import RESULT
 from simulations import scenario as scenarios
 from simulations import sources
@@ -94,6 +95,10 @@ def run(
     stream: Annotated[bool, typer.Option("--stream", hidden=True, help="Accepted as for flwr run; no effect.")] = False,
     ray_address: RayAddress = None,
     ray_gpus: RayGpus = None,
+    *,
+    data: Annotated[
+        Path | None, typer.Option(metavar="DIR", help="One directory or table per site (population.data).")
+    ] = None,
 ) -> None:
     """Run a scenario or Flower app on simulated sites.
 
@@ -104,7 +109,7 @@ def run(
     if sources.is_app(what):
         from simulations.commands.flower_app import run_app
 
-        others = {"--mode": mode, "--exact": exact or None, "--fresh": None if resume else True}
+        others = {"--mode": mode, "--exact": exact or None, "--fresh": None if resume else True, "--data": data}
         if wrong := [name for name, value in others.items() if value is not None]:
             raise ConfigError(f"{wrong[0]} is for scenarios, and {what} is a Flower app", hint=f"remove {wrong[0]}")
         run_app(
@@ -132,6 +137,12 @@ def run(
     engine = {"engine.mode": mode.value if mode else None, "engine.workers": workers}
     overrides = {"run.seed": seed, "population.sites": sites, **engine}
     changes |= {key: value for key, value in overrides.items() if value is not None}
+    if data is not None:
+        check_exists(data)
+        if not data.is_dir():
+            raise ConfigError(f"--data: {data} is not a directory of sites", hint="task.path names a single dataset")
+        replaced = (key for key in ("column", "examples", "label_alpha") if getattr(source.scenario.population, key))
+        changes = {f"population.{key}": None for key in replaced} | changes | {"population.data": str(data.resolve())}
     scenario = source.scenario.changed(changes).with_resolved_paths(source.directory) if changes else source.scenario
     directory = sources.destination(source, scenario, out, resume=resume)
     repeats = source.journal if directory != source.journal and not changes and source.is_complete else None

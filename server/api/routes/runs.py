@@ -12,7 +12,9 @@ from fastapi import Path as InPath
 from pydantic import BaseModel, ConfigDict, Field
 
 from fl.config import uploads
+from fl.config.toml import parse_toml
 from fl.errors import InputError
+from fl.runfile import _tables
 from server import journals
 from server.actions.users import LOCAL, check_project
 from server.api import run_output
@@ -183,7 +185,7 @@ def show_run_facets(
 def start_run(
     request: Request, response: Response, current: Operator, body: RunRequest, key: KeyHeader = None
 ) -> RunName:
-    """Submit a run to the queue."""
+    """Submit a run to the queue. The response header `Fedfleet-Note` names any ignored simulation tables."""
     if (bool(body.file), body.config is not None, body.app is not None).count(True) != 1:
         raise InputError("a run needs exactly one of file, config and app", hint="file is the text of a run file")
     if body.app is None and (body.dataset is not None or body.purpose is not None):
@@ -206,7 +208,10 @@ def start_run(
         beside = Path(body.beside) if body.beside else None
         upload = None if body.upload is None else uploads.decode(body.upload)
         submit = partial(runs.submit, current.actor, run_file, beside=beside, upload=upload, **submission)
-    return RunName(name=submit_once(request, response, current.name, body, key, submit))
+    name = submit_once(request, response, current.name, body, key, submit)
+    if note := _tables.ignored_note(body.config or parse_toml(body.file, "the run file")):
+        response.headers["Fedfleet-Note"] = note
+    return RunName(name=name)
 
 
 @router.get("/runs/{name}")

@@ -14,7 +14,7 @@ from typing import Any
 from fl.config import located, names, plugins, uploads
 from fl.config.toml import read_toml
 from fl.errors import ConfigError, InputError
-from fl.runfile import RunConfig, options
+from fl.runfile import RunConfig, _tables, options
 from fl.system._file_errors import reading
 from fl.tasks import registry
 from server.settings.gate import Gate
@@ -155,6 +155,7 @@ def _read_code(task: str, directory: Path) -> dict[str, bytes]:
 def _with_absolute_paths(tables: dict[str, Any], directory: Path) -> dict[str, Any]:
     """Validate a run file, and resolve its paths against its directory as ``fl run start`` does."""
     config, base = RunConfig.from_dict(tables), Path(os.path.abspath(directory))
+    tables = _tables.deployed(tables)  # so that a change to the simulation does not update the pipeline
     if model := config.run.initial_model:
         tables = {**tables, "run": {**tables["run"], "initial_model": os.path.normpath(base / model)}}
     if ":" in config.task["name"]:  # it is validated where it runs

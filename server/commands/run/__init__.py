@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import contextlib
 import enum
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import click
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands._options import AsJson, Overrides
 from fl.config._run_kinds import CATEGORY_TITLES
 from fl.config.overrides import parse_overrides
 from fl.errors import ConfigError, InputError
@@ -24,6 +25,10 @@ from server.commands import retention
 from server.commands._options import Centre, ConnectedGroup, Labels
 from server.commands.connect import Dataset, Project, Purpose, choose_home
 from server.commands.run import offline, run_forecast
+
+if TYPE_CHECKING:
+    from server.client import Client
+    from server.commands._journal_runs import JournalRuns
 
 app = ConnectedGroup(help="Submit, follow, list, compare, control and delete runs.", no_args_is_help=True)
 
@@ -71,6 +76,8 @@ def start(
     idempotency_key: Annotated[
         str | None, typer.Option(metavar="KEY", help="Repeating the command with this key follows the same run.")
     ] = None,
+    *,
+    overrides: Overrides = None,
 ) -> None:
     """Submit a run file or a Flower app to the queue."""
     options = [*(options or []), *(more or [])]
@@ -83,12 +90,12 @@ def start(
     if file is not None and file.is_dir():
         file, app_directory = None, file
     if file is not None and options:
-        raise ConfigError("-c changes the run config of a Flower app", hint=f"change {file} instead")
+        raise ConfigError("-c changes the run config of a Flower app", hint=f"use --set, or change {file} instead")
     if federation not in (None, FEDERATION):
         raise ConfigError(
             f"there is no federation {federation}", hint=f"omit --federation; the only one is {FEDERATION}"
         )
-    from fl.runfile import RunConfig
+    from fl.runfile import RunConfig, _tables
     from server import journals
     from server.commands import _settings
     from server.commands.run import run_client
@@ -96,10 +103,12 @@ def start(
     # Validate before connecting.
     config, printed = None, []
     if file:
-        loaded = RunConfig.from_file(file)
+        loaded = RunConfig.from_file(file, overrides=_tables.settings(overrides or []))
         config = journals._prepare(loaded, file, for_centre=True, is_local=centre.is_local_federation)
         config = journals.with_study(config, dataset, purpose)
         printed = _settings.review(loaded, file)
+    else:
+        options += overrides or []
     parse_overrides(options)
     with centre.client() as client:
         fields = {"project": project, "priority": priority, "tags": tags, "note": note}
@@ -118,6 +127,8 @@ def start(
 def check(
     what: Annotated[Path, typer.Argument(metavar="FILE.toml|DIR", help="A run file, or a Flower app's directory.")],
     as_json: AsJson = False,
+    *,
+    overrides: Overrides = None,
 ) -> None:
     """Validate a run file or a Flower app without running it.
 
@@ -125,7 +136,7 @@ def check(
     """
     from server.commands.run import run_check
 
-    run_check.check(what, as_json=as_json)
+    run_check.check(what, as_json=as_json, overrides=overrides or ())
 
 
 @app.command()
@@ -138,6 +149,7 @@ def resume(
     """Resume a run from where it ended."""
     from server.commands.run import run_client
 
+    offline._refuse_simulation(reference, centre.journals)
     with centre.client() as client, _compatible_exit_status(centre):
         name = run_client.resume(client, Path(reference).name)
         run_client.follow(client, name, centre.journals, follow=follow, as_json=as_json)
@@ -148,6 +160,7 @@ def pause(reference: Reference, centre: Centre = Centre(), as_json: AsJson = Fal
     """Pause a run until fl run resume."""
     from server.commands.run import run_client
 
+    offline._refuse_simulation(reference, centre.journals)
     with centre.client() as client:
         run_client.change(client, reference, "pause", as_json=as_json)
 
@@ -157,6 +170,7 @@ def stop(reference: Reference, centre: Centre = Centre(), as_json: AsJson = Fals
     """Stop a run; fl run resume continues it."""
     from server.commands.run import run_client
 
+    offline._refuse_simulation(reference, centre.journals)
     with centre.client() as client, _compatible_exit_status(centre):
         run_client.change(client, Path(reference).name, "stop", as_json=as_json)
 
@@ -230,6 +244,7 @@ def tag(
     """
     from server.commands.run import run_list
 
+    offline._refuse_simulation(reference, centre.journals)
     with centre.client() as client:
         run_list.tag(client, Path(reference).name, tags or [], remove or [], as_json=as_json)
 
@@ -244,6 +259,7 @@ def note(
     """Show or replace a run's note."""
     from server.commands.run import run_list
 
+    offline._refuse_simulation(reference, centre.journals)
     with centre.client() as client:
         run_list.note(client, Path(reference).name, text, as_json=as_json)
 
@@ -277,10 +293,18 @@ def log(
     """Print the log of a run's ServerApp.
 
     If the centre is not running, prints the stored log. With --verbose, includes HTTP requests to SuperLink.
+    For a simulation, prints the events of its journal.
     """
     verbose = bool(click.get_current_context().find_root().params.get("verbose"))
     where, name = choose_home(centre.home), Path(reference).name
     has_runs = any((where / folder).is_dir() for folder in ("runs", "run-logs"))
+    if offline.is_simulation(reference) or (centre.journals and not has_runs and offline._is_journal(reference)):
+        from server.commands.run.run_log import _print_journal
+
+        if follow:
+            console.warn("--follow has no effect: the journal is read once")
+        _print_journal(Path(reference), timestamps=timestamps, everything=verbose)
+        return
     with centre.optional_client() if has_runs else centre.client() as client:
         if client is None:
             from server.commands.run.run_log import print_stored
@@ -294,15 +318,15 @@ def log(
 
 @app.command()
 def compare(
-    references: Annotated[list[str], typer.Argument(metavar="RUN RUN …", help="Two to ten runs.")],
+    references: Annotated[list[str], typer.Argument(metavar="RUN RUN …", help="Two to ten runs or journals.")],
     centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Compare the settings, metrics and usage of runs."""
     from server.commands.run import run_client
 
-    with centre.client() as client:
-        run_client.compare(client, references, as_json=as_json)
+    with _reader(references, centre) as (client, names):
+        run_client.compare(client, names, as_json=as_json)
 
 
 class Target(enum.StrEnum):
@@ -315,7 +339,7 @@ class Target(enum.StrEnum):
 
 @app.command()
 def export(
-    references: Annotated[list[str], typer.Argument(metavar="RUN…", help="Names or numbers of runs.")],
+    references: Annotated[list[str], typer.Argument(metavar="RUN…", help="Names, numbers or journals of runs.")],
     to: Annotated[Target, typer.Option(help="Export format.")],
     out: Annotated[
         Path | None,
@@ -337,13 +361,26 @@ def export(
     from server.commands.run import exports
 
     exports.check(to.value, out)
-    with centre.client() as client:
-        details = [client.run(reference) for reference in references]
+    with _reader(references, centre) as (client, names):
+        details = [client.run(name) for name in names]
         if exports.is_result_export(details, to.value, table):
             exports.write_results(client, details, table, out, as_json=as_json)
             return
         runs = [exports.fetch_run(client, detail) for detail in details]
     exports.write(runs, to.value, out, experiment, as_json=as_json)
+
+
+@contextlib.contextmanager
+def _reader(references: list[str], centre: Centre) -> Iterator[tuple[Client | JournalRuns, list[str]]]:
+    """Yield the source of some runs, and their names in it: the centre, unless a run is given as a journal."""
+    if any(offline._is_journal(reference) or "/" in reference for reference in references):
+        from server.commands._journal_runs import opened
+
+        with opened(references, centre.journals) as runs:
+            yield runs, runs.names
+    else:
+        with centre.client() as client:
+            yield client, references
 
 
 def _compatible_exit_status(centre: Centre) -> contextlib.AbstractContextManager[None]:

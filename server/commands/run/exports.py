@@ -20,6 +20,7 @@ from server.views.run.runs import flatten
 
 if TYPE_CHECKING:
     from server.client import Client
+    from server.commands._journal_runs import JournalRuns
     from server.views.run.rounds import RoundRow
     from server.views.run.runs import RunDetail
 
@@ -65,7 +66,7 @@ def is_result_export(runs: Sequence[RunDetail], to: str, table: str | None) -> b
 
 
 def write_results(
-    client: Client, runs: Sequence[RunDetail], table: str | None, out: Path | None, *, as_json: bool
+    client: Client | JournalRuns, runs: Sequence[RunDetail], table: str | None, out: Path | None, *, as_json: bool
 ) -> None:
     """Write one table of each analysis to a CSV file whose first column is the run, and print its path."""
     names, path = [run.row.name for run in runs], out or Path("runs.csv")
@@ -73,7 +74,7 @@ def write_results(
     _print_path(path, names, as_json=as_json)
 
 
-def fetch_run(client: Client, reference: str | RunDetail) -> trackers.ExportedRun:
+def fetch_run(client: Client | JournalRuns, reference: str | RunDetail) -> trackers.ExportedRun:
     """Fetch a run in the form that the exporters take. Timestamps are the commit times of the rounds."""
     detail = client.run(reference) if isinstance(reference, str) else reference
     row = detail.row

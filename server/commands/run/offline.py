@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import shlex
 from pathlib import Path
 from typing import Any
 
@@ -46,7 +47,21 @@ def is_simulation(reference: str) -> bool:
         return False
     from fl.journal.event_log import load_config
 
-    return bool(load_config(Path(reference)).get("simulation"))
+    return load_config(Path(reference)).get("simulation") is not None
+
+
+def _is_journal(reference: str) -> bool:
+    """Return whether a reference is the path of a journal. A deployed run's bare name stays a name at its centre."""
+    return os.path.isfile(os.path.join(reference, "events.jsonl")) and ("/" in reference or is_simulation(reference))
+
+
+def _refuse_simulation(reference: str, journals: Path | None) -> None:
+    """Refuse to change a simulation, whose directory may have the name of another run at the centre."""
+    if "/" in reference and Path(reference).resolve().parent != journals and is_simulation(reference):
+        raise InputError(
+            f"{reference} is a simulation, and this command applies to a centre's runs",
+            hint=f"fl run show reads it, and fl sim run {shlex.quote(reference)} resumes it",
+        )
 
 
 def show(home: Path, reference: str, *, as_json: bool) -> None:
@@ -56,7 +71,7 @@ def show(home: Path, reference: str, *, as_json: bool) -> None:
 
     if len(Path(reference).parts) > 1:
         check_exists(Path(reference))
-    if is_simulation(reference):
+    if _is_journal(reference):
         run = journals.read(Path(reference).resolve())
     else:
         run = journals.find_in(home.resolve() / "runs", reference)

@@ -3,31 +3,33 @@
 from __future__ import annotations
 
 import importlib.util
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from fl import console
 from fl.config import plugins
+from fl.config.overrides import parse_overrides
 from fl.flower.strategy_factory import _preview_warnings
-from fl.runfile import RunConfig, options
+from fl.runfile import RunConfig, _tables, options
 from fl.tasks import registry
 from server import journals
 from server.commands._settings import review
 from server.flower import fab
 
 
-def check(what: Path, *, as_json: bool) -> None:
+def check(what: Path, *, as_json: bool, overrides: Sequence[str] = ()) -> None:
     """Print a summary of the run file or app.
 
     Raises:
         InputError: If it is invalid.
     """
-    facts = _app(what) if what.is_dir() else _run_file(what)
+    facts = _app(what, overrides) if what.is_dir() else _run_file(what, overrides)
     console.print_runnable(what, facts, as_json=as_json)
 
 
-def _run_file(path: Path) -> dict[str, Any]:
-    loaded = RunConfig.from_file(path)
+def _run_file(path: Path, overrides: Sequence[str]) -> dict[str, Any]:
+    loaded = RunConfig.from_file(path, overrides=_tables.settings(overrides))
     config, base_dir = journals._prepare(loaded, path), path.resolve().parent
     _preview_warnings(config, base_dir)
     name = config.task["name"]
@@ -39,10 +41,10 @@ def _run_file(path: Path) -> dict[str, Any]:
     return {"task": name, "strategy": config.strategy["name"], "rounds": config.run.rounds}
 
 
-def _app(directory: Path) -> dict[str, Any]:
+def _app(directory: Path, overrides: Sequence[str]) -> dict[str, Any]:
     from fl.flower.apps import requirements  # imports Flower, which the check of a run file does not need
 
-    bundle, title, _ = fab.prepared(directory, {})
+    bundle, title, _ = fab.prepared(directory, parse_overrides(overrides))
     for warning in requirements.check_locally(bundle):
         console.warn(warning)
     return {"app": title, "keys of its run config": len(fab.flattened(fab.run_config(directory)))}

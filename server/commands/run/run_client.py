@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from fl.runfile import RunConfig
     from server.client import Client, RunState
     from server.client._parameters import AppFields
+    from server.commands._journal_runs import JournalRuns
     from server.views.run.rounds import RoundRow
     from server.views.run.runs import RunDetail, RunRow
     from server.views.usage import Amount
@@ -290,7 +291,7 @@ def show(
     _check_metrics(run.row, summary, reversed(found), as_json=False)
 
 
-def compare(client: Client, references: list[str], *, as_json: bool) -> None:
+def compare(client: Client | JournalRuns, references: list[str], *, as_json: bool) -> None:
     """Show runs side by side."""
     found = client.compare(references)
     for warning in found.warnings:
@@ -333,7 +334,7 @@ def compare(client: Client, references: list[str], *, as_json: bool) -> None:
         console.print_text("\n".join(["", *analysis_tables.text_table(table, console.out.width)]))
 
 
-def _totals(client: Client, run: RunRow, usage: Amount) -> dict[str, str]:
+def _totals(client: Client | JournalRuns, run: RunRow, usage: Amount) -> dict[str, str]:
     """Return a compared run's resource usage, or the numbers of its result. Estimates have a table of their own."""
     if run.run_kind.has_rounds:
         return dict(run_tables.usage_rows(usage))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands._options import AsJson, Overrides
 from fl.commands._output import print_result
 from fl.config.names import printable
 from fl.errors import ConfigError
@@ -39,12 +39,14 @@ def forecast(
     dataset: Dataset = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
+    *,
+    overrides: Overrides = None,
 ) -> None:
     """Estimate a run's duration, traffic, energy and cost.
 
     The estimate comes from earlier runs of the same task. Without any, there is none.
     """
-    if backtest and (file or sites or at or dataset):
+    if backtest and (file or overrides or sites or at or dataset):
         raise ConfigError("--backtest takes no run file, --sites, --at or --dataset", hint="fl run forecast --backtest")
     if not backtest and file is None:
         raise ConfigError("a run file or --backtest is needed", hint="fl run forecast run.toml")
@@ -61,7 +63,7 @@ def forecast(
             tested = client.backtest(project=project or "")
         print_result(run_client.as_plain(tested), lambda: _print_backtest(tested), as_json=as_json)
         return
-    config = journals.read_run_file(file, for_centre=True, is_local=centre.is_local_federation)
+    config = journals.read_run_file(file, for_centre=True, is_local=centre.is_local_federation, overrides=overrides)
     tables = journals.with_study(config, dataset, None).to_dict()
     labels, start_s = run_client.parse_labels(sites or []), run_client.parse_start_time(at) if at else 0.0
     with centre.client() as client:

@@ -7,6 +7,10 @@ from pathlib import Path
 
 from fl.config import unknown
 from fl.errors import InputError
+from fl.journal import run_log
+from fl.journal.event_log import Reader
+from fl.system._file_errors import reading
+from fl.system.logs import log_rotation
 from server import run_logs
 from server.commands.connect import CENTRE
 from server.home import Home
@@ -24,5 +28,16 @@ def print_stored(home: Path, name: str, *, timestamps: bool, everything: bool) -
         raise unknown("run", name, names)
     if not (lines := run_logs.read(centre, name)):
         raise InputError(f"run {name} has no log", hint=f"fl run show {name}")
+    text = as_text(lines, timestamps=timestamps)
+    sys.stdout.write(text if everything else readable(text))
+
+
+def _print_journal(directory: Path, *, timestamps: bool, everything: bool) -> None:
+    """Print the log that a journal holds. A simulation has no ServerApp, so its events take the log's place."""
+    with reading(directory):
+        lines = run_log.read([path for path in log_rotation.files(run_log.path_of(directory)) if path.is_file()], 0)
+    lines = lines or [
+        run_log.Line(round(record.time.timestamp() * 1e6), repr(record.event)) for record in Reader(directory).more()
+    ]
     text = as_text(lines, timestamps=timestamps)
     sys.stdout.write(text if everything else readable(text))
