@@ -1,21 +1,33 @@
 """Builds batches from a dataset in a seeded order, moves them to a device and slices them, for the training loop.
 
-A batch is the result of torch's default collation: a tensor, or dicts, tuples and lists of tensors whose first
-dimension indexes the examples.
+A batch is a pair of inputs and targets (``fl.tasks._data.structure``). After torch's default collation, the first
+dimension of each tensor indexes the examples. A custom collate function may return any layout.
 """
 
 from __future__ import annotations
 
+import copy
 import math
+from collections import UserDict
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from fl.errors import TaskError
+from fl.tasks._data import loaders, structure
 
 if TYPE_CHECKING:
     import torch
     from torch import Tensor
     from torch.utils.data import Dataset
+
+
+class _Collated(tuple[Any, Any]):
+    """A batch from a custom collate function. It is sliced by collating some of its examples again."""
+
+    examples: list[Any]
+    collate: Callable[[list[Any]], Any]
 
 
 def count(dataset: Dataset[Any], owner: str, purpose: str, *, may_be_empty: bool = False) -> int:
@@ -37,12 +49,8 @@ def count(dataset: Dataset[Any], owner: str, purpose: str, *, may_be_empty: bool
 
 def concatenate(first: Dataset[Any], second: Dataset[Any]) -> Dataset[Any]:
     """Concatenate two datasets. Two ``TensorDataset`` objects stay one, because batching it is much faster."""
-    import torch
-    from torch.utils.data import ConcatDataset, TensorDataset
-
-    if type(first) is TensorDataset and type(second) is TensorDataset:
-        return TensorDataset(*map(torch.cat, zip(first.tensors, second.tensors, strict=True)))
-    return ConcatDataset([first, second])
+    both: Dataset[Any] = loaders.concatenate([first, second])
+    return both
 
 
 def num_batches(num_examples: int, batch_size: int, at_most: int | None = None) -> int:
@@ -68,13 +76,50 @@ def batches(
         at_most: The maximum number of batches.
         allow_single: Whether a batch may have one example. If not, a last single example joins the previous batch.
     """
+    index_batches = sample_indices(dataset, batch_size, shuffle=shuffle, at_most=at_most, allow_single=allow_single)
+    yield from _load_all(dataset, index_batches)
+
+
+def _load_all(
+    dataset: Any, index_batches: Sequence[Tensor], generator: torch.Generator | None = None
+) -> Generator[tuple[Any, Any]]:
     from torch.utils.data import DataLoader, TensorDataset
 
-    index_batches = sample_indices(dataset, batch_size, shuffle=shuffle, at_most=at_most, allow_single=allow_single)
-    if isinstance(dataset, TensorDataset):  # indexing a whole batch at once is many times faster
-        yield from (_pair(dataset[indices]) for indices in index_batches)
+    dataset, collate = (dataset.dataset, dataset.collate) if isinstance(dataset, loaders.Batched) else (dataset, None)
+    if isinstance(dataset, TensorDataset) and not collate:  # indexing a whole batch at once is many times faster
+        yield from (structure.split(dataset[indices]) for indices in index_batches)
     elif index_batches:
-        yield from map(_pair, DataLoader(dataset, batch_sampler=[indices.tolist() for indices in index_batches]))
+        lists = [indices.tolist() for indices in index_batches]
+        yield from DataLoader(
+            dataset, batch_sampler=lists, collate_fn=lambda examples: _collate(examples, collate), generator=generator
+        )
+
+
+def _collate(examples: list[Any], collate: Callable[[list[Any]], Any] | None) -> tuple[Any, Any]:
+    from torch.utils.data import default_collate
+
+    if collate:
+        copies = [copy.copy(it) if isinstance(it, (dict, UserDict)) else it for it in examples]  # it may pop keys
+        batch = _Collated(structure.split(map_tensors(collate(copies), _as_tensor)))
+        batch.examples, batch.collate = examples, collate
+        return batch
+    try:
+        return structure.split(default_collate(examples))
+    except RuntimeError as err:
+        if "equal size" not in str(err):
+            raise
+        raise TaskError(
+            "the examples have different shapes, so they cannot be stacked into a batch",
+            hint="pad them in the dataset, in the task's collate function, or in a DataLoader's collate_fn",
+            public=True,
+        ) from err
+
+
+def _as_tensor(value: Any) -> Any:
+    import torch
+
+    is_numeric = isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in "biuf"
+    return torch.from_numpy(np.array(value)) if is_numeric else value
 
 
 def sample_indices(
@@ -91,7 +136,10 @@ def sample_indices(
     sized: Any = dataset  # ``count`` has made sure of its length
     if not len(sized):
         return ()
-    index_batches = torch.split(order(len(sized), shuffle), batch_size)[:at_most]
+    if isinstance(sized, loaders.Batched):
+        index_batches = tuple(map(torch.tensor, sized.index_batches(batch_size, shuffle)[:at_most]))
+    else:
+        index_batches = torch.split(order(len(sized), shuffle), batch_size)[:at_most]
     if not allow_single and len(index_batches) > 1 and len(index_batches[-1]) == 1:
         index_batches = (*index_batches[:-2], torch.cat(index_batches[-2:]))
     return index_batches
@@ -100,11 +148,8 @@ def sample_indices(
 def load(dataset: Dataset[Any], indices: Tensor) -> tuple[Any, Any]:
     """Load one batch, without the seed that a ``DataLoader`` draws from the global generator."""
     import torch
-    from torch.utils.data import DataLoader, TensorDataset
 
-    if isinstance(dataset, TensorDataset):
-        return _pair(dataset[indices])
-    return _pair(next(iter(DataLoader(dataset, batch_sampler=[indices.tolist()], generator=torch.Generator()))))
+    return next(_load_all(dataset, [indices], torch.Generator()))
 
 
 def has_single_example_last_batch(num_examples: int, batch_size: int, at_most: int | None = None) -> bool:
@@ -120,51 +165,79 @@ def order(num_examples: int, shuffle: torch.Generator | None) -> Tensor:
     return torch.randperm(num_examples, generator=shuffle) if shuffle else torch.arange(num_examples)
 
 
-def _pair(batch: Any) -> tuple[Any, Any]:
-    if not isinstance(batch, (tuple, list)) or len(batch) != 2:
-        raise TaskError("the dataset does not yield (input, target) pairs", public=True)
-    return batch[0], batch[1]
-
-
 def size(batch: Any) -> int:
     """Return the number of examples in a batch."""
-    while not hasattr(batch, "shape"):
-        batch = next(iter(batch.values() if isinstance(batch, Mapping) else batch))
-    return int(batch.shape[0])
+    if isinstance(batch, _Collated):
+        return len(batch.examples)
+    return next(len(leaf) for leaf in _leaves(batch) if leaf is not None)
 
 
 def slice_batch(batch: Any, start: int, stop: int) -> Any:
-    """Return a slice of a batch as a view."""
-    return map_tensors(batch, lambda tensor: tensor[start:stop])
+    """Return a slice of a batch, as a view if it was collated by default."""
+    if isinstance(batch, _Collated):
+        return batch if stop - start == size(batch) else _collate(batch.examples[start:stop], batch.collate)
+    return map_tensors(batch, lambda leaf: None if leaf is None else leaf[start:stop])
 
 
 def to(batch: Any, device: torch.device) -> Any:
     """Move a batch to a device. A copy from pinned memory to a CUDA device does not block the host."""
-    non_blocking = device.type == "cuda"
-    return map_tensors(batch, lambda tensor: tensor.to(device, non_blocking=non_blocking))
+
+    def move(leaf: Any) -> Any:
+        if hasattr(leaf, "is_cuda"):
+            return leaf.to(device, non_blocking=device.type == "cuda")
+        return leaf.to(device) if hasattr(leaf, "to") else leaf
+
+    return map_tensors(batch, move)
 
 
 def single(example: Any) -> Any:
     """Turn one example into a batch of size 1."""
-    return map_tensors(example, lambda tensor: tensor.unsqueeze(0))
+    return _map_only_tensors(example, lambda tensor: tensor.unsqueeze(0))
 
 
 def blank(batch: Any) -> Any:
     """Return a batch of zeros with the same shapes."""
-    return map_tensors(batch, lambda tensor: tensor.new_zeros(tensor.shape))
+    return _map_only_tensors(batch, lambda tensor: tensor.new_zeros(tensor.shape))
 
 
 def detached(batch: Any) -> Any:
     """Detach outputs from their graph, and convert floating-point tensors to float32."""
-    return map_tensors(batch, lambda tensor: tensor.detach().float() if tensor.is_floating_point() else tensor.detach())
+    return _map_only_tensors(batch, lambda it: it.detach().float() if it.is_floating_point() else it.detach())
+
+
+def _map_only_tensors(batch: Any, change: Callable[[Any], Any]) -> Any:
+    return map_tensors(batch, lambda leaf: change(leaf) if hasattr(leaf, "is_floating_point") else leaf)
+
+
+def _leaves(batch: Any) -> list[Any]:
+    found: list[Any] = []
+
+    def note(leaf: Any) -> Any:
+        found.append(leaf)
+        return leaf
+
+    map_tensors(batch, note)
+    return found
 
 
 def map_tensors(batch: Any, change: Callable[[Any], Any]) -> Any:
-    """Apply a function to each leaf of nested dicts, tuples and lists."""
+    """Apply a function to each leaf of nested dicts, tuples and lists. A list of strings is one leaf."""
+    mapped: Any
     if isinstance(batch, Mapping):
-        return {key: map_tensors(value, change) for key, value in batch.items()}
-    if isinstance(batch, tuple) and hasattr(batch, "_fields"):  # a named tuple takes its fields one by one
-        return type(batch)(*(map_tensors(value, change) for value in batch))
-    if isinstance(batch, (tuple, list)):
-        return type(batch)(map_tensors(value, change) for value in batch)
-    return change(batch)
+        mapped = {key: map_tensors(value, change) for key, value in batch.items()}
+        if isinstance(batch, UserDict):  # such as a BatchEncoding
+            batch = copy.copy(batch)
+            batch.data = mapped
+            return batch
+        return structure.DictBatch(mapped) if isinstance(batch, structure.DictBatch) else mapped
+    if not isinstance(batch, (tuple, list)) or (batch and all(isinstance(it, (str, bytes)) for it in batch)):
+        return change(batch)
+    if hasattr(batch, "batch_sizes"):  # a PackedSequence, whose sizes stay on the CPU and whose indices follow its data
+        data = change(batch[0])
+        indices = (it.to(data.device) if it is not None and hasattr(data, "device") else it for it in batch[2:])
+        return type(batch)(*(data, batch[1], *indices))
+    values = (map_tensors(value, change) for value in batch)
+    mapped = type(batch)(*values) if hasattr(batch, "_fields") else type(batch)(values)
+    if isinstance(batch, _Collated):
+        vars(mapped).update(vars(batch))
+    return mapped

@@ -1,0 +1,327 @@
+"""Turns whatever a task returns as data into a dataset whose length is its number of examples.
+
+A ``DataLoader`` is taken apart, and never iterated, so that its order comes from the round's seed and a resumed run
+repeats it. Every consumer of a task's data calls ``read`` or ``adapt``, which leave a plain dataset unchanged.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import dataclasses
+import functools
+import inspect
+import itertools
+import random
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fl.data import data_warnings
+from fl.errors import TaskError
+from fl.tasks.trainer.determinism import deterministic
+
+if TYPE_CHECKING:
+    import torch
+
+MAX_PASSES = 20
+"""A custom sampler's examples are found by iterating it until it yields no new one, at most this often."""
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Batched:
+    """A dataset with its own way to form batches. All indices, except that of ``[]``, refer to ``dataset``."""
+
+    dataset: Any
+    rows: Sequence[int]
+    """The examples that can be drawn, each once."""
+    source: Any
+    """The object that the task returned, for its own ``fit``."""
+    collate: Callable[[list[Any]], Any] | None = None
+    batch_size: int | None = None
+    is_shuffled: bool = True
+    drop_last: bool = False
+    sampler_name: str = ""
+    draw: Callable[[torch.Generator], list[Any]] | None = None
+    """Returns one pass of the sampler: indices, or lists of them if there are ``groups``."""
+    groups: Sequence[Sequence[int]] | None = None
+    """For a batch sampler: batches that hold each example once."""
+    warnings: tuple[str, ...] = ()
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def __getitem__(self, place: int) -> Any:
+        return self.dataset[self.rows[place]]
+
+    def index_batches(self, batch_size: int, generator: torch.Generator | None) -> Sequence[Sequence[int]]:
+        """Return the batches of a training epoch or, without a generator, batches that hold each example once."""
+        order = self.rows
+        if generator and self.draw:
+            order = drawn = self.draw(generator)
+            if self.groups is not None:
+                return drawn
+        elif self.groups is not None:
+            return self.groups
+        elif generator and self.is_shuffled:
+            order = _shuffled(order, generator)
+        stop = len(order) - (len(order) % batch_size if generator and self.drop_last else 0)
+        return [order[start : start + batch_size] for start in range(0, stop, batch_size)]
+
+
+class _Stream:
+    """An ``IterableDataset`` that is read into memory on first use."""
+
+    def __init__(self, source: Any) -> None:
+        self._source, self._length = source, len(source)
+
+    @functools.cached_property
+    def _examples(self) -> list[Any]:
+        examples = list(itertools.islice(self._source, self._length + 1))
+        if len(examples) != self._length:
+            problem = f"the dataset {_name(self._source)} does not yield as many examples as its __len__ says"
+            raise TaskError(problem, hint="correct __len__, and start again in each __iter__", public=True)
+        return examples
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getitem__(self, place: int) -> Any:
+        return self._examples[place]
+
+
+def read(task: Any, site: Any, part: str = "training") -> Any:
+    """Return a site's training or evaluation data as a dataset."""
+    data = adapt(task, task.train_data(site) if part == "training" else task.evaluation_data(site))
+    check_people(task, site, part, data)
+    return data
+
+
+def check_people(task: Any, site: Any, part: str, data: Any) -> None:
+    """Refuse to count people towards the owner's minimum whose examples a sampler leaves out."""
+    if isinstance(data, Batched) and len(data) < len(data.dataset):
+        people = task.person_ids(site, part)
+        if people is not None and len(people) > len(data):
+            raise TaskError(
+                f"the task's person_ids or patients include {part} examples that the DataLoader's sampler leaves out",
+                hint="select the examples with a Subset, and return only their people",
+                public=True,
+            )
+
+
+def adapt(task: Any, data: Any) -> Any:
+    """Return a dataset, ``DataLoader`` or tuple of arrays as a dataset. ``task`` provides ``collate``, or is ``None``.
+
+    Raises:
+        TaskError: If the examples cannot be counted.
+    """
+    from torch.utils.data import DataLoader, IterableDataset
+
+    collate, source = collate_of(task), data
+    if isinstance(data, DataLoader):
+        data = _from_loader(data)
+    elif isinstance(data, tuple) and data and all(getattr(part, "ndim", 0) for part in data):
+        data = _from_arrays(data, has_collate=collate is not None)
+    elif isinstance(data, IterableDataset) and hasattr(data, "__len__"):
+        data = Batched(dataset=_Stream(data), rows=range(len(source)), source=source)
+    if collate is None or not hasattr(data, "__len__"):
+        return data
+    data = _batched(data)
+    return data if data.collate else dataclasses.replace(data, collate=collate)
+
+
+def collate_of(task: Any) -> Callable[[list[Any]], Any] | None:
+    """Return a task's own ``collate``; an option or another helper of that name does not count."""
+    collate: Any = getattr(task, "collate", None)
+    if getattr(collate, "__module__", "") in ("fl.tasks.base", "torch.utils.data._utils.collate"):
+        return None
+    try:
+        with contextlib.suppress(ValueError):  # a built-in function has no signature
+            inspect.signature(collate).bind([])
+    except TypeError:
+        return None
+    found: Callable[[list[Any]], Any] = collate
+    return found
+
+
+def warn(data: Any) -> None:
+    """Report the parts of a ``DataLoader`` that are ignored, or that a resumed run cannot repeat."""
+    for warning in data.warnings if isinstance(data, Batched) else ():
+        data_warnings.warn(warning, public=warning)
+
+
+def check_private(task: Any, data: Any = None) -> None:
+    """Refuse batching that record- and patient-level differential privacy cannot follow."""
+    if collate := data.collate if isinstance(data, Batched) else collate_of(task):
+        raise TaskError(
+            f"[privacy] cannot use the collate function {_name(collate)}, which can make a record depend on others",
+            hint='pad each example to a fixed length in the dataset, or set privacy.protects = "site"',
+            public=True,
+        )
+    if isinstance(data, Batched) and data.draw:
+        raise TaskError(
+            f"[privacy] cannot use the sampler {data.sampler_name}, because a private round uses each record once",
+            hint='leave it out and list training.class_weights, or set privacy.protects = "site"',
+            public=True,
+        )
+
+
+def head(data: Any) -> Any:
+    """Return a dataset of only the first example."""
+    from torch.utils.data import Subset
+
+    if isinstance(data, Batched):
+        return dataclasses.replace(data, rows=data.rows[:1], draw=None, groups=None)
+    return Subset(data, [0])
+
+
+def concatenate(datasets: Sequence[Any]) -> Any:
+    """Pool datasets. Each keeps its sampler, and the first provides the batch size and the collate function."""
+    import torch
+    from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
+
+    if all(type(part) is TensorDataset for part in datasets):  # batching one is much faster
+        return TensorDataset(*map(torch.cat, zip(*(part.tensors for part in datasets), strict=True)))
+    if not any(isinstance(part, Batched) for part in datasets):
+        return ConcatDataset(datasets)
+    parts = [_batched(part) for part in datasets]
+    whole: Any = ConcatDataset([part.dataset for part in parts])
+    first, has_groups = parts[0], any(part.groups is not None for part in parts)
+
+    def pooled(size: int, generator: torch.Generator | None) -> list[list[int]]:
+        return [
+            [offset + row for row in batch]
+            for part, offset in zip(parts, [0, *whole.cumulative_sizes], strict=False)
+            for batch in part.index_batches(size, generator)
+        ]
+
+    def draw(generator: torch.Generator) -> list[Any]:
+        drawn = pooled(size, generator)
+        return _shuffled(drawn if has_groups else [row for (row,) in drawn], generator)
+
+    size = max(part.batch_size or 1 for part in parts) if has_groups else 1
+    groups = pooled(size, None)
+    rows, name = [row for batch in groups for row in batch], max(part.sampler_name for part in parts)
+    source: Any = Subset(whole, rows)
+    if isinstance(first.source, DataLoader):
+        source = DataLoader(source, first.batch_size, bool(rows), collate_fn=first.collate, drop_last=first.drop_last)
+    merged = dataclasses.replace(first, dataset=whole, rows=rows, source=source, is_shuffled=True, sampler_name=name)
+    return dataclasses.replace(merged, draw=draw if name else None, groups=groups if has_groups else None)
+
+
+def _batched(data: Any) -> Batched:
+    return data if isinstance(data, Batched) else Batched(dataset=data, rows=range(len(data)), source=data)
+
+
+def _name(value: Any) -> str:
+    value = getattr(value, "func", value)
+    return str(getattr(value, "__name__", type(value).__name__))
+
+
+def _shuffled(values: Sequence[Any], generator: torch.Generator) -> list[Any]:
+    import torch
+
+    return [values[place] for place in torch.randperm(len(values), generator=generator).tolist()]
+
+
+def _from_arrays(parts: tuple[Any, ...], *, has_collate: bool) -> Any:
+    import torch
+    from torch.utils.data import TensorDataset
+
+    if len({part.shape[0] for part in parts}) > 1:
+        problem = "the arrays of the task's data have different lengths"
+        lengths = ", ".join(str(part.shape[0]) for part in parts)
+        raise TaskError(f"{problem}: {lengths}", hint="give each array one row per example", public=problem)
+    arrays = [part if torch.is_tensor(part) else np.require(part, requirements=["C", "W", "E"]) for part in parts]
+    if all(torch.is_tensor(array) or array.dtype.kind in "biufc" for array in arrays):
+        return TensorDataset(*map(torch.as_tensor, arrays))
+    if not has_collate:
+        hint = "convert it to numbers, or give the task a collate function"
+        raise TaskError("an array of the task's data holds strings or objects", hint=hint, public=True)
+    return list(zip(*arrays, strict=True))
+
+
+def _from_loader(loader: Any) -> Batched:
+    from torch.utils import data
+
+    dataset, batcher = loader.dataset, loader.batch_sampler
+    if batcher is None:
+        hint = "let its dataset yield single examples, and set batch_size"
+        raise TaskError("the examples of a DataLoader with batch_size=None cannot be counted", hint=hint, public=True)
+    if type(loader).__iter__ is not data.DataLoader.__iter__:
+        hint = "move that code into the dataset or a collate function"
+        raise TaskError(f"the DataLoader {_name(loader)} overrides __iter__, which is not used", hint=hint, public=True)
+    if not hasattr(dataset, "__len__"):
+        raise TaskError(f"the dataset {_name(dataset)} has no length", hint="give it a __len__", public=True)
+    is_plain = type(batcher) is data.BatchSampler
+    sampler = batcher.sampler if is_plain else batcher
+    ignored = "the DataLoader's num_workers is ignored: examples are loaded in the training process"
+    found = Batched(
+        dataset=dataset,
+        rows=range(len(dataset)),
+        source=loader,
+        collate=None if loader.collate_fn is data.default_collate else loader.collate_fn,
+        batch_size=batcher.batch_size if is_plain else None,
+        drop_last=is_plain and batcher.drop_last,
+        warnings=(ignored,) if loader.num_workers else (),
+    )
+    kind: type = type(sampler)
+    if isinstance(dataset, data.IterableDataset):
+        return dataclasses.replace(found, dataset=_Stream(dataset), is_shuffled=False)
+    if kind is data.SequentialSampler:
+        return dataclasses.replace(found, rows=range(len(sampler)), is_shuffled=False)
+    rows: Sequence[int]
+    if kind is data.RandomSampler:
+        rows = range(len(sampler.data_source))
+        is_permutation = not sampler.replacement and len(sampler) == len(rows)
+    elif kind is data.SubsetRandomSampler:
+        rows = list(dict.fromkeys(map(int, sampler.indices)))
+        is_permutation = len(sampler) == len(rows)
+    elif kind is data.WeightedRandomSampler:
+        rows, is_permutation = sampler.weights.nonzero().flatten().tolist(), False
+    else:
+        return _with_custom_sampler(found, sampler, yields_batches=not is_plain)
+    if is_permutation:
+        return dataclasses.replace(found, rows=rows)
+
+    def draw(generator: torch.Generator) -> list[Any]:
+        seeded = copy.copy(sampler)
+        seeded.generator = generator
+        return list(map(int, seeded))
+
+    return dataclasses.replace(found, rows=rows, draw=draw, sampler_name=_name(sampler))
+
+
+def _with_custom_sampler(found: Batched, sampler: Any, *, yields_batches: bool) -> Batched:
+    import torch
+
+    name = _name(sampler)
+    if not hasattr(sampler, "__len__"):  # it may be endless
+        raise TaskError(f"the sampler {name} has no length", hint="give it a __len__", public=True)
+
+    def one_pass(of: Any) -> list[Any]:
+        return [list(map(int, batch)) for batch in of if len(batch)] if yields_batches else list(map(int, of))
+
+    probe, seen, groups = sampler, dict[int, None](), list[list[int]]()
+    with contextlib.suppress(Exception):  # counting should not advance the sampler, but not every object can be copied
+        probe = copy.deepcopy(sampler, {id(found.dataset): found.dataset})
+    with deterministic(0, torch.device("cpu"), cpu_threads=1):
+        for _ in range(MAX_PASSES):
+            before = len(seen)
+            for batch in one_pass(probe) if yields_batches else [one_pass(probe)]:
+                if new := dict.fromkeys(row for row in batch if row not in seen):
+                    seen |= new
+                    groups.append(list(new))
+            if len(seen) in (before, len(found)):
+                break
+    generators, warnings = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random), found.warnings
+    if any(isinstance(value, generators) for value in getattr(sampler, "__dict__", {}).values()):
+        warnings += (f"a resumed run may differ, because the sampler {name} has its own generator; use the global one",)
+    if hasattr(sampler, "set_epoch"):
+        warnings += (f"set_epoch of the sampler {name} is not called; shuffle with the global generator",)
+    if yields_batches:
+        found = dataclasses.replace(found, groups=groups, batch_size=max(map(len, groups), default=1))
+    return dataclasses.replace(
+        found, rows=sorted(seen), draw=lambda _: one_pass(sampler), sampler_name=name, warnings=warnings
+    )
