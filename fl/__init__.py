@@ -15,18 +15,29 @@ _EXPORTS = {
     "Analysis": "fl.analyses",
     "AnalysisResult": "fl.report.analysis",
     "Client": "fl.client",
+    "DeployedRun": "fl.client",
     "Digits": "fl.tasks.builtin.digits",
+    "Exported": "fl.tasks.export_file",
     "FLError": "fl.errors",
+    "Federation": "fl.client",
     "Images": "fl.tasks.builtin.images",
+    "Input": "fl.tasks",
+    "Outcome": "fl.simulation",
+    "Predictor": "fl.predict",
     "RunConfig": "fl.runfile",
+    "Scenario": "fl.simulation",
+    "ServingModule": "fl.tasks",
+    "SimulatedRun": "fl.simulation",
     "Site": "fl.tasks",
     "SiteState": "fl.tasks",
-    "current_site": "fl.tasks",
     "Strategy": "fl.strategies",
     "Tabular": "fl.tasks.builtin.tabular",
     "Task": "fl.tasks",
     "Text": "fl.tasks.builtin.text",
     "TrainingConfig": "fl.tasks",
+    "compare_baselines": "fl.simulation",
+    "connect": "fl.client",
+    "current_site": "fl.tasks",
     "data_warnings": "fl.data",
     "divide": "fl.tasks.shards",
     "load_model": "fl.tasks",
@@ -40,6 +51,8 @@ __all__ = list(_EXPORTS)
 
 
 def __getattr__(name: str) -> object:
+    if name in ("predict", "tasks"):  # so that fl.predict.load works after import fl
+        return __import__(f"fl.{name}", fromlist=["__name__"])
     if name not in _EXPORTS:
         raise AttributeError(f"module 'fl' has no attribute {name!r}")
     module, _, attribute = _EXPORTS[name].partition(":")

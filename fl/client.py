@@ -2,12 +2,11 @@
 
 Example::
 
-    from pathlib import Path
+    import fl
 
-    from fl.client import Client
-
-    with Client.of_home(Path(".fedfleet/server")) as client:
-        for run in client.runs(state="active"):
+    with fl.connect() as federation:
+        model = federation.submit("run.toml", overrides={"secagg": {}}).wait().model()
+        for run in federation.runs(state="active"):
             print(run.name, run.words)
 """
 
@@ -15,13 +14,15 @@ from typing import TYPE_CHECKING
 
 from fl.system import package_loader
 
-__all__ = ["Client", "Log", "Me", "NewToken", "Verified"]
+__all__ = ["Client", "DeployedRun", "Federation", "Log", "Me", "NewToken", "Verified", "connect"]
 
 if TYPE_CHECKING:
     from server.client import Client, Log, Me, NewToken, Verified
+    from server.commands.run._federation import DeployedRun, Federation, connect
 else:
 
     def __getattr__(name: str) -> object:
         if name not in __all__:
             raise AttributeError(f"module 'fl.client' has no attribute {name!r}")
-        return getattr(package_loader.import_server("server.client"), name)
+        module = "commands.run._federation" if name in ("DeployedRun", "Federation", "connect") else "client"
+        return getattr(package_loader.import_server(f"server.{module}"), name)

@@ -18,7 +18,7 @@ import os
 import time
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import TYPE_CHECKING, Any, Self, Unpack
 from urllib.parse import urlsplit
 
 import httpx
@@ -64,7 +64,7 @@ class Client(RunMethods, ModelMethods, AdminMethods, ForecastMethods, PipelineMe
     """
 
     @classmethod
-    def of_home(cls, home: Path | str, *, at: str | None = None) -> Client:
+    def of_home(cls, home: Path | str, *, at: str | None = None) -> Self:
         """Connect as the local operator to the control plane that runs from a state directory.
 
         A restart of the centre changes the token and possibly the port. One call then fails with ``UnreachableError``,
@@ -93,7 +93,7 @@ class Client(RunMethods, ModelMethods, AdminMethods, ForecastMethods, PipelineMe
         return client
 
     @classmethod
-    def at(cls, url: str, token_file: Path | str, *, ca: Path | str | None = None, name: str | None = None) -> Client:
+    def at(cls, url: str, token_file: Path | str, *, ca: Path | str | None = None, name: str | None = None) -> Self:
         """Connect to a control plane by URL, with an access token from a file that only its owner can read.
 
         Raises:

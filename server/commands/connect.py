@@ -8,7 +8,7 @@ import os
 import socket
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, TypeVar
 from urllib.parse import urlsplit
 
 import typer
@@ -20,6 +20,8 @@ from server.processes import discovery
 
 if TYPE_CHECKING:
     from server.client import Client
+
+_C = TypeVar("_C", bound="Client")
 
 CONTROL = "control.json"
 CENTRE = "server"
@@ -87,23 +89,12 @@ def optional_client(
         ConfigError: If there is a URL without a token.
     """
     check_exists(token_file, ca)
-    url = server or os.environ.get(SERVER_VARIABLE)
-    centre = home / CENTRE if is_local_federation(home) else home
-    if url is None and not _is_listening(centre / CONTROL):
+    if not _is_available(home, server):
         yield None
         return
     from server.client import Client
 
-    if url is not None:
-        file = token_file or _path(TOKEN_VARIABLE)
-        if file is None:
-            raise ConfigError(
-                "--server needs an access token", hint="create one with fl user token NAME, and pass --token-file FILE"
-            )
-        client = Client.at(url, file, ca=ca or _path(CA_VARIABLE), name=os.environ.get(TLS_NAME_VARIABLE))
-    else:
-        client = Client.of_home(centre)
-    with client:
+    with _open(Client, home, server, token_file, ca) as client:
         yield client
 
 
@@ -119,10 +110,35 @@ def required_client(
     where = choose_home(home)
     with optional_client(where, server, token_file, ca) as client:
         if client is None:
-            begin = "fl server up" if (where / "server.toml").exists() else "fl up"
-            missing = ": no such directory" if home is not None and not home.exists() else ""
-            raise UnreachableError(f"no federation is running in {where}{missing}", hint=f"{begin} --home {where}")
+            raise _not_running(home)
         yield client
+
+
+def _centre(home: Path) -> Path:
+    return home / CENTRE if is_local_federation(home) else home
+
+
+def _is_available(home: Path, server: str | None) -> bool:
+    return bool(server) or SERVER_VARIABLE in os.environ or _is_listening(_centre(home) / CONTROL)
+
+
+def _open(kind: type[_C], home: Path, server: str | None, token_file: Path | None, ca: Path | None) -> _C:
+    url = server or os.environ.get(SERVER_VARIABLE)
+    if url is None:
+        return kind.of_home(_centre(home))
+    file = token_file or _path(TOKEN_VARIABLE)
+    if file is None:
+        raise ConfigError(
+            "--server needs an access token", hint="create one with fl user token NAME, and pass --token-file FILE"
+        )
+    return kind.at(url, file, ca=ca or _path(CA_VARIABLE), name=os.environ.get(TLS_NAME_VARIABLE))
+
+
+def _not_running(home: Path | None) -> UnreachableError:
+    where = choose_home(home)
+    begin = "fl server up" if (where / "server.toml").exists() else "fl up"
+    missing = ": no such directory" if home is not None and not home.exists() else ""
+    return UnreachableError(f"no federation is running in {where}{missing}", hint=f"{begin} --home {where}")
 
 
 def _is_listening(file: Path) -> bool:

@@ -5,11 +5,13 @@ Each function takes a write transaction, and appends its audit row to it. The au
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 from sqlalchemy import Select, bindparam, delete, select
 from sqlalchemy.orm import Session
 
+from fl.config import uploads
 from fl.errors import BusyError
 from fl.system import state_directory
 from server.store import audit
@@ -141,6 +143,7 @@ def finish_execution(
         pipeline.failures = 0
     execution.state, execution.reason = state, state_directory.abbreviate(reason)
     execution.changed_s = execution.finished_s = now_s
+    execution.definition = json.dumps(uploads._with_code_digests(execution.definition), sort_keys=True)
     details = {"execution": execution.number, "stage": execution.stage, "model": execution.model}
     record(session, actor, f"pipeline.{state}", pipeline, now_s, reason=execution.reason, **details)
     _trim_history(session, pipeline)

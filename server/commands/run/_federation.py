@@ -1,0 +1,252 @@
+"""``fl.connect``: what ``fl run start`` and ``fl model export`` do, for Python programs."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self, Unpack
+
+from fl import console
+from fl.config.toml import read_toml
+from fl.errors import BusyError, ConfigError, StorageError, TaskError, UnreachableError
+from fl.runfile import RunConfig, _tables, options
+from fl.tasks import Task, _inline, registry
+from fl.workflows import export
+from server import journals
+from server.client import Client
+from server.commands import _settings
+from server.commands import connect as discovery
+from server.commands.run import run_client
+from server.settings._submission import Submission
+
+if TYPE_CHECKING:
+    import pandas as pd
+    from torch import nn
+
+    from fl.tasks.export_file import Exported
+    from server.client._parameters import AppFields
+
+POLL_S = 1.0
+
+
+def connect(
+    server: str | None = None,
+    *,
+    token_file: Path | str | None = None,
+    ca: Path | str | None = None,
+    home: Path | str | None = None,
+) -> Federation:
+    """Connect to the federation that the ``fl`` commands would use in this directory.
+
+    Args:
+        server: The URL of a remote control plane; by default ``FEDFLEET_SERVER``, or else the local one.
+        token_file: A file (0600) with an access token for ``server``; by default ``FEDFLEET_TOKEN_FILE``.
+        ca: The CA certificate of ``server``; by default ``FEDFLEET_CA_FILE``, or else the system's.
+        home: The state directory of ``fl up`` or of a centre on this computer.
+
+    Raises:
+        UnreachableError: If no local federation is running.
+        ConfigError: If ``server`` is not a URL, or has no token.
+    """
+    given, token, authority = (None if path is None else Path(path) for path in (home, token_file, ca))
+    where = discovery.choose_home(given).absolute()
+    if server and "://" not in str(server):
+        raise ConfigError(f"{server} is not a URL", hint='use "https://HOST:8444", or home= for a state directory')
+    if server and not (token or os.environ.get(discovery.TOKEN_VARIABLE)):
+        raise ConfigError(f"{server} needs an access token", hint="run fl user token NAME, and pass token_file=")
+    if not discovery._is_available(where, server):
+        raise discovery._not_running(given)
+    federation = discovery._open(Federation, where, server, token, authority)
+    federation._has_local_sites = discovery.uses_local_federation(where, server)
+    return federation
+
+
+class Federation(Client):
+    """A ``Client`` that also submits run files and tasks. ``fl.connect`` returns one."""
+
+    _has_local_sites = False
+
+    def submit(
+        self,
+        run: Path | str | Mapping[str, Any] | RunConfig | Task | type[Task],
+        *,
+        rounds: int | None = None,
+        overrides: Mapping[str, Any] | None = None,
+        idempotency_key: str | None = None,
+        **submission: Unpack[Submission],
+    ) -> DeployedRun:
+        """Queue a run, with the module of its custom task.
+
+        Args:
+            run: A run file, its tables, or a task that is defined in a module and reads its data from ``site``.
+                The paths and modules that tables name are relative to the working directory.
+            rounds: The value of ``run.rounds``.
+            overrides: Values for dotted keys of the run file, such as ``{"secagg": {}, "training.epochs": 2}``.
+            idempotency_key: Repeating the call with this key returns the same run.
+            submission: ``project``, ``priority``, ``sites`` (labels), ``start_s``, ``tags`` and ``note``.
+
+        Raises:
+            ConfigError: If the run is invalid.
+            TaskError: If the task holds data in memory, or sites cannot import it.
+            RefusedError: If the user may not submit code.
+        """
+        if not isinstance(submission.get("sites") or {}, Mapping):
+            hint = 'use sites={"region": "north"}, or overrides={"round.sites": [ID, ...]}'
+            raise ConfigError("sites must be the labels that select a federation's sites", hint=hint)
+        tables, file = _read(run)
+        changes = {**(overrides or {}), **({} if rounds is None else {"run.rounds": rounds})}
+        loaded = RunConfig.from_dict(_tables.overridden(tables, changes))
+        config = journals._prepare(loaded, file, for_centre=True, is_local=self._has_local_sites)
+        printed = _settings.review(loaded, file)
+        fields: AppFields = {**submission}
+        if idempotency_key is not None:
+            fields["idempotency_key"] = idempotency_key
+        name = run_client.start(self, file, config, submission=fields)
+        code = file.resolve().parent if ":" in config.task["name"] else None
+        return DeployedRun(self, name, code=code, _printed=printed)
+
+    def attach(self, name: str, *, code: Path | str | None = None) -> DeployedRun:
+        """Return an existing run. ``code`` is the directory with the module of its custom task, if it has one."""
+        return DeployedRun(self, self.run(name).row.name, code=code)
+
+    def __repr__(self) -> str:
+        return f"<Federation at {self.url}>"
+
+
+def _read(run: Path | str | Mapping[str, Any] | RunConfig | Task | type[Task]) -> tuple[Mapping[str, Any], Path]:
+    """Return a run's tables, and the place of its run file, which need not exist."""
+    if isinstance(run, Path | str):
+        if Path(run).is_dir():
+            raise ConfigError(f"{run} is a directory", hint="name a run file; start_app submits a Flower app")
+        return read_toml(Path(run)), Path(run)
+    tables = run.to_dict() if isinstance(run, RunConfig) else dict(run) if isinstance(run, Mapping) else {"task": run}
+    directory = None
+    if not isinstance(task := tables.get("task", {}), Mapping | str):
+        tables["task"], directory = _inline.reference(task, portable=True)
+    return tables, (directory or Path.cwd()) / "<run>"
+
+
+class DeployedRun:
+    """A run of a federation, from ``Federation.submit`` or ``Federation.attach``.
+
+    Attributes:
+        name: The run's name, for the ``fl run`` commands and the methods of ``Client``.
+    """
+
+    def __init__(
+        self, client: Client, name: str, *, code: Path | str | None = None, _printed: Sequence[str] = ()
+    ) -> None:
+        self.name, self._client, self._code = name, client, None if code is None else Path(code).resolve()
+        self._progress = run_client._Progress(client, name, _printed)
+
+    @property
+    def status(self) -> str:
+        """The current state, such as ``queued``, ``running`` or ``completed``."""
+        return self._client.run_state(self.name).state
+
+    def wait(self, timeout_s: float | None = None, *, quiet: bool = False) -> Self:
+        """Wait until the run completes, also across restarts of the centre, and print its progress unless ``quiet``.
+
+        Raises:
+            RunError: If the run failed, or was stopped or paused. The message has the reason.
+            TimeoutError: After ``timeout_s``. The run continues, as it does after Ctrl-C.
+            UnreachableError: If the centre stays unreachable for ten minutes.
+        """
+        seen_at = time.monotonic()
+        deadline = seen_at + (math.inf if timeout_s is None else timeout_s)
+        while True:
+            try:
+                row = self._progress.fetch()
+            except (UnreachableError, StorageError) as err:
+                if time.monotonic() - seen_at > run_client.RECONNECT_TIMEOUT_S:
+                    raise
+                words = err.message
+            else:
+                seen_at, words = time.monotonic(), row.words
+                if not quiet:
+                    self._progress.print_new(row)
+                if row.state in run_client.ENDED:
+                    break
+            if (left_s := deadline - time.monotonic()) <= 0:
+                raise TimeoutError(f"run {self.name} has not ended after {timeout_s:g} s, and continues: {words}")
+            time.sleep(min(POLL_S, left_s))
+        run_client.check_outcome(row)
+        for warning in self._progress._summary.failure_lines():
+            console.warn(warning)
+        return self
+
+    def stop(self) -> None:
+        """Ask the centre to stop the run."""
+        self._client.change_run(self.name, "stop")
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """The metrics of the newest model: from the centre's evaluation, else the sites', else from training."""
+        rounds = [entry for entry in self._client.rounds(self.name, limit=3) if entry.committed_s is not None]
+        last, before, *_ = [*(entry.metrics for entry in rounds), {}, {}]
+        found = dict(last.get("training", {}))
+        if "epsilon" in found:  # a private run evaluates one round later
+            found |= before.get("sites", {})
+        found |= {**last.get("sites", {}), **last.get("centre", {})}
+        return {name: math.nan if value is None else value for name, value in found.items()}
+
+    def history(self) -> pd.DataFrame:
+        """Return the metrics so far, with one row per round."""
+        import pandas as pd
+
+        return pd.DataFrame({key: dict(points) for key, points in self._client.curves(self.name).items()})
+
+    def model(self) -> nn.Module:
+        """Download the final model, and return it on the CPU in evaluation mode.
+
+        Raises:
+            BusyError: If the run has not ended.
+            RunError: If it has not completed.
+        """
+        from fl.arrays import ArrayFile
+        from fl.tasks import load_model
+        from fl.workflows import standardisation
+
+        with self._trained() as (trained, task), ArrayFile(trained.path) as file:
+            agreed = standardisation.of_model(file)
+            return load_model(task.with_options(agreed) if agreed else task, file.arrays()).eval()
+
+    def export(
+        self, path: Path | str, *, example: Any = None, classes: Sequence[str] = (), **description: Any
+    ) -> Exported:
+        """Write the final model as a verified ONNX file; errors as for ``model``.
+
+        ``example`` is one input without the batch axis, for a task that does not describe its export. It and the other
+        arguments are those of ``ServingModule.from_example``.
+        """
+        with self._trained() as (trained, task):
+            return export._export_task(trained, task, Path(path), example=example, classes=classes, **description)
+
+    @contextlib.contextmanager
+    def _trained(self) -> Iterator[tuple[export.TrainedModel, Task]]:
+        from server.commands.model.model_export import _download
+
+        run = self._client.run(self.name)
+        if run.row.state not in run_client.ENDED:
+            raise BusyError(f"run {self.name} has no final model yet: {run.row.words}", hint="call wait() first")
+        run_client.check_outcome(run.row)
+        if run.row.is_app or not run.models:
+            raise ConfigError(f"run {self.name} has no model of a task", hint=f"fl run show {self.name}")
+        table = run.config["task"]
+        if ":" in table["name"] and self._code is None:
+            raise TaskError(
+                f"the run's task is {table['name']}, and building its model runs that code on this computer",
+                hint="if you trust the code, call attach with code=DIR, the directory that holds its module",
+            )
+        task = registry.create(table["name"], options(table), search_path=self._code)
+        with tempfile.TemporaryDirectory(prefix="fl-model-") as directory:
+            # The final model is registered after that of the best round.
+            yield _download(self._client, str(max(run.models)), None, Path(directory, "model.safetensors")), task
+
+    def __repr__(self) -> str:
+        return f"<DeployedRun {self.name} at {self._client.url}>"
