@@ -6,6 +6,7 @@ Its dependencies take seconds to import, so they are imported after the first li
 from __future__ import annotations
 
 import contextlib
+import inspect
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -17,6 +18,7 @@ from rich.live import Live
 from rich.table import Table
 
 from fl import console
+from fl.commands._options import Overrides
 from fl.errors import ConfigError, UnreachableError
 from fl.system import portable
 from fl.system.files import check_exists
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
 POLL_INTERVAL_S = 2.0
 TICK_S = 0.2
 SHOWN_RUNS = 5
+_SITE_TABLES = ("population", "split")
 
 Home = Annotated[Path | None, typer.Option(help="State directory of the federation. [dim]default: .fedfleet[/]")]
 
@@ -42,7 +45,9 @@ def up(
     task: Annotated[
         str | None, typer.Option(help="Task whose data the sites get: a name (fl task list), or a run file (.toml).")
     ] = None,
-    data: Annotated[Path | None, typer.Option(help="Dataset to partition; default: the task's own.")] = None,
+    data: Annotated[
+        Path | None, typer.Option(help="Dataset to partition, or one directory per site; default: the task's dataset.")
+    ] = None,
     split: Annotated[str, typer.Option(help="Partitioning: iid, dirichlet, label or quantity.")] = "iid",
     alpha: Annotated[float, typer.Option(help="Concentration of --split dirichlet; smaller is more non-IID.")] = 0.5,
     seed: Annotated[int, typer.Option(help="Seed of the partitioning.")] = 1,
@@ -68,12 +73,14 @@ def up(
         typer.Option(metavar="KIND", help="Kind of analysis that every site opts in to, such as gbdt; repeatable."),
     ] = None,
     *,
+    overrides: Overrides = None,
     context: typer.Context = None,  # type: ignore[assignment]  # Typer passes it only with exactly this type
 ) -> None:
     """Run a local federation until Ctrl-C.
 
     Starts a centre and N sites, each with its own data. Use it from another terminal: fl run start FILE.toml, or
-    fl run start --app DIR. Needs Linux.
+    fl run start --app DIR. A run file's population and split tables give the same sites as in a simulation; options
+    take precedence. Needs Linux.
     """
     portable.require_linux("fl up", "fl sim run FILE.toml simulates a federation on any computer")
     check_exists(data)
@@ -81,26 +88,25 @@ def up(
     home = choose_home(home)
     if site_column is not None and (task is None or split != "iid"):
         raise ConfigError("--site-column needs --task, and replaces --split", hint="--task run.toml")
+    if overrides and not (task and task.endswith(".toml")):
+        raise ConfigError("--set changes a run file", hint="--task run.toml")
+    options = {"sites": sites, "data": data, "split": split, "alpha": alpha, "seed": seed, "site_column": site_column}
+    given = {key: value for key, value in options.items() if _is_given(key, value, context)}
     what = counted(sites, "site") if site_column is None else f"a site for each value of {site_column}"
-    console.say(f"starting a SuperLink and {what} in {home}")
-    sources = {key: context.get_parameter_source(key) for key in context.params} if context else {}
-    given = {key for key, source in sources.items() if source and source.name != "DEFAULT"}
-    for option in sorted(given & {"data", "split", "alpha", "seed"}) if task is None else ():
-        console.warn(f"--{option} has no effect: without --task, no data is partitioned")
-    if task is not None and "alpha" in given and split != "dirichlet":
-        kind = "by --site-column" if site_column else "IID" if split == "iid" else split
-        console.warn(f"--alpha has no effect: the split is {kind}; --alpha needs --split dirichlet")
-    if site_column is not None and "sites" in given:
-        console.warn("--sites has no effect: --site-column names the sites")
+    tables = _read_tables(task, overrides or [])
+    may_name_sites = task is not None and (tables.keys() & _SITE_TABLES or (data and data.is_dir()))
+    if not may_name_sites:
+        _announce(what, home, given, has_task=task is not None)
     with console.busy("importing Flower"):
         from fl.data.partitioning import SplitConfig
         from server.flower.fab import parse_overrides
         from server.local import FederationConfig, LocalFederation
+        from server.local._population import with_sites
         from server.local.federation import MAX_SITES
         from server.local.shards import ShardsConfig, site_names
     shards, names = None, tuple[str, ...]()
     if task is not None:
-        name, task_options, search_path, holdout = _read_task(task)
+        name, task_options, search_path, holdout, run_seed = _read_task(task, tables)
         shards = ShardsConfig(
             task=name,
             options=task_options,
@@ -111,14 +117,20 @@ def up(
             site_column=site_column,
             holdout=holdout,
         )
-        if site_column is not None and (sites := len(names := tuple(site_names(shards)))) > MAX_SITES:
+        shards = with_sites(shards, tables, run_seed, given, console.say)
+        if may_name_sites and not shards.sites:
+            _announce(what, home, given, has_task=True)
+        if shards.sites:
+            sites = len(names := tuple(site.id for site in shards.sites))
+            console.say(f"starting a SuperLink and {counted(sites, 'site')} in {home}: {', '.join(names)}")
+        elif site_column is not None and (sites := len(names := tuple(site_names(shards)))) > MAX_SITES:
             raise ConfigError(
                 f"--site-column: {site_column} has {sites:,} values, and fl up starts at most {MAX_SITES} sites",
                 hint="simulate them with fl sim run and population.column",
             )
-    overrides = parse_overrides([node_config]) if node_config else {}
+    entries = parse_overrides([node_config]) if node_config else {}
     config = FederationConfig(
-        home=home, sites=sites, names=names, port=port, data=shards, node_config=overrides, **opt_ins
+        home=home, sites=sites, names=names, port=port, data=shards, node_config=entries, **opt_ins
     )
     with interrupt_on_signals(), contextlib.ExitStack() as stack:
         with console.busy("starting the federation") as progress:
@@ -135,6 +147,23 @@ def up(
             console.say("stopping all processes")
 
 
+def _is_given(option: str, value: object, context: typer.Context | None) -> bool:
+    source = context.get_parameter_source(option) if context else None
+    return bool(source.name != "DEFAULT" if source else value != inspect.signature(up).parameters[option].default)
+
+
+def _announce(what: str, home: Path, given: Mapping[str, Any], *, has_task: bool) -> None:
+    """Name the sites that the options describe, and the options without effect."""
+    console.say(f"starting a SuperLink and {what} in {home}")
+    for option in () if has_task else sorted(given.keys() & {"data", "split", "alpha", "seed"}):
+        console.warn(f"--{option} has no effect: without --task, no data is partitioned")
+    if has_task and "alpha" in given and (split := given.get("split", "iid")) != "dirichlet":
+        kind = "by --site-column" if "site_column" in given else "IID" if split == "iid" else split
+        console.warn(f"--alpha has no effect: the split is {kind}; --alpha needs --split dirichlet")
+    if "site_column" in given and "sites" in given:
+        console.warn("--sites has no effect: --site-column names the sites")
+
+
 def _serving_options(keys: list[str] | None, models: list[str] | None) -> dict[str, Any]:
     """Return the settings of ``FederationConfig`` for ``--serve-key`` and ``--serve-model``."""
     if not keys:
@@ -149,20 +178,30 @@ def _serving_options(keys: list[str] | None, models: list[str] | None) -> dict[s
     return options | ({"serve_models": tuple(models)} if models else {})
 
 
-def _read_task(task: str) -> tuple[str, Mapping[str, Any], Path | None, Holdout | None]:
-    """Return the name, options, module search path and holdout of a task given by name or by run file."""
+def _read_tables(task: str | None, overrides: list[str]) -> dict[str, Any]:
+    """Return the tables of ``--task`` after ``--set``; none unless it is a run file."""
+    if not (task and task.endswith(".toml")):
+        return {}
+    from fl.config import read_toml
+    from fl.runfile._tables import overridden, settings
+
+    return overridden(read_toml(Path(task)), settings(overrides))
+
+
+def _read_task(task: str, tables: Mapping[str, Any]) -> tuple[str, Mapping[str, Any], Path | None, Holdout | None, int]:
+    """Return the name, options, module search path, holdout and run seed of a task given by name or by run file."""
     if not task.endswith(".toml"):
         if "/" in task:
             check_exists(Path(task))
-        return task, {}, Path.cwd() if ":" in task else None, None
+        return task, {}, Path.cwd() if ":" in task else None, None, 1
     from fl.runfile import RunConfig, options
     from fl.tasks import hub
     from server.commands._settings import review
 
-    config = RunConfig.from_file(path := Path(task))
-    review(config, path)
+    config = RunConfig.from_dict({name: table for name, table in tables.items() if name not in _SITE_TABLES})
+    review(config, path := Path(task))
     table = hub.with_downloaded_models(config.task, path.resolve().parent)
-    return table["name"], options(table), path.resolve().parent, config.holdout
+    return table["name"], options(table), path.resolve().parent, config.holdout, config.run.seed
 
 
 def _watch(federation: LocalFederation) -> None:

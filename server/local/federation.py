@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import tomli_w
 
-from fl.config import check_range
+from fl.config import check_range, to_dict
 from fl.config._bounds import Port, Range, check_bounds
 from fl.config.names import MODEL, PROJECT, SITE
 from fl.console import human_seconds
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from fl.flower.wire.control import Control
 
 MAX_SITES = 256
-READY_WITHIN_S = 300.0
+READY_WITHIN_S = supervisor.READY_WITHIN_S
 PRELOADED_MODULES = (*PROGRAMS, "torch")
 """Modules that the fork server preloads. Only libraries: ours read the environment and create RNGs on import."""
 ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
@@ -104,6 +104,13 @@ class FederationConfig:
         check_bounds(self)
         if self.names and len(set(map(SITE.check, self.names))) != self.sites:
             raise ConfigError(f"names must have {self.sites} different entries, one per site")
+        for path in (site.data_dir for site in self.data.sites) if self.data else ():
+            if path and path.resolve().is_relative_to(self.home.resolve() / "sites"):
+                raise ConfigError(
+                    f"{path} is in the state directory, which each start resets", hint="copy it elsewhere"
+                )
+            if path and {"'", '"'} & set(str(path.resolve())):
+                raise ConfigError(f"{path} has a quote in its name, which Flower rejects", hint="rename it")
         if not all(map(HEX_256.fullmatch, self.serve_keys)):
             raise ConfigError("serve_keys has an entry that is not 64 lower-case hexadecimal digits")
         check_range("the number of served models", len(self.serve_models), at_least=1, at_most=MAX_MODELS)
@@ -164,6 +171,7 @@ class LocalFederation:
         self._ends = contextlib.ExitStack()
         self._group: Group
         self._examples: list[int] | None = None
+        self._has_shards = config.data is not None and all(site.examples is not None for site in config.data.sites)
         self._facts: dict[str, object] = {}
 
     @property
@@ -250,7 +258,7 @@ class LocalFederation:
         joining = self._init_centre(f"{supervisor.HOST}:{port}", names)
         for number, name in enumerate(names):
             self._start_site(name, number, joining[name])
-        if self.config.data is not None:  # while the processes start
+        if self.config.data is not None and self._has_shards:  # while the processes start
             directories = [self._site_home(name) / "data" for name in names]
             self._examples = shards.write(self.config.data, directories)
             step("the data is partitioned among the sites")
@@ -258,7 +266,7 @@ class LocalFederation:
         self.control = stack.enter_context(supervisor.start(self._group, self.server, say=self._say))
         step("SuperLink and gateway are ready")
         with contextlib.closing(Registrar(self.server)) as registrar:
-            flower_nodes.unregister_unknown(registrar.registry, self.control)
+            self._wait(lambda: self._remove_earlier_sites(registrar), "the removal of earlier sites")
             registrar.apply()  # otherwise sites that enrolled early would wait for the gateway's next sync
         supervisor.start_control_plane(self._group, self.server)
         self._progress("waiting for the control plane", 2, 4)  # first, because polling the sites slows SuperLink
@@ -325,7 +333,12 @@ class LocalFederation:
             "threads": max(1, (os.cpu_count() or 1) // self.config.sites),
             "serving": {"address": self._reserve_model_server(name)},
         }
-        if self.config.data is not None:
+        if self.config.data and self.config.data.sites:
+            site = self.config.data.sites[number]
+            facts |= {"partition_id": site.partition_id, "num_partitions": site.num_partitions}
+            if site.data_dir:
+                facts |= {"data_dir": str(site.data_dir), "task": to_dict(site.task)}
+        if self._has_shards:
             (home / "data").mkdir()
             facts["data_dir"] = f"{state_directory.PLACEHOLDER}/data"
         if self.config.node_config:
@@ -343,13 +356,17 @@ class LocalFederation:
         self.model_servers[name] = {"url": url, "token_file": str(self._site_home(name) / "keys" / "serving.token")}
         return url.removeprefix("http://")
 
+    def _remove_earlier_sites(self, registrar: Registrar) -> bool:
+        flower_nodes.unregister_unknown(registrar.registry, self.control)
+        return True
+
     def _all_online(self, names: list[str]) -> bool:
         nodes = {node.name: node for node in self.control.nodes()}
         self.sites = {name: nodes[name].node_id for name in names if name in nodes}
         return len(self.sites) == len(names) and all(nodes[name].status == "online" for name in names)
 
     def _wait(self, until: Callable[[], bool], what: str, tick_s: float = TICK_S) -> None:
-        self._group.wait(until, what=what, timeout_s=READY_WITHIN_S, say=self._say, tick_s=tick_s)
+        supervisor._wait(self._group, until, what, self._say, tick_s)
 
     def _site_home(self, name: str) -> Path:
         return self.home / "sites" / name

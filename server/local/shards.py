@@ -15,6 +15,7 @@ from fl.data.holdout import Holdout
 from fl.data.partitioning import SplitConfig
 from fl.errors import TaskError
 from fl.system.text import counted
+from fl.tasks.site import Site
 
 if TYPE_CHECKING:
     from fl.tasks.shared_dataset import SharedDataset
@@ -48,6 +49,9 @@ class ShardsConfig:
     holdout: Holdout | None = None
     """The test set that runs will use. The shards keep its column, file or folder."""
 
+    sites: tuple[Site, ...] = ()
+    """Sites whose examples or directories are already chosen. They replace ``split`` and ``site_column``."""
+
     def __post_init__(self) -> None:
         check_bounds(self)
 
@@ -77,7 +81,9 @@ def write(config: ShardsConfig, directories: Sequence[Path]) -> list[int]:
         ConfigError: If the task does not exist, or the split does not fit the data.
     """
     dataset = _dataset(config)
-    if config.site_column is not None:
+    if config.sites:
+        parts = [site.examples for site in config.sites if site.examples is not None]
+    elif config.site_column is not None:
         parts = list(dataset.partition_by(config.site_column).values())
     elif len(labels := dataset.labels()) < len(directories):
         raise TaskError(f"{counted(len(labels), 'example')} cannot be divided among {len(directories)} sites")
