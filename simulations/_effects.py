@@ -10,7 +10,7 @@ from fl.config._task_specs import spec_of
 from fl.runfile import _effects, privacy_defaults
 from fl.runfile._effects import Context, Rule
 from fl.runfile._written import written_of
-from fl.tasks import _outline
+from fl.tasks import _inline, _outline
 from fl.tasks.base import Task
 from simulations.scenario import Scenario
 from simulations.world.population import read_fleet
@@ -76,9 +76,10 @@ RULES = (
         "population.fleet, population.data or population.column names the sites",
         "population.include chooses among them",
     ),
+    Rule("population.sites", lambda c: c["task_sites"] not in (0, c["population.sites"]), "the task names its sites"),
     Rule(
         "population.seed",
-        lambda c: not (c["split"] or c["devices"] or c["links"] or c["hostile"] or _samples(c)),
+        lambda c: not (c["split"] or c["task_split"] or c["devices"] or c["links"] or c["hostile"] or _samples(c)),
         "nothing is assigned to the sites at random",
         "add [split]",
     ),
@@ -170,6 +171,7 @@ ALWAYS = {
 def warnings(scenario: Scenario, task: Task, *, is_on_ray: bool = False) -> list[str]:
     """Return all warnings about a scenario's settings and its task's class."""
     tables = {**field_values(scenario), "is_timed": scenario.is_timed, "is_on_ray": is_on_ray}
+    tables |= {"task_sites": len(_inline.site_names(task)), "task_split": getattr(task, "_held_split", None)}
     written = written_of(scenario.defaulted)
     return _effects.warnings(scenario.config, _outline.of_task(task), written, tables=tables, rules=RULES)
 

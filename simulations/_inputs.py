@@ -27,7 +27,7 @@ from fl.journal.event_log import EVENTS
 from fl.queries.evaluation import SelfEvaluating
 from fl.report.formatting import names
 from fl.system.files import write_atomic
-from fl.tasks import _outline, fingerprints
+from fl.tasks import _inline, _outline, fingerprints
 from fl.tasks.base import Task
 from fl.tasks.site import use_site
 from simulations.engine._imports import imports_of, module_file
@@ -48,6 +48,7 @@ SUBJECTS = {
     "strategy": "the strategy's code",
     "files": "the data",
     "datasets": "the data",
+    "held": "the data",
     "initial_model": "the initial model",
     "sites": "the number of sites",
     "noise": "the argument noise",
@@ -72,7 +73,9 @@ class Inputs:
         paths = [value for field in dataclasses.fields(task) if isinstance(value := getattr(task, field.name), Path)]
         paths += [Path(population.fleet)] if population.fleet else []
         digests = {"files": _digest([by_site, *map(_path_digest, paths)]), "noise": str(noise or not config.privacy)}
-        if population.is_numbered:
+        if held := getattr(task, "_held_data", None):  # also where the datasets cannot be read in a fork
+            digests["held"] = _held_digest(held)
+        if population.is_numbered and not _inline.site_names(task):
             digests["sites"] = str(population.sites)
         if config.run.initial_model and (model := Path(config.run.initial_model)).exists():
             digests["initial_model"] = _path_digest(model)
@@ -169,6 +172,16 @@ def _dataset_digests(scenario: Scenario, task: Task) -> dict[str, tuple[str, str
         return run_in_child(read)
     except (EOFError, OSError, AssertionError):  # the task ended the child, or this process may not have one
         return {}
+
+
+def _held_digest(data: Any) -> str:
+    from fl.tasks._inline.examples import dataset_of
+
+    if isinstance(data, dict):
+        return _digest((name, _held_digest(data[name])) for name in sorted(data))
+    with contextlib.suppress(Exception):  # the site reports it
+        return _digest([getattr(data, "batch_size", None), _dataset_digest(dataset_of(data))])
+    return ""
 
 
 def _dataset_digest(dataset: Any) -> str:

@@ -27,6 +27,7 @@ from fl.runfile import RunConfig, _tables, options
 from fl.system.files import check_exists
 from fl.system.text import counted
 from fl.tasks import Site, Task, TrainingConfig, available, create, hub
+from fl.tasks._inline import site_names
 from fl.tasks._outline import of_task
 from fl.tasks.site import use_site
 from fl.tasks.summary import DataSummary, check_data
@@ -78,7 +79,7 @@ def train(
     if device is not None:
         training = dataclasses.replace(training, device=device)  # type: ignore[arg-type]  # ``choose`` refuses others
     check_exists(data)
-    if data is None and (sites := _natural_sites(task, task_instance)[0]) and sites[0].data_dir:
+    if data is None and (sites := _natural_sites(task, task_instance, local)[0]) and sites[0].data_dir:
         raise ConfigError(
             f"{task} has separate data for each site, and this command trains at one",
             hint=f"pass --data {shlex.quote(str(sites[0].data_dir))}, or train all with fl sim baselines",
@@ -141,9 +142,9 @@ def check(
         with use_site(dataclasses.replace(local, data_dir=data)):
             initial_arrays(task_instance, training.personalisation, 0)  # refuses a method that does not suit the model
     site_options = load(SiteTask, read_toml(site).get("task", {}), table="task") if site else SiteTask()
-    natural, num_sites = ([], 0) if data else _natural_sites(task, task_instance)
+    natural, num_sites = ([], 0) if data else _natural_sites(task, task_instance, local)
     by_site = {it.id: check_data(task_instance, it) for it in natural}
-    if any(it.data_dir for it in natural):
+    if any(it.data_dir or site_names(task_instance) for it in natural):
         summary = _total(by_site)
     else:
         summary = check_data(task_instance, dataclasses.replace(local, data_dir=data, task=site_options))
@@ -196,8 +197,11 @@ def sign(
     console.out.print(publisher.public.hex(), markup=False, soft_wrap=True)
 
 
-def _natural_sites(name: str, task: Task) -> tuple[list[Site], int]:
+def _natural_sites(name: str, task: Task, local: Site) -> tuple[list[Site], int]:
     """Return the first sites that a scenario takes from a column, files or folders, and the number of all."""
+    if names := site_names(task):
+        places = enumerate(names[:MAX_CHECKED_SITES])
+        return [Site(site, None, place, len(names), split=local.split) for place, site in places], len(names)
     population = read_toml(Path(name)).get("population") if name.endswith(".toml") else None
     if not (isinstance(population, dict) and population.keys() & {"column", "data"}):
         return [], 0

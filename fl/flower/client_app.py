@@ -19,6 +19,7 @@ from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.runfile import options
 from fl.tasks import registry
+from fl.tasks._inline import check_deployable
 from fl.tasks.training import TrainingConfig
 from fl.worker.worker import Worker
 
@@ -51,6 +52,7 @@ def _answer(message: Message, context: Context) -> Reply:
         return Reply(site=site.id, request=placeholder, failure=Failure(code="malformed", reason=err.message))
     try:
         task = registry.create(job.task["name"], options(job.task))
+        check_deployable(task)
         training = load(TrainingConfig, job.training, table="training")
     except FLError as err:
         # A ConfigError only quotes the run file, which the centre has. Any other error may contain site data.

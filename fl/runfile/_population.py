@@ -30,7 +30,7 @@ from fl.protocol.site_names import NumberedSiteNames
 from fl.queries.evaluation import SelfEvaluating
 from fl.system._file_errors import reading
 from fl.system.text import counted
-from fl.tasks import holdout_marks
+from fl.tasks import _inline, holdout_marks
 from fl.tasks.base import Site, Task
 from fl.tasks.shared_dataset import SharedDataset
 
@@ -140,7 +140,15 @@ class Population:
         self._sampler: _Sampler | None = None
         self._paths: Mapping[str, Path] = {}
         self._site_tasks: Mapping[str, SiteTask] = {}
-        if config.data:
+        split = split or getattr(task, "_held_split", None)
+        if config.data and getattr(task, "_held_data", {}).get("training") is not None:
+            raise ConfigError("the task holds its data, so population.data cannot apply", hint="leave it out")
+        if own_names := _inline.site_names(task):
+            if split or config.column or config.examples:
+                key = "[split]" if split else "population.column" if config.column else "population.examples"
+                raise ConfigError(f"{key} divides one dataset, but the task has one per site", hint="leave it out")
+            self._name_sites(dict.fromkeys(own_names), "the task has no data for site")
+        elif config.data:
             self._paths = self._name_sites(
                 site_paths(Path(config.data)), f"population.data: {config.data} has no directory"
             )

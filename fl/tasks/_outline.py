@@ -44,6 +44,8 @@ class Outline:
     """The names that its code reads."""
     directions: Mapping[str, str] = dataclasses.field(default_factory=dict)
     warnings: tuple[str, ...] = ()
+    holds_data: bool = False
+    """Its source shows that ``from_datasets`` gets data, and not a function."""
 
 
 def custom_classes(task: Task) -> list[type]:
@@ -105,7 +107,7 @@ def of_task(task: Task, *methods: str) -> Outline:
 
 
 def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
-    """Read the class ``module:Class`` from its modules, by relative path, without executing them."""
+    """Read ``module:Class`` or ``module:variable`` from its modules, by relative path, without executing them."""
     try:
         trees = {
             path.removesuffix(".py").replace("/", "."): ast.parse(content)
@@ -123,12 +125,41 @@ def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
     except (ValueError, TypeError, RecursionError):
         directions = None
     used = {node.attr for tree in trees.values() for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
-    return _outline(classes, used, directions)
+    calls = [members for node, members in zip(nodes, classes, strict=True) if isinstance(node, ast.Call)]
+    if any(not isinstance(call.get("optimiser"), ast.Lambda) for call in calls):
+        used.add("learning_rate")  # a class gets it
+    holds_data = any(_is_data(call.get(name), trees) for call in calls for name in ("train_data", "evaluation_data"))
+    return dataclasses.replace(_outline(classes, used, directions), holds_data=holds_data)
+
+
+def _is_data(node: ast.AST | None, trees: Mapping[str, ast.Module]) -> bool:
+    """Whether an expression is certainly data. Clients and sites, which import the task, detect the other cases."""
+    if isinstance(node, ast.Name):
+        body = [statement for tree in trees.values() for statement in tree.body]
+        values = [value for statement in body for name, value in _assigned(statement) if name == node.id]
+        node = values[0] if len(values) == len(trees) == 1 else None
+    if isinstance(node, ast.Call):
+        return _called(node) in ("TensorDataset", "DataLoader", "DataFrame", "read_csv", "read_parquet")
+    return isinstance(node, ast.Dict | ast.DictComp | ast.List | ast.ListComp | ast.Tuple)
+
+
+def _called(call: ast.Call) -> str:
+    return getattr(call.func, "attr", getattr(call.func, "id", ""))
+
+
+def _assigned(statement: ast.stmt) -> Iterator[tuple[str, ast.AST]]:
+    match statement:
+        case ast.FunctionDef(name=name):
+            yield name, statement
+        case ast.Assign(targets=[ast.Name(id=name)], value=value):
+            yield name, value
+        case ast.AnnAssign(target=ast.Name(id=name), value=ast.expr() as value):
+            yield name, value
 
 
 def _class_and_bases(
     trees: Mapping[str, ast.Module], module: str, name: str, seen: set[tuple[str, str]]
-) -> Iterator[ast.ClassDef]:
+) -> Iterator[ast.ClassDef | ast.Call]:
     module = module if module in trees else f"{module}.__init__"
     if module not in trees or (module, name) in seen:
         return
@@ -140,6 +171,11 @@ def _class_and_bases(
             for base in node.bases:
                 yield from _class_and_bases(trees, module, ast.unparse(base), seen)
             return
+        if isinstance(call := dict(_assigned(node)).get(name), ast.Call):
+            if _called(call) == "from_datasets":
+                yield call
+                return
+            yield from _class_and_bases(trees, module, ast.unparse(call.func), seen)
         for alias in node.names if isinstance(node, ast.ImportFrom) else ():
             if isinstance(node, ast.ImportFrom) and (alias.asname or alias.name) == first:
                 source = importlib.util.resolve_name("." * node.level + (node.module or ""), module.rpartition(".")[0])
@@ -148,16 +184,18 @@ def _class_and_bases(
     yield from _class_and_bases(trees, module, name, seen)
 
 
-def _members(node: ast.ClassDef) -> Iterator[tuple[str, ast.AST]]:
-    """Yield a class's methods and class variables, but not its options."""
+def _members(node: ast.ClassDef | ast.Call) -> Iterator[tuple[str, ast.AST]]:
+    """Yield a class's methods and class variables, but not its options; or those that ``from_datasets`` defines."""
+    if isinstance(node, ast.Call):
+        methods = {"train": "train_data", "evaluation": "evaluation_data", "optimizer": "optimiser"}
+        yield from zip(("model", "train_data", "evaluation_data"), node.args, strict=False)
+        for keyword in node.keywords:
+            name = methods.get(keyword.arg or "", keyword.arg or "")
+            if name in vars(Task) and not isinstance(keyword.value, ast.Constant):
+                yield name, keyword.value
+        return
     for statement in node.body:
-        match statement:
-            case ast.FunctionDef(name=name):
-                yield name, statement
-            case ast.Assign(targets=[ast.Name(id=name)], value=value):
-                yield name, value
-            case ast.AnnAssign(target=ast.Name(id=name), value=ast.expr() as value) if name == DIRECTIONS:
-                yield name, value
+        yield from (it for it in _assigned(statement) if it[0] == DIRECTIONS or type(statement) is not ast.AnnAssign)
 
 
 def _outline(classes: Sequence[Collection[str]], used: Collection[str], directions: object) -> Outline:

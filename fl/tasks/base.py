@@ -46,7 +46,8 @@ from __future__ import annotations
 import abc
 import dataclasses
 import inspect
-from collections.abc import Iterable, Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
@@ -85,6 +86,59 @@ class Task(abc.ABC):
 
     Write it as a literal, because the centre reads it without importing the task.
     """
+
+    @staticmethod
+    def from_datasets(
+        model: Callable[[], nn.Module],
+        train: Any,
+        evaluation: Any = None,
+        *,
+        split: Any = None,
+        target: str | Sequence[str] | None = None,
+        columns: Sequence[str] | None = None,
+        classes: Sequence[str | int] | None = None,
+        loss: Callable[..., Any] | None = None,
+        metrics: Mapping[str, Callable[..., Any]] | None = None,
+        metric_directions: Mapping[str, str] | None = None,
+        optimiser: Callable[..., Any] | None = None,
+        optimizer: Callable[..., Any] | None = None,
+        collate: Callable[[list[Any]], Any] | None = None,
+        example: Any = None,
+        independent: bool = False,
+    ) -> Task:
+        """Make a task from a model and data: a ``Dataset``, a ``DataLoader``, arrays ``(X, y)`` or a data frame.
+
+        Args:
+            model: A class or function that builds a new model without arguments.
+            train: Each site's data by name, one dataset for all sites, or a function of a ``Site`` that reads its data.
+                Only a task with a function can be deployed.
+            evaluation: As ``train``; one dataset is divided equally. By default each site holds out a fifth.
+            split: How one dataset is divided: a kind or table of ``[split]``, a column, or each example's site.
+            target: The target column or columns of a data frame.
+            columns: Its input columns; by default all others. Required if a function returns the data frame.
+            classes: The labels, in the order of the model's outputs.
+            loss: A function of outputs and targets that returns the mean loss; by default ``Task.loss``.
+            metrics: Functions of outputs and targets by name, each a mean over the examples; by default the accuracy.
+            metric_directions: As ``Task.metric_directions``.
+            optimiser: A function of the parameters, or a class, which also gets ``training.learning_rate``.
+            optimizer: Another spelling of ``optimiser``.
+            collate: A function that makes a batch from a list of examples.
+            example: One input without a batch axis, whose shape and type describe the exported model.
+            independent: Declare for differential privacy that each example is computed from one record of its own.
+
+        Raises:
+            TaskError, ConfigError: If an argument or the data is invalid.
+        """
+        from fl.tasks._inline import methods, sources
+
+        if optimiser is not None and optimizer is not None:
+            raise TaskError("optimiser and optimizer are the same argument", hint="pass one of them")
+        members = methods.members(model, loss, metrics, optimiser or optimizer, collate, example)
+        members |= sources.members(train, evaluation, split, target, columns, classes)
+        members |= {"metric_directions": metric_directions or {}, "_is_independent": independent}
+        members["__module__"] = sys._getframe(1).f_globals.get("__name__", "__main__")
+        task: Task = type("from_datasets", (Task,), members)()
+        return task
 
     @abc.abstractmethod
     def model(self) -> nn.Module:
@@ -287,7 +341,7 @@ class Task(abc.ABC):
         Raises:
             TaskError: If the task overrides ``loss`` but not this method.
         """
-        if type(self).loss is not Task.loss:
+        if type(self).loss is not Task.loss and not getattr(self, "_is_cross_entropy", False):
             raise TaskError(
                 f"training.class_weights is set, but the task {type(self).__name__} has a custom loss",
                 hint="implement its weighted_loss method, or leave class_weights out",

@@ -23,7 +23,7 @@ from fl.data.identities import Identities
 if TYPE_CHECKING:
     from torch.utils.data import Dataset
 
-    from fl.tasks.base import Site, Task
+    from fl.tasks.site import DataSource, Site
 
 STABLE = "stable"
 """Examples have identifiers, so no change of the data can move one."""
@@ -84,9 +84,9 @@ def note_marked(identities: Identities | None, is_test_N: npt.NDArray[np.bool_])
         recording.fingerprint = f"{MARKED}:{len(hashes_N)} {hashes_N.sum()} {hashes_N[is_test_N].sum()}"
 
 
-def evaluation_data(task: Task, site: Site) -> Dataset[Any]:
+def evaluation_data(task: DataSource, site: Site) -> Dataset[Any]:
     """Return a site's evaluation set, and fingerprint it unless the task split it by identities."""
-    dataset = task.evaluation_data(site)
+    dataset: Dataset[Any] = task.evaluation_data(site)
     if (recording := _recording.get()) and not recording.fingerprint and hasattr(dataset, "__len__"):
         recording.fingerprint = STABLE if task.has_stable_split(site) else f"{POSITION}:{_digest(dataset)}"
     return dataset

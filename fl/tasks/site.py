@@ -124,5 +124,6 @@ class DataSource(Protocol):
 
     def train_data(self, site: Site) -> Any: ...  # noqa: D102
     def evaluation_data(self, site: Site) -> Any: ...  # noqa: D102
+    def has_stable_split(self, site: Site) -> bool: ...  # noqa: D102
     def model(self) -> Any: ...  # noqa: D102
     def predictions(self, outputs: Any, targets: Any) -> tuple[Any, Any]: ...  # noqa: D102

@@ -34,6 +34,7 @@ from fl.runfile._effects import with_task_directions
 from fl.system import state_directory
 from fl.system._file_errors import writing
 from fl.system.files import write_atomic
+from fl.tasks._inline.naming import not_deployable
 from fl.tasks._outline import of_source
 from fl.tasks.frozen import check_complete
 from server import journals
@@ -112,7 +113,9 @@ class RunActions:
                 f"task.name is {task!r}, and its module was not submitted",
                 hint="put the module next to the run file, and submit both with fl run start FILE",
             )
-        config = with_task_directions(config, of_source(task, upload or files))
+        if (outline := of_source(task, upload or files)).holds_data:
+            raise not_deployable()
+        config = with_task_directions(config, outline)
         journal = journals.create(self._runs_dir(), config)
         with _removed_on_failure(journal):
             plugins.write_files(

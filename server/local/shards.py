@@ -96,7 +96,9 @@ def write(config: ShardsConfig, directories: Sequence[Path]) -> list[int]:
 
 def _dataset(config: ShardsConfig) -> SharedDataset:
     from fl.tasks import registry
+    from fl.tasks._inline import check_deployable
     from fl.tasks.shared_dataset import SharedDataset
 
     task = registry.create(config.task, config.options, search_path=config.search_path)
+    check_deployable(task)
     return SharedDataset(task, config.source, config.holdout or Holdout())

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import importlib.util
 import inspect
 import sys
 from collections.abc import Mapping
@@ -11,6 +13,7 @@ from typing import Any
 
 from fl.config import _task_specs, load, plugins, to_dict
 from fl.errors import TaskError
+from fl.tasks._outline import of_source
 from fl.tasks.base import Task
 
 MEMORY = "__memory__"
@@ -97,6 +100,18 @@ def check_deployable(task: Task) -> None:
     """Raise a ``TaskError`` if a task holds data."""
     if holds_data(task):
         raise not_deployable()
+
+
+def check_module(name: str, directory: Path | None) -> None:
+    """As ``check_deployable``, for the user's own module before it is sent. Never call it on an upload."""
+    files, task = plugins.local_module_files(name, directory), None
+    if of_source(name, files).holds_data:
+        raise not_deployable()
+    if any(b"from_datasets" in content for content in files.values()) and importlib.util.find_spec("torch"):
+        with contextlib.suppress(TaskError):  # its libraries may be installed only at the sites
+            task = find(name, {}, directory)
+    if task is not None:
+        check_deployable(task)
 
 
 def not_deployable() -> TaskError:

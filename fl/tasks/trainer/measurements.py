@@ -257,7 +257,7 @@ def _are_labels(outputs: Tensor, targets: Tensor) -> Tensor | bool:
 def _has_builtin_metrics(task: Task) -> bool:
     """Whether ``metrics`` is known to be the mean of ``record_metrics``, which returns tensors instead of floats."""
     modules = {getattr(method, "__module__", "") for method in (task.metrics, task.record_metrics)}
-    return len(modules) == 1 and str(modules.pop()).startswith("fl.tasks.")
+    return len(modules) == 1 and str(modules.pop()).startswith(("fl.tasks.base", "fl.tasks.builtin."))
 
 
 def _to_host(measurements: list[Measurement]) -> list[Measurement]:

@@ -13,6 +13,7 @@ from fl.config.overrides import parse_overrides
 from fl.flower.strategy_factory import _preview_warnings
 from fl.runfile import RunConfig, _tables, options
 from fl.tasks import registry
+from fl.tasks._inline import check_deployable
 from server import journals
 from server.commands._settings import review
 from server.flower import fab
@@ -36,7 +37,7 @@ def _run_file(path: Path, overrides: Sequence[str]) -> dict[str, Any]:
     if ":" in name:
         plugins.module_files(name, base_dir)  # the files that the centre would send to the sites
         if importlib.util.find_spec("torch"):  # without torch, as at a centre, only the sites check the task
-            registry.create(name, options(config.task), search_path=base_dir)
+            check_deployable(registry.create(name, options(config.task), search_path=base_dir))
     review(loaded, path)
     return {"task": name, "strategy": config.strategy["name"], "rounds": config.run.rounds}
 

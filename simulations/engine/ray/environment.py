@@ -25,6 +25,7 @@ import fl
 from fl.config import plugins
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
+from fl.tasks._inline.naming import MEMORY
 
 PACKAGES = ("torch", "numpy")
 """The packages that determine the bits of a result, besides fedfleet."""
@@ -70,7 +71,7 @@ class Environment:
             ConfigError: If a class is not defined in an importable module, or the modules are too large.
         """
         packages = sorted({name.partition(":")[0].partition(".")[0] for name in plugin_names if ":" in name})
-        if "__main__" in packages:
+        if "__main__" in packages or MEMORY in packages:
             raise ConfigError(
                 "Ray workers cannot import a class that is defined in the main script or a notebook",
                 hint="move it to a file, and name it as my_module:MyClass",
