@@ -28,6 +28,7 @@ from fl.queries.evaluation import SelfEvaluating
 from fl.report.formatting import names
 from fl.system.files import write_atomic
 from fl.tasks import _inline, _outline, fingerprints
+from fl.tasks._data import loaders
 from fl.tasks.base import Task
 from fl.tasks.site import use_site
 from simulations.engine._imports import imports_of, module_file
@@ -165,7 +166,10 @@ def _dataset_digests(scenario: Scenario, task: Task) -> dict[str, tuple[str, str
             population = scenario.create_population(task)
             for name in population.names[:MAX_SITES]:
                 with contextlib.suppress(Exception), use_site(site := population.site(name)):  # the site reports it
-                    found[name] = _dataset_digest(task.train_data(site)), _dataset_digest(task.evaluation_data(site))
+                    found[name] = (
+                        _dataset_digest(loaders.read(task, site)),
+                        _dataset_digest(loaders.read(task, site, "evaluation")),
+                    )
         return found
 
     try:

@@ -33,8 +33,8 @@ methods have defaults for classification. Sites call them through ``fl.tasks.tra
 
 ``examples/own_task`` is a runnable example. The rest of the system relies on these rules:
 
-* A dataset yields ``(input, target)`` pairs and has a length. Each may be a tensor, or a dict, tuple or list of
-  tensors, as supported by torch's default collation.
+* Data is a dataset with a length, a ``DataLoader``, or a tuple of arrays. An example is an ``(input, target)`` pair, a
+  dictionary, a longer tuple that ends with the target, or only an input.
 * ``loss`` and ``metrics`` are means over the examples of the batch, so that a batch can be split into micro-batches.
 * ``model`` may draw random numbers only from the global generators of torch, NumPy and Python, which are seeded.
 * Only the floating-point tensors of ``state_dict()`` whose ``role`` is ``shared`` leave the site; data never does.
@@ -63,7 +63,6 @@ from fl.tasks.training import TrainingConfig
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
-    from torch.utils.data import Dataset
 
     from fl.tasks.serving import ServingModule
     from fl.tasks.summary import DataSummary
@@ -145,20 +144,29 @@ class Task(abc.ABC):
         """Return a new model on the CPU, with the same architecture at every site and at the centre."""
 
     @abc.abstractmethod
-    def train_data(self, site: Site) -> Dataset[Any]:
-        """Return the site's training set, a dataset of ``(input, target)`` pairs.
+    def train_data(self, site: Site) -> Any:
+        """Return the site's training set: a dataset, a ``DataLoader``, or arrays ``(inputs, targets)``.
 
         Raises:
             TaskError: If the data is missing, unreadable or invalid, or there are no examples.
         """
 
     @abc.abstractmethod
-    def evaluation_data(self, site: Site) -> Dataset[Any]:
+    def evaluation_data(self, site: Site) -> Any:
         """Return the site's evaluation set, which must be disjoint from its training set.
 
         Raises:
             TaskError: If the data is missing, unreadable or invalid.
         """
+
+    def collate(self, examples: list[Any]) -> Any:
+        """Combine examples into a batch, for instance by padding them; by default torch stacks them.
+
+        A ``DataLoader`` with a ``collate_fn`` uses that function instead.
+        """
+        from torch.utils.data import default_collate
+
+        return default_collate(examples)
 
     def has_stable_split(self, site: Site) -> bool:
         """Whether the task guarantees that a training example never moves into ``evaluation_data``.
@@ -169,7 +177,7 @@ class Task(abc.ABC):
         """
         return False
 
-    def centre_data(self) -> Dataset[Any] | None:
+    def centre_data(self) -> Any:
         """Return the held-out dataset for centralised evaluation; by default ``None``, as the centre has no data."""
         return None
 
@@ -197,7 +205,7 @@ class Task(abc.ABC):
 
         return tensor.requires_grad or not isinstance(tensor, nn.Parameter)
 
-    def fit(self, model: nn.Module, data: Dataset[Any], training: TrainingConfig, seed: int) -> Mapping[str, float]:
+    def fit(self, model: nn.Module, data: Any, training: TrainingConfig, seed: int) -> Mapping[str, float]:
         """Train a model in place for one round. Override this to replace the built-in training loop.
 
         The method is then responsible for honouring ``training`` and for reproducibility. Evaluation still uses
@@ -205,7 +213,7 @@ class Task(abc.ABC):
 
         Args:
             model: The model with the global parameters, on the device, in training mode.
-            data: The dataset that ``train_data`` returned.
+            data: The object that ``train_data`` returned.
             training: The hyperparameters for this round and site.
             seed: The seed for this round and site, below ``2**32``.
 
@@ -520,6 +528,7 @@ def weighted_cross_entropy(outputs: Tensor, targets: Tensor, weights: Tensor) ->
 
     classes = outputs.shape[1]
     check_weights(weights, classes)
+    weights = weights.double() if outputs.element_size() == 8 else weights
     return functional.cross_entropy(outputs, targets, weights, reduction="sum") / (outputs.numel() // classes)
 
 

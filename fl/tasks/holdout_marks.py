@@ -18,6 +18,7 @@ import numpy.typing as npt
 from fl.data import data_warnings
 from fl.data.holdout import Holdout, holdout_of
 from fl.errors import TaskError
+from fl.tasks._data import loaders
 from fl.tasks.site import DataSource, Site
 
 Mask = npt.NDArray[np.bool_]
@@ -140,7 +141,8 @@ def require_applied(task: DataSource, site: Site) -> Iterator[None]:
 def _has_same_size(task: DataSource, site: Site) -> bool:
     splits = (Holdout(fraction=1).as_split(), Holdout(fraction=0).as_split())
     try:
-        return len({len(task.evaluation_data(dataclasses.replace(site, split=split))) for split in splits}) == 1
+        sites = (dataclasses.replace(site, split=split) for split in splits)
+        return len({len(loaders.read(task, asked, "evaluation")) for asked in sites}) == 1
     except Exception:
         if _applied.get():  # the task applied the holdout, and cannot build an empty set
             return False

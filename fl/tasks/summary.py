@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from fl.data import data_warnings
 from fl.errors import FLError
 from fl.tasks import holdout_marks
+from fl.tasks._data import loaders
 from fl.tasks.trainer import batches
 
 if TYPE_CHECKING:
@@ -69,12 +70,14 @@ def summarise(task: DataSource, site: Site) -> DataSummary:
     """Read and count all of a site's training and evaluation examples; this works for any task."""
     counts, classes, refused = [], Counter[str](), []
     names = dict(enumerate(map(str, getattr(task, "classes", ()))))  # class names, if the task has them
-    for purpose, read in (("training", task.train_data), ("evaluation", task.evaluation_data)):
+    for purpose in ("training", "evaluation"):
         number = 0
         try:
             with holdout_marks.require_applied(task, site):
-                dataset = read(site)
+                dataset = loaders.read(task, site, purpose)
             number = batches.count(dataset, f"site {site.id}", purpose, may_be_empty=purpose == "evaluation")
+            for warning in dataset.warnings if isinstance(dataset, loaders.Batched) else ():
+                data_warnings.warn(warning, public=warning)
             for label in _labels(dataset):
                 classes[names.get(label, str(label))] += 1
         except Exception as err:  # a researcher's task may raise anything
@@ -98,6 +101,7 @@ def format_error(err: Exception) -> str:
 
 def _labels(dataset: Any) -> Iterator[int]:
     """Yield each example's class if targets are scalar integers. Every example is read in either case."""
-    for _, targets in batches.batches(dataset, 256):
+    size = dataset.batch_size if isinstance(dataset, loaders.Batched) else None
+    for _, targets in batches.batches(dataset, size or 256):
         if getattr(targets, "ndim", 0) == 1 and not targets.is_floating_point():
             yield from targets.tolist()

@@ -18,6 +18,7 @@ from fl import disclosure
 from fl.arrays import F64, I64
 from fl.data.tables import BLANK
 from fl.errors import TaskError
+from fl.tasks._data import loaders
 from fl.tasks.trainer import batches
 
 if TYPE_CHECKING:
@@ -63,9 +64,9 @@ def survey(task: DataSource, site: Site) -> Survey:
     from fl.tasks.trainer.class_counts import count
 
     rows, counts, refused = 0, np.zeros(0, np.int64), []
-    for purpose, read in (("training", task.train_data), ("evaluation", task.evaluation_data)):
+    for purpose in ("training", "evaluation"):
         try:
-            dataset = read(site)
+            dataset = loaders.read(task, site, purpose)
             rows += batches.count(dataset, f"site {site.id}", purpose, may_be_empty=purpose == "evaluation")
         except Exception as err:  # a researcher's task may raise anything
             refused.append(disclosure.redact_error(err))

@@ -23,9 +23,9 @@ from fl.queries.suppression import check_centre, suppress_evaluation, suppress_s
 from fl.secagg._flags import MAX_CLIP
 from fl.secagg.errors import PolicyError
 from fl.tasks import holdout_marks
+from fl.tasks._data import loaders
 from fl.tasks.personalisation.description import save_description
 from fl.tasks.personalisation.site import evaluate, initial_arrays, personalise, train
-from fl.tasks.trainer import batches
 from fl.tasks.trainer.class_counts import count_classes
 from fl.tasks.trainer.hooks import TrainingHook
 from fl.tasks.trainer.loop import EvaluationResult
@@ -164,7 +164,7 @@ def _train(job: Job, operation: Train) -> Result:
     effort = min(MAX_EFFORT, max(MIN_EFFORT, float(operation.effort.get(job.site.id, 1.0))))
     seed = seeding.derive(job.request.seed, job.site.id)
     trained = train(job.task, job.model, job.site, training, seed=seed, effort=effort, hooks=hooks)
-    rows = minimums.examples_per_epoch(training, trained.num_examples, effort)
+    rows = trained.num_drawn or minimums.examples_per_epoch(training, trained.num_examples, effort)
     minimums.check(job, "training", trained.num_examples, rows)
     metrics = dict(trained.metrics)
     if evaluated:
@@ -221,7 +221,7 @@ def _sum_gradients(job: Job) -> Result:
         rows = 0
     elif job.policy.is_strict:
         is_all_rows = terms.protects == "record" and not terms.turns
-        total = rows if is_all_rows else batches.count(job.task.train_data(job.site), f"site {job.site.id}", "training")
+        total = rows if is_all_rows else len(loaders.read(job.task, job.site))
         minimums.check(job, "training", total)
     return Result(
         vector_P=summed.vector_P, num_examples=summed.num_examples, metrics=summed.metrics, division=division, rows=rows

@@ -16,6 +16,7 @@ from fl.journal.event_log import load_state
 from fl.metrics import diagnostic, pooled
 from fl.system.files import write_atomic
 from fl.tasks import fingerprints
+from fl.tasks._data import loaders
 from fl.tasks.base import Site, Task, overrides
 from fl.tasks.builtin.tabular_data import TabularData
 from fl.tasks.frozen import local_names
@@ -63,7 +64,7 @@ def check_data(plan: Plan, directory: Path) -> None:
     for scenario in plan.fold_scenarios():
         for site in subsets.sites(scenario, plan.task):
             with use_site(site), require_applied(plan.task, site), fingerprints.record() as recording:
-                training = batches.count(plan.task.train_data(site), f"site {site.id}", "training")
+                training = batches.count(loaders.read(plan.task, site), f"site {site.id}", "training")
                 test_set = fingerprints.evaluation_data(plan.task, site)
                 test = batches.count(test_set, f"site {site.id}", "evaluation", may_be_empty=True)
             sizes.setdefault(site.split, {})[site.id] = [training, test, recording.fingerprint]
@@ -97,10 +98,9 @@ def metric_names(plan: Plan) -> tuple[str, ...]:
 
 
 def _is_classifier(task: Task, site: Site) -> bool:
-    from torch.utils.data import Subset
 
     with use_site(site), contextlib.suppress(Exception):  # a custom task that is no classifier may raise anything
-        return bool(class_counts.count(task, Subset(task.train_data(site), [0])))
+        return bool(class_counts.count(task, loaders.head(loaders.read(task, site))))
     return False
 
 

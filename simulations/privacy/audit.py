@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor, nn
-from torch.utils.data import ConcatDataset, Dataset
+from torch.utils.data import Dataset
 
 from fl import seeding
 from fl.aggregation.private import guaranteed_noisy_sites
@@ -30,6 +30,7 @@ from fl.journal.checkpoint import model_path
 from fl.privacy.audit import Audit
 from fl.runfile import EvaluationConfig, JournalConfig, RoundConfig, RunConfig, options
 from fl.tasks import registry, shards
+from fl.tasks._data import loaders, structure
 from fl.tasks.base import Site, Task
 from fl.tasks.frozen import Role
 from fl.tasks.trainer.loop import evaluate
@@ -107,7 +108,9 @@ def simulate_noise_impact(config: RunConfig, *, sites: int, search_path: Path | 
     data = task.centre_data()
     if data is None:
         world, _ = build(Scenario(config=config, population=PopulationConfig(sites=sites)), task)
-        data = ConcatDataset([task.evaluation_data(world.site(name)) for name in world.population.names])
+        data = loaders.concatenate(
+            [loaders.read(task, world.site(name), "evaluation") for name in world.population.names]
+        )
     with tempfile.TemporaryDirectory() as folder:
         for name in ("without_noise", "with_noise"):
             state = simulate(
@@ -165,7 +168,9 @@ class Canaries(Task):
         """The site's records, then its canaries."""
         places = self._canary_indices(site)
         marks = np.stack([np.zeros(len(places)), places, self.is_in_K[places] * self.length], axis=1)
-        return _Marked(self.task.train_data(site), torch.from_numpy(marks).float())
+        data = loaders.read(self.task, site)
+        loaders.check_private(self.task, data)
+        return _Marked(data, torch.from_numpy(marks).float())
 
     def patients(self, site: Site, part: shards.Part) -> npt.NDArray[Any] | None:
         """Return the patient IDs, with each canary as its own patient, if the task has patients."""
@@ -175,7 +180,7 @@ class Canaries(Task):
         canaries = self._canary_indices(site).tolist() if part == "training" else []
         return np.array([*(f"patient {unit_id}" for unit_id in real), *(f"canary {unit_id}" for unit_id in canaries)])
 
-    def evaluation_data(self, site: Site) -> Dataset[Any]:
+    def evaluation_data(self, site: Site) -> Any:
         """Delegate to the wrapped task."""
         return self.task.evaluation_data(site)
 
@@ -206,5 +211,5 @@ class _Marked(Dataset[Any]):
         return len(self._marks)
 
     def __getitem__(self, place: int) -> Any:
-        inputs, target = self._real[place] if place < self._number else self._first
-        return (inputs, self._marks[place]), target
+        inputs, target = structure.split(self._real[place] if place < self._number else self._first)
+        return (inputs, self._marks[place]), () if target is None else target

@@ -21,6 +21,7 @@ from fl.privacy.terms import Terms
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
 from fl.system.text import counted
+from fl.tasks._data import loaders
 from fl.tasks.base import Site, Task
 from fl.tasks.site import use_site
 from fl.tasks.trainer import loop, parameters, per_example
@@ -100,7 +101,7 @@ def _answer_one_record(config: RunConfig, terms: Terms, task: Task, arrays: Arra
     """Run a site's computation on one record. If there is none here, return the reason: the sites have their own."""
     site, training = Site("plan"), dataclasses.replace(config.training, device="cpu")
     try:
-        dataset = task.train_data(site)
+        dataset = loaders.read(task, site)
     except Exception as err:  # a custom task may raise anything without a data directory
         return err.message if isinstance(err, TaskError) else f"{type(err).__name__}: {err}"
     if terms.protects == "site":

@@ -21,7 +21,8 @@ from fl.arrays import F32
 from fl.config import check_range, load, unknown
 from fl.config._bounds import NonNegative, NonNegativeInt, PositiveInt, PositiveShare, check_bounds
 from fl.errors import TaskError
-from fl.tasks.base import Site, Task
+from fl.tasks._data import loaders, structure
+from fl.tasks.base import Site, Task, has_fit
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -145,19 +146,29 @@ class PoisonedTask(Task):
             return object.__getattribute__(self, name)
         return getattr(object.__getattribute__(self, "inner"), name)
 
-    def train_data(self, site: Site) -> Dataset[Any]:
+    def train_data(self, site: Site) -> Any:
         """Return the site's training data, poisoned if the site is an attacker."""
         honest = self.inner.train_data(site)
         config = self.conspiracy.of(site.id)
         if config is None or config.kind not in DATA_KINDS:
             return honest
+        honest = loaders.adapt(self.inner, honest)
+        if not isinstance(honest, loaders.Batched):
+            return type(self)._poisoned(honest, config)
+        if honest.collate or honest.draw or has_fit(self.inner):
+            problem = f"{config.kind} cannot be combined with a sampler, a collate function, or a DataLoader for fit"
+            raise TaskError(problem, hint="use an attack on the update", public=True)
+        return dataclasses.replace(honest, dataset=type(self)._poisoned(honest, config), rows=range(len(honest)))
+
+    @staticmethod
+    def _poisoned(honest: Any, config: AttackConfig) -> Dataset[Any]:
         import torch
         from torch.utils.data import TensorDataset, default_collate
 
         if isinstance(honest, TensorDataset):
-            inputs, targets = honest.tensors
+            inputs, targets = structure.split(honest.tensors)
         else:
-            inputs, targets = default_collate([honest[i] for i in range(len(honest))])  # type: ignore[arg-type]
+            inputs, targets = structure.split(default_collate([honest[i] for i in range(len(honest))]))
         if not (isinstance(inputs, torch.Tensor) and isinstance(targets, torch.Tensor)) or targets.is_floating_point():
             raise TaskError(f"{config.kind} needs tensors and class labels", hint="use an attack on the update")
         if config.kind == "label_flip":
@@ -171,7 +182,7 @@ class PoisonedTask(Task):
         """Delegate to the wrapped task."""
         return self.inner.model()
 
-    def evaluation_data(self, site: Site) -> Dataset[Any]:
+    def evaluation_data(self, site: Site) -> Any:
         """Delegate to the wrapped task."""
         return self.inner.evaluation_data(site)
 

@@ -7,11 +7,11 @@ therefore trains on the federation's training examples and on no others.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fl.tasks._data import loaders
 from fl.tasks.base import Site, Task
 from fl.tasks.site import use_site
 from fl.tasks.survey import Survey
@@ -65,11 +65,11 @@ class PooledTask(Task):
 
     def train_data(self, site: Site) -> Dataset[Any]:
         """Return the members' training sets, in the order of their names."""
-        return self._concatenate(self.inner.train_data, site)
+        return self._concatenate("training", site)
 
     def evaluation_data(self, site: Site) -> Dataset[Any]:
         """Return the members' evaluation sets, in the order of their names."""
-        return self._concatenate(self.inner.evaluation_data, site)
+        return self._concatenate("evaluation", site)
 
     def has_stable_split(self, site: Site) -> bool:
         """Whether the split of every member is stable."""
@@ -86,19 +86,13 @@ class PooledTask(Task):
             values={name: np.concatenate([survey.values[name] for survey in surveys]) for name in surveys[0].values},
         )
 
-    def _concatenate(self, read: Callable[[Site], Any], site: Site) -> Dataset[Any]:
-        import torch
-        from torch.utils.data import ConcatDataset, TensorDataset
+    def _concatenate(self, purpose: str, site: Site) -> Dataset[Any]:
 
         parts = []
         for member in self.members:
             asked = dataclasses.replace(member, split=site.split, round=site.round, state=site.state)
             with use_site(asked):
-                parts.append(read(asked))
+                parts.append(loaders.read(self.inner, asked, purpose))
         parts = [part for part in parts if len(part)] or parts[:1]
-        if len(parts) == 1:
-            only: Dataset[Any] = parts[0]
-            return only
-        if all(type(part) is TensorDataset for part in parts):  # batching one is much faster
-            return TensorDataset(*map(torch.cat, zip(*(part.tensors for part in parts), strict=True)))
-        return ConcatDataset(parts)
+        pooled: Dataset[Any] = parts[0] if len(parts) == 1 else loaders.concatenate(parts)
+        return pooled

@@ -93,12 +93,25 @@ class _Stream:
 
 def read(task: Any, site: Any, part: str = "training") -> Any:
     """Return a site's training or evaluation data as a dataset."""
-    data = adapt(task, task.train_data(site) if part == "training" else task.evaluation_data(site))
-    check_people(task, site, part, data)
+    source = task.train_data(site) if part == "training" else task.evaluation_data(site)
+    fit = getattr(task, "fit", None)
+    is_for_fit = part == "training" and inspect.ismethod(fit) and fit.__module__ != "fl.tasks.base"
+    try:
+        data = adapt(task, source)
+    except TaskError as err:
+        if not is_for_fit:
+            raise
+        warning = "the site's weight is the length of the object that train_data returns"
+        data_warnings.warn(f"{warning}, because {err.message}", public=f"{warning}, and not its number of examples")
+        return source
+    if is_for_fit and isinstance(source, tuple) and data is not source:
+        data = dataclasses.replace(_batched(data), source=source)
+    if data is not source:
+        _check_people(task, site, part, data)
     return data
 
 
-def check_people(task: Any, site: Any, part: str, data: Any) -> None:
+def _check_people(task: Any, site: Any, part: str, data: Any) -> None:
     """Refuse to count people towards the owner's minimum whose examples a sampler leaves out."""
     if isinstance(data, Batched) and len(data) < len(data.dataset):
         people = task.person_ids(site, part)
@@ -143,12 +156,6 @@ def collate_of(task: Any) -> Callable[[list[Any]], Any] | None:
         return None
     found: Callable[[list[Any]], Any] = collate
     return found
-
-
-def warn(data: Any) -> None:
-    """Report the parts of a ``DataLoader`` that are ignored, or that a resumed run cannot repeat."""
-    for warning in data.warnings if isinstance(data, Batched) else ():
-        data_warnings.warn(warning, public=warning)
 
 
 def check_private(task: Any, data: Any = None) -> None:
@@ -206,6 +213,9 @@ def concatenate(datasets: Sequence[Any]) -> Any:
     source: Any = Subset(whole, rows)
     if isinstance(first.source, DataLoader):
         source = DataLoader(source, first.batch_size, bool(rows), collate_fn=first.collate, drop_last=first.drop_last)
+    elif isinstance(first.source, tuple):
+        columns = zip(*(part.source for part in parts), strict=True)
+        source = tuple(torch.cat(it) if torch.is_tensor(it[0]) else np.concatenate(it) for it in columns)
     merged = dataclasses.replace(first, dataset=whole, rows=rows, source=source, is_shuffled=True, sampler_name=name)
     return dataclasses.replace(merged, draw=draw if name else None, groups=groups if has_groups else None)
 

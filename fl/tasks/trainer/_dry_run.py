@@ -14,6 +14,7 @@ from fl.arrays import Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks import fingerprints
+from fl.tasks._data import dtypes, loaders
 from fl.tasks.base import Task
 from fl.tasks.site import current_site
 from fl.tasks.trainer import batches
@@ -42,7 +43,7 @@ def on_placeholder(function: Callable[..., T], batch: Any) -> T:
     zeros = batches.blank(batch)
     with contextlib.suppress(RuntimeError, IndexError, ValueError):
         return function(*zeros)
-    return function(*batches.map_tensors(zeros, torch.ones_like))
+    return function(*batches._map_only_tensors(zeros, torch.ones_like))
 
 
 def build(task: Task, *known: Arrays) -> nn.Module:
@@ -86,8 +87,9 @@ def _run_once(task: Task, model: nn.Module) -> str:
     modes = {module: module.training for module in model.modules()}
     with unreported(), torch.no_grad():
         with torch.random.fork_rng(devices=[]):  # the initial values must not depend on the site
-            batch = first_example(task.train_data(site), site.id)
-        on_placeholder(lambda *pair: task.loss(model.eval(), *pair), batch)
+            batch = first_example(loaders.read(task, site), site.id)
+        convert = dtypes.Converter(model)
+        convert.attempt(lambda: on_placeholder(lambda *pair: task.loss(model.eval(), *pair), convert(batch)))
     for module, mode in modes.items():
         module.training = mode
     return "the loss does not use it in evaluation mode"
@@ -95,10 +97,8 @@ def _run_once(task: Task, model: nn.Module) -> str:
 
 def first_example(dataset: Any, site: str) -> Any:
     """Return a batch with the first training example."""
-    from torch.utils.data import Subset
-
     batches.count(dataset, f"site {site}", "training")
-    return next(batches.batches(Subset(dataset, [0]), 1))
+    return next(batches.batches(loaders.head(dataset), 1))
 
 
 def _materialise(module: Any, tensor: Any, shape: tuple[int, ...]) -> None:

@@ -10,6 +10,7 @@ import numpy as np
 from fl.arrays import I64
 from fl.errors import TaskError
 from fl.metrics.pooled import MAX_CLASSES, OUTPUTS, class_sum_name
+from fl.tasks._data import dtypes, loaders, structure
 from fl.tasks.site import DataSource, Site
 from fl.tasks.trainer import batches
 from fl.tasks.trainer.determinism import deterministic
@@ -18,6 +19,8 @@ from fl.tasks.trainer.device import choose
 if TYPE_CHECKING:
     from torch.utils.data import Dataset
 
+_NO_LABEL = "classes cannot be counted: each example needs exactly one class label"
+
 
 def count_classes(task: DataSource, site: Site) -> tuple[int, dict[str, float]]:
     """Return a site's number of training examples, and its class counts as named sums.
@@ -25,7 +28,7 @@ def count_classes(task: DataSource, site: Site) -> tuple[int, dict[str, float]]:
     Raises:
         TaskError: If the data is missing or invalid, or its targets are not classes.
     """
-    dataset = task.train_data(site)
+    dataset = loaders.read(task, site)
     num_examples = batches.count(dataset, f"site {site.id}", "training")
     counts = count(task, dataset)
     sums = {class_sum_name(label): float(number) for label, number in enumerate(counts)}
@@ -41,12 +44,16 @@ def count(task: DataSource, dataset: Dataset[Any], *, ignored: int | None = None
     import torch
 
     with deterministic(0, choose("cpu"), 1), torch.no_grad():
-        inputs, targets = next(batches.batches(torch.utils.data.Subset(dataset, [0]), 1))
-        scores, _ = task.predictions(task.model().eval()(inputs), targets)
+        inputs, targets = next(batches.batches(loaders.head(dataset), 1))
+        if not structure.has_targets(targets):
+            raise TaskError(_NO_LABEL, public=True)
+        model = task.model().eval()
+        convert = dtypes.Converter(model)
+        scores, _ = task.predictions(convert.attempt(lambda: structure.call_model(model, convert(inputs))), targets)
         targets_N = _targets(dataset)
     classes = scores.shape[1] if scores.dim() == 2 else 0
     if classes < 2 or targets_N.ndim != 1 or targets_N.dtype.kind not in "iu":
-        raise TaskError("classes cannot be counted: each example needs exactly one class label", public=True)
+        raise TaskError(_NO_LABEL, public=True)
     if classes > MAX_CLASSES:
         raise TaskError(f"classes cannot be counted: there are {classes}, but the limit is {MAX_CLASSES}", public=True)
     targets_N = targets_N if ignored is None else targets_N[targets_N != ignored]
@@ -66,12 +73,15 @@ def balanced(counts: Sequence[int]) -> tuple[float, ...]:
     return tuple(sum(counts) / (num_present * count) if count else 1.0 for count in counts)
 
 
-def _targets(dataset: Dataset[Any]) -> I64:
+def _targets(dataset: Any) -> I64:
     """Return all targets, without reading the inputs if the dataset has ``targets``, as torchvision's do."""
     from torch.utils.data import TensorDataset
 
     if isinstance(dataset, TensorDataset):
         return dataset.tensors[-1].numpy()
+    if isinstance(dataset, loaders.Batched) and dataset.collate:
+        found = [np.asarray(targets) for _, targets in batches.batches(dataset, 1)]
+        return np.concatenate(found) if found[0].ndim == 1 else found[0]
     if (targets := getattr(dataset, "targets", None)) is not None:
         return np.asarray(targets)
-    return np.asarray([np.asarray(dataset[place][1]) for place in range(len(dataset))])  # type: ignore[arg-type]
+    return np.asarray([np.asarray(structure.split(dataset[place])[1]) for place in range(len(dataset))])

@@ -18,9 +18,11 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from fl import seeding
 from fl.arrays import F32, Arrays
+from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.tasks import fingerprints
+from fl.tasks._data import dtypes, loaders
 from fl.tasks.base import Site, Task, assigns_roles, has_fit
 from fl.tasks.frozen import base_of
 from fl.tasks.site import use_site
@@ -95,6 +97,9 @@ class TrainResult:
 
     effort: float = 1.0
     """The number of batches trained, relative to the number that ``training`` specifies."""
+
+    num_drawn: int | None = dataclasses.field(default=None, kw_only=True)
+    """The number of distinct examples that were trained on, if a ``DataLoader`` or ``collate`` formed the batches."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -183,7 +188,7 @@ def train(
     Guarantees:
         The result is bit-identical for the same arguments on the same kind of CPU. Global state is restored.
     """
-    read, owner = functools.partial(task.train_data, site), f"site {site.id}"
+    read, owner = functools.partial(loaders.read, task, site), f"site {site.id}"
     with use_site(site):
         return _with_float32_fallback(
             lambda config: _train(task, arrays, read, owner, config, seed, progress, effort, pin_memory, hooks, local),
@@ -191,7 +196,7 @@ def train(
         )
 
 
-def evaluate(task: Task, arrays: Arrays, dataset: Dataset[Any], training: TrainingConfig) -> EvaluationResult:
+def evaluate(task: Task, arrays: Arrays, dataset: Any, training: TrainingConfig) -> EvaluationResult:
     """Evaluate a model on a dataset.
 
     Args:
@@ -209,21 +214,23 @@ def evaluate(task: Task, arrays: Arrays, dataset: Dataset[Any], training: Traini
     device = choose(training.device)
     import torch
 
+    dataset = loaders.adapt(task, dataset)
+    training = _with_batch_size_of(dataset, training)
     num_examples = batches.count(dataset, "this dataset", "evaluation")
     with deterministic(0, device, training.cpu_threads), memory.explain_out_of_memory(device), torch.no_grad():
         model = parameters.load_model(task, arrays)
         precision, names = "bfloat16" if training.precision == "bfloat16" else "float32", training.metrics or ()
         measured = LossAndMetrics(task, model.to(device).eval(), device, precision, names=names)
-        micro_batches = memory.MicroBatches(training.batch_size, device)
+        micro_batches, convert = memory.MicroBatches(training.batch_size, device), dtypes.Converter(model)
 
         def measure(batch: Any) -> list[Measurement]:
             pieces: list[Measurement] = []
 
             def piece(start: int, stop: int) -> None:
-                measured.loss(batches.to(batches.slice_batch(batch, start, stop), device))
+                measured.loss(batches.to(convert(batches.slice_batch(batch, start, stop)), device))
                 pieces.append(measured.measure(stop - start))
 
-            micro_batches.run(batches.size(batch), start=pieces.clear, piece=piece)
+            convert.attempt(lambda: micro_batches.run(batches.size(batch), start=pieces.clear, piece=piece))
             return pieces
 
         with _epoch(dataset, training.batch_size, device) as loader:
@@ -279,8 +286,8 @@ def centralised(
     evaluation = task.evaluation_data(data_site) if centre is None else centre
 
     def read() -> Dataset[Any]:
-        own = task.train_data(data_site)
-        return own if centre is None else batches.concatenate(own, task.evaluation_data(data_site))
+        own: Dataset[Any] = loaders.read(task, data_site)
+        return own if centre is None else batches.concatenate(own, loaders.read(task, data_site, "evaluation"))
 
     training = dataclasses.replace(training, epochs=epochs)
     if training.class_weights == "balanced":
@@ -326,9 +333,13 @@ def _train(
     ):
         dataset = read()
         num_examples = batches.count(dataset, owner, "training")
+        if not has_fit(task):
+            _warn_of_loader(dataset, training)
+            training = _with_batch_size_of(dataset, training)
         if effort != 1:
-            before, training = training, training.times(effort, num_examples)
-            effort = _batches(training, num_examples) / _batches(before, num_examples)
+            per_epoch = _epoch_examples(dataset, training.batch_size)
+            before, training = training, training.times(effort, per_epoch)
+            effort = _batches(training, per_epoch) / _batches(before, per_epoch)
         model = parameters.load_model(task, arrays, local)
         model.to(device).train()
         if training.proximal_mu and not has_fit(task):  # a task's own fit reads it from ``training``
@@ -354,7 +365,34 @@ def _train(
         energy_j=total_meter.energy_j,
         cpu_s=total_meter.cpu_s,
     )
-    return TrainResult(update, num_examples, metrics, report, effort)
+    return TrainResult(update, num_examples, metrics, report, effort, num_drawn=trainer.num_drawn)
+
+
+def _with_batch_size_of(dataset: Any, training: TrainingConfig) -> TrainingConfig:
+    size = dataset.batch_size if isinstance(dataset, loaders.Batched) else None
+    return dataclasses.replace(training, batch_size=size) if size else training
+
+
+def _warn_of_loader(dataset: Any, training: TrainingConfig) -> None:
+    """Report what is ignored because of a ``DataLoader``, and what a resumed run cannot repeat."""
+    if not isinstance(dataset, loaders.Batched):
+        return
+    warnings = list(dataset.warnings)
+    if dataset.batch_size and training.batch_size not in (dataset.batch_size, TrainingConfig().batch_size):
+        warnings.append("training.batch_size is ignored, because the DataLoader has its own; pass its dataset instead")
+    if training.max_batches and not dataset.is_shuffled:
+        warnings.append("with training.max_batches, a DataLoader without shuffle=True uses only its first examples")
+    for warning in warnings:
+        data_warnings.warn(warning, public=warning)
+
+
+def _epoch_examples(dataset: Any, batch_size: int) -> int:
+    """Return the size of a plain dataset that has as many batches in an epoch."""
+    import torch
+
+    if not isinstance(dataset, loaders.Batched):
+        return len(dataset)
+    return max(1, len(dataset.index_batches(batch_size, torch.Generator()))) * batch_size
 
 
 def _batches(training: TrainingConfig, num_examples: int) -> int:
@@ -393,12 +431,14 @@ class _CustomFit:
         self.precision = choose_precision(training.precision, device)
         self.micro_batches = memory.MicroBatches(training.batch_size, device)
         self.num_seen = self.steps = 0
+        self.num_drawn: int | None = None
         self._task, self._model, self._training, self._seed = task, model, training, seed
 
-    def run(self, dataset: Dataset[Any], num_examples: int, progress: Progress | None) -> dict[str, float]:
+    def run(self, dataset: Any, num_examples: int, progress: Progress | None) -> dict[str, float]:
         """Call ``fit`` and return its metrics."""
         training = self._training
-        measured = self._task.fit(self._model, dataset, training, self._seed % 2**32)
+        source = dataset.source if isinstance(dataset, loaders.Batched) else dataset
+        measured = self._task.fit(self._model, source, training, self._seed % 2**32)
         self.steps = epoch_batches = _batches(training, num_examples)
         self.num_seen = min(training.epochs * num_examples, epoch_batches * training.batch_size)
         if progress:
@@ -432,29 +472,41 @@ class _Trainer:
         self.precision = choose_precision(training.precision, device)
         self.micro_batches = memory.MicroBatches(training.batch_size, device)
         self.num_seen = self.steps = 0
+        self.num_drawn: int | None = None
         self._training, self._device, self._seed = training, device, seed
         self._measured = LossAndMetrics(task, self.model, device, self.precision, class_weights(training, device))
         self._optimiser = task.optimiser(self.model.parameters(), training)
+        self._convert = dtypes.Converter(model)
         self._trained, self._corrections = trainable(model), corrections
 
-    def run(self, dataset: Dataset[Any], num_examples: int, progress: Progress | None) -> dict[str, float]:
+    def run(self, dataset: Any, num_examples: int, progress: Progress | None) -> dict[str, float]:
         """Train all epochs, and return the mean metrics of the last one."""
         import torch
 
         training = self._training
-        if batches.has_single_example_last_batch(num_examples, training.batch_size, training.max_batches):
+        is_batched = isinstance(dataset, loaders.Batched)
+        if not is_batched and batches.has_single_example_last_batch(
+            num_examples, training.batch_size, training.max_batches
+        ):
             self._check_single_example(dataset, num_examples)
         allow_single = self.micro_batches.allow_single
         # Reseed, so that training does not depend on how the model was built. Seeding GPUs formats a stack trace.
         (torch.default_generator if self._device.type == "cpu" else torch).manual_seed(self._seed)
         order = torch.Generator().manual_seed(seeding.derive(self._seed, "order"))
         per_epoch = batches.num_batches(num_examples, training.batch_size, training.max_batches) - (not allow_single)
-        sampling = {"shuffle": order, "at_most": training.max_batches, "allow_single": allow_single}
+        sampling: dict[str, Any] = {"shuffle": order, "at_most": training.max_batches, "allow_single": allow_single}
         repeats = any(hook.repeats_data for hook in self._corrections)
         epoch_steps = training.max_batches if repeats and training.max_batches else per_epoch
         total = training.epochs * epoch_steps
-        for _ in range(math.ceil(total / per_epoch)):
-            with _epoch(dataset, training.batch_size, self._device, pin_memory=self._pin_memory, **sampling) as loader:
+        epochs = [dataset] * math.ceil(total / per_epoch)
+        if is_batched:
+            plan = self._plan(dataset, order, repeats=repeats)
+            epochs, sampling = [dataclasses.replace(dataset, groups=epoch) for epoch in plan], {}
+            total, epoch_steps = sum(map(len, plan)), len(plan[-1])
+        for epoch_data in epochs:
+            with _epoch(
+                epoch_data, training.batch_size, self._device, pin_memory=self._pin_memory, **sampling
+            ) as loader:
                 for batch in loader:
                     if self.steps == total:
                         break
@@ -464,6 +516,27 @@ class _Trainer:
         del self._optimiser  # it may be as large as the model, and the update needs the memory
         return self._measured.result()[0]
 
+    def _plan(self, data: loaders.Batched, order: torch.Generator, *, repeats: bool) -> list[list[Sequence[int]]]:
+        """Draw the batches of all epochs in advance, because a sampler decides their number and sizes."""
+        training, plan = self._training, list[list[Sequence[int]]]()
+        for _ in range(training.epochs):
+            epoch: list[Sequence[int]] = []
+            while not epoch or (repeats and len(epoch) < (training.max_batches or 0)):
+                if not (drawn := data.index_batches(training.batch_size, order)):
+                    hint = "lower its batch_size, or leave drop_last out"
+                    raise TaskError("the DataLoader yields no batch", hint=hint, public=True)
+                epoch += drawn
+            plan.append(epoch[: training.max_batches])
+        if any(len(batch) == 1 for epoch in plan for batch in epoch):
+            self._check_single_example(loaders.head(data), len(data))
+        for epoch in () if self.micro_batches.allow_single else plan:
+            for place in reversed(range(1, len(epoch))):
+                if 1 in (len(epoch[place]), len(epoch[0]) if place == 1 else 0):
+                    epoch[place - 1] = [*epoch[place - 1], *epoch.pop(place)]
+        self.micro_batches.size = max(training.batch_size, *(len(batch) for epoch in plan for batch in epoch))
+        self.num_drawn = len({row for epoch in plan for batch in epoch for row in batch})
+        return plan
+
     def _check_single_example(self, dataset: Dataset[Any], num_examples: int) -> None:
         """Test whether the model accepts a batch of one example, which batch normalisation does not.
 
@@ -471,13 +544,14 @@ class _Trainer:
             TaskError: If it does not, and there is no other batch to merge the example into.
         """
         import torch
-        from torch.utils.data import Subset
 
         kept = [buffer.clone() for buffer in self.model.buffers()]
         try:
             with deterministic(0, self._device, self._training.cpu_threads), torch.no_grad():
-                single_batch = next(batches.batches(Subset(dataset, [0]), 1))
-                self._measured.loss(batches.to(single_batch, self._device))
+                single_batch = next(batches.batches(loaders.head(dataset), 1))
+                self._convert.attempt(
+                    lambda: self._measured.loss(batches.to(self._convert(single_batch), self._device))
+                )
             return
         except ValueError as err:
             if SINGLE_EXAMPLE_ERROR not in str(err):
@@ -511,12 +585,12 @@ class _Trainer:
                     buffer.copy_(before)
 
         def piece(start: int, stop: int) -> None:
-            loss = self._measured.loss(batches.to(batches.slice_batch(batch, start, stop), self._device))
+            loss = self._measured.loss(batches.to(self._convert(batches.slice_batch(batch, start, stop)), self._device))
             torch.autograd.backward(loss * ((stop - start) / num_examples))
             if measure:
                 pieces.append(self._measured.measure(stop - start))
 
-        self.micro_batches.run(num_examples, start=start, piece=piece)
+        self._convert.attempt(lambda: self.micro_batches.run(num_examples, start=start, piece=piece))
         if self._corrections or self._training.max_gradient_norm is not None:
             from fl.tasks.trainer.optimisers import _dense_gradients  # imports torch
 

@@ -17,6 +17,7 @@ from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.metrics.diagnostic import TABLE_OF
+from fl.tasks._data import structure
 from fl.tasks.base import Task, overrides
 from fl.tasks.trainer import batches
 
@@ -102,6 +103,14 @@ class LossAndMetrics:
                     loss = self._task.loss(self._model, self._inputs, self._targets)
                 else:
                     loss = self._task.weighted_loss(self._model, self._inputs, self._targets, self._weights)
+        except TypeError as err:
+            if structure.has_targets(self._targets) or "cross_entropy" not in str(err):
+                raise
+            raise TaskError(
+                "the dataset does not yield (input, target) pairs, but the loss needs targets",
+                hint='yield pairs or dictionaries with the key "labels", or give the task another loss',
+                public=True,
+            ) from err
         except RuntimeError as err:
             if not (self._is_bfloat16 and "unsafe to autocast" in str(err)):
                 raise

@@ -45,6 +45,7 @@ from fl.errors import TaskError
 from fl.metrics import risk_scores
 from fl.privacy.noise import clip_to_unit_norm
 from fl.tasks import shards, units
+from fl.tasks._data import dtypes, loaders, structure
 from fl.tasks.base import Site, Task, check_weights, overrides
 from fl.tasks.site import use_site
 from fl.tasks.trainer import _dry_run, batches, loop, memory, parameters, per_example_layers
@@ -109,7 +110,7 @@ class Records:
         task.check_private()
         patients = task.patients(site, part)
         check_unit(protects, has_patients=patients is not None)
-        dataset: Any = task.train_data(site) if part == "training" else task.evaluation_data(site)
+        dataset = _as_records(task, loaders.read(task, site, part))
         number = batches.count(dataset, f"site {site.id}", part) if part == "training" else len(dataset)
         rows = units.owners(task, site, part, protects, number)
         if patients is None:
@@ -137,6 +138,12 @@ class Records:
         return Records(part, np.unique(self.owners_N[places], return_inverse=True)[1])
 
 
+def _as_records(task: Task, data: Any) -> Any:
+    """Return a task's data as a plain dataset in the model's dtype, or refuse its sampler or collate function."""
+    loaders.check_private(task, data)
+    return dtypes.converted(task, Subset(data.dataset, data.rows) if isinstance(data, loaders.Batched) else data)
+
+
 def check_task(task: Task, table: Mapping[str, Any], protects: str, metrics: Collection[str] = ()) -> nn.Module:
     """Run the privacy checks of a task and its ``[task]`` table that need no data, and return the task's model.
 
@@ -147,6 +154,7 @@ def check_task(task: Task, table: Mapping[str, Any], protects: str, metrics: Col
     """
     if protects != "site":
         task.check_private()
+        loaders.check_private(task)
     if ":" not in table["name"]:
         check_unit(protects, has_patients=table.get("group") is not None)
     if ":" not in table["name"] or not overrides(task, "record_metrics"):
@@ -171,10 +179,13 @@ def _rehearse(task: Task, site: Site, protects: str) -> None:
         if is_built_in:
             return
         try:
-            dataset = task.train_data(site)
+            dataset = loaders.read(task, site)
             batch = _dry_run.first_example(dataset, site.id)
         except Exception:  # a fault of the data, which the site reports in the first round
             return
+        if protects != "site":
+            dataset = _as_records(task, dataset)
+            batch = _dry_run.first_example(dataset, site.id)
         check_model(task, model, dataset)
         if protects == "site" or not (names := trainable_names(model)):
             return
@@ -304,7 +315,11 @@ def clipped_sum(
         with torch.autocast(device.type, enabled=False):
             found = None
             with contextlib.suppress(IndexError):  # a label out of range; the general path isolates its record
-                found = per_example_layers.gradients(model, names, *batch) if by_layers else None
+                found = (
+                    per_example_layers.gradients(model, names, *batch)
+                    if by_layers and all(map(torch.is_tensor, batch))
+                    else None
+                )
             if found is None:
                 with torch.no_grad():
                     found = list(per_record_gradients(*batch))
@@ -353,7 +368,7 @@ def clipped_update(
     Raises:
         TaskError: If the site has no records, or the model has buffers that change, which noise would spoil.
     """
-    dataset = task.train_data(site)
+    dataset = loaders.read(task, site)
     batches.count(dataset, f"site {site.id}", "training")
     with _prepared(task, arrays, dataset, dataclasses.replace(training, device="cpu"), seed) as (model, _):
         names = _trained_names(model, arrays)
@@ -420,8 +435,8 @@ def _warn_if_no_accuracy(task: Task, site: Site, records: Records, training: Tra
         deterministic(0, torch.device("cpu"), training.cpu_threads),
         torch.no_grad(),
     ):
-        dataset = records.dataset if len(records) else task.train_data(site)
-        inputs, targets = batches.blank(next(batches.batches(Subset(dataset, [0]), 1)))
+        dataset = records.dataset if len(records) else _as_records(task, loaders.read(task, site))
+        inputs, targets = batches.blank(next(batches.batches(loaders.head(dataset), 1)))
         is_classifier = not (overrides(task, "loss") or targets.is_floating_point())
         if not is_classifier and "accuracy" not in _loss_and_default_metrics(
             task, task.model().eval(), inputs, targets
@@ -436,7 +451,7 @@ def _loss_and_default_metrics(task: Task, model: nn.Module, inputs: Any, targets
         loss = task.loss(model, inputs, targets)
     if not outputs:  # the loss called only submodules
         with contextlib.suppress(NotImplementedError, TypeError):
-            outputs.append(model(inputs))
+            outputs.append(structure.call_model(model, inputs))
     return {"loss": loss, **(task.record_metrics(outputs[-1], targets) if outputs else {})}
 
 
@@ -453,7 +468,7 @@ def _sum_metrics(
             else:
                 found = {"loss": task.loss(model, inputs, targets)}
                 if limits.keys() - found.keys():
-                    found |= task.record_metrics(batches.detached(model(inputs)), targets)
+                    found |= task.record_metrics(batches.detached(structure.call_model(model, inputs)), targets)
             _check_metric_names(task, limits, found)
             return [found[name].reshape(()) for name in limits]
 
@@ -508,7 +523,7 @@ def sum_scores(
                 )
 
             def score(inputs: Any, targets: Any) -> list[Tensor]:
-                logits, labels = task.predictions(batches.detached(model(inputs)), targets)
+                logits, labels = task.predictions(batches.detached(structure.call_model(model, inputs)), targets)
                 return [(logits[0, 1] - logits[0, 0]).float(), labels[0].float()]
 
             scored = _PerRecord(score)
@@ -531,9 +546,9 @@ def _num_classes(task: Task, model: nn.Module, dataset: Dataset[Any], device: to
     Raises:
         TaskError: If a record does not have exactly one class label.
     """
-    inputs, targets = batches.to(batches.blank(next(batches.batches(Subset(dataset, [0]), 1))), device)
+    inputs, targets = batches.to(batches.blank(next(batches.batches(loaders.head(dataset), 1))), device)
     with torch.no_grad():
-        logits, _ = task.predictions(batches.detached(model.eval()(inputs)), targets)
+        logits, _ = task.predictions(batches.detached(structure.call_model(model.eval(), inputs)), targets)
     has_label = isinstance(targets, Tensor) and targets.dim() == 1 and not targets.is_floating_point()
     if not (has_label and isinstance(logits, Tensor) and logits.dim() == 2):
         raise TaskError(
@@ -580,11 +595,18 @@ class _PerRecord:
         self._nan_result: list[Tensor] | None = None
 
     def __call__(self, *batch: Any) -> list[Tensor]:
+        leaves = [leaf for leaf in batches._leaves(batch) if leaf is not None]
+        if not all(map(torch.is_tensor, leaves)):
+            hint = "leave them out of the dataset, or convert them to tensors"
+            raise TaskError("[privacy] cannot use examples that contain strings", hint=hint, public=True)
+
+        def of_leaves(*one: Tensor) -> list[Tensor]:  # vmap accepts neither None nor a subclass of dict
+            tensors = iter(one)
+            return self._of_one(*batches._map_only_tensors(batch, lambda _: next(tensors).unsqueeze(0)))
+
         if self._nan_result is None:
             try:
-                return list(
-                    torch.func.vmap(lambda *one: self._of_one(*batches.single(one)), randomness="different")(*batch)
-                )
+                return list(torch.func.vmap(of_leaves, randomness="different")(*leaves))
             except (RuntimeError, IndexError) as err:  # an embedding raises IndexError
                 if memory.is_out_of_memory(err):
                     raise
@@ -650,9 +672,10 @@ def check_model(task: Task | Loss, model: nn.Module, dataset: Dataset[Any]) -> N
     before = {name: buffer.clone() for name, buffer in model.named_buffers()}
     if not before:
         return
-    blank = batches.blank(next(batches.batches(Subset(dataset, [0]), 1)))
+    blank = batches.blank(next(batches.batches(loaders.head(dataset), 1)))
     with torch.no_grad():
-        _dry_run.on_placeholder(functools.partial(task.loss if isinstance(task, Task) else task, model), blank)
+        loss, convert = task.loss if isinstance(task, Task) else task, dtypes.Converter(model)
+        convert.attempt(lambda: _dry_run.on_placeholder(functools.partial(loss, model), convert(blank)))
     for name, buffer in model.named_buffers():
         if not torch.equal(buffer, before[name]):
             layer = name.rpartition(".")[0]

@@ -44,7 +44,7 @@ def prefetch(dataset: Dataset[Any], index_batches: Sequence[Tensor], *, pin_memo
     def load(indices: Tensor) -> tuple[Any, Any]:
         with torch.set_grad_enabled(is_grad_enabled):  # the mode is thread-local
             batch = batches.load(dataset, indices)
-        return batches.map_tensors(batch, _pinned) if pin_memory else batch
+        return batches._map_only_tensors(batch, _pinned) if pin_memory else batch
 
     before = _random_state()
     first = load(index_batches[0])

@@ -24,6 +24,7 @@ from fl import seeding
 from fl.arrays import I64
 from fl.data import data_warnings
 from fl.tasks import fingerprints
+from fl.tasks._data import dtypes, loaders
 from fl.tasks.base import Site, Task
 from fl.tasks.trainer import batches
 from fl.tasks.training import TrainingConfig
@@ -120,7 +121,7 @@ class ExampleCache:
 
         def read() -> Any:
             try:
-                return self._task.train_data(site)
+                return loaders.read(self._task, site)
             finally:
                 if any_round.is_used:
                     raise UnsupportedError("train_data depends on site.round", public=True)
@@ -142,7 +143,7 @@ class ExampleCache:
                 or not _are_equal(dataset, second_read)
             ):
                 raise UnsupportedError("train_data draws different random numbers in every round", public=True)
-        inputs, targets = (tensor.to(self._device) for tensor in dataset.tensors)
+        inputs, targets = (tensor.to(self._device) for tensor in dtypes.converted(self._task, dataset).tensors)
         if self._is_channels_last and inputs.dim() == 4:
             inputs = channels_last(inputs)
         fingerprint = recording.keyed(b"") if recording and recording.fingerprint else ""
@@ -165,6 +166,8 @@ class _AnyRound:
 
 def unsupported(dataset: object) -> str | None:
     """Return why a dataset cannot be batched with others, or ``None`` if it can."""
+    if isinstance(dataset, loaders.Batched):
+        return "a DataLoader, an iterable dataset or a collate function forms the batches"
     if type(dataset) is not TensorDataset:
         return f"train_data returns a {type(dataset).__name__}, not a plain TensorDataset"
     if len(dataset.tensors) != 2:
