@@ -21,12 +21,16 @@ import hashlib
 import logging
 import re
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from pathlib import PurePath
 
 from fl.errors import FLError
 
 log = logging.getLogger(__name__)
+
+_simulated: ContextVar[Callable[[BaseException], str] | None] = ContextVar("simulated", default=None)
+"""Replaces ``redact_error`` while a simulated site computes. Only the simulator sets it; no request or setting can."""
 
 _ROW_NUMBERS = re.compile(
     r"(?<!column )\b(row|line|record|example)(s?)(?: number| no\.| index)?[ :=#]+"
@@ -37,6 +41,8 @@ _ROW_NUMBERS = re.compile(
 
 def redact_error(err: BaseException) -> str:
     """Log the full error at the site, and return one line that is safe to send to the centre."""
+    if describe := _simulated.get():
+        return describe(err)
     code = code_of(err)
     if isinstance(err, FLError):
         log.error("%s (%s)", private(err), code)

@@ -2,23 +2,38 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from html import escape
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from fl.errors import FLError
+from fl.arrays import ArrayFile
+from fl.errors import ConfigError, FLError
 from fl.journal.event_log import load_config, read
 from fl.journal.events import RoundCommitted
 from fl.journal.state import Record, RunState
 from fl.metrics.thresholds import Interval
 from fl.protocol.port import EVALUATION
-from fl.report import formatting
+from fl.report import _history, formatting
+from fl.report._kinds import RESULT_FORMATS
 from fl.report.analysis import AnalysisResult
 from fl.report.result import read_result
 from fl.report.summary import RunSummary, summarise
+from fl.runfile import RunConfig
+from fl.system.text import counted
+from fl.tasks import Task, load_model
+from fl.workflows import standardisation
+from simulations.engine.worker_spec import create_task
 from simulations.scenario import Scenario
 from simulations.world.devices import HOUR_S
+
+if TYPE_CHECKING:
+    import pandas as pd
+    from torch import nn
+
+    from fl.tasks.export_file import Exported
 
 PERSONALISED = "personalised_"
 """Prefix of the results that are metrics of the sites' personalised models."""
@@ -30,7 +45,7 @@ class ExpectationError(FLError):
     """A run did not meet its scenario's expectations."""
 
 
-@dataclasses.dataclass(eq=False, kw_only=True)
+@dataclasses.dataclass(eq=False, repr=False, kw_only=True)
 class SimulatedRun(RunState):
     """The final state of a simulation. It compares equal to a ``RunState`` with the same content.
 
@@ -39,11 +54,78 @@ class SimulatedRun(RunState):
     """
 
     directory: Path
+    _task: Task | Callable[[], Task] | None = None
 
     @classmethod
     def in_directory(cls, state: RunState, directory: Path) -> SimulatedRun:
         """Return a state with its journal's directory."""
         return cls(**{field.name: getattr(state, field.name) for field in _STATE_FIELDS}, directory=directory)
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """The final model's metrics, or the main figures of an analysis or a query.
+
+        A metric that no evaluation measured has the prefix ``training_``, and one of the sites' personalised models
+        ``personalised_``. A private run evaluates at the sites one round late, so those are the previous model's.
+        """
+        if self.measured and not self.planned_rounds:
+            return RESULT_FORMATS[self._config().kind].figures(self.query_result())
+        personalised = self.personalised.metrics if self.personalised else {}
+        return {
+            f"training_{name}" if place == "training" and name != "epsilon" else name: value
+            for name, (place, value) in _last_metrics(self).items()
+            if not name.startswith(EVALUATION)
+        } | {PERSONALISED + name: value for name, value in personalised.items()}
+
+    def history(self) -> pd.DataFrame:
+        """Return the metrics as a data frame indexed by round, with columns such as ``loss`` and ``training_loss``.
+
+        If both the centre and the sites evaluate, ``loss`` is the centre's and ``sites_loss`` the sites'.
+
+        Raises:
+            ConfigError: If pandas is not installed, or the run has no rounds.
+        """
+        self._check_training("history of rounds")
+        return _history.frame(self)
+
+    def model(self) -> nn.Module:
+        """Return the final global model, on the CPU and in evaluation mode.
+
+        Raises:
+            InputError: If the run is an analysis or a query, or some tensors of the model stayed at the sites.
+        """
+        from fl.workflows.export import from_journal
+
+        self._check_training("PyTorch model")
+        with ArrayFile(from_journal(self.directory).path) as file:
+            task, agreed = self._own_task(), standardisation.of_model(file)
+            return load_model(task.with_options(agreed) if agreed else task, file.arrays()).eval()
+
+    def export(self, path: Path | str, *, example: Any = None, classes: Sequence[str] = (), **options: Any) -> Exported:
+        """Write the final model as a verified ONNX file, as ``fl model export --force`` does.
+
+        Args:
+            path: The file to create or replace.
+            example: One input without the batch axis, if the task has no ``serving_module``. Only its shapes and types
+                are used.
+            classes: The names of a classifier's classes.
+            **options: Further arguments of ``ServingModule.from_example``.
+
+        Raises:
+            InputError: If the model cannot be exported; the file is then unchanged.
+        """
+        from fl.workflows.export import _export_task, from_journal
+
+        trained = from_journal(self.directory)
+        return _export_task(trained, self._own_task(), Path(path), example=example, classes=classes, **options)
+
+    def query_result(self) -> dict[str, Any]:
+        """Return the whole result of a query or an evaluation, as plain data.
+
+        Raises:
+            ConfigError: If the run has none.
+        """
+        return read_result(self.directory, self)
 
     def analysis_result(self) -> AnalysisResult:
         """Return the result of an analysis, such as a regression.
@@ -52,6 +134,36 @@ class SimulatedRun(RunState):
             ConfigError: If the run is not an analysis.
         """
         return AnalysisResult.from_dict(read_result(self.directory, self))
+
+    def _config(self) -> RunConfig:
+        return RunConfig.from_dict(load_config(self.directory))
+
+    def _own_task(self) -> Task:
+        if isinstance(self._task, Task):
+            return self._task
+        return self._task() if self._task else create_task(self._config(), None)
+
+    def _check_training(self, wanted: str) -> None:
+        if not self.planned_rounds:
+            kind = self._config().kind
+            method = "analysis_result" if kind.has_estimates else "query_result"
+            raise ConfigError(f"{kind.noun} has no {wanted}", hint=f"use {method}()")
+
+    def __repr__(self) -> str:
+        parts = [self.status]
+        if self.planned_rounds:
+            parts += [counted(self.committed_rounds, "round"), counted(len(self.trained), "site")]
+        with contextlib.suppress(FLError):  # the journal with a query's result may have been deleted
+            metrics = [f"{name} {value:.4g}" for name, value in self.metrics.items()]
+            parts += [*metrics[:6], *["…"] * (len(metrics) > 6)]
+        return f"<SimulatedRun: {', '.join(parts)}>"
+
+    def _repr_html_(self) -> str:
+        config = self._config()
+        text = str(self.analysis_result()) if config.kind.has_estimates and self.measured else repr(self)
+        warnings = summarise(self, config.to_dict(), self.directory).warning_lines()
+        notes = "".join(f"<p>warning: {escape(warning)}</p>" for warning in warnings)
+        return f"<pre>{escape(text)}</pre>{notes}<div>{''.join(_history.svg_charts(self))}</div>"
 
     def __eq__(self, other: object) -> bool:
         names = [field.name for field in _STATE_FIELDS if field.compare]
@@ -120,6 +232,8 @@ class Outcome:
         has_estimates = scenario.config.kind.has_estimates and state.measured
         result = AnalysisResult(read_result(directory, state)) if has_estimates else None
         figures = result.figures if result else figures_of(read(directory), is_timed=scenario.is_timed)
+        if state.measured and not (result or scenario.config.kind.has_rounds):
+            figures |= RESULT_FORMATS[scenario.config.kind].figures(read_result(directory, state))
         expected = tuple(
             Expected(figure, bound, figures.get(figure)) for figure, bound in scenario.scenario.expect.items()
         )

@@ -1,7 +1,6 @@
 """``simulate``: run a scenario on the deployed round engine with simulated sites. Called by ``fl sim`` and users.
 
->>> from simulations import Scenario, simulate                                          # doctest: +SKIP
->>> state = simulate(Scenario.from_file(Path("scenario.toml")), Path("run"))            # doctest: +SKIP
+>>> fl.simulate("run.toml", rounds=20).metrics  # doctest: +SKIP
 """
 
 from __future__ import annotations
@@ -18,10 +17,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl.aggregation.encoding import encoding_of
-from fl.errors import ConfigError, JournalError
+from fl.errors import ConfigError, JournalError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
-from fl.journal.event_log import Journal, load_config, read
+from fl.journal.event_log import EVENTS, Journal, load_config, read
 from fl.journal.state import Record, RunState
 from fl.policy.owner_policy import SIMULATED
 from fl.queries.evaluation import SelfEvaluating
@@ -30,6 +29,7 @@ from fl.runfile import RunConfig
 from fl.runfile._effects import with_task_directions
 from fl.runfile._written import written_of
 from fl.system.extras import import_torch
+from fl.tasks._inline.naming import MEMORY
 from fl.tasks._outline import of_task
 from fl.tasks.base import Site, Task
 from fl.tasks.site import use_site
@@ -37,7 +37,7 @@ from fl.worker.worker import Worker
 from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import centre_evaluation
 from fl.workflows.training import Engine
-from simulations import _effects
+from simulations import _arguments, _effects
 from simulations._inputs import Inputs
 from simulations.engine.choose import choose, recorded, write
 from simulations.engine.executors import ExecutorFactory
@@ -70,7 +70,7 @@ class _Default(int):
     """A default value, which is distinguishable from the same number given by the caller."""
 
 
-_DEFAULT_SITES = _Default(3)
+_DEFAULT_SITES = _Default(_arguments.DEFAULT_SITES)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,30 +104,38 @@ class Progress:
 
 
 def simulate(
-    what: Scenario | RunConfig,
-    directory: Path,
+    what: Task | type[Task] | Path | str | Mapping[str, Any] | Scenario | RunConfig,
+    directory: Path | str | None = None,
     *,
+    rounds: int | None = None,
+    overrides: Mapping[str, Any] | None = None,
     sites: int = _DEFAULT_SITES,
-    data: Path | None = None,
-    search_path: Path | None = None,
+    data: Path | str | None = None,
+    search_path: Path | str | None = None,
     exact: bool = False,
     progress: Callable[[Progress], None] | None = None,
     noise: bool = True,
     ray_address: str | None = None,
     ray_gpus: float | None = None,
 ) -> SimulatedRun:
-    """Run a scenario in this process, or resume it from its journal.
+    """Simulate a task, a run file or a scenario in this process, or resume it from its journal.
 
     The round engine, strategies, secure aggregation and journal are those of a deployed run. Only the sites are
     simulated: their data, timing and faults.
 
     Args:
-        what: A scenario, or a run file's configuration.
-        directory: The journal directory. It is created if it does not exist, and resumed if it does.
-        sites: The number of sites. By default a scenario's ``population.sites``, and 3 for a run file.
+        what: A task or its class; the path of a run file, or a built-in scenario's name; a dictionary of a run file's
+            tables, whose ``task`` may be a task; a ``Scenario``; or a ``RunConfig``.
+        directory: The journal directory. It is created if it does not exist, and resumed if it does. By default it is
+            temporary, and deleted when Python exits.
+        rounds: Overrides ``run.rounds``.
+        overrides: Values by dotted key, as for ``--set``: ``{"secagg": {}, "training.batch_size": 8}``.
+        sites: The number of sites. By default ``population.sites``; 3 for a ``RunConfig``, and for a task that does
+            not hold each site's data.
         data: A directory with one data directory per site, named after the site. By default a scenario's
             ``population.data``; without it, each site gets a partition of the task's dataset.
-        search_path: Where to look for a task or a strategy that is named by an import path.
+        search_path: Where to look for a task or a strategy that is named by an import path. It is also the base of
+            the relative paths in a run file or a dictionary.
         exact: Give results that are bit-identical to deployed sites with the same kind of CPU.
         progress: Called after each round, or after each sum of an analysis.
         noise: If false, a run with ``[privacy]`` takes the same steps without noise, and so without any privacy. Use
@@ -137,18 +145,30 @@ def simulate(
         ray_gpus: GPUs per Ray worker: 0, 1 or a fraction. By default it follows from ``training.device``.
 
     Returns:
-        The run's final state. For an analysis, its ``analysis_result()`` has the estimates. Its ``warnings``, which
+        The run's final state, with ``metrics``, ``history()``, ``model()`` and ``export()``. Its ``warnings``, which
         are also logged, name the settings without effect, and code or data that changed since a stored run started.
 
     Raises:
         ConfigError: If the scenario cannot be simulated.
         JournalError: If the directory is the journal of another run.
         UnreachableError: If the Ray cluster cannot be reached, or has no free resources.
+        TooFewSitesError: With the task's exception, if it raised at too many sites.
         FLError: As ``Engine.run`` does.
     """
     ray = RayOptions.of(ray_address, ray_gpus)
-    scenario = _scenario_of(what, None if sites is _DEFAULT_SITES else sites, data)
-    config = scenario.run_config() if isinstance(what, Scenario) else what
+    if not isinstance(overrides, Mapping | None):
+        raise ConfigError(f"overrides is {overrides!r}, must be a dictionary", hint='{"training.batch_size": 8}')
+    changes = {**(overrides or {}), **({} if rounds is None else {"run.rounds": rounds})}
+    count, search_path = None if sites is _DEFAULT_SITES else sites, Path(search_path) if search_path else None
+    if isinstance(what, Scenario | RunConfig):
+        scenario = _scenario_of(what, count, Path(data) if data else None)
+        scenario = scenario.changed(_arguments.plain(changes)) if changes else scenario
+    else:
+        given = {"population.sites": count, "population.data": Path(data).absolute() if data else None}
+        changes |= {key: value for key, value in given.items() if value is not None}
+        scenario, search_path = _arguments.load(what, changes, search_path)
+    config = what if isinstance(what, RunConfig) and not changes else scenario.run_config()
+    directory = _arguments.temporary_directory() if directory is None else Path(directory)
     if config.kind.runs_task_at_centre and ray:
         raise ConfigError(
             f"{config.kind.noun} is simulated in this process, not on Ray", hint="leave --ray-address out"
@@ -263,7 +283,16 @@ def simulate(
         )
         if is_batched and isinstance(engine, Engine):
             engine.collect = cohort = private_cohort.BatchedCohort(engine, lambda: task, world, noise=noise)
-        return SimulatedRun.in_directory(engine.run(), directory)
+        engine.exchange._is_retry_futile = lambda: port._errors.all_raised(config.round.sites or world.population.names)
+        try:
+            result = SimulatedRun.in_directory(engine.run(), directory)
+        except TooFewSitesError as err:
+            err.hint = err.hint and err.hint.replace("fl run resume", "fl sim run JOURNAL")
+            port._errors.explain(err, config.round.sites or world.population.names)
+            raise
+        # Only a task that cannot be created again is kept, because a task may hold caches and open files.
+        result._task = own_task if config.task["name"].startswith(MEMORY) else partial(create_task, config, search_path)
+        return result
 
 
 def _scenario_of(what: Scenario | RunConfig, sites: int | None, data: Path | None) -> Scenario:
@@ -306,7 +335,7 @@ def _open(directory: Path, config: RunConfig, virtual: VirtualTime | None, task:
         "durable": False,
         "held_limit_bytes": 0 if config.journal.keep_updates else MAX_IN_MEMORY_BYTES,
     }
-    if not directory.exists():
+    if not directory.exists() or (directory.is_dir() and not any(directory.iterdir())):
         config = with_task_directions(config, of_task(task))
         # An empty table marks the journal of a run file as simulated.
         return Journal.create(directory, {**config.to_dict(), "simulation": config.simulation or {}}, **keep)
@@ -329,7 +358,7 @@ def _resumes_at_s(directory: Path) -> float:
 
     Outstanding replies then arrive at the same times as in an uninterrupted run.
     """
-    if not directory.exists():
+    if not (directory / EVENTS).exists():
         return 0.0
     records = read(directory)
     rounds = RunState.of(records).rounds

@@ -110,6 +110,8 @@ class Exchange:
         """Called for each late reply; returns whether it counts as the site's update for the open round."""
         self.screen: Callable[[Reply], Reply] = lambda reply: reply
         """Called for each reply before it is used; it may add warnings, or turn the reply into a failure."""
+        self._is_retry_futile: Callable[[], bool] = lambda: False
+        """Whether another attempt would fail like the last one, which only a simulation can determine."""
         self._checked_s, self._open_checks = -math.inf, Counter[str]()
         self.agreed: Mapping[str, Any] = {}
         """Overrides of the run file's ``[task]`` that all sites apply; see ``fl.workflows.standardisation``."""

@@ -1,5 +1,5 @@
 """Public API for simulation reports: variant comparisons, data frames, exports and the HTML report."""
 
-from simulations.report import compare, export, write
+from simulations.report import compare, export, plot, write
 
-__all__ = ["compare", "export", "write"]
+__all__ = ["compare", "export", "plot", "write"]

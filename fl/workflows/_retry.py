@@ -36,4 +36,4 @@ class CohortPolicy:
                 return attempt(sites)
             except TooFewSitesError as err:
                 failures += not self.is_excused(sites, max_wait)
-                self.on_failure(sites, err, failures)
+                self.on_failure(sites, err, exchange.config.attempts if exchange._is_retry_futile() else failures)

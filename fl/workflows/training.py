@@ -308,6 +308,8 @@ class Engine(BaseEngine):
                     quorum=opened.quorum,
                 )
             )
+            if self.exchange._is_retry_futile():
+                break
             log.warning("round %d attempt %d abandoned: %s", number, opened.attempt, reason)
             closed = self.exchange.closed()
             max_survivors = len(survivors) + sum(site in closed for site in opened.cohort)

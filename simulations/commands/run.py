@@ -8,6 +8,7 @@ import enum
 import json
 import math
 import shlex
+import traceback
 from pathlib import Path
 from typing import Annotated
 
@@ -26,6 +27,7 @@ from fl.workflows.analytics import RESULT
 from simulations import scenario as scenarios
 from simulations import sources
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_arguments, ray_options
+from simulations.engine._task_errors import SiteError, describe, in_task
 from simulations.engine.ray.connection import RayOptions, ray_output
 from simulations.outcome import ExpectationError, Outcome
 from simulations.progress import show_progress, without_site_warnings
@@ -207,13 +209,20 @@ def execute(
                 ray_address=ray.address if ray else None,
                 ray_gpus=ray.gpus if ray else None,
             )
-    except (KeyboardInterrupt, FLError):
+    except (KeyboardInterrupt, FLError) as err:
         if not quiet and (directory / EVENTS).exists():
             if not (last := load_state(directory)).committed_rounds:  # so no progress output has shown them
                 for line in NewWarnings().lines(group_by_message(last.data_warnings)):
                     console.warn(line)
-            console.say(f"to resume: fl sim run {shlex.join([str(directory), *ray_arguments(ray)])}")
+            if last.committed_rounds or not isinstance(err.__cause__, SiteError):  # the journal has the faulty code
+                console.say(f"to resume: fl sim run {shlex.join([str(directory), *ray_arguments(ray)])}")
         raise
+    except Exception as err:  # the task also runs outside the sites: in checks, and in the centre's evaluation
+        if not any(in_task(frame) for frame, _ in traceback.walk_tb(err.__traceback__)):
+            raise
+        raise FLError(
+            f"the task failed: {describe(err).message}", hint="fl --verbose shows the full traceback"
+        ) from err
     return Outcome.of(directory, state, scenario)
 
 
@@ -241,10 +250,11 @@ def _report_outcome(outcome: Outcome, repeats: Path | None, *, as_json: bool) ->
         if not is_acceptable or not all(expected.is_met for expected in outcome.expected):
             raise typer.Exit(ExpectationError.exit_status)
         return
-    summary = outcome.summary
+    summary, is_query = outcome.summary, not (outcome.result or outcome.figures.get("rounds"))
     figures = [
         (outcome.label(name), f"{value:.6g}" if math.isfinite(value) else summary.format_metric(name, value))
         for name, value in outcome.final_figures.items()
+        if not (is_query and name in ("rounds", "simulated_hours"))
     ]
     if outcome.result:
         console.print_text(str(outcome.result))
@@ -252,6 +262,8 @@ def _report_outcome(outcome: Outcome, repeats: Path | None, *, as_json: bool) ->
     else:
         rows = [*figures, *summary.rows(outcome.directory), ("journal", str(outcome.directory))]
         console.print_table(["", ""], rows)
+    if is_query:
+        console.say(f"for the whole result: fl run show {shlex.quote(str(outcome.directory))}")
     for warning in summary.failure_lines():
         console.warn(warning)
     for expected in outcome.expected:

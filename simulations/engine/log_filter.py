@@ -8,6 +8,7 @@ import traceback
 from collections.abc import Iterator
 
 from fl.data import data_warnings
+from simulations.engine._task_errors import LOCATION, TRACEBACK
 
 LOGGERS = ("fl.disclosure", "fl.aggregation.exchange")
 """The loggers that report a site's error: the first with its traceback, the second with its reason."""
@@ -40,6 +41,11 @@ class _DuplicateFilter(logging.Filter):
         if record.exc_info and record.exc_info[2] is not None:
             frames = traceback.extract_tb(record.exc_info[2])
             kind = (record.exc_info[0], *((frame.filename, frame.lineno) for frame in frames))
+        elif (text := record.getMessage()).startswith(TRACEBACK):  # the exception's text may differ between sites
+            stack, _, last = text.rpartition("\n")
+            kind = (stack, last.partition(":")[0])
+        elif LOCATION in text and hasattr(record, "site"):
+            kind = (record.msg, text.rpartition(LOCATION)[2])
         if kind in self._seen:
             return False
         self._seen.add(kind)

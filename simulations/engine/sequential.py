@@ -8,10 +8,12 @@ from collections.abc import Callable, Iterator, Sequence
 import numpy as np
 
 from fl.arrays import Arrays
+from fl.protocol.operations import asks_for_update, privacy_terms
 from fl.protocol.port import Reply
 from fl.tasks.base import Site
 from fl.worker.error_feedback import ErrorFeedback
 from fl.worker.worker import Worker
+from simulations.engine._task_errors import COUNTS_AS_ZERO, unredacted
 from simulations.engine.memory import HeapTrimmer
 from simulations.engine.work import Job, Model, ReplyWithState
 
@@ -52,6 +54,20 @@ class Sequential:
 
 
 def _answer(worker: Worker, job: Job, arrays: Arrays | None) -> Reply:
+    """Answer a job, and add the task's exception to the reply."""
+    with unredacted(job.site) as errors:
+        reply = _answer_on_copy(worker, job, arrays)
+    if errors and reply.failure and reply.failure.code == "task_failed":
+        failure = dataclasses.replace(reply.failure, reason=str(errors[-1].public))
+        return ReplyWithState.of(reply, failure=failure, error=errors[-1])
+    if errors and not reply.failure and asks_for_update(job.request) and (privacy := privacy_terms(job.request)):
+        error = errors[0] if privacy["terms"].get("protects") == "site" else None  # otherwise only records failed
+        warning = f"{errors[0].public}; {COUNTS_AS_ZERO}"
+        return ReplyWithState.of(reply, warnings=(*reply.warnings, warning), error=error)
+    return reply
+
+
+def _answer_on_copy(worker: Worker, job: Job, arrays: Arrays | None) -> Reply:
     """Answer a job on a copy of its store."""
     store = job.copy_store()
     if store is None:

@@ -23,6 +23,7 @@ from fl.worker.state_store import Changes, MemoryStore, StateStore
 from fl.worker.state_versions import checkout
 
 if TYPE_CHECKING:
+    from simulations.engine._task_errors import SiteError
     from simulations.engine.secure_snapshot import SecureSnapshot
 
 # Replies are pickled between processes, and a 16-bit update holds functions that cannot be.
@@ -93,10 +94,12 @@ class ReplyWithState(Reply):
     Attributes:
         state_changes: The changes to ``Job.store``.
         secure: The new value of ``Job.secure``.
+        error: The exception that made the site's task fail.
     """
 
     state_changes: Changes = dataclasses.field(default_factory=dict, repr=False)
     secure: SecureSnapshot | None = dataclasses.field(default=None, repr=False)
+    error: SiteError | None = dataclasses.field(default=None, repr=False, compare=False)
 
     @classmethod
     def of(cls, reply: Reply, **changes: Any) -> ReplyWithState:

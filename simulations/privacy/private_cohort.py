@@ -17,12 +17,12 @@ import numpy as np
 import torch
 from torch.utils.data import ConcatDataset, TensorDataset
 
-from fl import disclosure, seeding
+from fl import seeding
 from fl.aggregation.overrides import site_options
 from fl.aggregation.plain import Collected
 from fl.arrays import Arrays
 from fl.data import data_warnings
-from fl.errors import ConfigError, RunError, TaskError
+from fl.errors import ConfigError, RunError, TaskError, TooFewSitesError
 from fl.journal import checkpoint, events, spool
 from fl.journal.checkpoint import BlockAggregator
 from fl.protocol import private_sum
@@ -37,7 +37,8 @@ from fl.updates import LocalUpdate
 from fl.worker import privacy
 from fl.worker.compute import training_config_for
 from fl.workflows.training import Engine
-from simulations.engine.work import Job, Model
+from simulations.engine._task_errors import COUNTS_AS_ZERO, describe, unredacted
+from simulations.engine.work import Job, Model, ReplyWithState
 from simulations.scenario import Scenario
 from simulations.world.port import World
 from simulations.world.simulated import SITE_CACHE_SIZE
@@ -79,15 +80,16 @@ class BatchedCohort:
     def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
         """See ``Executor``. A site whose data cannot be read replies with a failure."""
         for job in jobs:
-            failure = None
+            failure, error = None, None
             try:
                 if self._terms.protects == "site":
                     self._task().train_data(job.site)
                 else:
                     self._records(job.site.id, self._terms.turn(job.request.round))
             except Exception as err:  # a user's task may raise anything
-                failure = Failure(code="task_failed", reason=disclosure.redact_error(err))
-            yield Reply(site=job.site.id, request=job.request, failure=failure)
+                error = describe(err, job.site)
+                failure = Failure(code="task_failed", reason=str(error.public))
+            yield ReplyWithState(site=job.site.id, request=job.request, failure=failure, error=error)
 
     def close(self) -> None:
         """Do nothing; this executor holds no resources."""
@@ -111,12 +113,21 @@ class BatchedCohort:
             return Collected(f"{lost} of {len(opened.cohort)} sites dropped, at most {allowed} may", ())
         if len(survivors) < opened.quorum:
             return Collected(because, survivors)
-        with checkpoint.open_model(engine.journal) as model, data_warnings.collect() as warnings:
+        with (
+            checkpoint.open_model(engine.journal) as model,
+            data_warnings.collect() as warnings,
+            unredacted() as errors,
+        ):
             try:
                 grid = self._terms.grid(model.layout.size + self._terms.metric_elements, sites=most, noisy_sites=noisy)
                 layout, summed = model.layout, self._sum(request, model.arrays(), survivors)
             except (ConfigError, TaskError) as err:
                 raise RunError(f"round {opened.round}: {err.message}", hint=err.hint) from err
+        if errors and self._terms.protects == "site" and len(errors) >= opened.online:  # the sum would be only noise
+            message = f"round {opened.round}: the task failed at every site; {survivors[0]}: {errors[0].message}"
+            raise TooFewSitesError(message, hint=errors[0].hint) from errors[0]
+        if errors and not any(warning.endswith(COUNTS_AS_ZERO) for warning in engine.state.warnings):
+            engine.exchange.warn(f"{errors[0].public}; {COUNTS_AS_ZERO}")
         for warning in warnings:
             is_sent = warning.public == data_warnings._NO_ACCURACY
             (engine.exchange.warn if is_sent else data_warnings.log_once)(warning.message)

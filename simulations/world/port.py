@@ -16,11 +16,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 from fl.arrays import ArrayFile
+from fl.errors import TooFewSitesError
 from fl.protocol.hours import Spans
 from fl.protocol.port import Failure, Reply, Request
 from fl.tasks.base import Site
+from simulations.engine._task_errors import SiteErrors
 from simulations.engine.site_stores import SiteStores
-from simulations.engine.work import Executor, Job, Model
+from simulations.engine.work import Executor, Job, Model, ReplyWithState
 from simulations.world.clock import VirtualTime
 
 
@@ -113,6 +115,7 @@ class SimulatedSites:
         self._in_progress: deque[_PendingReply] = deque()
         self._results: Iterator[Reply] = iter(())
         self._late: list[_PendingReply] = []
+        self._errors = SiteErrors()
 
     def use_split(self, method: str) -> None:
         """See ``fl.protocol.port.SplitAware``."""
@@ -139,6 +142,7 @@ class SimulatedSites:
         else:
             self._end_request()
         self._request = request
+        self._errors.begin(request)
         self._model = Model(model.layout, model.vector_P.copy()) if model else None
         down_bytes = self._model.layout.size_bytes if self._model else 0
         up_bytes = down_bytes if request.phase == "train" or request.stage == "mask" else 0
@@ -211,6 +215,10 @@ class SimulatedSites:
 
     def _finish_reply(self, reply: Reply, pending: _PendingReply) -> Reply:
         """Save the site's state, apply its attack to the reply, and add the simulated costs to the report."""
+        if isinstance(reply, ReplyWithState) and reply.error:
+            self._errors.record(reply.site, reply.request, reply.error)
+            if not reply.failure and self._errors.all_raised(self.online()):  # site-level privacy would sum only noise
+                raise TooFewSitesError(f"round {reply.request.round}: the task failed at every site")
         if self._stores:
             self._stores.save(reply)
         reply = self.world.disguise(reply)

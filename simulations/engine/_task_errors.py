@@ -1,0 +1,110 @@
+"""Show a task's exceptions in a simulation, where the user has all the data and there is no site's log.
+
+``unredacted`` describes an exception in the process that raised it. The description travels with the reply to the
+transport, whose ``SiteErrors`` decides whether another attempt could succeed, and explains a failed run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import textwrap
+import traceback
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from types import FrameType
+
+from fl import disclosure
+from fl.errors import FLError, TooFewSitesError
+from fl.protocol.operations import computes
+from fl.protocol.port import Request
+from fl.tasks._outline import OWN_PACKAGES
+from fl.tasks.base import Site
+
+TRACEBACK, LOCATION = "Traceback (most recent call last):\n", " (at "
+COUNTS_AS_ZERO = "with [privacy], what the task fails on contributes nothing to the model"
+MAX_LENGTH = 400
+
+
+class SiteError(FLError):
+    """A task's exception as text, which can be pickled. ``public`` is the reason that the journal records."""
+
+
+def describe(err: BaseException, site: Site | None = None) -> SiteError:
+    """Log the user's part of an exception's traceback, and return its text with the user's last frame."""
+    frames = [frame for it in (err, err.__cause__) if it for frame in traceback.walk_tb(it.__traceback__)]
+    own = [frame for frame in frames if _is_users(frame[0])]
+    text, hint = (err.message, err.hint) if isinstance(err, FLError) else (disclosure.private(err).rstrip(": "), None)
+    # Without a frame of the user's, the last method of the task shows which step failed.
+    shown = own or ([] if isinstance(err, FLError) else [it for it in frames if in_task(it[0])][-1:] or frames)
+    stack = traceback.StackSummary.extract(iter(shown))
+    disclosure.log.error("%s", "".join([TRACEBACK * bool(stack), *stack.format(), disclosure.private(err)]))
+    disclosure.log.debug("the full traceback", exc_info=err)
+    text = text if len(text) <= MAX_LENGTH else textwrap.shorten(text, MAX_LENGTH)
+    if stack:
+        text += f"{LOCATION}{Path(stack[-1].filename).name}:{stack[-1].lineno}, in {stack[-1].name})"
+    if site and site.data_dir is None and any("data_dir" in frame.f_code.co_names for frame, _ in own):
+        hint = hint or "site.data_dir is None; set population.data to a directory with one directory for each site"
+    has_reason = isinstance(err, FLError) and (err.public or err.is_public)
+    return SiteError(text, hint=hint, public=disclosure.public(err) if has_reason else text)
+
+
+def in_task(frame: FrameType) -> bool:
+    """Whether a frame belongs to fedfleet's tasks or trainer."""
+    return str(frame.f_globals.get("__name__")).startswith("fl.tasks.")
+
+
+def _is_users(frame: FrameType) -> bool:
+    package, folders = str(frame.f_globals.get("__name__")).partition(".")[0], Path(frame.f_code.co_filename).parts
+    is_installed = "site-packages" in folders or "dist-packages" in folders
+    return not (is_installed or package in OWN_PACKAGES or package in sys.stdlib_module_names)
+
+
+@contextlib.contextmanager
+def unredacted(site: Site | None = None) -> Iterator[list[SiteError]]:
+    """Describe and collect the errors that a deployed site would redact during the block."""
+    errors: list[SiteError] = []
+
+    def reason(err: BaseException) -> str:
+        errors.append(describe(err, site))
+        return str(errors[-1].public)
+
+    token = disclosure._simulated.set(reason)
+    try:
+        yield errors
+    finally:
+        disclosure._simulated.reset(token)
+
+
+class SiteErrors:
+    """The exceptions of the sites in the latest request that ran their task."""
+
+    def __init__(self) -> None:
+        self._request: Request | None = None
+        self._errors: dict[str, SiteError] = {}
+
+    def begin(self, request: Request) -> None:
+        """Forget the errors of an earlier request."""
+        if request != self._request and computes(request):
+            self._request, self._errors = request, {}
+
+    def record(self, site: str, request: Request, error: SiteError) -> None:
+        """Record a site's error, unless its reply is late."""
+        if request == self._request:
+            self._errors[site] = error
+
+    def all_raised(self, sites: Sequence[str]) -> bool:
+        """Whether each of these sites raised. A site with an injected fault has not run its task."""
+        return bool(self._errors and sites) and all(site in self._errors for site in sites)
+
+    def explain(self, err: TooFewSitesError, sites: Sequence[str]) -> None:
+        """Put the first site's exception into the error that ends the run."""
+        if not (self._errors and self._request):
+            return
+        site, error = min(self._errors.items())
+        if self._request.round and self.all_raised(sites) and err.message.startswith("round "):
+            err.message = f"round {self._request.round}: the task failed at every site"
+        if error.message not in err.message:
+            err.message += f"; {site}: {error.message}"
+        err.args, err.__cause__ = (err.message,), error
+        err.hint = error.hint or "correct the task or its data, and start the simulation again"
