@@ -21,7 +21,7 @@ ANALYSES = tuple(_task_specs.ANALYSES)
 """The built-in tasks that are fitted from sums; see ``fl.analyses``."""
 
 
-def create(name: str, options: Mapping[str, Any], *, search_path: Path | None = None) -> Task:
+def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | None = None) -> Task:
     """Create a task from its name and options.
 
     Args:
@@ -34,6 +34,7 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | None = 
         ConfigError: If the name or an option is unknown, or a value is invalid.
         TaskError: If the class cannot be imported, or is not a complete task.
     """
+    search_path = None if search_path is None else Path(search_path)
     if name in BUILT_IN:
         cls = _import(BUILT_IN[name])
     elif ":" in name:

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from fl import connect
 from fl.journal.event_log import load_state
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
@@ -125,6 +126,13 @@ def check(centre, folder):
     name = json.loads(fl("run", "start", "private.toml", "--json", as_bob=True))["run"]
     assert 0 < load_state(home.runs / name).round(1).committed.metrics["epsilon"] <= 4
 
+    (laptop / "weekly.toml").write_text('run = "run.toml"\ngate.sites.accuracy.at_least = 0.9\npromote = "production"')
+    fl("pipeline", "apply", "weekly.toml", as_bob=True)
+    with connect(home=home.path) as client:
+        client.trigger_pipeline("weekly")  # by the local operator, which does not make the code trusted
+        centre.wait(lambda: client.execution("weekly", 1).row.finished_s, "the execution")
+        assert client.model("production").metrics["centre"]["accuracy"] == 1.0
+
     def importers():
         return {os.path.relpath(place, folder).split(os.sep)[0] for place in imports.read_text().splitlines()}
 
@@ -135,3 +143,6 @@ def check(centre, folder):
     name = json.loads(fl("run", "start", "run.toml", "--json"))["run"]
     assert load_state(home.runs / name).round(2).evaluated["centre"].num_examples == 5
     assert "server" in importers()
+    (laptop / "server.py").touch()  # as in many Flower projects
+    program = "import fl, sys; print(fl.connect(home=sys.argv[1]).attach(sys.argv[2]).wait().metrics['accuracy'])"
+    assert subprocess.check_output([sys.executable, "-c", program, home.path, name], cwd=laptop) == b"1.0\n"

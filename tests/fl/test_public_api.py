@@ -1,7 +1,9 @@
 """The names that ``fl`` exports, their type stub and their reference page agree."""
 
 import ast
+import dataclasses
 import importlib
+import inspect
 import re
 import subprocess
 import sys
@@ -34,3 +36,47 @@ def test_importing_the_package_imports_no_dependency():
     code = "import sys, fl; print(sorted(m for m in sys.modules if m.split('.')[0] in ('fl', 'numpy', 'server')))"
     printed = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout
     assert printed == "['fl', 'fl.system', 'fl.system.deprecation']\n"
+
+
+def documented_functions():
+    for package in SECTIONS:
+        module = importlib.import_module(package)
+        for found in (getattr(module, name) for name in module.__all__ if name not in MOVED_NAMES.get(package, ())):
+            members = [("", found)] if inspect.isroutine(found) else inspect.getmembers(found, inspect.isroutine)
+            for name, function in members:
+                is_public = not name.startswith("_") or (name == "__init__" and not dataclasses.is_dataclass(found))
+                is_imported = inspect.ismodule(found) and function.__module__ != found.__name__
+                # fedfleet calls these methods of a task, and always with a Path.
+                is_hook = name in ("labels", "example_groups", "example_column", "write_shard")
+                if is_public and not is_imported and not is_hook:
+                    yield function
+
+
+def test_every_parameter_for_a_path_takes_text():
+    """mypy then checks that each function converts it."""
+    hints = {
+        f"{function.__qualname__}({name})": str(hint)
+        for function in documented_functions()
+        for name, hint in getattr(function, "__annotations__", {}).items()
+        if name != "return" and re.search(r"\bPath\b", str(hint))
+    }
+    assert {"Client.of_home(home)", "to_csv(path)"} <= hints.keys()
+    assert [place for place, hint in hints.items() if not re.search(r"\bstr\b", hint)] == []
+
+
+def test_tasks_and_sites_convert_text_to_paths():
+    table, images = fl.Tabular(target="y", columns=("x",), path="a"), fl.Images(classes=("x", "y"), centre="a")
+    assert table.path == images.centre == fl.Text(base="a").base == fl.Site("ulm", "a").data_dir == Path("a")
+
+
+def test_a_journal_is_read_and_reported_with_text_for_paths(tmp_path, monkeypatch):
+    from fl.simulation import report
+
+    monkeypatch.chdir(tmp_path)
+    Path("run.toml").write_text('run.rounds = 1\ntask = { name = "digits", network = "linear" }\npopulation.sites = 2')
+    result = fl.simulate(fl.Scenario.from_file("run.toml"), "out")
+    assert (
+        fl.Outcome.of("out", fl.load_state("out"), fl.Scenario.from_journal("out")).model_digest == result.model_digest
+    )
+    assert report.write("out").is_file()
+    assert report.export.write(["out"], "out.csv").is_file()

@@ -1,0 +1,203 @@
+"""A user's own task, from ``fl.connect`` and in a pipeline, against an in-process centre that serves its API."""
+
+import hashlib
+import json
+import sys
+from types import SimpleNamespace
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from sqlalchemy import select
+
+import fl
+from fl.config import uploads
+from fl.errors import BusyError, ConfigError, RefusedError, RunError, TaskError, UnreachableError
+from server.commands.model.release_client import Source
+from server.commands.pipeline import pipeline_files
+from server.commands.pipeline.pipeline_releaser import Releaser, Scope, _verified_code
+from server.settings.pipeline import PipelineConfig
+from server.store.tables import Execution
+from tests.support import control_planes
+from tests.support.pipelines import PROJECT, ROOT
+from tests.support.releases import KEY
+from tests.support.uploads import needs_confinement
+
+pytestmark = needs_confinement
+
+TASK = """
+import fl, torch
+
+def rows(site):
+    x = torch.linspace(-1, 1, 60).reshape(-1, 1)
+    return torch.utils.data.TensorDataset(x, 3 * x)
+
+def network():
+    return torch.nn.Linear(1, 1)
+
+loss = torch.nn.functional.mse_loss
+task = fl.Task.from_datasets(model=network, train=rows, evaluation=rows, loss=loss, example=torch.zeros(1))
+"""
+RUN = 'run = { rounds = 2 }\ntask = { name = "slopes:task" }\ntraining = { learning_rate = 0.3, epochs = 10 }\n'
+PIPELINE = """
+run = "run.toml"
+min_new_data = 1
+gate = { sites = { loss = { at_most = 0.01 } }, against = { loss = { at_most = 0.01 } } }
+promote = "production"
+release = {}
+"""
+
+
+@pytest.fixture
+def laptop(tmp_path, monkeypatch):
+    (folder := tmp_path / "laptop").mkdir()
+    for name, text in {"slopes.py": TASK, "run.toml": RUN, "p.toml": PIPELINE}.items():
+        (folder / name).write_text(text)
+    monkeypatch.syspath_prepend(folder)  # for the in-process sites
+    monkeypatch.chdir(folder)
+    yield folder
+    sys.modules.pop("slopes", None)
+
+
+@pytest.fixture
+def ada(centre, laptop):
+    users, token = centre.actions.users, laptop / "token"
+    users.set_permission(ROOT, "ada", "submit-code", is_granted=True)
+    token.touch(0o600)
+    token.write_text(users.add_token(ROOT, "ada").secret)
+    parts = {"home": centre.home, "store": centre.store, "actions": centre.actions, "live": centre.live}
+    app = control_planes.create_app(**parts, access=control_planes.AccessConfig(), local_token="")
+    control_planes.share_routes(app)
+    with control_planes.served(SimpleNamespace(app=app)) as url, fl.connect(url, token_file="token") as federation:
+        yield federation
+
+
+def definitions(folder):
+    found = pipeline_files.read(folder)
+    assert not found.problems
+    return found.definitions
+
+
+def test_a_submitted_task_gives_its_model_and_the_tables_of_a_simulation(centre, ada, capsys):
+    from slopes import task
+
+    settings = {"rounds": 2, "overrides": {"training.learning_rate": 0.3, "training.epochs": 10}}
+    run = ada.submit(task, **settings)
+    assert (run.status, run.metrics, len(run.history())) == ("queued", {}, 0)
+    with pytest.raises(TimeoutError, match=run.name):
+        run.wait(0)
+    with pytest.raises(BusyError):
+        run.model()
+    centre.serve()
+    assert run.wait().model().weight.item() == pytest.approx(3, abs=1e-3)
+    assert "round 2: 2 sites" in capsys.readouterr().err
+    assert run.metrics["loss"] == fl.load_state(centre.home.runs / run.name).round(2).evaluated["sites"].metrics["loss"]
+    directory = centre.home.runs / run.name
+    journalled = fl.SimulatedRun.in_directory(fl.load_state(directory), directory)
+    assert run.metrics == journalled.metrics
+    pd.testing.assert_frame_equal(run.history(), journalled.history(), check_like=True)
+    predictor = fl.predict.load(run.export("slope.onnx").path)
+    assert predictor.run(predictor.encode({"input": np.float32([[2]])}))["value"].item() == pytest.approx(6, abs=0.01)
+    with pytest.raises(TaskError, match="runs that code"):
+        ada.attach(run.name).model()
+    assert torch.equal(ada.attach(run.name, code=".").model().weight, run.model().weight)
+
+
+def test_waiting_raises_the_reason_of_a_run_that_did_not_complete(centre, ada):
+    stopped = ada.submit("run.toml", tags=["mine"], idempotency_key="once")
+    assert ada.submit("run.toml", tags=["mine"], idempotency_key="once").name == stopped.name
+    stopped.stop()
+    with pytest.raises(RunError, match="stop"):
+        stopped.wait()
+    task = {"name": "tabular", "target": "absent", "classes": ["no", "yes"], "columns": ["a"], "scale": {"a": [0, 1]}}
+    failed = ada.submit({"task": task, "round": {"attempts": 1}})
+    centre.serve()
+    for call in (failed.wait, failed.model):
+        with pytest.raises(RunError, match="absent"):
+            call()
+
+
+def test_a_task_with_data_in_memory_is_not_submitted(ada):
+    from slopes import loss, network, rows
+
+    with pytest.raises(TaskError, match="memory"):
+        ada.submit(fl.Task.from_datasets(model=network, train={"ulm": rows(None)}, loss=loss))
+    assert ada.runs() == []
+
+
+def test_connecting_names_what_is_missing(laptop):
+    with pytest.raises(UnreachableError, match="no federation is running"):
+        fl.connect(home="nowhere")
+    with pytest.raises(ConfigError, match="not a URL"):
+        fl.connect(".fedfleet")
+
+
+def test_an_uploaded_task_is_released_only_from_the_key_holders_identical_copy(centre, ada, laptop):
+    ada.apply_pipelines(definitions(laptop))
+    assert "slopes" not in sys.modules
+    digests = {"slopes.py": f"sha256:{hashlib.sha256(TASK.encode()).hexdigest()}"}
+    assert ada.pipeline("p").definition["code"] == digests
+    assert ada.apply_pipelines(definitions(laptop)).changes[0].action == "unchanged"
+    centre.trigger()
+    (laptop / "slopes.py").write_text(TASK + "# later")
+    (change,) = ada.apply_pipelines(definitions(laptop)).changes
+    assert [item.key for item in change.differences] == ['code."slopes.py"']
+    assert any("code changed" in warning for warning in change.warnings)
+    centre.settle()
+    assert centre.last().state == "waiting_for_release", centre.last().reason
+    assert [uploads.load(centre.home.runs / run.name) for run in centre.runs()] == [{"slopes.py": TASK.encode()}] * 3
+    assert not list(centre.home.runs.glob("*/app/*"))
+
+    def release(code, **scope):
+        scope = Scope(project=PROJECT, aliases=("production",), **scope)
+        return Releaser(ada, KEY, scope, Source(code=code)).release_waiting()
+
+    with pytest.raises(RefusedError, match="runs that code"):
+        release(None)
+    with pytest.raises(RefusedError, match=r"differs from .* in slopes.py"):
+        release(laptop)
+    (laptop / "slopes.py").write_text(TASK)
+    assert [row.model for row in release(laptop, definitions=laptop)] == [centre.alias()]
+    centre.restart()
+    centre.settle()
+    with centre.store.read() as session:
+        execution = session.scalars(select(Execution)).one()
+    assert (execution.state, json.loads(execution.definition)["code"]) == ("succeeded", digests)
+    assert centre.execute(force=True).state == "waiting_for_release"  # compared with the first model
+
+
+def test_a_watching_releaser_imports_the_updated_module(laptop):
+    for width in (1, 2):
+        (laptop / "slopes.py").write_text(TASK.replace("Linear(1, 1)", f"Linear(1, {width})"))
+        config = PipelineConfig.from_dict(uploads._with_code_digests(json.dumps(definitions(laptop)["p"])))
+        with _verified_code(config, laptop) as code:
+            assert fl.tasks.create("slopes:task", {}, search_path=str(code)).model().out_features == width
+
+
+def test_a_pipeline_stops_when_its_author_may_no_longer_submit_code(centre, ada, laptop):
+    ada.apply_pipelines(definitions(laptop))
+    centre.trigger()
+    centre.settle(before="train")
+    centre.actions.users.set_permission(ROOT, "ada", "submit-code", is_granted=False)
+    centre.settle()
+    assert (centre.last().state, len(centre.runs()), centre.alias()) == ("failed", 2, None)
+    assert "submit-code" in centre.pipeline().suspended_reason
+    with pytest.raises(BusyError, match="custom task"):
+        centre.actions.pipelines.resume(ROOT, "p")
+    with pytest.raises(ConfigError, match="permission"):
+        ada.apply_pipelines(definitions(laptop))
+    with pytest.raises(ConfigError, match="Base64"):  # or the upload would become trusted
+        centre.apply(actor=ROOT, **ada.pipeline("p").definition)
+
+
+def test_the_local_operators_module_is_trusted_as_in_a_run(centre, laptop):
+    centre.apply(actor=ROOT, **definitions(laptop)["p"])
+    assert centre.execute().state == "waiting_for_release"
+    assert [(centre.home.runs / run.name / "app/slopes.py").read_text() for run in centre.runs()] == [TASK] * 3
+
+
+@pytest.mark.parametrize("code", [{"../slopes.py": ""}, {"slopes.py": 1}, {"slopes.py": "é"}, {}])
+def test_invalid_code_is_refused(centre, laptop, code):
+    with pytest.raises(ConfigError):
+        centre.apply(actor=ROOT, **definitions(laptop)["p"] | {"code": code})
