@@ -134,7 +134,7 @@ def check(
 
     The output contains data values and is not sent anywhere. Exits with status 2 if a run would refuse the data.
     """
-    task_instance, training, local = _read(task)
+    task_instance, training, local = _read(task, used_table="" if data else "population")
     check_exists(data)
     if training.personalisation:
         from fl.tasks.personalisation.site import initial_arrays
@@ -253,12 +253,12 @@ def _short(value: Any) -> str:
     return f"{value:.12g}" if isinstance(value, float) else str(value)
 
 
-def _read(name: str) -> tuple[Task, TrainingConfig, Site]:
+def _read(name: str, used_table: str = "") -> tuple[Task, TrainingConfig, Site]:
     """The task, ``[training]`` and a site with the split method of a run file or scenario; for a name, the defaults."""
     path = Path(name)
     if not name.endswith(".toml") and "/" not in name:
         return _checked(create(name, {}, search_path=Path.cwd())), TrainingConfig(), Site("local")
-    config = RunConfig.from_dict(_tables.deployed(read_toml(path)))
+    config = RunConfig.from_dict({key: table for key, table in read_toml(path).items() if key != used_table})
     site = Site("local", split=config.holdout.as_split() if config.holdout else config.evaluation.split or "hash")
     table = hub.with_downloaded_models(config.task, path.parent)
     return _checked(create(table["name"], options(table), search_path=path.parent)), config.training, site

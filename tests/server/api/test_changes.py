@@ -26,6 +26,15 @@ def test_the_local_operator_can_submit_a_flower_app(control_plane):
     assert last(control_plane)[0] == "run.start"
 
 
+def test_simulation_tables_are_ignored_with_a_note(control_plane):
+    client, file = control_plane.client(), '[task]\nname = "digits"\n'
+    answers = [client.post("/api/v1/runs", json={"file": text}) for text in (file, f"{file}[population]\nsites = 9")]
+    notes = [answer.headers.get("Fedfleet-Note") for answer in answers]
+    assert notes == [None, "ignoring the simulation settings in [population]"]
+    plain, other = (client.get(f"/api/v1/runs/{answer.json()['name']}").json()["config"] for answer in answers)
+    assert plain == other
+
+
 def test_a_remote_user_cannot_run_a_directory_of_the_centre(shared_control_plane):
     answer = shared_control_plane.user("ada", "admin").post("/api/v1/runs", json={"app": str(APP)})
     assert answer.status_code == 403
