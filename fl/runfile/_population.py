@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 from bisect import bisect_left
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, TypeVar
 
@@ -31,6 +31,7 @@ from fl.queries.evaluation import SelfEvaluating
 from fl.system._file_errors import reading
 from fl.system.text import counted
 from fl.tasks import _inline, holdout_marks
+from fl.tasks._data import loaders
 from fl.tasks.base import Site, Task
 from fl.tasks.shared_dataset import SharedDataset
 
@@ -217,8 +218,7 @@ class Population:
         if isinstance(self.task, SelfEvaluating):  # an analysis has no datasets
             summary = self.task.data_summary(site)
             return summary.training + summary.evaluation
-        sized: Sequence[Callable[[Site], Any]] = (self.task.train_data, self.task.evaluation_data)
-        return sum(len(read(site)) for read in sized)
+        return sum(len(loaders.read(self.task, site, part)) for part in ("training", "evaluation"))
 
     def _sample_size(self, name: str) -> int:
         return int(self.entries.get(name, {}).get("examples") or self.config.examples or 1)

@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.data.identities import Identities
+from fl.tasks._data import loaders
 
 if TYPE_CHECKING:
     from torch.utils.data import Dataset
@@ -86,7 +87,7 @@ def note_marked(identities: Identities | None, is_test_N: npt.NDArray[np.bool_])
 
 def evaluation_data(task: DataSource, site: Site) -> Dataset[Any]:
     """Return a site's evaluation set, and fingerprint it unless the task split it by identities."""
-    dataset: Dataset[Any] = task.evaluation_data(site)
+    dataset: Dataset[Any] = loaders.read(task, site, "evaluation")
     if (recording := _recording.get()) and not recording.fingerprint and hasattr(dataset, "__len__"):
         recording.fingerprint = STABLE if task.has_stable_split(site) else f"{POSITION}:{_digest(dataset)}"
     return dataset

@@ -161,7 +161,7 @@ class PoisonedTask(Task):
         return dataclasses.replace(honest, dataset=type(self)._poisoned(honest, config), rows=range(len(honest)))
 
     @staticmethod
-    def _poisoned(honest: Any, config: AttackConfig) -> Dataset[Any]:
+    def _poisoned(honest: Any, config: HostileConfig) -> Dataset[Any]:
         import torch
         from torch.utils.data import TensorDataset, default_collate
 
