@@ -92,7 +92,8 @@ def site_names(task: Task | type[Task]) -> tuple[str, ...]:
 
 def holds_data(task: Task) -> bool:
     """Whether a task was given data instead of the code that reads it."""
-    values = [getattr(task, field.name) for field in dataclasses.fields(task) if field.init]
+    fields = [field for field in dataclasses.fields(task) if field.init and not callable(field.default_factory)]
+    values = [value for field in fields if (value := getattr(task, field.name)) is not field.default]
     return bool(getattr(task, "_held_data", None)) or any(map(_is_data, values))
 
 
