@@ -12,7 +12,7 @@ from typing import Any
 
 from fl.config import read_toml
 from fl.errors import ConfigError
-from fl.runfile._tables import overridden
+from fl.runfile._tables import overridden, plain
 from fl.system.text import counted
 from fl.tasks._inline import reference, site_names
 from fl.tasks.base import Task
@@ -55,13 +55,6 @@ def load(what: object, changes: Mapping[str, Any], search_path: Path | None) -> 
                 key="population.sites",
             )
     return Scenario.from_dict(tables).with_resolved_paths(base), search_path or base
-
-
-def plain(value: Any) -> Any:
-    """Replace the paths in nested tables with strings, as a file has them."""
-    if isinstance(value, Mapping):
-        return {key: plain(entry) for key, entry in value.items()}
-    return os.fspath(value) if isinstance(value, os.PathLike) else value
 
 
 def temporary_directory() -> Path:

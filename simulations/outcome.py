@@ -86,7 +86,7 @@ class SimulatedRun(RunState):
             ConfigError: If pandas is not installed, or the run has no rounds.
         """
         self._check_training("history of rounds")
-        return _history.frame(self)
+        return _history.frame(_history.curves(self), self.committed_rounds)
 
     def model(self) -> nn.Module:
         """Return the final global model, on the CPU and in evaluation mode.

@@ -33,21 +33,17 @@ def curves(state: RunState) -> dict[str, dict[str, dict[int, float]]]:
     return found
 
 
-def columns(state: RunState) -> dict[str, dict[int, float]]:
-    """Return the values by column and round. The centre's evaluation, or else the sites', has the plain name."""
-    return {
-        name if name == "epsilon" or place == ("centre" if "centre" in places else "sites") else f"{place}_{name}": row
-        for name, places in curves(state).items()
-        for place, row in places.items()
-    }
-
-
-def frame(state: RunState) -> pd.DataFrame:
-    """Return ``columns`` as a data frame that is indexed by round."""
+def frame(values: dict[str, dict[str, dict[int, float]]], rounds: int) -> pd.DataFrame:
+    """Return ``curves`` indexed by round. The centre's evaluation, or else the sites', has the plain name."""
     require("pandas")
     import pandas as pd
 
-    return pd.DataFrame(columns(state), index=pd.RangeIndex(1, state.committed_rounds + 1, name="round"))
+    columns = {
+        name if name == "epsilon" or place == ("centre" if "centre" in places else "sites") else f"{place}_{name}": row
+        for name, places in values.items()
+        for place, row in places.items()
+    }
+    return pd.DataFrame(columns, index=pd.RangeIndex(1, rounds + 1, name="round"))
 
 
 def svg_charts(state: RunState) -> Iterator[str]:

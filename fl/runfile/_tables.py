@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -43,6 +44,13 @@ def overridden(tables: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[
         is_off = key == "personalisation" and value in ({}, "none")
         put(changed, key, {"method": "none"} if is_off else copy.deepcopy(value))
     return changed
+
+
+def plain(value: Any) -> Any:
+    """Replace the paths in nested tables with text, as a file has them."""
+    if isinstance(value, Mapping):
+        return {key: plain(entry) for key, entry in value.items()}
+    return os.fspath(value) if isinstance(value, os.PathLike) else value
 
 
 def settings(options: Sequence[str]) -> dict[str, Any]:

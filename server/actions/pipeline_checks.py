@@ -19,6 +19,8 @@ from fl.report.formatting import names
 from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig
 from fl.tasks import comparison
+from fl.tasks._inline.naming import not_deployable
+from fl.tasks._outline import of_source
 from server.actions.context import ActionContext
 from server.actions.runs import RunActions
 from server.gates import _preflight, plan
@@ -60,6 +62,8 @@ def check(context: ActionContext, author: Actor, project: str, definition: Mappi
                 uploads.check(run.task["name"], code)
             # As with a run, the local operator's code is trusted.
             run = runs.validate(author, config.run or {}, project, upload=None if author.via == "cli" else code)
+            if code and of_source(run.task["name"], code).holds_data:
+                raise not_deployable()
         try:
             run = runs.select_sites(run, project, config.sites)
         except ConfigError as err:  # sites may enrol later

@@ -14,12 +14,14 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 from fl import console
 from fl.config.toml import read_toml
 from fl.errors import BusyError, ConfigError, StorageError, TaskError, UnreachableError
+from fl.protocol.port import EVALUATION
+from fl.report import _history
 from fl.runfile import RunConfig, _tables, options
 from fl.tasks import Task, _inline, registry
 from fl.workflows import export
 from server import journals
 from server.client import Client
-from server.commands import _settings
+from server.commands import _settings, query_result
 from server.commands import connect as discovery
 from server.commands.run import run_client
 from server.settings._submission import Submission
@@ -100,7 +102,7 @@ class Federation(Client):
             raise ConfigError("sites must be the labels that select a federation's sites", hint=hint)
         tables, file = _read(run)
         changes = {**(overrides or {}), **({} if rounds is None else {"run.rounds": rounds})}
-        loaded = RunConfig.from_dict(_tables.overridden(tables, changes))
+        loaded = RunConfig.from_dict(_tables.plain(_tables.overridden(tables, changes)))
         config = journals._prepare(loaded, file, for_centre=True, is_local=self._has_local_sites)
         printed = _settings.review(loaded, file)
         fields: AppFields = {**submission}
@@ -129,6 +131,10 @@ def _read(run: Path | str | Mapping[str, Any] | RunConfig | Task | type[Task]) -
     if not isinstance(task := tables.get("task", {}), Mapping | str):
         tables["task"], directory = _inline.reference(task, portable=True)
     return tables, (directory or Path.cwd()) / "<run>"
+
+
+def _number(value: float | None) -> float:
+    return math.nan if value is None else value
 
 
 class DeployedRun:
@@ -186,20 +192,33 @@ class DeployedRun:
 
     @property
     def metrics(self) -> dict[str, float]:
-        """The metrics of the newest model: from the centre's evaluation, else the sites', else from training."""
-        rounds = [entry for entry in self._client.rounds(self.name, limit=3) if entry.committed_s is not None]
-        last, before, *_ = [*(entry.metrics for entry in rounds), {}, {}]
-        found = dict(last.get("training", {}))
-        if "epsilon" in found:  # a private run evaluates one round later
-            found |= before.get("sites", {})
-        found |= {**last.get("sites", {}), **last.get("centre", {})}
-        return {name: math.nan if value is None else value for name, value in found.items()}
+        """The newest model's metrics, or the main figures of a result, named as in ``SimulatedRun.metrics``."""
+        run = self._client.run(self.name)
+        if not run.run_kind.has_rounds:
+            return query_result._figures(self._client, run)
+        curves, last, found = self._curves(), run.row.rounds_done, {}
+        late = [("sites", last - 1)] if "epsilon" in curves else []  # a private run evaluates one round later
+        for name, places in curves.items():
+            for place, number in [("centre", last), ("sites", last), *late, ("training", last)]:
+                if (value := places.get(place, {}).get(number)) is not None:
+                    found[f"training_{name}" if place == "training" and name != "epsilon" else name] = value
+                    break
+        if run.summary and (personalisation := run.summary.personalisation):
+            found |= {f"personalised_{name}": _number(it) for name, it in personalisation.overall.personalised.items()}
+        return found
 
     def history(self) -> pd.DataFrame:
-        """Return the metrics so far, with one row per round."""
-        import pandas as pd
+        """Return the metrics so far, indexed by round, with the columns of ``SimulatedRun.history``."""
+        rounds = self._client.run(self.name).row.rounds_done
+        return _history.frame(self._curves(), rounds)
 
-        return pd.DataFrame({key: dict(points) for key, points in self._client.curves(self.name).items()})
+    def _curves(self) -> dict[str, dict[str, dict[int, float]]]:
+        found: dict[str, dict[str, dict[int, float]]] = {}
+        for key, points in self._client.curves(self.name).items():
+            place, _, name = key.partition("/")
+            if not name.startswith(EVALUATION):  # repeats the previous round's evaluation
+                found.setdefault(name, {})[place] = {number: _number(value) for number, value in points}
+        return found
 
     def model(self) -> nn.Module:
         """Download the final model, and return it on the CPU in evaluation mode.
