@@ -8,7 +8,6 @@ import enum
 import json
 import math
 import shlex
-import traceback
 from pathlib import Path
 from typing import Annotated
 
@@ -27,7 +26,7 @@ from fl.workflows.analytics import RESULT
 from simulations import scenario as scenarios
 from simulations import sources
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_arguments, ray_options
-from simulations.engine._task_errors import SiteError, describe, in_task
+from simulations.engine._task_errors import SiteError, one_line_errors
 from simulations.engine.ray.connection import RayOptions, ray_output
 from simulations.outcome import ExpectationError, Outcome
 from simulations.progress import show_progress, without_site_warnings
@@ -199,6 +198,7 @@ def execute(
             show_progress(
                 scenario.config.run.name, quiet=quiet, is_analysis=scenario.config.kind.step == "sum"
             ) as progress,
+            one_line_errors(),
         ):
             state = simulate(
                 scenario,
@@ -217,12 +217,6 @@ def execute(
             if last.committed_rounds or not isinstance(err.__cause__, SiteError):  # the journal has the faulty code
                 console.say(f"to resume: fl sim run {shlex.join([str(directory), *ray_arguments(ray)])}")
         raise
-    except Exception as err:  # the task also runs outside the sites: in checks, and in the centre's evaluation
-        if not any(in_task(frame) for frame, _ in traceback.walk_tb(err.__traceback__)):
-            raise
-        raise FLError(
-            f"the task failed: {describe(err).message}", hint="fl --verbose shows the full traceback"
-        ) from err
     return Outcome.of(directory, state, scenario)
 
 

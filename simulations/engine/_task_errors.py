@@ -19,7 +19,7 @@ from fl.errors import FLError, TooFewSitesError
 from fl.protocol.operations import computes
 from fl.protocol.port import Request
 from fl.tasks._outline import OWN_PACKAGES
-from fl.tasks.base import Site
+from fl.tasks.base import Site, Task
 
 TRACEBACK, LOCATION = "Traceback (most recent call last):\n", " (at "
 COUNTS_AS_ZERO = "with [privacy], what the task fails on contributes nothing to the model"
@@ -36,7 +36,7 @@ def describe(err: BaseException, site: Site | None = None) -> SiteError:
     own = [frame for frame in frames if _is_users(frame[0])]
     text, hint = (err.message, err.hint) if isinstance(err, FLError) else (disclosure.private(err).rstrip(": "), None)
     # Without a frame of the user's, the last method of the task shows which step failed.
-    shown = own or ([] if isinstance(err, FLError) else [it for it in frames if in_task(it[0])][-1:] or frames)
+    shown = own or ([] if isinstance(err, FLError) else [it for it in frames if _in_task(it[0])][-1:] or frames)
     stack = traceback.StackSummary.extract(iter(shown))
     disclosure.log.error("%s", "".join([TRACEBACK * bool(stack), *stack.format(), disclosure.private(err)]))
     disclosure.log.debug("the full traceback", exc_info=err)
@@ -49,9 +49,24 @@ def describe(err: BaseException, site: Site | None = None) -> SiteError:
     return SiteError(text, hint=hint, public=disclosure.public(err) if has_reason else text)
 
 
-def in_task(frame: FrameType) -> bool:
-    """Whether a frame belongs to fedfleet's tasks or trainer."""
-    return str(frame.f_globals.get("__name__")).startswith("fl.tasks.")
+@contextlib.contextmanager
+def one_line_errors() -> Iterator[None]:
+    """For commands: describe an exception of the task outside a site, as in a check or the centre's evaluation."""
+    try:
+        yield
+    except FLError as err:
+        if err.__cause__ and any(_is_users(frame) for frame, _ in traceback.walk_tb(err.__cause__.__traceback__)):
+            err.message = describe(err).message
+        raise
+    except Exception as err:
+        if not any(_in_task(frame) for frame, _ in traceback.walk_tb(err.__traceback__)):
+            raise
+        hint = "fl --verbose shows the full traceback"
+        raise FLError(f"the task failed: {describe(err).message}", hint=hint) from err
+
+
+def _in_task(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).startswith("fl.tasks.") or isinstance(frame.f_locals.get("self"), Task)
 
 
 def _is_users(frame: FrameType) -> bool:

@@ -12,7 +12,7 @@ import numpy as np
 
 from fl.arrays import Layout, VectorArrays, vector_of
 from fl.config import unknown
-from fl.errors import ConfigError
+from fl.errors import ConfigError, FLError
 from fl.protocol.hours import Spans
 from fl.protocol.operations import ANALYSIS, RunQuery, Train, operation_of
 from fl.protocol.port import Failure, Reply, Request
@@ -165,7 +165,12 @@ class SimulatedWorld:
         if isinstance(operation, RunQuery) and operation.query.get("kind") == ANALYSIS:
             self._sums[name] += 1  # all sums have round 0, and each needs faults of its own
             is_training, number, code = True, self._sums[name], "task_crashed"
-        samples = self.population.examples_of(name) if is_training or request.phase == "evaluate" else 0
+        try:
+            samples = self.population.examples_of(name) if is_training or request.phase == "evaluate" else 0
+        except FLError:
+            raise
+        except Exception:  # raised by the task; the site reports it when it reads the same data
+            samples = 0
         if is_training:
             epoch_factors, work_by_site = (
                 (operation.effort, operation.work) if isinstance(operation, Train) else ({}, {})

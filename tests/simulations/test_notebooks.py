@@ -56,5 +56,12 @@ def test_a_notebook_contains_no_local_paths(name: str) -> None:
     assert not re.search(r"/(home|tmp|root|Users|work)/", (NOTEBOOKS / name).read_text(encoding="utf-8"))
 
 
+@pytest.mark.parametrize("name", NAMES)
+def test_a_notebook_uses_only_the_public_package(name: str) -> None:
+    assert not re.search(
+        r"(from |import |`)(simulations|server|edge)\b", (NOTEBOOKS / name).read_text(encoding="utf-8")
+    )
+
+
 def test_there_are_notebooks() -> None:
     assert NAMES == ["compare_strategies.ipynb", "first_simulation.ipynb"]

@@ -192,7 +192,7 @@ def test_a_failed_or_crashed_run_is_reported_and_the_others_continue(
     output = " ".join(captured.err.split())
     assert "how-dies: failed: its process was killed by SIGKILL" in output
     assert "how-fails: failed: round 1: " in output
-    assert "RuntimeError: see the site's log" in output
+    assert "RuntimeError: no data today (at fragile.py:" in output
     assert "how-well: accuracy " in output
     assert "fl: error: 2 of 3 runs failed: how-dies, how-fails" in output
     assert "fl: hint: to retry them: fl sim sweep fragile.toml --out swept" in output
