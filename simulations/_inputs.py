@@ -86,7 +86,7 @@ class Inputs:
                 digests["strategy"] = _code_digest(found, warnings)
         if _outline.custom_classes(task):
             digests["task"] = _code_digest(type(task), warnings)
-            datasets = _dataset_digests(scenario, task)
+            datasets = _dataset_digests(scenario, task, warnings)
             digests |= {"datasets": _digest(datasets.items())} if datasets else {}
             by_site = {site: trained for site, (trained, _) in datasets.items() if trained}
             if leaking := [site for site, (_, tested) in datasets.items() if tested in by_site.values()]:
@@ -143,7 +143,7 @@ def _path_digest(root: Path) -> str:
     return _digest(parts)
 
 
-def _dataset_digests(scenario: Scenario, task: Task) -> dict[str, tuple[str, str]]:
+def _dataset_digests(scenario: Scenario, task: Task, warnings: list[str]) -> dict[str, tuple[str, str]]:
     """Digest the first sites' training and evaluation sets in a fork, because reading may change the task's state."""
     if isinstance(task, SelfEvaluating) or not is_fork_safe():
         return {}
@@ -155,8 +155,8 @@ def _dataset_digests(scenario: Scenario, task: Task) -> dict[str, tuple[str, str
     if _outline.of_task(task, "train_data", "evaluation_data").attributes & WRITERS:  # a fork shares the files
         return {}
 
-    def read() -> dict[str, tuple[str, str]]:
-        found = {}
+    def read() -> tuple[dict[str, tuple[str, str]], list[str]]:
+        found, of_loaders = {}, list[str]()
         with (
             contextlib.redirect_stdout(io.StringIO()),
             contextlib.redirect_stderr(io.StringIO()),
@@ -166,16 +166,17 @@ def _dataset_digests(scenario: Scenario, task: Task) -> dict[str, tuple[str, str
             population = scenario.create_population(task)
             for name in population.names[:MAX_SITES]:
                 with contextlib.suppress(Exception), use_site(site := population.site(name)):  # the site reports it
-                    found[name] = (
-                        _dataset_digest(loaders.read(task, site)),
-                        _dataset_digest(loaders.read(task, site, "evaluation")),
-                    )
-        return found
+                    data = loaders.read(task, site)
+                    of_loaders += loaders.warnings_of(task, data)
+                    found[name] = _dataset_digest(data), _dataset_digest(loaders.read(task, site, "evaluation"))
+        return found, of_loaders
 
     try:
-        return run_in_child(read)
+        digests, of_loaders = run_in_child(read)
     except (EOFError, OSError, AssertionError):  # the task ended the child, or this process may not have one
         return {}
+    warnings += of_loaders
+    return digests
 
 
 def _held_digest(data: Any) -> str:

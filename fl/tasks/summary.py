@@ -76,7 +76,7 @@ def summarise(task: DataSource, site: Site) -> DataSummary:
             with holdout_marks.require_applied(task, site):
                 dataset = loaders.read(task, site, purpose)
             number = batches.count(dataset, f"site {site.id}", purpose, may_be_empty=purpose == "evaluation")
-            for warning in dataset.warnings if isinstance(dataset, loaders.Batched) else ():
+            for warning in loaders.warnings_of(task, dataset):
                 data_warnings.warn(warning, public=warning)
             for label in _labels(dataset):
                 classes[names.get(label, str(label))] += 1

@@ -94,8 +94,7 @@ class _Stream:
 def read(task: Any, site: Any, part: str = "training") -> Any:
     """Return a site's training or evaluation data as a dataset."""
     source = task.train_data(site) if part == "training" else task.evaluation_data(site)
-    fit = getattr(task, "fit", None)
-    is_for_fit = part == "training" and inspect.ismethod(fit) and fit.__module__ != "fl.tasks.base"
+    is_for_fit = part == "training" and _has_fit(task)
     try:
         data = adapt(task, source)
     except TaskError as err:
@@ -109,6 +108,16 @@ def read(task: Any, site: Any, part: str = "training") -> Any:
     if data is not source:
         _check_people(task, site, part, data)
     return data
+
+
+def _has_fit(task: Any) -> bool:
+    fit = getattr(task, "fit", None)
+    return inspect.ismethod(fit) and fit.__module__ != "fl.tasks.base" and len(inspect.signature(fit).parameters) == 4
+
+
+def warnings_of(task: Any, data: Any) -> tuple[str, ...]:
+    """Return the parts of a ``DataLoader`` that the training loop ignores, or that a resumed run cannot repeat."""
+    return data.warnings if isinstance(data, Batched) and not _has_fit(task) else ()
 
 
 def _check_people(task: Any, site: Any, part: str, data: Any) -> None:
