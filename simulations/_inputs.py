@@ -222,7 +222,8 @@ def _code_digest(cls: type, warnings: list[str]) -> str:
             f"the code of {cls.__module__}:{cls.__name__} changed after it was imported, and Python still runs the old "
             "code; restart Python, or use importlib.reload"
         )
-    in_memory = (definition for definition in definitions if definition.__module__ not in sources)
+    is_built = hasattr(cls, "_held_data")  # by from_datasets, whose arguments no file determines
+    in_memory = (definition for definition in definitions if is_built or definition.__module__ not in sources)
     return _digest([imported, on_disk, *(part for definition in in_memory for part in _content(definition))])
 
 

@@ -66,6 +66,7 @@ def find(name: str, options: Mapping[str, Any], search_path: Path | None) -> Tas
         ConfigError, TaskError: If an option is invalid, or the task cannot be imported.
     """
     module, _, variable = name.partition(":")
+    found: Any
     if module != MEMORY:
         found = getattr(plugins.import_module(name, "task", search_path, TaskError), variable, None)
     elif (found := _held.get(name)) is None:
@@ -74,7 +75,8 @@ def find(name: str, options: Mapping[str, Any], search_path: Path | None) -> Tas
             hint="pass the task and the run's directory to fl.simulate again, or define the task in a module",
         )
     elif isinstance(found, type):
-        return load(found, options, table="task")
+        found = load(found, options, table="task")
+        options = {}
     if not isinstance(found, Task):
         return None
     if module != MEMORY and hasattr(cls := type(found), "_held_data"):

@@ -17,6 +17,8 @@ from fl.errors import ConfigError, InputError
 from fl.runfile import RunConfig, _tables, options
 from fl.system._file_errors import reading
 from fl.tasks import registry
+from fl.tasks._inline.naming import not_deployable
+from fl.tasks._outline import of_source
 from server.settings.gate import Gate
 from server.settings.pipeline import MAX_SOURCE, PipelineConfig, to_json
 
@@ -149,6 +151,8 @@ def _read_code(task: str, directory: Path) -> dict[str, bytes]:
     with reading(directory, ConfigError):
         files = plugins.module_files(task, directory)
     uploads.check(task, files)
+    if of_source(task, files).holds_data:
+        raise not_deployable()
     return files
 
 

@@ -25,6 +25,7 @@ from fl.report.analysis import analysis_tables
 from fl.report.condition import headline
 from fl.report.scaling import scaling_warning
 from fl.report.summary import NewWarnings, RunSummary, summarise
+from fl.tasks._inline.naming import check_module
 from server.commands import progress, query_result
 from server.commands.run import first_round, run_tables
 from server.scheduler.states import FINISHED
@@ -87,6 +88,7 @@ def task_code(client: Client, config: RunConfig, directory: Path) -> dict[str, A
     Raises:
         ConfigError: If the module is not in the directory, or exceeds the limits of an upload.
     """
+    check_module(str(config.task["name"]), directory)
     if client.me().name == "local":
         return {"beside": str(directory)}
     task = str(config.task["name"])
