@@ -52,6 +52,7 @@ def documented_functions():
                     yield function
 
 
+@pytest.mark.filterwarnings("ignore:.*is deprecated in fedfleet")  # listing a class reads its deprecated members
 def test_every_parameter_for_a_path_takes_text():
     """mypy then checks that each function converts it."""
     hints = {

@@ -219,10 +219,12 @@ def _verified_code(config: PipelineConfig, directory: Path | None) -> Iterator[P
     with tempfile.TemporaryDirectory(prefix="fl-code-") as temporary:
         copy = Path(temporary).resolve()
         plugins.write_files(files, copy)
+        # Ahead of PYTHONPATH, which may have another version. The slash keeps fl.config.plugins from moving the entry.
+        sys.path.insert(0, f"{copy}/")
         try:
             yield copy
         finally:
-            sys.path[:] = [entry for entry in sys.path if entry != str(copy)]
+            sys.path[:] = [entry for entry in sys.path if Path(entry) != copy]
 
 
 def _release_of(serving: Serving, model: int) -> ReleaseRow | None:

@@ -18,7 +18,7 @@ from fl.protocol.port import EVALUATION
 from fl.report import _history
 from fl.runfile import RunConfig, _tables, options
 from fl.tasks import Task, _inline, registry
-from fl.workflows import export
+from fl.workflows import export as workflow
 from server import journals
 from server.client import Client
 from server.commands import _settings, query_result
@@ -244,10 +244,10 @@ class DeployedRun:
         arguments are those of ``ServingModule.from_example``.
         """
         with self._trained() as (trained, task):
-            return export._export_task(trained, task, Path(path), example=example, classes=classes, **description)
+            return workflow._export_task(trained, task, Path(path), example=example, classes=classes, **description)
 
     @contextlib.contextmanager
-    def _trained(self) -> Iterator[tuple[export.TrainedModel, Task]]:
+    def _trained(self) -> Iterator[tuple[workflow.TrainedModel, Task]]:
         from server.commands.model.model_export import _download
 
         run = self._client.run(self.name)

@@ -39,7 +39,7 @@ def network():
 loss = torch.nn.functional.mse_loss
 task = fl.Task.from_datasets(model=network, train=rows, evaluation=rows, loss=loss, example=torch.zeros(1))
 """
-RUN = 'run = { rounds = 2 }\ntask = { name = "slopes:task" }\ntraining = { learning_rate = 0.3, epochs = 10 }\n'
+RUN = 'run = { rounds = 2 }\ntask = { name = "slopes:task" }\ntraining = { learning_rate = 0.3, epochs = 60 }\n'
 PIPELINE = """
 run = "run.toml"
 min_new_data = 1
@@ -82,7 +82,7 @@ def definitions(folder):
 def test_a_submitted_task_gives_its_model_and_the_tables_of_a_simulation(centre, ada, capsys):
     from slopes import task
 
-    settings = {"rounds": 2, "overrides": {"training.learning_rate": 0.3, "training.epochs": 10}}
+    settings = {"rounds": 2, "overrides": {"training.learning_rate": 0.3, "training.epochs": 60}}
     run = ada.submit(task, **settings)
     assert (run.status, run.metrics, len(run.history())) == ("queued", {}, 0)
     with pytest.raises(TimeoutError, match=run.name):
