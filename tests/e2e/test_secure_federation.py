@@ -15,12 +15,14 @@ import numpy as np
 import pytest
 import tomli_w
 
+from fl import connect
 from fl.arrays import ArrayFile
+from fl.errors import FLError
 from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state, read
 from fl.secagg.documents import text_of
-from tests.support import gates
+from tests.support import gates, zoo, zoo_reference
 from tests.support.up import FL, Up, fl, processes_of
 from tests.support.waiting import wait_until
 
@@ -171,6 +173,28 @@ def test_batch_normalisation_on_unscaled_inputs_matches_the_unmasked_run(running
             models.append(file.vector_P.copy())
     assert models[0].max() > 1e4
     np.testing.assert_allclose(models[1], models[0], rtol=1e-4, atol=1e-5)
+
+
+def submit_from_zoo(running, name, overrides):
+    wait_until(lambda: all_online(running.home), timeout_s=180, tick_s=0.2)
+    (folder := running.home.parent / "zoo").mkdir(exist_ok=True)
+    shutil.copy(zoo.__file__, folder)
+    (folder / "run.toml").write_text(f'task.name = "zoo:{name}"\nround = {{ min_online = 4, quorum = 4 }}')
+    overrides = zoo_reference.SETTINGS | overrides
+    return connect(home=running.home).submit(folder / "run.toml", rounds=zoo_reference.ROUNDS, overrides=overrides)
+
+
+@pytest.mark.parametrize(("name", "overrides"), [("lazy", {"secagg": {}}), ("lstm", {}), ("resnet", {})])
+def test_a_deployed_model_of_the_zoo_matches_plain_fedavg(running, name, overrides):
+    model = submit_from_zoo(running, name, overrides).wait(quiet=True).model()
+    zoo_reference.assert_matches(name, model, is_secure=bool(overrides))
+
+
+def test_sites_refuse_a_model_that_cannot_be_private_before_the_first_round(running):
+    run = submit_from_zoo(running, "resnet", {"secagg": {}, "privacy.epsilon": 4.0})
+    with pytest.raises(FLError, match="mixes records"):
+        run.wait(quiet=True)
+    assert not load_state(next(running.home.glob(f"**/runs/{run.name}"))).round(1).opened
 
 
 def all_online(home: Path) -> bool:
