@@ -10,8 +10,6 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from sqlalchemy.orm import Session
-
 from fl.errors import InputError
 from fl.journal.event_log import EVENTS, load_config
 from fl.report.analysis import AnalysisResult
@@ -29,28 +27,34 @@ from server.views.run.rounds import RoundRow, rounds
 class JournalRuns:
     """The methods of ``Client`` that read a run."""
 
-    session: Session
+    store: Store
     home: Home
     names: list[str]
 
     def run(self, name: str) -> runs.RunDetail:
-        return runs.run(self.session, time.time(), name)
+        with self.store.read() as session:
+            return runs.run(session, time.time(), name)
 
     def rounds(self, name: str) -> list[RoundRow]:
-        pages = [rounds(self.session, name)]
+        with self.store.read() as session:
+            pages = [rounds(session, name)]
         while after := pages[-1].next:
-            pages.append(rounds(self.session, name, after=after))
+            with self.store.read() as session:
+                pages.append(rounds(session, name, after=after))
         return [row for page in pages for row in page.items]
 
     def curves(self, name: str) -> dict[str, list[tuple[int, float | None]]]:
-        found = runs.curves(self.session, name)
+        with self.store.read() as session:
+            found = runs.curves(session, name)
         return {key: [(int(number or 0), value) for number, value in curve] for key, curve in found.items()}
 
     def compare(self, names: Sequence[str]) -> run_comparison.Compared:
-        return run_comparison.compare(self.session, time.time(), names)
+        with self.store.read() as session:
+            return run_comparison.compare(session, time.time(), names)
 
     def query_result(self, name: str) -> run_results.QueryResult:
-        return run_results.query_result(self.session, self.home, find_run(self.session, name, None))
+        with self.store.read() as session:
+            return run_results.query_result(session, self.home, find_run(session, name, None))
 
     def measured(self, name: str) -> dict[str, object]:
         return dict(self.query_result(name).result)
@@ -80,8 +84,7 @@ def opened(references: Sequence[str], folder: Path | None) -> Iterator[JournalRu
                         (copy / entry.name).symlink_to(entry)
         with contextlib.closing(Store(home.path / "store.db")) as store:
             adopt(store, home.runs, with_models=False)
-            with store.read() as session:
-                yield JournalRuns(session, home, list(found))
+            yield JournalRuns(store, home, list(found))
 
 
 def _find(reference: str, folder: Path | None) -> Path:
