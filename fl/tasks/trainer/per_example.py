@@ -171,7 +171,9 @@ def _rehearse(task: Task, site: Site, protects: str) -> None:
     Raises:
         TaskError: With the reason.
     """
-    is_built_in = all(getattr(it, "__module__", "").startswith(_BUILT_IN) for it in (task.model, task.loss))
+    is_built_in = all(
+        getattr(it, "__module__", "").startswith(_BUILT_IN) for it in (task.model, task.loss, task.train_data)
+    )
     with use_site(site), _dry_run.unreported(), deterministic(0, torch.device("cpu"), cpu_threads=1):
         model = _dry_run.build(task)
         freeze_statistics(model, lambda name, tensor: task.role(name, tensor) == "frozen")

@@ -3,7 +3,7 @@
 import dataclasses
 
 import pytest
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 from fl.arrays import vector_of
 from fl.data.access import BLANK_ROWS_WARNING, DataAccess
@@ -150,6 +150,21 @@ def test_one_row_is_refused_even_without_min_rows_because_the_reply_would_state_
 )
 def test_the_centre_cannot_get_an_update_of_a_few_rows_by_limiting_the_batches(tmp_path, operation, training):
     assert "raise training.max_batches" in refusal(PolicySite(tmp_path, V2 + FLOORS).ask(operation, **training))
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Sampled(Tabular):
+    rows: int = 60
+
+    def train_data(self, site):
+        return DataLoader(super().train_data(site), batch_size=5, sampler=[*range(self.rows)] * 2)
+
+
+def test_the_minimum_counts_the_distinct_rows_that_a_loader_draws(tmp_path):
+    task, site = {"name": f"{__name__}:Sampled"}, PolicySite(tmp_path, V2 + FLOORS)
+    assert site.ask(Train(), task=task).release.rows == 60
+    assert "data.min_rows = 50" in refusal(site.ask(Train(), task=task | {"rows": 40}))
+    assert "data.min_rows = 50" in refusal(site.ask(Train(), task=task, batch_size=25, max_batches=2))
 
 
 def test_batches_that_cover_the_minimum_are_accepted_and_logged_as_the_rows(tmp_path):

@@ -193,7 +193,7 @@ def test_a_custom_fit_receives_the_object_that_the_task_returned(data):
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        (SEQUENCES, "different shapes"),
+        (SEQUENCES[:12], "different shapes"),
         ((X, Y[:5]), "different lengths: 13, 5"),
         ((X, np.array(["a"] * 13)), "strings or objects"),
         (DataLoader(PAIRS, 20, drop_last=True), "yields no batch"),
