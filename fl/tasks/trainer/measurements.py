@@ -195,6 +195,7 @@ class LossAndMetrics:
                 if self._of_classes:
                     sums |= pooled.classification_sums(self._of_classes, predicted, actual)
                 if self._of_numbers:
+                    predicted, actual = (it[:, 0] if it.shape[1:] == (1,) else it for it in (predicted, actual))
                     sums |= pooled.regression_sums(predicted, actual)
             if "ratios" in measurement:
                 sums |= {name: float(value) for name, value in measurement["ratios"].items()}

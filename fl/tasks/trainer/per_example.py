@@ -46,7 +46,7 @@ from fl.metrics import risk_scores
 from fl.privacy.noise import clip_to_unit_norm
 from fl.tasks import shards, units
 from fl.tasks._data import dtypes, loaders, structure
-from fl.tasks.base import Site, Task, check_weights, overrides
+from fl.tasks.base import Site, Task, _default_metrics, check_weights, overrides
 from fl.tasks.site import use_site
 from fl.tasks.trainer import _dry_run, batches, loop, memory, parameters, per_example_layers
 from fl.tasks.trainer.determinism import deterministic
@@ -423,6 +423,8 @@ def sum_metrics(
 
 
 def _has_default_metrics(task: Task) -> bool:
+    if hasattr(task, "_held_data"):  # the metrics of from_datasets leave the default of privacy.metric_limits valid
+        return "accuracy" not in getattr(task, "_metrics", ())
     return not (overrides(task, "metrics") or overrides(task, "record_metrics"))
 
 
@@ -454,7 +456,9 @@ def _loss_and_default_metrics(task: Task, model: nn.Module, inputs: Any, targets
     if not outputs:  # the loss called only submodules
         with contextlib.suppress(NotImplementedError, TypeError):
             outputs.append(structure.call_model(model, inputs))
-    return {"loss": loss, **(task.record_metrics(outputs[-1], targets) if outputs else {})}
+    if not outputs:
+        return {"loss": loss}
+    return {"loss": loss, **_default_metrics(task, outputs[-1], targets), **task.record_metrics(outputs[-1], targets)}
 
 
 def _sum_metrics(

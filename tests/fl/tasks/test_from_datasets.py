@@ -194,3 +194,10 @@ def test_data_in_memory_can_be_checked_but_not_sent(module, tmp_path, train, cap
         naming.check_module("gauges:task", tmp_path)
     with pytest.raises(TaskError, match="in memory"):
         reference(create("gauges:task", {}), portable=True)
+
+
+def test_a_regression_with_its_own_metric_has_an_rmse_and_trains_with_default_privacy():
+    task = regression((X, Y), metrics={"miss": functional.l1_loss})
+    metrics = fl.simulate(task, rounds=1, overrides={"evaluation.metrics": ["rmse"]}).metrics
+    assert metrics["rmse"] ** 2 == pytest.approx(metrics["loss"], rel=1e-4)
+    assert 0 < fl.simulate(task, rounds=1, overrides={"privacy.epsilon": 8, "secagg": {}}).metrics["epsilon"] <= 8
