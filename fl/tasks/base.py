@@ -57,8 +57,10 @@ import numpy.typing as npt
 from fl.config import load, to_dict
 from fl.errors import TaskError
 from fl.system.text import counted
+from fl.tasks._data import structure
 from fl.tasks.frozen import Role
 from fl.tasks.site import Site as Site
+from fl.tasks.trainer import _own_loss
 from fl.tasks.training import TrainingConfig
 
 if TYPE_CHECKING:
@@ -232,14 +234,19 @@ class Task(abc.ABC):
     def loss(self, model: nn.Module, inputs: Any, targets: Any) -> Tensor:
         """Return the mean loss of a batch as a differentiable scalar; by default cross entropy.
 
+        If the model has a loss of its own, the default uses that: the ``training_step`` of a ``LightningModule``, or
+        the ``loss`` in the output of a Hugging Face model.
+
         Args:
             model: The model, on the device, in training or evaluation mode.
             inputs: A batch of inputs, on the device.
             targets: A batch of targets, on the device; for the default, class indices, int64, shape ``(N,)``.
         """
-        from torch.nn import functional
-
-        return functional.cross_entropy(model(inputs), targets)
+        if _uses_training_step(self, model):
+            loss: Tensor = _own_loss.step_loss(model, structure.original(inputs, targets))
+        else:
+            loss = _own_loss.default_loss(model, inputs, targets)
+        return loss
 
     def optimiser(self, parameters: Iterable[nn.Parameter], training: TrainingConfig) -> Optimiser:
         """Return a new optimiser for one round, such as one of ``torch.optim``; by default ``training.optimiser``."""
@@ -355,7 +362,7 @@ class Task(abc.ABC):
                 hint="implement its weighted_loss method, or leave class_weights out",
                 public=True,
             )
-        return weighted_cross_entropy(model(inputs), targets, weights)
+        return weighted_cross_entropy(_own_loss.logits_in(structure.call_model(model, inputs)), targets, weights)
 
     def predictions(self, outputs: Any, targets: Any) -> tuple[Tensor, Tensor]:
         """Return the predictions and ground truth from which ``evaluation.metrics`` are computed.
@@ -367,7 +374,8 @@ class Task(abc.ABC):
         Returns:
             Logits ``(N, C)`` and class indices ``(N,)``; for regression, predictions and targets, both ``(N,)``.
         """
-        return outputs, targets
+        logits = _own_loss.logits_in(outputs)
+        return outputs if logits is outputs else logits.squeeze(1), targets
 
     def ratio_metrics(self, outputs: Any, targets: Any) -> Mapping[str, tuple[float, float]]:
         """Return custom metrics that are ratios, each as a numerator and a denominator summed over a batch.
@@ -487,6 +495,8 @@ def _default_metrics(task: Task, outputs: Any, targets: Any) -> dict[str, Tensor
     """Return each example's accuracy if there is one. Only types and shapes decide that, as privacy requires."""
     from torch import Tensor
 
+    if not overrides(task, "loss"):
+        outputs = _own_loss.logits_in(outputs)
     if not (isinstance(outputs, Tensor) and isinstance(targets, Tensor)) or targets.is_floating_point():
         return {}
     if outputs.ndim < 2 or outputs.shape[1] < 2:
@@ -516,6 +526,11 @@ def assigns_roles(task: Task) -> bool:
 def has_fit(task: Task) -> bool:
     """Whether a task overrides ``fit``; an option or a helper that happens to be called ``fit`` does not count."""
     return overrides(task, "fit") and inspect.ismethod(task.fit) and len(inspect.signature(task.fit).parameters) == 4
+
+
+def _uses_training_step(task: Task, model: nn.Module) -> bool:
+    """Whether a model is a ``LightningModule`` whose task leaves the training to it."""
+    return _own_loss.defines(model, "training_step") and not (overrides(task, "loss") or has_fit(task))
 
 
 def weighted_cross_entropy(outputs: Tensor, targets: Tensor, weights: Tensor) -> Tensor:

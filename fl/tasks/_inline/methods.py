@@ -20,7 +20,7 @@ from torch.nn import functional
 from fl.errors import TaskError
 from fl.tasks._data import structure
 from fl.tasks.serving import ServingModule
-from fl.tasks.trainer import batches
+from fl.tasks.trainer import _own_loss, batches
 from fl.tasks.training import TrainingConfig
 
 _models: weakref.WeakSet[nn.Module] = weakref.WeakSet()
@@ -102,6 +102,7 @@ def _is_cross_entropy(loss: Any) -> bool:
 
 def _apply(function: Any, outputs: Any, targets: Any) -> Any:
     """Call a loss or a metric. Those of torch would compare outputs ``(N, 1)`` with targets ``(N,)`` in all pairs."""
+    outputs = _own_loss.logits_in(outputs) if _own_loss.is_hugging_face(outputs) else outputs
     if isinstance(outputs, Tensor) and isinstance(targets, Tensor):
         if isinstance(function, nn.Module) and any(it.device != outputs.device for it in function.buffers()):
             function.to(outputs.device)
@@ -122,6 +123,7 @@ def _loss(task: Any, model: nn.Module, inputs: Any, targets: Any) -> Any:
 def _metrics(task: Any, outputs: Any, targets: Any) -> dict[str, Any]:
     if not structure.has_targets(targets):
         raise TaskError("metrics need targets, but the examples have none", hint="yield pairs (x, x)", public=True)
+    outputs = _own_loss.logits_in(outputs)
     return {name: _apply(getattr(task, f"_metric_{name}"), outputs, targets) for name in task._metrics}
 
 

@@ -23,10 +23,10 @@ from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.tasks import fingerprints
 from fl.tasks._data import dtypes, loaders
-from fl.tasks.base import Site, Task, assigns_roles, has_fit
+from fl.tasks.base import Site, Task, _uses_training_step, assigns_roles, has_fit
 from fl.tasks.frozen import base_of
 from fl.tasks.site import use_site
-from fl.tasks.trainer import batches, memory, parameters
+from fl.tasks.trainer import _lightning, batches, memory, parameters, scaffold
 from fl.tasks.trainer._dry_run import build
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose, choose_precision, warn_of_unused_gpus
@@ -146,6 +146,7 @@ def initial_arrays(task: Task, seed: int, *, with_frozen: bool = True) -> dict[s
         arrays = parameters.get(model) if is_whole else parameters.shared_arrays(task, model, seed)
         if not base_of(arrays):  # with a base, every site builds the model from the same seed
             parameters._check_unsent_buffers(task, model)
+        _lightning.check(task, model)
         return arrays
 
 
@@ -233,10 +234,15 @@ def evaluate(task: Task, arrays: Arrays, dataset: Any, training: TrainingConfig)
             convert.attempt(lambda: micro_batches.run(batches.size(batch), start=pieces.clear, piece=piece))
             return pieces
 
+        steps = _lightning.Steps(task, model, training, device, measured) if _uses_training_step(task, model) else None
         with _epoch(dataset, training.batch_size, device) as loader:
-            for batch in loader:
-                measured.record(measure(batch))
+            if steps:
+                steps.validate(loader)
+            else:
+                for batch in loader:
+                    measured.record(measure(batch))
         means, sums = measured.result()
+        means |= steps.logged if steps else {}
     return EvaluationResult(num_examples, means | pooled.values(names, sums), sums=sums)
 
 
@@ -341,7 +347,9 @@ def _train(
             before, training = training, training.times(effort, per_epoch)
             effort = _batches(training, per_epoch) / _batches(before, per_epoch)
         model = parameters.load_model(task, arrays, local)
-        model.to(device).train()
+        model.to(device)
+        if not _uses_training_step(task, model):  # Lightning leaves each layer in the mode that its author chose
+            model.train()
         if training.proximal_mu and not has_fit(task):  # a task's own fit reads it from ``training``
             hooks = (*hooks, ProximalTerm(training.proximal_mu))
         for hook in hooks:
@@ -478,6 +486,11 @@ class _Trainer:
         self._optimiser = task.optimiser(self.model.parameters(), training)
         self._convert = dtypes.Converter(model)
         self._trained, self._corrections = trainable(model), corrections
+        self._module = None
+        if _uses_training_step(task, model):
+            self._module = _lightning.Steps(task, model, training, device, self._measured)
+            if any(isinstance(hook, scaffold.ControlVariates) for hook in corrections):
+                scaffold.ControlVariates.check(task, training, is_masked=False)  # ``model`` may have imported Lightning
 
     def run(self, dataset: Any, num_examples: int, progress: Progress | None) -> dict[str, float]:
         """Train all epochs, and return the mean metrics of the last one."""
@@ -503,18 +516,21 @@ class _Trainer:
             plan = self._plan(dataset, order, repeats=repeats)
             epochs, sampling = [dataclasses.replace(dataset, groups=epoch) for epoch in plan], {}
             total, epoch_steps = sum(map(len, plan)), len(plan[-1])
-        for epoch_data in epochs:
-            with _epoch(
-                epoch_data, training.batch_size, self._device, pin_memory=self._pin_memory, **sampling
-            ) as loader:
-                for batch in loader:
-                    if self.steps == total:
-                        break
-                    self._step(batch, measure=total - self.steps <= epoch_steps)
-                    if progress:
-                        progress(self.steps, total)
-        del self._optimiser  # it may be as large as the model, and the update needs the memory
-        return self._measured.result()[0]
+        lengths = list(map(len, plan)) if is_batched else [epoch_steps] * training.epochs
+        with self._module.fitting(lengths) if self._module else contextlib.nullcontext():
+            for epoch_data in epochs:
+                with _epoch(
+                    epoch_data, training.batch_size, self._device, pin_memory=self._pin_memory, **sampling
+                ) as loader:
+                    for batch in loader:
+                        if self.steps == total:
+                            break
+                        self._step(batch, measure=total - self.steps <= epoch_steps)
+                        if progress:
+                            progress(self.steps, total)
+        logged = self._module.logged if self._module else {}
+        del self._optimiser, self._module  # they may be as large as the model, and the update needs the memory
+        return self._measured.result()[0] | logged
 
     def _plan(self, data: loaders.Batched, order: torch.Generator, *, repeats: bool) -> list[list[Sequence[int]]]:
         """Draw the batches of all epochs in advance, because a sampler decides their number and sizes."""
@@ -545,6 +561,11 @@ class _Trainer:
         """
         import torch
 
+        if self._module:  # a trial of its training_step could have side effects
+            norms = (it for it in self.model.modules() if isinstance(it, torch.nn.modules.batchnorm._BatchNorm))
+            can_merge = min(num_examples, self._training.batch_size) > 1
+            self.micro_batches.allow_single = not (can_merge and any(it.training for it in norms))
+            return
         kept = [buffer.clone() for buffer in self.model.buffers()]
         try:
             with deterministic(0, self._device, self._training.cpu_threads), torch.no_grad():
@@ -574,6 +595,11 @@ class _Trainer:
         import torch
 
         num_examples = batches.size(batch)
+        self.num_seen += num_examples
+        self.steps += 1
+        if self._module:  # without micro-batches, because its steps and hooks may have side effects
+            self._module.train(batch, self._correct_gradients, measure=measure)
+            return
         pieces: list[Measurement] = []
         buffers_before = [buffer.clone() for buffer in self.model.buffers()]
 
@@ -591,6 +617,13 @@ class _Trainer:
                 pieces.append(self._measured.measure(stop - start))
 
         self._convert.attempt(lambda: self.micro_batches.run(num_examples, start=start, piece=piece))
+        self._correct_gradients()
+        self._optimiser.step()
+        self._measured.record(pieces)
+
+    def _correct_gradients(self) -> None:
+        import torch
+
         if self._corrections or self._training.max_gradient_norm is not None:
             from fl.tasks.trainer.optimisers import _dense_gradients  # imports torch
 
@@ -599,10 +632,6 @@ class _Trainer:
                     hook.correct_gradients(self._trained)
                 if self._training.max_gradient_norm is not None:
                     torch.nn.utils.clip_grad_norm_(self._trained.values(), self._training.max_gradient_norm)
-        self._optimiser.step()
-        self.num_seen += num_examples
-        self.steps += 1
-        self._measured.record(pieces)
 
 
 def class_weights(training: TrainingConfig, device: torch.device) -> Tensor | None:

@@ -10,7 +10,7 @@ import contextlib
 import math
 import operator
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fl.data import data_warnings
@@ -18,8 +18,8 @@ from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.metrics.diagnostic import TABLE_OF
 from fl.tasks._data import structure
-from fl.tasks.base import Task, overrides
-from fl.tasks.trainer import batches
+from fl.tasks.base import Task, _uses_training_step, overrides
+from fl.tasks.trainer import _own_loss, batches
 
 if TYPE_CHECKING:
     import torch
@@ -67,7 +67,8 @@ class LossAndMetrics:
         self._device_type, self._is_bfloat16 = device.type, precision == "bfloat16"
         self._is_deferred = device.type == "cuda"
         self._uses_record_metrics = self._is_deferred and _has_builtin_metrics(task)
-        self._may_be_regression = overrides(task, "loss") and not overrides(task, "metrics")
+        self._has_steps = _uses_training_step(task, model)
+        self._may_be_regression = (self._has_steps or overrides(task, "loss")) and not overrides(task, "metrics")
         self._has_accuracy = True
         self._of_classes = pooled.of_classes(names)
         self._of_numbers = [name for name in names if name in pooled.REGRESSION_METRICS]
@@ -87,8 +88,8 @@ class LossAndMetrics:
 
         model.register_forward_hook(hook)
 
-    def loss(self, batch: tuple[Any, Any]) -> Tensor:
-        """Return the mean loss of a batch that is on the device.
+    def loss(self, batch: tuple[Any, Any], *, compute: Callable[[], Tensor] | None = None) -> Tensor:
+        """Return the mean loss of a batch that is on the device; ``compute`` replaces the task's loss.
 
         Raises:
             AutocastError: If the task cannot run in mixed precision.
@@ -99,7 +100,9 @@ class LossAndMetrics:
         self._outputs = None
         try:
             with torch.autocast(self._device_type, torch.bfloat16, enabled=self._is_bfloat16):
-                if self._weights is None:
+                if compute:
+                    loss = compute()
+                elif self._weights is None:
                     loss = self._task.loss(self._model, self._inputs, self._targets)
                 else:
                     loss = self._task.weighted_loss(self._model, self._inputs, self._targets, self._weights)
@@ -243,15 +246,18 @@ class LossAndMetrics:
         """Return the model's outputs for the batch of the last ``loss`` call."""
         import torch
 
-        if self._outputs is None:  # the task's loss called only submodules, so the hook did not fire
+        is_needed = overrides(self._task, "metrics") or self._of_classes or self._of_numbers or self._ratios
+        # The hook does not fire if the loss calls only submodules. Lightning's forward may be unrelated to the loss.
+        if self._outputs is None and (is_needed or not self._has_steps):
             with (
+                _evaluating(self._model) if self._has_steps else contextlib.nullcontext(),
                 torch.no_grad(),
                 torch.autocast(self._device_type, torch.bfloat16, enabled=self._is_bfloat16),
             ):
                 try:
-                    self._model(self._inputs)
+                    structure.call_model(self._model, self._inputs)
                 except (NotImplementedError, TypeError):  # a model without a usable ``forward`` has only its loss
-                    if overrides(self._task, "metrics") or self._of_classes or self._of_numbers or self._ratios:
+                    if is_needed:
                         raise
         return self._outputs
 
@@ -259,9 +265,19 @@ class LossAndMetrics:
         self._outputs = batches.detached(outputs)
 
 
+@contextlib.contextmanager
+def _evaluating(model: nn.Module) -> Iterator[None]:
+    """Use evaluation mode, so that a further forward pass changes neither batch statistics nor random state."""
+    modes = {module: module.training for module in model.modules()}
+    model.eval()
+    yield
+    for module, mode in modes.items():
+        module.training = mode
+
+
 def _are_labels(outputs: Tensor, targets: Tensor) -> Tensor | bool:
     """Whether integer targets can be class labels, unlike counts or ages that a model predicts with several outputs."""
-    return targets.numel() > len(targets) or (targets.long() < outputs.shape[1]).all()
+    return targets.numel() > len(targets) or (targets.long() < _own_loss.logits_in(outputs).shape[1]).all()
 
 
 def _has_builtin_metrics(task: Task) -> bool:

@@ -48,7 +48,7 @@ from fl.tasks import shards, units
 from fl.tasks._data import dtypes, loaders, structure
 from fl.tasks.base import Site, Task, _default_metrics, check_weights, overrides
 from fl.tasks.site import use_site
-from fl.tasks.trainer import _dry_run, batches, loop, memory, parameters, per_example_layers
+from fl.tasks.trainer import _dry_run, _lightning, batches, loop, memory, parameters, per_example_layers
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose, has_failed_assert, warn_of_unused_gpus
 from fl.tasks.trainer.frozen_statistics import freeze_statistics
@@ -178,6 +178,8 @@ def _rehearse(task: Task, site: Site, protects: str) -> None:
         model = _dry_run.build(task)
         freeze_statistics(model, lambda name, tensor: task.role(name, tensor) == "frozen")
         check_layers(model)
+        if protects != "site":
+            _lightning.check_per_record(task, model)
         if is_built_in:
             return
         try:
@@ -267,6 +269,7 @@ def sum_gradients(
 
     def compute(training: TrainingConfig) -> RecordSum:
         with _prepared(task, arrays, records.dataset, training, seed) as (model, device):
+            _lightning.check_per_record(task, model)
             names = _trained_names(model, arrays)
             if class_weights:
                 check_weights(torch.tensor(class_weights), _num_classes(task, model, records.dataset, device))

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from fl.errors import ConfigError
 from fl.tasks.base import Task, has_fit, overrides
 from fl.tasks.state import SiteState
+from fl.tasks.trainer import _lightning
 from fl.tasks.trainer.hooks import TrainingHook, trainable
 from fl.tasks.training import TrainingConfig
 from fl.tasks.variables import StrategyVariables
@@ -69,6 +70,7 @@ class ControlVariates(TrainingHook):
             (training.proximal_mu, "training.proximal_mu is set", "leave it out"),
             (task and has_fit(task), "the task has its own fit method", "remove it, or use another strategy"),
             (task and overrides(task, "optimiser"), "the task has its own optimiser", "remove that method"),
+            (task and _lightning.builds_optimiser(task), "the model has configure_optimizers", "remove that method"),
         ]
         for is_set, cause, hint in conflicts:
             if is_set:

@@ -9,7 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from fl.arrays import Arrays, Layout
-from fl.tasks.base import Task, assigns_roles, check_weights, has_fit, overrides
+from fl.tasks.base import Task, _uses_training_step, assigns_roles, check_weights, has_fit, overrides
+from fl.tasks.trainer._own_loss import is_hugging_face
 from fl.tasks.training import TrainingConfig
 from simulations.engine.vectorised import fused_convolution, images, layers
 from simulations.engine.vectorised.batch import Batch
@@ -194,6 +195,8 @@ def program_for(task: Task, training: TrainingConfig, device: torch.device) -> t
         return None, "the task chooses which parameters are sent"
     precision = precision_of(training)
     model = task.model()
+    if _uses_training_step(task, model) or (is_hugging_face(model) and has_default(task, "loss")):
+        return None, "the model computes its own loss"
     if why := unsupported_feature(model):
         return None, why
     if precision != "float32":
