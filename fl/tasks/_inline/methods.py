@@ -41,6 +41,8 @@ def members(model: Any, loss: Any, metrics: Any, optimiser: Any, collate: Any, e
         if isinstance(loss, nn.Module) and any(parameter.requires_grad for parameter in loss.parameters()):
             raise TaskError("loss has parameters, which would not be trained", hint="make them part of the model")
         found |= {"loss": _loss, "_is_cross_entropy": _is_cross_entropy(functions["_loss"])}
+        if loss is functional.binary_cross_entropy_with_logits or type(functions["_loss"]) is nn.BCEWithLogitsLoss:
+            found["predictions"] = _binary_predictions
     if metrics is not None:
         if not isinstance(metrics, Mapping) or "loss" in metrics:
             raise TaskError('metrics must map names other than "loss" to functions', hint='metrics={"mae": F.l1_loss}')
@@ -118,6 +120,12 @@ def _apply(function: Any, outputs: Any, targets: Any) -> Any:
 def _loss(task: Any, model: nn.Module, inputs: Any, targets: Any) -> Any:
     expected = targets if structure.has_targets(targets) else inputs
     return _apply(task._loss, structure.call_model(model, inputs), expected)
+
+
+def _binary_predictions(task: Any, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    if outputs.numel() != len(outputs):  # several labels
+        return outputs, targets
+    return functional.pad(outputs.reshape(-1, 1), (1, 0)), (targets.flatten() > 0.5).long()
 
 
 def _metrics(task: Any, outputs: Any, targets: Any) -> dict[str, Any]:

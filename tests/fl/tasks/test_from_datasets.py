@@ -201,3 +201,8 @@ def test_a_regression_with_its_own_metric_has_an_rmse_and_trains_with_default_pr
     metrics = fl.simulate(task, rounds=1, overrides={"evaluation.metrics": ["rmse"]}).metrics
     assert metrics["rmse"] ** 2 == pytest.approx(metrics["loss"], rel=1e-4)
     assert 0 < fl.simulate(task, rounds=1, overrides={"privacy.epsilon": 8, "secagg": {}}).metrics["epsilon"] <= 8
+
+
+def test_a_single_logit_has_an_auroc():
+    task = regression((X, Y > 0), loss=nn.BCEWithLogitsLoss(), optimiser=lambda it: torch.optim.SGD(it, 10))
+    assert fl.simulate(task, rounds=2, overrides={"evaluation.metrics": ["auroc"]}).metrics["auroc"] > 0.9
