@@ -106,10 +106,11 @@ class PersonalModel:
         if out.suffix.lower() != ".onnx":
             raise ConfigError(f"cannot choose a format for {out}", hint="end the name with .onnx or .safetensors")
         task, description = self.task(code), self.description()
-        task.check_export()
         require("torch", "onnx", "onnxscript", "onnxruntime", extra="export")
+        from fl.tasks._export.site_statistics import with_site_statistics
         from fl.tasks.export import export_task
 
+        task = with_site_statistics(task, self._site)
         lineage = {
             "run": self.stored.name,
             "site": description.site.id,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fl.data.tables.words import as_text
-from fl.predict.manifest import Input, Manifest
+from fl.predict.manifest import Input, Manifest, _fits
 
 
 def difference(old: Manifest, new: Manifest) -> str:
@@ -19,6 +19,16 @@ def difference(old: Manifest, new: Manifest) -> str:
     # By repr, because 1 and true are equal in Python but not in a response.
     if repr(tuple(old.classes)) != repr(tuple(new.classes)) or old.output != new.output:
         return f"the output changes from {_output(old)} to {_output(new)}"
+    if old.is_multilabel != new.is_multilabel:
+        return f"the new model predicts {'several labels' if new.is_multilabel else 'only one label'} for each row"
+    outputs = {spec.name: spec for spec in new._graph_outputs}
+    for was in old._graph_outputs:
+        if (now := outputs.get(was.name)) is None:
+            return f"the new model lacks the output {was.name}"
+        if now != was:
+            return f"output {was.name} changes from {was.dtype} {list(was.shape)} to {now.dtype} {list(now.shape)}"
+    if new._graph_outputs[: len(old._graph_outputs)] != old._graph_outputs:
+        return "the order of the outputs changes"
     return ""
 
 
@@ -32,7 +42,9 @@ def _input_difference(old: Input, new: Input) -> str:
         return "no longer accepts unlisted categories"
     if new.is_positive and not old.is_positive:
         return "must now be above 0"
-    if old.kind == "tensor" and (tuple(old.shape), old.dtype) != (tuple(new.shape), new.dtype):
+    if 0 < new.num_indices < old.num_indices:
+        return f"no longer accepts indices above {new.num_indices - 1}"
+    if old.kind == "tensor" and (old.dtype != new.dtype or not _fits(old.shape, new.shape)):
         return f"changes from {old.dtype} {list(old.shape)} to {new.dtype} {list(new.shape)}"
     known = {as_text(value) for value in new.values}
     if lost := [str(as_text(value)) for value in old.values if as_text(value) not in known]:
@@ -43,4 +55,6 @@ def _input_difference(old: Input, new: Input) -> str:
 def _output(manifest: Manifest) -> str:
     if manifest.classes:
         return f"the classes {list(manifest.classes)}"
+    if manifest.outputs:
+        return ", ".join(f"{spec.name} {list(spec.shape)}" for spec in manifest.outputs)
     return "a number" if manifest.output == "value" else manifest.output

@@ -32,7 +32,7 @@ from fl.data.tables.row_reader import RowReader
 from fl.data.tables.rules import ColumnRules
 from fl.data.texts import normalise_text
 from fl.errors import InputError, TaskError
-from fl.predict.manifest import Input
+from fl.predict.manifest import Input, _fits
 from fl.predict.runtime import Arrays
 from fl.predict.schema import SCALAR_KINDS, TOKEN_INPUTS, Schema, Settings
 from fl.system.extras import require
@@ -219,16 +219,19 @@ def encode_tensor(spec: Input, values: Any, first_row: int = 1) -> npt.NDArray[A
         raise InputError(f"input {spec.name} must be {wanted}") from None
     if given.dtype.kind not in "biuf":
         raise InputError(f"input {spec.name} must be {wanted}")
-    if given.ndim == 0 or given.shape[1:] != tuple(spec.shape):
+    if given.ndim == 0 or not _fits(given.shape[1:], spec.shape):
         raise InputError(f"input {spec.name} has the shape {list(given.shape)}, but must be {wanted}")
     with np.errstate(invalid="ignore", over="ignore"):
         tensor = np.ascontiguousarray(given, spec.dtype)
     is_valid = (
         np.isfinite(tensor) | (np.isnan(tensor) & spec.is_optional) if tensor.dtype.kind == "f" else tensor == given
     )
+    if spec.num_indices:
+        is_valid &= (tensor >= 0) & (tensor < spec.num_indices)
     if not is_valid.all():
         row = first_row + int(np.argmin(is_valid.reshape(len(tensor), -1).all(axis=1)))
-        raise InputError(f"input {spec.name} has a value that is not a finite {spec.dtype} in row {row}")
+        valid = f"an index from 0 to {spec.num_indices - 1}" if spec.num_indices else f"a finite {spec.dtype}"
+        raise InputError(f"input {spec.name} has a value that is not {valid} in row {row}")
     return tensor
 
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import json
+from collections.abc import Sequence
 from typing import Any, Literal
 
 from fl.config import load
 from fl.errors import ConfigError
 
-FORMAT = 2
+FORMAT = 3
 """The newest format that this release reads. A manifest has the oldest format that can express it."""
 
 KEY = "fedfleet.manifest"
@@ -28,11 +29,12 @@ class Input:
         kind: How a value is parsed.
         values: The values of a category, in the order of their indices.
         origin: Day 0 of a date, in ISO format.
-        shape: The shape of one image or tensor in the graph.
+        shape: The shape of one image or tensor in the graph. In a tensor, -1 is any length, and needs format 3.
         dtype: NumPy's name of the graph input's type.
         is_optional: Whether the graph accepts a missing value.
         is_strict: Whether a category that is not among ``values`` is an error. Needs format 2.
         is_positive: Whether a number must be above 0, as an exposure must. Needs format 2.
+        num_indices: If not 0, a tensor holds indices below this number, such as token IDs. Needs format 3.
     """
 
     name: str
@@ -44,6 +46,22 @@ class Input:
     is_optional: bool = False
     is_strict: bool = False
     is_positive: bool = False
+    num_indices: int = 0
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class _Output:
+    """One output of the graph. ``shape`` is that of one row, with -1 for a length that depends on the inputs."""
+
+    name: str
+    shape: tuple[int, ...] = ()
+    dtype: Literal["bool", "int64", "float32", "float64"] = "float64"
+
+
+def _fits(shape: Sequence[int], declared: Sequence[int]) -> bool:
+    """Whether a shape is the declared one, in which -1 is any length above 0."""
+    pairs = zip(shape, declared, strict=True)
+    return len(shape) == len(declared) and all(size == wanted or wanted < 0 < size for size, wanted in pairs)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,6 +75,9 @@ class Manifest:
         target: The name of what is predicted.
         classes: The classes, in the order of the output ``probabilities``; empty if the output is a number.
         output: The name of the output if it is a number. A name other than ``value`` needs format 2.
+        outputs: The graph's outputs, unless it has only one number or one probability per class for each row. With
+            ``classes``, the first is ``probabilities``. Needs format 3.
+        is_multilabel: Whether each class has an independent probability. Needs ``outputs``.
         parser: The task's options for reading files, without paths.
         lineage: The run, round, digest of the parameters, release and ``epsilon``.
     """
@@ -67,17 +88,30 @@ class Manifest:
     target: str = ""
     classes: tuple[str | int | float | bool, ...] = ()
     output: Literal["value", "log_hazard_ratio"] = "value"
+    outputs: tuple[_Output, ...] = ()
+    is_multilabel: bool = False
     parser: dict[str, Any] = dataclasses.field(default_factory=dict)
     lineage: dict[str, Any] = dataclasses.field(default_factory=dict)
 
     @property
     def output_name(self) -> str:
-        """The name of the graph's output."""
-        return "probabilities" if self.classes else self.output
+        """The name of the graph's first output."""
+        return self._graph_outputs[0].name
+
+    @property
+    def _graph_outputs(self) -> tuple[_Output, ...]:
+        if self.classes and not self.outputs:
+            return (_Output(name="probabilities", shape=(len(self.classes),), dtype="float32"),)
+        return self.outputs or (_Output(name=self.output),)
 
     def to_json(self) -> str:
-        """Serialise the manifest, in format 1 if possible, so that older model servers can read it."""
+        """Serialise the manifest, in the oldest possible format, so that older model servers can read it."""
         fields = dataclasses.asdict(self)
+        if self.outputs or any(spec.num_indices or -1 in spec.shape for spec in self.inputs):
+            return json.dumps(fields | {"format": max(3, self.format)}, sort_keys=True, allow_nan=False)
+        del fields["outputs"], fields["is_multilabel"]
+        for spec in fields["inputs"]:
+            del spec["num_indices"]
         if self.output != "value" or any(spec.is_strict or spec.is_positive for spec in self.inputs):
             fields["format"] = max(2, self.format)
         else:

@@ -16,7 +16,7 @@ from fl.data.tables.words import as_text
 from fl.errors import FLError, InputError
 from fl.predict import onnx_file, selftest
 from fl.predict.encoding import Encoder
-from fl.predict.manifest import KEY, TOKENIZER_KEY, Manifest
+from fl.predict.manifest import KEY, TOKENIZER_KEY, Manifest, _fits
 from fl.predict.options import ReadOptions
 from fl.predict.runtime import Arrays, Session
 from fl.predict.schema import TOKEN_INPUTS, Schema
@@ -64,13 +64,13 @@ class Predictor:
         self._schema = Schema(self.manifest)
         self._encoder = Encoder(self._schema, metadata.get(TOKENIZER_KEY))
         self._session = Session(content, threads)
-        classes = self.manifest.classes
-        self._row_shape = (len(classes),) if classes else ()
-        self._labels = _labels(classes)
+        self._outputs = self.manifest._graph_outputs
+        self._labels = _labels(self.manifest.classes)
         self._has_text = any(spec.kind == "text" for spec in self.manifest.inputs)
-        if {*self._session.inputs} != {*self._schema.graph_inputs} or len(self._session.outputs) != 1:
+        if {*self._session.inputs} != {*self._schema.graph_inputs} or len(self._session.outputs) != len(self._outputs):
             raise InputError("the model's graph does not match its manifest", hint="export the model again")
-        selftest.check(metadata, self._run_graph)
+        only = None if self.manifest.outputs else self.manifest.output_name  # formats 1 and 2 ignore the stored name
+        selftest.check(metadata, lambda inputs: self._run_graph(inputs)[only] if only else self._run_graph(inputs))
 
     def predict(self, data: Any, options: ReadOptions | None = None) -> Any:
         """Score rows in memory, or a file or folder. A row's result never depends on the other rows.
@@ -82,7 +82,8 @@ class Predictor:
 
         Returns:
             The kept columns, followed by ``label`` and one ``probability_<class>`` per class, or by ``value``: a data
-            frame with the same index for a data frame, otherwise a dictionary of NumPy arrays.
+            frame with the same index for a data frame, otherwise a dictionary of NumPy arrays. Other outputs have
+            their own names and, in a dictionary, their shapes.
 
         Raises:
             InputError: If a column is missing or a value is invalid; the message names the row.
@@ -103,7 +104,8 @@ class Predictor:
 
         Args:
             source: A path, as for ``predict``.
-            out: A ``.csv`` or ``.parquet`` file, or ``None`` for CSV on stdout. After an error, nothing is written.
+            out: A ``.csv``, ``.parquet`` or ``.npz`` file, or ``None`` for CSV on stdout. After an error, nothing is
+                written.
             options: The columns to keep, and how to read the values.
             progress: Called with the number of rows scored so far and their estimated fraction of the input.
 
@@ -117,6 +119,11 @@ class Predictor:
         target = None if out is None else Path(out)
         writers.check_target(target, Path(source))
         scorer = Scorer(self._schema, self._encoder, self.run, options or ReadOptions())
+        suffix = target.suffix.lower() if target else ".csv"
+        if target and suffix == ".npz":
+            return writers._write_npz(scorer._collect_path(Path(source), progress), target)
+        if suffix == ".csv":
+            scorer._check_fits_csv()
         return writers.write(scorer.score_path(Path(source), progress), target)
 
     def encode(self, columns: Mapping[str, Any]) -> Arrays:
@@ -136,17 +143,21 @@ class Predictor:
 
         Returns:
             ``label`` of shape ``(N,)`` and ``probabilities`` of shape ``(N, classes)``, or ``value`` of shape ``(N,)``.
-            A Cox model has ``log_hazard_ratio`` in place of ``value``.
+            A Cox model has ``log_hazard_ratio`` in place of ``value``. ``manifest.outputs`` has any other names and
+            shapes. The ``label`` of a mask holds class indices, and that of a multi-label model a boolean per class.
 
         Raises:
             FLError: If the graph fails.
         """
-        output = self._run_graph(encoded)
-        if self._row_shape:
-            return {"label": self._labels[output.argmax(axis=1)], "probabilities": output}
-        return {self.manifest.output: output}
+        outputs = self._run_graph(encoded)
+        if not self.manifest.classes:
+            return outputs
+        if self.manifest.is_multilabel:
+            return {"label": outputs["probabilities"] > 0.5, **outputs}
+        indices = outputs["probabilities"].argmax(axis=1)
+        return {"label": self._labels[indices] if indices.ndim == 1 else indices, **outputs}
 
-    def _run_graph(self, encoded: Mapping[str, npt.NDArray[Any]]) -> npt.NDArray[Any]:
+    def _run_graph(self, encoded: Mapping[str, npt.NDArray[Any]]) -> Arrays:
         if not self._has_text:
             return self._run_batch(encoded)
         # Each text runs alone and unpadded, because padding to the longest text of a batch changes the rounding.
@@ -154,14 +165,16 @@ class Predictor:
         for row, length in enumerate(encoded["attention_mask"].sum(axis=1)):
             inputs = {name: values[row : row + 1] for name, values in encoded.items()}
             outputs.append(self._run_batch(inputs | {name: inputs[name][:, :length] for name in TOKEN_INPUTS}))
-        return np.concatenate(outputs)
+        return {spec.name: np.concatenate([row[spec.name] for row in outputs]) for spec in self._outputs}
 
-    def _run_batch(self, encoded: Mapping[str, npt.NDArray[Any]]) -> npt.NDArray[Any]:
-        output = self._session.run(encoded)
-        shape = (len(encoded[self._schema.graph_inputs[0]]), *self._row_shape)
-        if not isinstance(output, np.ndarray) or output.dtype.kind != "f" or output.shape != shape:
-            raise FLError(f"the model's output is not a float tensor of the shape {list(shape)}")
-        return output
+    def _run_batch(self, encoded: Mapping[str, npt.NDArray[Any]]) -> Arrays:
+        outputs = {}
+        for spec, output in zip(self._outputs, self._session._run_all(encoded), strict=True):
+            shape, kind = [len(encoded[self._schema.graph_inputs[0]]), *spec.shape], np.dtype(spec.dtype).kind
+            if not isinstance(output, np.ndarray) or output.dtype.kind != kind or not _fits(output.shape, shape):
+                raise FLError(f"the model's output {spec.name} is not a {spec.dtype} tensor of the shape {shape}")
+            outputs[spec.name] = output
+        return outputs
 
 
 def _labels(classes: tuple[Any, ...]) -> npt.NDArray[Any]:

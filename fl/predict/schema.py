@@ -63,6 +63,9 @@ class Schema:
     def __init__(self, manifest: Manifest) -> None:
         self.inputs, self.target, self.classes = manifest.inputs, manifest.target, manifest.classes
         self.output = manifest.output
+        self._outputs, self._is_multilabel = manifest._graph_outputs, manifest.is_multilabel
+        if not _has_valid_outputs(manifest):
+            raise ConfigError("the model's manifest has invalid outputs", hint="export the model again")
         self.names = [spec.name for spec in self.inputs]
         self.graph_inputs = [n for spec in self.inputs for n in (TOKEN_INPUTS if spec.kind == "text" else [spec.name])]
         if not self.inputs or any(len(set(names)) < len(names) for names in (self.names, self.graph_inputs)):
@@ -107,4 +110,13 @@ def _is_valid(spec: Input) -> bool:
         len(spec.shape) == 3 and spec.shape[0] in (1, 3) and spec.shape[1] == spec.shape[2]
     ):
         return False
-    return spec.dtype in _DTYPES and all(size > 0 for size in spec.shape) and math.prod(spec.shape) <= MAX_ELEMENTS
+    sizes = [size for size in spec.shape if size != -1 or spec.kind != "tensor"]
+    return spec.dtype in _DTYPES and all(size > 0 for size in sizes) and math.prod(sizes) <= MAX_ELEMENTS
+
+
+def _has_valid_outputs(manifest: Manifest) -> bool:
+    first, *_ = outputs = manifest._graph_outputs
+    if manifest.classes and (first.name, first.shape[:1]) != ("probabilities", (len(manifest.classes),)):
+        return False
+    names = [spec.name for spec in outputs] + ["label"] * bool(manifest.classes)
+    return len(set(names)) == len(names) and all(size > 0 or size == -1 for spec in outputs for size in spec.shape)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,9 @@ from fl.system.extras import require
 
 Progress = Callable[[int, float], None]
 
+_MAX_COLUMNS = 1024
+"""The most values per row of one output that get a column each, or are written as CSV."""
+
 
 class Scorer:
     """Scores files and columns for ``Predictor``."""
@@ -31,10 +35,21 @@ class Scorer:
         self._encoder, self._run = encoder, run
         self._sources = Sources(schema, encoder, options)
         self._text = next((spec.name for spec in schema.inputs if spec.kind == "text"), None)
-        probabilities = [f"probability_{as_text(name)}" for name in schema.classes]
-        self._names = ["label", *probabilities] if probabilities else [schema.output]
+        self._shapes = {spec.name: spec.shape for spec in schema._outputs}
+        self._variable = [spec.name for spec in schema.inputs if -1 in spec.shape]
+        # For each result column: its output, and its class if the output is split into one column per class.
+        self._columns: dict[str, tuple[str, int | None]] = {}
+        has_class_columns = bool(schema.classes) and len(self._shapes.pop("probabilities")) == 1
+        for name, prefix in (("label", "label"), ("probabilities", "probability")) if schema.classes else ():
+            if has_class_columns and (name != "label" or schema._is_multilabel):
+                self._columns |= {f"{prefix}_{as_text(it)}": (name, at) for at, it in enumerate(schema.classes)}
+            else:
+                self._columns[name] = name, None
+        self._columns |= {f"output_{name}" if name in self._columns else name: (name, None) for name in self._shapes}
+        if schema.classes and not has_class_columns:
+            self._shapes["probabilities"] = schema._outputs[0].shape
         # The batch size bounds the memory of the activations, and the time between two progress reports.
-        is_slow = self._text is not None or any(spec.shape for spec in schema.inputs)
+        is_slow = self._text is not None or any(spec.shape for spec in schema.inputs) or any(self._shapes.values())
         self._step = 32 if is_slow else 2048
 
     def score_path(self, path: Path, progress: Progress | None = None) -> Iterator[Any]:
@@ -44,6 +59,24 @@ class Scorer:
         """
         import pyarrow as pa
 
+        for kept, results in self._batches(path, progress):
+            columns = {name: _nested(values) for name, values in self._spread(results).items()}
+            yield pa.table(_renamed(kept, columns) | columns)
+
+    def _collect_path(self, path: Path, progress: Progress | None = None) -> Arrays:
+        import pyarrow as pa
+
+        kept, parts = zip(*self._batches(path, progress), strict=True)
+        table, results = pa.concat_tables(map(pa.table, kept)), self._joined([*part.values()] for part in parts)
+        return _renamed({name: table[name].to_numpy() for name in table.column_names}, results) | results
+
+    def _check_fits_csv(self) -> None:
+        for name, shape in self._shapes.items():
+            if abs(math.prod(shape)) > _MAX_COLUMNS:
+                what = f"the output {name} has the shape {list(shape)} for each row, which is too large for CSV"
+                raise InputError(what, hint="use --out scores.npz or --out scores.parquet")
+
+    def _batches(self, path: Path, progress: Progress | None) -> Iterator[tuple[dict[str, Any], Arrays]]:
         count, done = 0, 0.0
         for rows in self._sources.read_path(path):
             parts, size = [], len(rows.numbers)
@@ -54,17 +87,14 @@ class Scorer:
             count, done = count + size, rows.done
             if parts:
                 kept = {name: _copied(values) for name, values in rows.kept.items()} or {"row": rows.numbers}
-                yield pa.table(self._renamed(kept) | self._joined(parts))
+                yield kept, self._joined(parts)
         if not count:
             raise InputError(f"{path} has no rows")
 
     def collect(self, data: Any) -> Any:
         """See ``Predictor.predict``."""
-        import pyarrow as pa
-
         if isinstance(data, str | os.PathLike):
-            table = pa.concat_tables(self.score_path(Path(data)))
-            return {name: table[name].to_numpy() for name in table.column_names}
+            return self._collect_path(Path(data))
         pandas: Any = sys.modules.get("pandas")
         is_frame = pandas is not None and isinstance(data, pandas.DataFrame)
         if not (is_frame or isinstance(data, Mapping)):
@@ -72,7 +102,11 @@ class Scorer:
         columns = [values for _, values in data.items()]
         places, batches = self._sources.read_columns([str(name) for name in data], columns)
         results = self._joined([part for rows in batches for _, part in self._score(rows, "the data")])
-        kept = self._renamed({name: columns[place] for name, place in places.items()})
+        if is_frame:
+            results = {
+                name: it if it.ndim == 1 else np.fromiter(it, object) for name, it in self._spread(results).items()
+            }
+        kept = _renamed({name: columns[place] for name, place in places.items()}, results)
         if is_frame:
             return pandas.DataFrame({name: values.array for name, values in kept.items()} | results, index=data.index)
         return {
@@ -82,31 +116,65 @@ class Scorer:
 
     def _score(self, rows: Rows, where: object) -> Iterator[tuple[int, list[Any]]]:
         """Yield the number of rows done, and the result columns of the next few rows."""
-        for start in range(0, len(rows.numbers), self._step):
-            inputs = {name: values[start : start + self._step] for name, values in rows.inputs.items()}
+        # Rows of different lengths run alone, because padding could change their results.
+        ragged = [name for name in self._variable if rows.inputs[name].dtype == object]
+        step = 1 if ragged else self._step
+        for start in range(0, len(rows.numbers), step):
+            inputs = {name: values[start : start + step] for name, values in rows.inputs.items()}
+            inputs |= {name: inputs[name][0][None] for name in ragged}
             if self._text is not None:
                 inputs |= self._encoder.tokenise(inputs.pop(self._text))
             outputs = self._run(inputs)
-            scores = outputs["probabilities"].T if "label" in outputs else outputs[self._names[0]][None]
-            if not (is_finite := np.isfinite(scores)).all():
-                row = rows.numbers[start + np.argmin(is_finite.all(axis=0))]
+            numbers = [values.reshape(len(values), -1) for values in outputs.values() if values.dtype != object]
+            if not (is_finite := np.all([np.isfinite(values).all(axis=1) for values in numbers], axis=0)).all():
+                row = rows.numbers[start + np.argmin(is_finite)]
                 hint = "check the row for extreme values, and whether the training run diverged"
                 raise FLError(f"{where}: the model's output is not finite in row {row}", hint=hint)
-            yield start + scores.shape[1], [outputs["label"], *scores] if "label" in outputs else [*scores]
+            columns = [outputs[name] if at is None else outputs[name][:, at] for name, at in self._columns.values()]
+            yield start + len(is_finite), columns
 
     def _joined(self, parts: Iterable[list[Any]]) -> Arrays:
-        columns = list(zip(*parts, strict=True)) or [(np.empty(0),)] * len(self._names)
-        return {name: np.concatenate(pieces) for name, pieces in zip(self._names, columns, strict=True)}
+        columns = list(zip(*parts, strict=True)) or [(np.empty(0),)] * len(self._columns)
+        return {name: _concatenate(pieces) for name, pieces in zip(self._columns, columns, strict=True)}
 
-    def _renamed(self, kept: Mapping[str, Any]) -> dict[str, Any]:
-        """Add a prefix to the kept columns that have the name of a result, such as a known ``label``."""
-        renamed: dict[str, Any] = {}
-        for given, values in kept.items():
-            name = given
-            while name in self._names or (name != given and (name in kept or name in renamed)):
-                name = f"input_{name}"
-            renamed[name] = values
-        return renamed
+    def _spread(self, results: Arrays) -> Arrays:
+        """Give each element of a short vector its own column, such as ``value_0``, unless these names are taken."""
+        columns: Arrays = {}
+        for name, values in results.items():
+            is_short = values.ndim == 2 and 0 < self._shapes.get(name, (0,))[0] <= _MAX_COLUMNS
+            spread = {f"{name}_{at}": column for at, column in enumerate(values.T)} if is_short else {}
+            columns |= spread if spread and spread.keys().isdisjoint(results) else {name: values}
+        return columns
+
+
+def _concatenate(pieces: Sequence[Any]) -> Any:
+    """Join batches. Rows of different shapes become an array of arrays."""
+    if len({piece.shape[1:] for piece in pieces}) > 1:
+        return np.fromiter((row for piece in pieces for row in piece), object)
+    return np.concatenate(pieces)
+
+
+def _nested(values: Any) -> Any:
+    """Return a result as an Arrow array, with a level of lists for each axis after the first."""
+    import pyarrow as pa
+
+    if values.dtype == object and isinstance(values[0], np.ndarray):
+        return pa.concat_arrays([_nested(row[None]) for row in values])
+    array = pa.array(values.ravel())
+    for size in values.shape[:0:-1]:
+        array = pa.ListArray.from_arrays(np.arange(0, len(array) + 1, size), array)
+    return array
+
+
+def _renamed(kept: Mapping[str, Any], results: Mapping[str, Any]) -> dict[str, Any]:
+    """Add a prefix to the kept columns that have the name of a result, such as a known ``label``."""
+    renamed: dict[str, Any] = {}
+    for given, values in kept.items():
+        name = given
+        while name in results or (name != given and (name in kept or name in renamed)):
+            name = f"input_{name}"
+        renamed[name] = values
+    return renamed
 
 
 def _copied(values: Any) -> Any:

@@ -22,7 +22,7 @@ _Arrays = Mapping[str, npt.NDArray[Any]]
 
 
 def encode(inputs: _Arrays, outputs: _Arrays) -> dict[str, str]:
-    """Return the metadata that stores graph inputs and their one expected output. Never pass real records."""
+    """Return the metadata that stores graph inputs and their expected outputs. Never pass real records."""
     document = {
         part: {name: _pack(np.asarray(array)) for name, array in arrays.items()}
         for part, arrays in (("inputs", inputs), ("outputs", outputs))
@@ -30,8 +30,8 @@ def encode(inputs: _Arrays, outputs: _Arrays) -> dict[str, str]:
     return {KEY: json.dumps(document, sort_keys=True)}
 
 
-def check(metadata: Mapping[str, str], run: Callable[[_Arrays], npt.NDArray[Any]]) -> None:
-    """Run the stored inputs as a batch, and the first of them alone, and compare the output with the stored one.
+def check(metadata: Mapping[str, str], run: Callable[[_Arrays], npt.NDArray[Any] | _Arrays]) -> None:
+    """Run the stored inputs as a batch, and the first of them alone, and compare the outputs with the stored ones.
 
     Raises:
         InputError: If the self-test is missing or damaged, or fails.
@@ -40,23 +40,30 @@ def check(metadata: Mapping[str, str], run: Callable[[_Arrays], npt.NDArray[Any]
     try:
         document = json.loads(metadata[KEY])
         inputs = {name: _unpack(packed) for name, packed in document["inputs"].items()}
-        (expected,) = (_unpack(packed).astype(np.float64) for packed in document["outputs"].values())
+        expected = {name: _unpack(packed).astype(np.float64) for name, packed in document["outputs"].items()}
         first = {name: array[:1] for name, array in inputs.items()}
-        if not len(expected):
+        if not min(map(len, expected.values())):
             raise ValueError("no rows")
-        limit = TOLERANCE * max(1.0, float(np.abs(expected).max()))
+        limits = {name: TOLERANCE * max(1.0, float(np.abs(array).max())) for name, array in expected.items()}
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         raise InputError("the model's self-test is missing or damaged", hint=hint) from None
-    for batch, wanted, problem in (
-        (inputs, expected, "its outputs differ from those at export"),
-        (first, expected[:1], "a row's output depends on the other rows"),
+    for batch, rows, problem in (
+        (inputs, None, "its outputs differ from those at export"),
+        (first, 1, "a row's output depends on the other rows"),
     ):
         try:
             found = run(batch)
         except FLError as err:
             raise InputError(f"the model fails its self-test: {err.message}", hint=hint) from None
-        if found.shape != wanted.shape or not np.isfinite(limit) or not (np.abs(found - wanted) <= limit).all():
+        named = found if isinstance(found, Mapping) else dict.fromkeys(expected, found)
+        if named.keys() != expected.keys() or not all(
+            _agrees(named[name], expected[name][:rows], limit) for name, limit in limits.items()
+        ):
             raise InputError(f"the model fails its self-test: {problem}", hint=hint)
+
+
+def _agrees(found: npt.NDArray[Any], wanted: npt.NDArray[Any], limit: float) -> bool:
+    return bool(found.shape == wanted.shape and np.isfinite(limit) and (np.abs(found - wanted) <= limit).all())
 
 
 def _pack(array: npt.NDArray[Any]) -> dict[str, Any]:

@@ -7,6 +7,7 @@ import dataclasses
 import functools
 import io
 import itertools
+import json
 import os
 import zipfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -82,7 +83,7 @@ class Sources:
             if self._kinds == ["image"]:
                 yield from self._images(path)
             elif "tensor" in self._kinds and {*self._kinds} <= {"tensor", "number"}:
-                yield from self._arrays(path)
+                yield from self._json(path) if path.suffix.lower() in files.JSON else self._arrays(path)
             elif {"image", "tensor"} & {*self._kinds}:
                 what = f"no file format holds the model's inputs {', '.join(self._schema.names)}"
                 raise InputError(what, hint="pass a mapping to Predictor.predict, or use fl model serve")
@@ -159,6 +160,8 @@ class Sources:
 
     def _array(self, spec: Input, values: Any) -> Any:
         """Convert a column of images or tensors."""
+        if -1 in spec.shape and getattr(values, "ndim", 1) == 1:  # the rows may differ in length
+            return np.fromiter((encode_tensor(spec, [it], row)[0] for row, it in enumerate(values, 1)), object)
         if spec.kind == "tensor":
             return encode_tensor(spec, values if isinstance(values, np.ndarray) else list(values))
         settings = self._schema.settings
@@ -207,6 +210,22 @@ class Sources:
         if with_pages:
             checks.warn_of_frames(with_pages[0])
 
+    def _json(self, path: Path) -> Iterator[Rows]:
+        """Read tensors from an object of columns, or from rows that are objects or, for one input, nested lists."""
+        try:
+            text = path.read_text("utf-8-sig")
+            is_lines = path.suffix.lower() != ".json"
+            found = [json.loads(line) for line in text.split("\n") if line.strip()] if is_lines else json.loads(text)
+        except (ValueError, RecursionError):
+            raise InputError(f"{path} is not valid JSON", hint="a file with one row per line ends in .jsonl") from None
+        if isinstance(found, list) and found and all(isinstance(row, dict) for row in found):
+            found = {name: [row.get(name) for row in found] for name in dict.fromkeys(itertools.chain(*found))}
+        columns = found if isinstance(found, dict) else {self._schema.names[0]: found}
+        values = list(columns.values())
+        places, batches = self.read_columns(list(columns), values)
+        for rows in batches:
+            yield dataclasses.replace(rows, kept={name: values[place] for name, place in places.items()}, done=1.0)
+
     def _arrays(self, path: Path) -> Iterator[Rows]:
         names = self._schema.names
         self._check_nothing_kept(path)
@@ -218,7 +237,7 @@ class Sources:
                 with found:
                     arrays = {name: found[name] for name in names if name in found}
         except (ValueError, EOFError, IsADirectoryError, zipfile.BadZipFile):
-            hint = f"the model needs a .npy or .npz file with {', '.join(names)}"
+            hint = f"the model needs a .npy, .npz or .json file with {', '.join(names)}"
             raise InputError(f"{path} is not a NumPy file of numbers", hint=hint) from None
         if missing := [name for name in names if name not in arrays]:
             raise InputError(f"{path} has no array {', '.join(missing)}")

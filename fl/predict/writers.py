@@ -1,4 +1,4 @@
-"""Writes the results of batch prediction as CSV or Parquet, completely or not at all."""
+"""Writes the results of batch prediction as CSV, Parquet or NumPy arrays, completely or not at all."""
 
 from __future__ import annotations
 
@@ -6,15 +6,20 @@ import contextlib
 import re
 import sys
 import tempfile
+import zipfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import IO, Any
 
+import numpy as np
+
 from fl.errors import ConfigError, StorageError
+from fl.predict.runtime import Arrays
 from fl.predict.scoring import cell_text
 from fl.system.files import open_atomic
 
 ROW_GROUP_ROWS = 1 << 16
+_ROW_GROUP_BYTES = 1 << 26
 
 _SPECIAL = r"""^\s*[=+\-@]|^\t|[",;\r\n]"""
 _FORMULA = r"^(?:\s*[=+\-@]|[\t\r\n])"
@@ -32,8 +37,10 @@ def check_target(out: Path | None, source: Path) -> None:
     """
     if out is None:
         return
-    if out.suffix.lower() not in (".csv", ".parquet") or (out.exists() and not out.is_file()):
-        raise ConfigError(f"the output {out} is not a .csv or .parquet file", hint="--out scores.csv")
+    if out.suffix.lower() not in (".csv", ".parquet", ".npz") or (out.exists() and not out.is_file()):
+        raise ConfigError(
+            f"the output {out} is not a .csv or .parquet file, or a .npz archive", hint="--out scores.csv"
+        )
     if not out.parent.is_dir():
         raise ConfigError(f"there is no directory {out.parent} for the output")
     if out.exists() and source.exists() and out.samefile(source):
@@ -56,6 +63,18 @@ def write(tables: Iterable[Any], out: Path | None) -> int:
         raise StorageError(err.message, hint="free some disk space, or choose another directory") from err
 
 
+def _write_npz(arrays: Arrays, out: Path) -> int:
+    """Write arrays without pickles. ``np.savez`` cannot store one that is named ``file``."""
+    with open_atomic(out) as file, zipfile.ZipFile(file, "w") as archive:
+        for name, values in arrays.items():
+            if values.dtype == object and isinstance(values[0], np.ndarray):
+                raise ConfigError(f"{out} cannot hold {name}, whose rows differ in length", hint="--out scores.parquet")
+            plain = np.array([cell_text(cell) or "" for cell in values]) if values.dtype == object else values
+            with archive.open(f"{name.replace('/', '_')}.npy", "w", force_zip64=True) as member:
+                np.save(member, plain, allow_pickle=False)
+    return len(values)
+
+
 @contextlib.contextmanager
 def _spooled_stdout() -> Iterator[IO[bytes]]:
     """Hold back the output until it is complete, because an error in a later row can invalidate earlier ones."""
@@ -74,15 +93,16 @@ def _write_parquet(tables: Iterable[Any], file: IO[bytes]) -> int:
     import pyarrow as pa
     from pyarrow import parquet
 
-    count, written, pending, writer = 0, 0, [], None
+    count, written, pending_bytes, pending, writer = 0, 0, 0, [], None
     with contextlib.ExitStack() as stack:
         for table in tables:
             writer = writer or stack.enter_context(parquet.ParquetWriter(file, table.schema))
             pending.append(table)
             count += table.num_rows
-            if count - written >= ROW_GROUP_ROWS:
+            pending_bytes += table.nbytes
+            if count - written >= ROW_GROUP_ROWS or pending_bytes >= _ROW_GROUP_BYTES:
                 writer.write_table(pa.concat_tables(pending))
-                written, pending = count, []
+                written, pending_bytes, pending = count, 0, []
         if writer and pending:
             writer.write_table(pa.concat_tables(pending))
     return count

@@ -39,6 +39,7 @@ SCORE = "score"
 
 _MANTISSA_STEPS = 2.0**16
 _CURSORS_KEPT = 64
+_MAX_OUTPUTS = 16
 
 Floats = NDArray[np.float64]
 
@@ -100,11 +101,13 @@ class Collector:
     """
 
     def __init__(self, manifest: Manifest, version: int, directory: Path) -> None:
-        self._inputs = manifest.inputs[:MAX_INPUTS]
+        self._manifest, self._others = manifest, [spec.name for spec in manifest.outputs[1:_MAX_OUTPUTS]]
+        self._inputs = manifest.inputs[: MAX_INPUTS - len(self._others)]
+        scores = [SCORE, *(f"{SCORE}_{name}" for name in self._others)]
         self._bins_file = directory / BINS_FILE
-        keys = [*(_key(entry) for entry in self._inputs), f"{SCORE}@v{version}"]
+        keys = [*(_key(entry) for entry in self._inputs), *(f"{score}@v{version}" for score in scores)]
         # The origin of a date may be fitted, and so differ between versions.
-        self._offsets_F = np.array([*(_origin(entry) for entry in self._inputs), 0.0])
+        self._offsets_F = np.array([*(_origin(entry) for entry in self._inputs), *[0.0] * len(scores)])
         self._histograms = {key: _Histogram() for key in keys}
         self._epoch = ""
         self._pending: list[Floats] = []
@@ -113,7 +116,8 @@ class Collector:
 
     def observe(self, encoded: Mapping[str, NDArray[Any]], outputs: Mapping[str, NDArray[Any]]) -> None:
         """Add the rows of one answered request: the graph's inputs, and the model's outputs."""
-        rows_FN = np.array([*(_summary(entry, encoded) for entry in self._inputs), _score(outputs)], np.float64)
+        scores = [_score(outputs, self._manifest), *(_row_means(outputs[name]) for name in self._others)]
+        rows_FN = np.array([*(_summary(entry, encoded) for entry in self._inputs), *scores], np.float64)
         with self._lock:
             self._pending.append(rows_FN)
             self._pending_rows += rows_FN.shape[1]
@@ -268,12 +272,24 @@ def _origin(entry: Input) -> float:
 def _summary(entry: Input, encoded: Mapping[str, NDArray[Any]]) -> Any:
     if entry.kind == "text":
         return encoded["attention_mask"].sum(axis=1)
-    values = encoded[entry.name]
+    return _row_means(encoded[entry.name])
+
+
+def _row_means(values: NDArray[Any]) -> Any:
     return values if values.ndim == 1 else values.mean(axis=tuple(range(1, values.ndim)))
 
 
-def _score(outputs: Mapping[str, NDArray[Any]]) -> Any:
-    """Return the value, the probability of the second of two classes, or the class index plus its confidence."""
+def _score(outputs: Mapping[str, NDArray[Any]], manifest: Manifest) -> Any:
+    """Return the value, the probability of the second of two classes, or the class index plus its confidence.
+
+    The score of a mask is the mean probability of not being the first class, and that of another tensor is its mean.
+    """
+    if manifest.outputs:
+        first = outputs[manifest.output_name]
+        if manifest.is_multilabel or not manifest.classes:
+            return _row_means(first)
+        if first.ndim > 2:
+            return 1 - _row_means(first[:, 0])
     if "probabilities" not in outputs:
         (values,) = outputs.values()
         return values.reshape(len(values), -1)[:, 0]

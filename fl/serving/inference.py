@@ -20,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fl.errors import FLError, InputError
+from fl.predict.manifest import Manifest
 from fl.predict.predictor import Predictor
 from fl.serving.protocol import Request, RequestError, Response
 from fl.serving.repository import Model, ModelVersion, Repository
@@ -189,7 +190,7 @@ def _run(predictor: Predictor, encoded: Arrays, rows: int) -> _Score:
     except Exception as err:
         return _Score(encoded, {}, 1000 * (time.perf_counter() - began_s) / rows, "error", type(err).__name__)
     score = _Score(encoded, outputs, 1000 * (time.perf_counter() - began_s) / rows)
-    if not np.isfinite(outputs[predictor.manifest.output_name]).all():
+    if not all(np.isfinite(values).all() for values in outputs.values() if values.dtype.kind == "f"):
         score.failure, score.cause = "non_finite", "a non-finite output"
     return score
 
@@ -223,6 +224,9 @@ def _failure(
         return RequestError(f"input {large!r} has a number that is too large for the model")
     if model.previous and model.previous is not version and _also_fails(model.previous, request):
         return RequestError("no version of the model can score these values; check their ranges and units", 422)
+    is_comparable = model.previous and model.previous is not version
+    if score.failure == "error" and not is_comparable and any(-1 in spec.shape for spec in version.manifest.inputs):
+        return RequestError("the model cannot score these inputs; check their lengths", 422)
     _count(version, score)
     failures = version.counters.server_errors + version.counters.non_finite
     if failures.bit_count() == 1:  # at powers of two, so that a broken model does not flood the log
@@ -263,13 +267,22 @@ def _compare(shadow: ModelVersion, request: Request, expected: Arrays) -> None:
         return
     if score.failure:
         counters.shadow_errors += 1
-    elif "label" in expected and "label" in score.outputs:
-        counters.shadow_disagreed += int(np.count_nonzero(score.outputs["label"] != expected["label"]))
-        counters.shadow_rows += request.rows
-    elif expected.keys() == score.outputs.keys():
-        (name,) = expected
-        is_close = np.isclose(score.outputs[name], expected[name], rtol=VALUE_TOLERANCE)
-        counters.shadow_disagreed += int(np.count_nonzero(~is_close))
+    elif shared := [
+        name for name, it in score.outputs.items() if name in expected and it.shape == expected[name].shape
+    ]:
+        names = [name for name in shared if name != "probabilities" or not predictor.manifest.classes]
+        differs = [_differs(name, score.outputs[name], expected[name], predictor.manifest) for name in names]
+        counters.shadow_disagreed += int(np.count_nonzero(np.any(differs, axis=0)))
         counters.shadow_rows += request.rows
     counters.latency_buckets[bisect.bisect_left(LATENCY_BOUNDS_MS, score.row_ms)] += 1
     counters.shadow_requests += 1
+
+
+def _differs(name: str, found: NDArray[Any], expected: NDArray[Any], manifest: Manifest) -> Any:
+    """Return for each row whether an output differs: in any label, in a tenth of a mask, or by a tenth of its norm."""
+    is_label = name == "label" and bool(manifest.classes)
+    allowed = 0 if is_label and manifest.is_multilabel and found.ndim == 2 else VALUE_TOLERANCE
+    found, expected = found.reshape(len(found), -1), expected.reshape(len(found), -1)
+    if is_label or found.dtype.kind != "f" or expected.dtype.kind != "f":
+        return (found != expected).mean(axis=1) > allowed
+    return np.linalg.norm(found - expected, axis=1) > 1e-8 + allowed * np.linalg.norm(expected, axis=1)

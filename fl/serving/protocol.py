@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fl.predict.manifest import Input, Manifest
+from fl.predict.manifest import Input, Manifest, _fits
 from fl.system.text import counted
 
 MAX_JSON_VALUES = 1_000_000
@@ -25,6 +25,8 @@ MAX_MEDIA_ROWS = 256
 """The most images or texts in one request. A small compressed image can decode to a large tensor."""
 MAX_TEXT_CHARS = 100_000
 """The longest string. A tokenizer holds all of a text's tokens in memory before it truncates them."""
+_MAX_RESPONSE_VALUES = 1 << 24
+"""The most values that one request may compute; a quarter of them in JSON. A small input can have a large output."""
 MAX_RANK = 8
 MAX_ID_CHARS = 256
 
@@ -93,12 +95,15 @@ class Schema:
         self._inputs = {spec.name: spec for spec in manifest.inputs}
         self._classes = manifest.classes
         self._has_media = any(spec.kind in ("image", "text") for spec in manifest.inputs)
-        self._outputs: dict[str, tuple[str, list[int]]] = {manifest.output: ("FP64", [-1])}
+        self._has_tensor_outputs = bool(manifest.outputs)
+        self._outputs = {it.name: (_DATATYPES[np.dtype(it.dtype)], [-1, *it.shape]) for it in manifest._graph_outputs}
         if manifest.classes:
             types = {type(name) for name in manifest.classes}
             is_numeric = types == {bool} or types <= {int, float}
             label = _DATATYPES.get(np.array(manifest.classes).dtype, "BYTES") if is_numeric else "BYTES"
-            self._outputs = {"label": (label, [-1]), "probabilities": ("FP32", [-1, len(manifest.classes)])}
+            shape = self._outputs["probabilities"][1]
+            one_label = ("INT64" if shape[2:] else label, [-1, *shape[2:]])
+            self._outputs = {"label": ("BOOL", shape) if manifest.is_multilabel else one_label, **self._outputs}
 
     def metadata(self) -> dict[str, Any]:
         """Return ``platform``, ``inputs`` and ``outputs`` of the model's metadata."""
@@ -106,7 +111,7 @@ class Schema:
             {"name": name, "datatype": datatype, "shape": shape} for name, (datatype, shape) in self._outputs.items()
         ]
         if self._classes:
-            outputs[-1]["parameters"] = {"classes": list(self._classes)}
+            outputs[1]["parameters"] = {"classes": list(self._classes)}
         return {"platform": "onnx_onnxv1", "inputs": list(map(_describe, self._inputs.values())), "outputs": outputs}
 
     def parse(self, body: bytes, json_bytes: int | None, max_rows: int) -> Request:
@@ -130,12 +135,14 @@ class Schema:
         max_rows = min(max_rows, MAX_MEDIA_ROWS) if self._has_media else max_rows
         columns: dict[str, Column] = {}
         rows = offset = 0
+        lengths = [1]
         for tensor in tensors:
             spec = self._inputs[tensor["name"]]
             shape = _shape(tensor, spec, max_rows)
             if columns and shape[0] != rows:
                 raise _invalid(spec, f"has {counted(shape[0], 'row')}, but input {tensors[0]['name']!r} has {rows}")
             rows = shape[0]
+            lengths += [shape[axis] for axis, size in enumerate(spec.shape, 1) if size == -1]
             size_bytes = _parameters(tensor).get("binary_data_size")
             if size_bytes is None:
                 columns[spec.name] = _from_json(tensor, spec, shape)
@@ -146,7 +153,23 @@ class Schema:
             offset += size_bytes
         if offset != len(binary):
             raise RequestError(f"the body has {len(binary) - offset} bytes of binary data that belong to no input")
-        return Request(request_id, columns, rows, self._requested_outputs(document))
+        request = Request(request_id, columns, rows, self._requested_outputs(document))
+        if self._has_tensor_outputs:
+            self._check_response_size(request, max(lengths))
+        return request
+
+    def _check_response_size(self, request: Request, length: int) -> None:
+        """Bound the outputs before they are computed. A variable axis counts as long as the longest of the inputs."""
+        sizes = {
+            name: request.rows * math.prod(length if size == -1 else size for size in shape[1:])
+            for name, (_, shape) in self._outputs.items()
+        }
+        if sum(sizes.values()) > _MAX_RESPONSE_VALUES and request.rows * length > 1:
+            raise RequestError(f"the outputs would have over {_MAX_RESPONSE_VALUES:,} values; split the request", 413)
+        limit = _MAX_RESPONSE_VALUES // 4
+        if sum(sizes[name] for name, is_binary in request.outputs.items() if not is_binary) > limit:
+            fix = "send fewer rows, or request fewer or binary outputs"
+            raise RequestError(f"the JSON response would have over {limit:,} values; {fix}", 413)
 
     def respond(
         self,
@@ -253,11 +276,11 @@ def _shape(tensor: dict[str, Any], spec: Input, max_rows: int) -> list[int]:
         raise _invalid(spec, "needs a numeric datatype")
     if spec.kind in ("image", "text") and datatype != "BYTES":
         raise _invalid(spec, f"needs the datatype BYTES, with one {'text' if spec.kind == 'text' else 'file'} per row")
-    if shape[1:] != expected and (expected or shape[1:] != [1]):
+    if not _fits(shape[1:], expected) and (expected or shape[1:] != [1]):
         raise _invalid(spec, f"has shape {str(shape)[:80]}, but the model needs {[-1, *expected]}")
     if shape[0] > max_rows:
         raise RequestError(f"input {spec.name!r} has more than {counted(max_rows, 'row')}; split the request", 413)
-    return [shape[0], *expected]
+    return shape[: 1 + len(expected)]
 
 
 def _from_json(tensor: dict[str, Any], spec: Input, shape: list[int]) -> Column:

@@ -7,30 +7,34 @@ onnxruntime. ``fl.tasks.export_file`` writes the file only if they agree.
 
 from __future__ import annotations
 
+import dataclasses
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-import numpy.typing as npt
 import torch
 from torch import nn
-from torch.utils.data import Dataset, default_collate
+from torch.utils.data import Dataset
 
-from fl import seeding
-from fl.arrays import F64, Arrays
+from fl import console
+from fl.arrays import Arrays
 from fl.data import data_warnings
 from fl.errors import FLError, TaskError
 from fl.predict.encoding import Encoder
-from fl.predict.manifest import Input, Manifest
+from fl.predict.manifest import Manifest
 from fl.predict.schema import SCALAR_KINDS, TOKEN_INPUTS, Schema
 from fl.system._formatting import one_line
 from fl.tasks import export_file, onnx_graph
+from fl.tasks._data.dtypes import Converter
+from fl.tasks._data.loaders import adapt
+from fl.tasks._data.structure import call_model
+from fl.tasks._export.inputs import ExampleModule, Reference, other_lengths, synthetic_references, widened
+from fl.tasks._export.outputs import WithOutputs
 from fl.tasks.base import Task
 from fl.tasks.export_file import Exported as Exported
-from fl.tasks.export_file import GraphInputs
 from fl.tasks.serving import ServingModule
+from fl.tasks.trainer import batches
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.parameters import load_model
 
@@ -54,29 +58,60 @@ def export_task(task: Task, arrays: Arrays, out: Path, *, name: str, lineage: Ma
         StorageError: If the file cannot be written.
     """
     task.check_export()
+    return _export(task, task.serving_module, arrays, out, name, lineage)
+
+
+def _export(
+    task: Task,
+    describe: Callable[[nn.Module], ServingModule],
+    arrays: Arrays,
+    out: Path,
+    name: str,
+    lineage: Mapping[str, Any],
+) -> Exported:
     with deterministic(0, torch.device("cpu"), cpu_threads=1), torch.no_grad():
         try:
-            serving = task.serving_module(load_model(task, arrays).eval())
+            serving = describe(load_model(task, arrays).eval())
             serving.module.eval()
             manifest = _manifest(serving, name, lineage)
-            inputs, scores = _reference(task, arrays, serving, manifest)
+            references = _references(task, arrays, serving, manifest)
         except FLError:
             raise
         except Exception as err:  # a custom task may raise anything
             reason = one_line(f"{type(err).__name__}: {err}", 300)
             raise TaskError(
                 f"the task {name} failed during the export: {reason}",
-                hint="check its serving_module; fl --verbose shows the traceback",
+                hint="check its serving_module or example; fl --verbose shows the traceback",
             ) from err
-        expected = export_file.expected_outputs(scores, manifest, len(next(iter(inputs.values()))))
-        content = _serialise(serving, manifest, inputs, expected, scores)
-    has_examples = serving.examples is not None
-    return export_file.write_verified(content, out, inputs, expected, scores, is_preprocessing_verified=has_examples)
+        return _write_simplest(serving, manifest, references, out)
+
+
+def _write_simplest(serving: ServingModule, manifest: Manifest, references: list[Reference], out: Path) -> Exported:
+    """Write the file. If that fails, give up what was only inferred from an example: float64, or variable lengths."""
+    try:
+        return _write(serving, manifest, references, out)
+    except TaskError as err:
+        if not isinstance(module := serving.module, ExampleModule):
+            raise
+        if module.dtype == torch.float64 and "onnxruntime cannot load" in err.message:
+            module.float()
+            change = "computes in float32, because onnxruntime lacks one of its operators in float64"
+        elif module.has_guessed_axes and len(references) > 1:
+            manifest = dataclasses.replace(manifest, inputs=module.describe(False))
+            references = synthetic_references(module, manifest.inputs, stack=False)
+            change = "accepts only the length of its example, because torch cannot export it for other lengths"
+        else:
+            raise
+    exported = _write_simplest(serving, manifest, references, out)
+    console.warn(f"the exported model {change}")
+    return exported
 
 
 def _manifest(serving: ServingModule, name: str, lineage: Mapping[str, Any]) -> Manifest:
     if serving.stack_inputs and (other := next((it for it in serving.inputs if it.kind not in SCALAR_KINDS), None)):
         raise TaskError(f"the serving module has stack_inputs, but its input {other.name} is not a column")
+    if serving.is_multilabel and not serving.classes:
+        raise TaskError("is_multilabel is set, but there are no classes", hint="name the labels in classes")
     manifest = Manifest(
         task=name,
         inputs=tuple(serving.inputs),
@@ -88,50 +123,60 @@ def _manifest(serving: ServingModule, name: str, lineage: Mapping[str, Any]) -> 
     return export_file.describe(manifest)
 
 
-def _reference(task: Task, arrays: Arrays, serving: ServingModule, manifest: Manifest) -> tuple[GraphInputs, F64]:
-    """Return synthetic graph inputs, and the logits or predictions that torch computes for the same records."""
-    encoder = Encoder(Schema(manifest), serving.tokenizer)
+def _references(task: Task, arrays: Arrays, serving: ServingModule, manifest: Manifest) -> list[Reference]:
+    """Return batches of synthetic graph inputs, and what torch computes for the same records."""
+    encoder, stack = Encoder(Schema(manifest), serving.tokenizer), serving.stack_inputs
     if serving.examples is None:
-        generator = seeding.generator(0, "export", "inputs")
-        inputs = {spec.name: _random(spec, generator) for spec in manifest.inputs}
-        return inputs, serving.module(*onnx_graph.arguments(inputs, stack=serving.stack_inputs)).double().numpy()
+        return synthetic_references(serving.module, manifest.inputs, stack=stack)
     with tempfile.TemporaryDirectory() as directory, data_warnings.collect():  # warnings about synthetic data
         columns, dataset = serving.examples(Path(directory))
+        inputs = encoder.encode(columns)
+        try:
+            direct = serving.module(*onnx_graph.arguments(inputs, stack=stack))
+        except Exception as err:
+            raise TaskError(f"the serving module fails on its examples: {one_line(str(err), 300)}") from err
         # A second copy of the model, because serving_module may have modified the first.
-        return encoder.encode(columns), _evaluate(task, load_model(task, arrays).float().eval(), dataset)
+        evaluated = _evaluate(task, widened(load_model(task, arrays)).eval(), dataset, direct)
+    return [(inputs, evaluated), *other_lengths(serving.module, manifest.inputs, inputs)]
 
 
-def _random(spec: Input, generator: np.random.Generator) -> npt.NDArray[Any]:
-    shape = (_RANDOM_ROWS, *spec.shape)
-    if spec.kind == "text":
-        raise TaskError(f"the input {spec.name} is a text, so the serving module needs examples")
-    levels = {"category": len(spec.values) + 1, "yes_no": 2, "image": 256}.get(spec.kind)
-    is_real = levels is None and np.dtype(spec.dtype).kind == "f"
-    values = generator.normal(size=shape) if is_real else generator.integers(0, levels or 2, shape)
-    if spec.kind not in SCALAR_KINDS:
-        return values.astype(spec.dtype)
-    return np.where(spec.is_optional & (generator.random(shape) < 0.2), np.nan, values)
+def _evaluate(task: Task, model: nn.Module, dataset: Dataset[Any], like: Any) -> Any:
+    """Return ``Task.predictions`` of a dataset. As in evaluation, the outputs are the model's last during ``loss``.
 
-
-def _evaluate(task: Task, model: nn.Module, dataset: Dataset[Any]) -> F64:
-    """Return ``Task.predictions`` of a dataset. As in evaluation, the outputs are the model's last during ``loss``."""
-    inputs, targets = default_collate([dataset[row] for row in range(len(dataset))])  # type: ignore[arg-type]
+    Metrics need one flat tensor, so the outputs themselves are returned if only they have the structure of ``like``.
+    """
+    dataset = adapt(task, dataset)
+    inputs, targets = next(batches.batches(dataset, len(dataset)))  # type: ignore[arg-type]
     outputs: list[Any] = []
     model.register_forward_hook(lambda _module, _inputs, result: outputs.append(result))
-    task.loss(model, inputs, targets)
-    return task.predictions(outputs[-1] if outputs else model(inputs), targets)[0].double().numpy()
+    convert = Converter(model)
+    convert.attempt(lambda: task.loss(model, *convert((inputs, targets))))
+    result = outputs[-1] if outputs else call_model(model, convert(inputs))
+    if not isinstance(like, torch.Tensor):
+        return result
+    predictions = task.predictions(result, targets)[0]
+    is_flattened = getattr(predictions, "shape", ())[:1] != like.shape[:1]
+    return result if is_flattened else predictions
 
 
-def _serialise(serving: ServingModule, manifest: Manifest, inputs: GraphInputs, expected: F64, scores: F64) -> bytes:
-    has_text = any(spec.kind == "text" for spec in manifest.inputs)
-    module = onnx_graph.WithOutput(serving.module, is_classifier=bool(manifest.classes)).eval()
+def _write(serving: ServingModule, manifest: Manifest, references: list[Reference], out: Path) -> Exported:
+    module = WithOutputs(serving.module, len(manifest.classes), serving.is_multilabel, references).eval()
+    manifest = dataclasses.replace(manifest, outputs=module.specs, is_multilabel=serving.is_multilabel)
+    checks = [(inputs, *module.expected(result)) for inputs, result in references]
+    (inputs, expected, scores), stack = checks[0], serving.stack_inputs
     # Before tracing, so that a mistake in the module is not blamed on ONNX.
-    try:
-        direct = module(onnx_graph.arguments(inputs, stack=serving.stack_inputs)).numpy()
-    except Exception as err:
-        raise TaskError(f"the serving module fails on its examples: {one_line(str(err), 300)}") from err
+    direct = module.convert(serving.module(*onnx_graph.arguments(inputs, stack=stack)))
     hint = "make its preprocessing equal to that of evaluation_data"
-    export_file.compare(direct, expected, scores, "the serving module", hint)
-    stored = export_file.selftest_inputs(inputs)
-    model = onnx_graph.convert(module, stored, sequences=TOKEN_INPUTS if has_text else (), stack=serving.stack_inputs)
-    return export_file.serialise(model, manifest, inputs, expected, tokenizer=serving.tokenizer if has_text else None)
+    hint = hint if serving.examples else "the model must draw no random numbers in evaluation mode"
+    if list(direct) != list(expected):
+        raise TaskError(f"the serving module returns {', '.join(direct)}, but evaluation {', '.join(expected)}")
+    for name, values in direct.items():
+        export_file.compare(values.numpy(), expected[name], scores[name], "the serving module", hint)
+    has_text = any(spec.kind == "text" for spec in manifest.inputs)
+    axes = {it.name: [axis for axis, size in enumerate((-1, *it.shape)) if size == -1] for it in manifest.inputs}
+    axes |= {name: [0, 1] for name in TOKEN_INPUTS if has_text}
+    model = onnx_graph._convert(module, export_file.selftest_inputs(inputs), axes, list(expected), stack=stack)
+    content = export_file.serialise(
+        model, manifest, inputs, expected, tokenizer=serving.tokenizer if has_text else None
+    )
+    return export_file._write_verified(content, out, checks, serving.examples is not None)

@@ -21,7 +21,7 @@ from onnx import helper
 
 import fl
 from fl.arrays import F64
-from fl.errors import InputError, TaskError
+from fl.errors import FLError, TaskError
 from fl.predict import selftest
 from fl.predict.manifest import KEY, TOKENIZER_KEY, Manifest
 from fl.predict.predictor import Predictor
@@ -41,6 +41,8 @@ SELFTEST_ROWS, SELFTEST_BYTES = 8, 1 << 18
 
 _OPERATOR_HINT = "use only operators that onnxruntime computes like torch, and that treat each row separately"
 GraphInputs = Mapping[str, npt.NDArray[Any]]
+_Batch = tuple[GraphInputs, F64 | GraphInputs, F64 | GraphInputs]
+"""Graph inputs, their expected outputs, and the scores that scale the tolerance."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,24 +113,34 @@ def selftest_inputs(inputs: GraphInputs) -> GraphInputs:
 
 def name_interface(graph: onnx.GraphProto, inputs: Sequence[str], output: str, *, stack: bool) -> None:
     """Name a graph's inputs and its output. With ``stack``, its only input has them as columns."""
-    while output in inputs:
-        output += "_"
+    _name_interface(graph, inputs, [output], stack=stack)
+
+
+def _name_interface(graph: onnx.GraphProto, inputs: Sequence[str], outputs: Sequence[str], *, stack: bool) -> None:
+    while not set(inputs).isdisjoint(outputs):
+        outputs = [f"{name}_" for name in outputs]
     if stack:
         _split_input(graph, len(inputs))
-    _rename(graph, inputs, output)
+    _rename(graph, inputs, outputs)
 
 
 def serialise(
-    model: onnx.ModelProto, manifest: Manifest, inputs: GraphInputs, expected: F64, *, tokenizer: str | None = None
+    model: onnx.ModelProto,
+    manifest: Manifest,
+    inputs: GraphInputs,
+    expected: F64 | GraphInputs,
+    *,
+    tokenizer: str | None = None,
 ) -> bytes:
     """Add the manifest and the self-test to a graph, and return the file's content.
 
     Raises:
         TaskError: If the file would be too large.
     """
-    stored = selftest_inputs(inputs)
-    rows = len(next(iter(stored.values())))
-    metadata = {KEY: manifest.to_json(), **selftest.encode(stored, {manifest.output_name: expected[:rows]})}
+    outputs = _named(expected, manifest)
+    rows = min(len(values) for part in (inputs, outputs) for values in selftest_inputs(part).values())
+    stored = [{name: values[:rows] for name, values in part.items()} for part in (inputs, outputs)]
+    metadata = {KEY: manifest.to_json(), **selftest.encode(*stored)}
     for key, value in (metadata | ({} if tokenizer is None else {TOKENIZER_KEY: tokenizer})).items():
         model.metadata_props.add(key=key, value=value)
     check_size(model.ByteSize())
@@ -144,11 +156,21 @@ def write_verified(
         TaskError: If the file fails its verification.
         StorageError: If it cannot be written.
     """
+    return _write_verified(content, out, [(inputs, expected, scores)], is_preprocessing_verified)
+
+
+def _named(values: F64 | GraphInputs, manifest: Manifest) -> GraphInputs:
+    return values if isinstance(values, Mapping) else {manifest.output_name: values}
+
+
+def _write_verified(content: bytes, out: Path, batches: Sequence[_Batch], is_preprocessing_verified: bool) -> Exported:
     try:
         predictor = Predictor(content)
-    except InputError as err:  # its hint is to export again, which would fail in the same way
+        max_error = max(_verify(predictor, batch) for batch in batches)
+    except TaskError:
+        raise
+    except FLError as err:  # its hint is to export again, which would fail in the same way
         raise TaskError(f"export verification failed: {err.message}", hint=_OPERATOR_HINT) from err
-    max_error = _verify(predictor, inputs, expected, scores)
     write_atomic(out, content)
     return Exported(
         path=out,
@@ -173,15 +195,19 @@ def check_size(size_bytes: int) -> None:
         )
 
 
-def _verify(predictor: Predictor, inputs: GraphInputs, expected: F64, scores: F64) -> float:
+def _verify(predictor: Predictor, batch: _Batch) -> float:
     """Compare the file with evaluation, on the whole batch and on each row alone. Return the largest difference."""
-    output = predictor.manifest.output_name
-    batch = predictor.run(inputs)[output]
-    rows = ({name: values[row : row + 1] for name, values in inputs.items()} for row in range(len(expected)))
-    alone = np.concatenate([predictor.run(row)[output] for row in rows])
+    inputs, expected, scores = (_named(part, predictor.manifest) for part in batch)
+    together, count = predictor.run(inputs), len(next(iter(inputs.values())))
+    rows = [predictor.run({name: values[row : row + 1] for name, values in inputs.items()}) for row in range(count)]
+    alone = {name: np.concatenate([row[name] for row in rows]) for name in expected}
     return max(
-        compare(batch, expected, scores, "the ONNX file", _OPERATOR_HINT),
-        compare(alone, expected, scores, "a row on its own", "a row's output must not depend on the other rows"),
+        compare(found[name], expected[name], scores[name], what, hint)
+        for found, what, hint in (
+            (together, "the ONNX file", _OPERATOR_HINT),
+            (alone, "a row on its own", "a row's output must not depend on the other rows"),
+        )
+        for name in expected
     )
 
 
@@ -210,13 +236,14 @@ def _split_input(graph: onnx.GraphProto, count: int) -> None:
     graph.input.extend(helper.make_tensor_value_info(name, onnx.TensorProto.DOUBLE, ["batch"]) for name in names)
 
 
-def _rename(graph: onnx.GraphProto, inputs: Sequence[str], output: str) -> None:
-    """Name the inputs and the output, and prefix all other values, so that any column name is allowed."""
+def _rename(graph: onnx.GraphProto, inputs: Sequence[str], outputs: Sequence[str]) -> None:
+    """Name the inputs and outputs, and prefix all other values, so that any column name is allowed."""
     prefix = "_"
-    while any(name.startswith(prefix) for name in inputs):
+    while any(name.startswith(prefix) for name in (*inputs, *outputs)):
         prefix += "_"
-    names = {"": "", graph.output[0].name: output}  # the empty name is an omitted optional input
+    names = {"": ""}  # the empty name is an omitted optional input
     names |= {value.name: name for value, name in zip(graph.input, inputs, strict=True)}
+    names |= {value.name: name for value, name in zip(graph.output, outputs, strict=True)}
     graphs = [graph]
     for current in graphs:
         values: list[Any] = [*current.input, *current.output, *current.initializer]

@@ -6,8 +6,10 @@ import contextlib
 import io
 import itertools
 import logging
+import os
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy.typing as npt
@@ -17,7 +19,8 @@ from onnx import inliner
 from torch import Tensor, nn
 
 from fl.errors import TaskError
-from fl.tasks.export_file import OPSET, check_size, name_interface
+from fl.predict.schema import TOKEN_INPUTS
+from fl.tasks.export_file import OPSET, _name_interface, check_size
 
 
 class WithOutput(nn.Module):
@@ -53,18 +56,77 @@ def convert(
     Raises:
         TaskError: If the module is too large, or torch cannot export it.
     """
-    tensors = itertools.chain(module.parameters(), module.buffers())
-    check_size(sum(tensor.nbytes for tensor in tensors))
-    dynamic = torch.export.Dim.DYNAMIC
-    shapes = [{0: dynamic, 1: dynamic} if name in sequences else {0: dynamic} for name in inputs]
+    axes = {name: [0, 1] if name in sequences else [0] for name in inputs}
+    return _convert(module, inputs, axes, ["probabilities" if module.is_classifier else "value"], stack=stack)
+
+
+def _convert(
+    module: nn.Module,
+    inputs: Mapping[str, npt.NDArray[Any]],
+    axes: Mapping[str, Sequence[int]],
+    outputs: Sequence[str],
+    *,
+    stack: bool,
+) -> onnx.ModelProto:
+    """Trace a module, given the dynamic axes of each input and the names of the outputs."""
+    check_size(sum(tensor.nbytes for tensor in itertools.chain(module.parameters(), module.buffers())))
+    tensors = arguments(inputs, stack=stack)
+    dynamic = [axes[name] for name in inputs][: len(tensors)]
+    model = _trace_recurrent(module, tensors, dynamic) or _export(module, tensors, dynamic)
+    if model.functions:  # prediction refuses them
+        model = inliner.inline_local_functions(model)
+    _strip(model)
+    _name_interface(model.graph, list(inputs), outputs, stack=stack)
+    for value in (*model.graph.input, *model.graph.output):
+        for axis, dimension in enumerate(value.type.tensor_type.shape.dim):
+            if not axis:
+                dimension.dim_param = "batch"
+            elif dimension.dim_param:  # onnxruntime assumes that axes of the same name are equally long
+                dimension.dim_param = "tokens" if value.name in TOKEN_INPUTS and axis == 1 else f"{value.name}_{axis}"
+    return model
+
+
+def _trace_recurrent(module: nn.Module, tensors: list[Tensor], axes: list[Sequence[int]]) -> onnx.ModelProto | None:
+    """Convert a recurrent network with the TorchScript exporter, because ``torch.export`` has no packed sequences.
+
+    Returns ``None`` for other modules, and if the trace fails or would freeze a branch that depends on the inputs.
+    """
+    if not (layers := [layer for layer in module.modules() if isinstance(layer, nn.RNNBase)]):
+        return None
+    padded: list[Tensor] = []
+
+    def keep(_layer: nn.Module, _inputs: Any, result: Any) -> None:
+        """The exporter fails on a packed result that is never used, so each becomes a temporary output."""
+        if isinstance(result[0], nn.utils.rnn.PackedSequence):
+            padded.append(nn.utils.rnn.pad_packed_sequence(result[0])[0])
+
+    file: Any = io.BytesIO()
+    dynamic = {f"input/{index}": list(its) for index, its in enumerate(axes)}
+    with contextlib.suppress(Exception), _quiet(), contextlib.ExitStack() as stack:  # _export then reports the cause
+        for layer in layers:
+            stack.enter_context(layer.register_forward_hook(keep))
+        stack.enter_context(module.register_forward_hook(lambda _module, _inputs, result: (result, *padded)))
+        discarded = stack.enter_context(Path(os.devnull).open("wb"))
+        for descriptor in (1, 2):  # this exporter prints from C++
+            stack.callback(os.close, saved := os.dup(descriptor))
+            stack.callback(os.dup2, saved, descriptor)
+            os.dup2(discarded.fileno(), descriptor)
+        warnings.filterwarnings("error", "Converting a tensor|Iterating over|Using len", module=r"(?!torch\.)")
+        torch.onnx.export(
+            module, (tensors,), file, input_names=[*dynamic], dynamic_axes=dynamic, opset_version=OPSET, dynamo=False
+        )
+        model = onnx.load_from_string(file.getvalue())
+        del model.graph.output[len(model.graph.output) - len(padded) :]
+        return model if len(model.graph.input) == len(tensors) else None
+    return None
+
+
+def _export(module: nn.Module, tensors: list[Tensor], axes: list[Sequence[int]]) -> onnx.ModelProto:
+    shapes = [dict.fromkeys(its, torch.export.Dim.DYNAMIC) for its in axes]
     try:
         with _quiet():
             program = torch.onnx.export(
-                module,
-                (arguments(inputs, stack=stack),),
-                dynamic_shapes=(shapes[:1] if stack else shapes,),
-                opset_version=OPSET,
-                verbose=False,
+                module, (tensors,), dynamic_shapes=(shapes,), opset_version=OPSET, verbose=False
             )
     except torch.onnx.OnnxExporterError as err:
         cause = str(err.__cause__ or err).strip().partition("\n")[0][:300]
@@ -74,14 +136,6 @@ def convert(
         ) from err
     assert program is not None
     model: onnx.ModelProto = program.model_proto
-    if model.functions:  # prediction refuses them
-        model = inliner.inline_local_functions(model)
-    _strip(model)
-    name_interface(model.graph, list(inputs), "probabilities" if module.is_classifier else "value", stack=stack)
-    for value in (*model.graph.input, *model.graph.output):
-        for axis, dimension in enumerate(value.type.tensor_type.shape.dim):
-            if dimension.dim_param:
-                dimension.dim_param = "tokens" if axis else "batch"
     return model
 
 

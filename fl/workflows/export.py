@@ -20,6 +20,7 @@ from fl.system.extras import require
 from fl.system.files import check_exists
 from fl.tasks import Task, registry
 from fl.tasks.frozen import check_complete
+from fl.tasks.serving import ServingModule
 from fl.workflows import standardisation
 
 if TYPE_CHECKING:
@@ -98,21 +99,39 @@ def export(trained: TrainedModel, out: Path, options: ExportOptions) -> Exported
             raise ConfigError(f"--base is set, but the task {table['name']} has no base model", hint="leave it out")
         table["base"] = str(options.base.resolve())
     task = registry.create(table["name"], task_options(table), search_path=search_path)
+    return _export_task(trained, task, out, name=table["name"])
+
+
+def _export_task(
+    trained: TrainedModel, task: Task, out: Path, *, name: str = "", example: Any = None, **description: Any
+) -> Exported:
+    """Export the model of a task object. ``example`` and ``description`` are for ``ServingModule.from_example``."""
+    check_exists(out.parent)
+    name = name or (trained.config or {})["task"]["name"]
+
+    def describe(model: Any) -> ServingModule:
+        if example is not None:
+            return ServingModule.from_example(model, example, **description)
+        if description.get("variable_axes") is not None:
+            raise ConfigError("variable_axes is set without an example", hint="add example=, one input of the model")
+        return dataclasses.replace(task.serving_module(model), **{key: it for key, it in description.items() if it})
+
     with ArrayFile(trained.path) as file:
         if isinstance(task, Analysis):
             require("onnx", "onnxruntime", extra="export")
             from fl.analyses.export import export_analysis
 
-            return export_analysis(task, file.arrays(), out, name=table["name"], lineage=_lineage(trained))
+            return export_analysis(task, file.arrays(), out, name=name, lineage=_lineage(trained))
         check_complete(dict(file.layout.entries), "exported")
         if agreed := standardisation.of_model(file):
             task = task.with_options(agreed)
-        task.check_export()
+        if example is None:
+            task.check_export()
         require("torch", "onnx", "onnxscript", "onnxruntime", extra="export")
-        from fl.tasks.export import export_task
+        from fl.tasks.export import _export
 
         arrays = file.arrays() if trained.config else _app_arrays(task, file.arrays())
-        return export_task(task, arrays, out, name=table["name"], lineage=_lineage(trained))
+        return _export(task, describe, arrays, out, name, _lineage(trained))
 
 
 def _task_table(trained: TrainedModel, options: ExportOptions) -> tuple[dict[str, Any], Path | None]:

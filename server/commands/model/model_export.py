@@ -75,6 +75,7 @@ def export(
     inputs = len(manifest.inputs)
     number = "regression" if manifest.output == "value" else f"output {manifest.output}"
     output = f"{len(manifest.classes)} classes" if manifest.classes else number
+    output = ", ".join(f"output {spec.name} {list(spec.shape)}" for spec in manifest.outputs) or output
     of_round, reference = (f"round {lineage['round']}, ", "torch") if lineage["round"] else ("", "the fitted model")
     privacy = "" if lineage["epsilon"] is None else f", ε = {lineage['epsilon']:.3g}"
     console.say(

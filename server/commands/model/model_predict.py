@@ -23,9 +23,12 @@ class DateOrder(enum.StrEnum):
 def predict(
     model: Annotated[Path, typer.Argument(metavar="MODEL", help="A file from fl model export.")],
     source: Annotated[
-        Path, typer.Argument(metavar="INPUT", help="A table, a folder of images or .txt files, or a NumPy file.")
+        Path,
+        typer.Argument(metavar="INPUT", help="A table, a folder of images or .txt files, or tensors as NumPy or JSON."),
     ],
-    out: Annotated[Path | None, typer.Option(help="A .csv or .parquet file. [dim]default: CSV on stdout[/]")] = None,
+    out: Annotated[
+        Path | None, typer.Option(help="A .csv, .parquet or .npz file. [dim]default: CSV on stdout[/]")
+    ] = None,
     keep: Annotated[
         list[str] | None,
         typer.Option(help="A column to copy to the output; repeatable. [dim]default: all except the model's inputs[/]"),

@@ -1,0 +1,1 @@
+"""Adapts the inputs and outputs of any model to the ONNX export."""
