@@ -152,7 +152,7 @@ def _evaluate(task: Task, model: nn.Module, dataset: Dataset[Any], like: Any) ->
     convert = Converter(model)
     convert.attempt(lambda: task.loss(model, *convert((inputs, targets))))
     result = outputs[-1] if outputs else call_model(model, convert(inputs))
-    if not isinstance(like, torch.Tensor):
+    if not isinstance(like, torch.Tensor) or hasattr(task, "_held_data"):  # from_datasets exports the outputs
         return result
     predictions = task.predictions(result, targets)[0]
     is_flattened = getattr(predictions, "shape", ())[:1] != like.shape[:1]
