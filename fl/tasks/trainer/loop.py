@@ -388,8 +388,6 @@ def _warn_of_loader(dataset: Any, training: TrainingConfig) -> None:
     warnings = list(dataset.warnings)
     if dataset.batch_size and training.batch_size not in (dataset.batch_size, TrainingConfig().batch_size):
         warnings.append("training.batch_size is ignored, because the DataLoader has its own; pass its dataset instead")
-    if training.max_batches and not dataset.is_shuffled:
-        warnings.append("with training.max_batches, a DataLoader without shuffle=True uses only its first examples")
     for warning in warnings:
         data_warnings.warn(warning, public=warning)
 
