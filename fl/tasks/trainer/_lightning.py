@@ -138,7 +138,9 @@ class Steps:
                 raise _unsupported(method, hint)
         self._task, self._model, self._training, self._device, self._measured = task, model, training, device, measured
         self.logged: dict[str, float] = {}
-        self._trainer: Any = _Trainer(lengths={}, restarts=False, callback_metrics={})
+        self._trainer: Any = _Trainer(
+            model=model, lightning_module=model, lengths={}, restarts=False, callback_metrics={}
+        )
         self._trainer.current_epoch = max(0, site.round - 1) * training.epochs if (site := _current.get()) else 0
         self._values: dict[str, tuple[Any, int]] = {}
         self._convert, self._index, self._count = dtypes.Converter(model), 0, 1

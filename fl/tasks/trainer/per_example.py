@@ -444,10 +444,9 @@ def _warn_if_no_accuracy(task: Task, site: Site, records: Records, training: Tra
     ):
         dataset = records.dataset if len(records) else _as_records(task, loaders.read(task, site))
         inputs, targets = batches.blank(next(batches.batches(loaders.head(dataset), 1)))
-        is_classifier = not (overrides(task, "loss") or targets.is_floating_point())
-        if not is_classifier and "accuracy" not in _loss_and_default_metrics(
-            task, task.model().eval(), inputs, targets
-        ):
+        if task.model.__module__.startswith(_BUILT_IN) and not overrides(task, "loss"):
+            return  # a classifier
+        if "accuracy" not in _loss_and_default_metrics(task, task.model().eval(), inputs, targets):
             data_warnings.warn(data_warnings._NO_ACCURACY, public=data_warnings._NO_ACCURACY)
 
 

@@ -25,7 +25,7 @@ Code = Annotated[
     Path | None, typer.Option("--code", metavar="DIR", help="Import the model's custom task from this directory.")
 ]
 Base = Annotated[
-    Path | None, typer.Option("--base", metavar="DIR", help="The base model of a text task. [dim]default: task.base[/]")
+    Path | None, typer.Option("--base", metavar="DIR", help="The pretrained base model. [dim]default: task.base[/]")
 ]
 TaskFile = Annotated[
     Path | None,
