@@ -66,6 +66,7 @@ PIPELINES = "docs/how-to/automate-retraining.md"
 LIFECYCLE = "docs/tutorials/model-lifecycle.md"
 STUDY = "docs/tutorials/multi-site-study.md"
 OWN_ANALYSIS = "docs/how-to/write-an-analysis.md"
+OWN_MODEL = "docs/tutorials/bring-your-own-model.md"
 RETENTION = "docs/how-to/retention.md"
 RECOVERY = "docs/how-to/back-up-and-restore.md"
 MODEL_SERVER = "docs/how-to/serve-a-model.md"
@@ -128,7 +129,7 @@ def test_every_page_with_a_command_is_tested():
     typed |= {CHAT, ORGANISE, FORECAST, RECOVERY, EGRESS, PREDICT}
     typed |= {PERSONALISE, POLICY, APPROVALS, MODEL_SERVER}
     typed |= {RETENTION, RELEASE, SIMULATED_APP, SITE_SERVING}
-    typed |= {LIFECYCLE, PIPELINES, BASELINES, STUDY, OWN_ANALYSIS}
+    typed |= {LIFECYCLE, PIPELINES, BASELINES, STUDY, OWN_ANALYSIS, OWN_MODEL}
     typed |= {"docs/how-to/use-kubeflow-pipelines.md"}  # in tests/e2e/test_kubeflow.py
     assert {page for page in pages.pages() if any(is_for_here(command) for command, _ in steps(page))} == typed
 
@@ -403,6 +404,29 @@ def test_a_model_is_released_and_rolled_back_as_the_page_says(session):
     session.names |= {" 12 ": " 2 ", "--shadow 1h": "--shadow 1s --detach"}
     session.follow(RELEASE, before={"fl model rollback production": has_reached_both_sites})
     wait_until(lambda: list(served().values()) == [1, 1])
+
+
+@pytest.mark.federation
+@pytest.mark.timeout(900)
+def test_a_forecaster_goes_from_ten_lines_to_a_served_prediction_as_the_tutorial_says(session, monkeypatch):
+    monkeypatch.setenv("no_proxy", "*")
+    simulation, module, submission, request = pages.fences(OWN_MODEL, "python")
+    assert len(simulation.splitlines()) <= 10
+    for name, shown in (("forecast.py", module), ("run.toml", *pages.fences(OWN_MODEL, "toml"))):
+        assert (pages.ROOT / "examples/sensors" / name).read_text().endswith(shown)
+        (session.directory / name).write_text(shown)
+
+    def train():
+        assert float(session.python(submission).split()[-1]) < 0.1
+        session.end()
+
+    port = session.names["8080"] = str(ports.free_port())
+    session.follow(OWN_MODEL, before={"fl model serve forecast.onnx --port 8080": train})
+    assert float(session.python(simulation).split()[-1]) < 0.1
+    (journal,) = (session.directory / ".fedfleet/runs").iterdir()
+    assert "sum_landed" in (journal / "events.jsonl").read_text()
+    forecast, actual = map(json.loads, session.python(request.replace("8080", port)).splitlines())
+    assert forecast == pytest.approx(actual, abs=0.5)
 
 
 def test_the_pages_on_analyses_show_the_examples_files():
