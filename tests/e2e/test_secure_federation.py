@@ -191,7 +191,7 @@ def test_a_deployed_model_of_the_zoo_matches_plain_fedavg(running, name, overrid
 
 
 def test_sites_refuse_a_model_that_cannot_be_private_before_the_first_round(running):
-    run = submit_from_zoo(running, "resnet", {"secagg": {}, "privacy.epsilon": 4.0})
+    run = submit_from_zoo(running, "resnet", {"secagg": {}, "privacy.epsilon": 4.0, "training.epochs": 1})
     with pytest.raises(FLError, match="mixes records"):
         run.wait(quiet=True)
     assert not load_state(next(running.home.glob(f"**/runs/{run.name}"))).round(1).opened

@@ -52,7 +52,8 @@ def test_the_model_and_its_loss_are_those_of_plain_fedavg(name, plain):
 
 
 def test_secure_aggregation_only_rounds_the_model(name, tmp_path):
-    reference.assert_matches(name, simulate(name, tmp_path / "run", {"secagg": {}}).model(), is_secure=True)
+    result = simulate(name, tmp_path / "run", {"secagg.clip": 2.0})  # the regression's first update exceeds 1
+    reference.assert_matches(name, result.model(), is_secure=True)
     assert load_state(tmp_path / "run").round(1).sum.num_examples == sum(SIZES.values())
 
 
@@ -78,7 +79,12 @@ def test_the_export_predicts_as_the_reference_model_does(name, plain, tmp_path):
 
 
 def test_a_private_run_trains_or_is_refused_before_it_starts(name, tmp_path):
-    private = {"secagg": {}, "privacy": {"epsilon": 50.0, "clip": 0.01}, "strategy.name": "fedavg"}
+    private = {
+        "secagg": {},
+        "privacy": {"epsilon": 50.0, "clip": 0.01},
+        "strategy.name": "fedavg",
+        "training.epochs": 1,
+    }
     if name in REFUSED:
         with pytest.raises(TaskError, match=REFUSED[name]):
             simulate(name, tmp_path / "run", private)

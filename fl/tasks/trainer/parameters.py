@@ -214,7 +214,7 @@ def snapshot(model: nn.Module, names: Collection[str]) -> dict[str, F32]:
     wanted, layers = dict.fromkeys(names), {name.rpartition(".")[0] for name in names}
     return {
         name: np.array(tensor.detach().float().cpu().numpy(), dtype=np.float32)
-        for name, tensor in model.state_dict(keep_vars=True).items()
+        for name, tensor in _tensors(model).items()
         if name in wanted
         or (name.rpartition(".")[0] in layers and not (tensor.is_floating_point() or isinstance(tensor, nn.Parameter)))
     }
@@ -226,7 +226,7 @@ def restore(model: nn.Module, saved: Arrays) -> None:
     Raises:
         TaskError: If it does not match the model.
     """
-    tensors = model.state_dict(keep_vars=True)
+    tensors = _tensors(model)
     _load_into({name: tensors[name] for name in saved if name in tensors}, saved, None)
 
 
@@ -288,8 +288,15 @@ def _load_into(tensors: Mapping[str, Tensor], arrays: Arrays, base: FrozenBase |
         arrays.file.release()
 
 
+def _tensors(model: nn.Module) -> dict[str, Tensor]:
+    """Return ``state_dict()`` without the other objects that ``get_extra_state`` may add."""
+    import torch
+
+    return {name: value for name, value in model.state_dict(keep_vars=True).items() if torch.is_tensor(value)}
+
+
 def _floating(model: nn.Module) -> dict[str, Tensor]:
-    tensors = model.state_dict(keep_vars=True)
+    tensors = _tensors(model)
     for name, tensor in tensors.items():
         if tensor.is_complex():
             raise TaskError(f"the parameter {name} is complex, only real ones can be averaged", public=True)
@@ -307,7 +314,7 @@ def _frozen(model: nn.Module, trained: Container[str]) -> dict[str, Tensor]:
 
     return {
         name: tensor
-        for name, tensor in model.state_dict(keep_vars=True).items()
+        for name, tensor in _tensors(model).items()
         if name not in trained and (tensor.is_floating_point() or isinstance(tensor, nn.Parameter))
     }
 

@@ -91,6 +91,11 @@ def test_a_lazy_layer_that_is_never_called_is_named():
     assert "spare.weight has no shape" in initialise(task_of(model)).failure.reason
 
 
+def test_extra_state_that_is_not_a_tensor_is_not_sent():
+    versioned = type("Versioned", (nn.Embedding,), {"get_extra_state": lambda _: {"version": 1}})
+    assert list(initialise(task_of(lambda: versioned(5, 2)), protects="record").arrays) == ["weight"]
+
+
 def test_a_random_integer_buffer_is_refused():
     def model():
         (made := nn.Embedding(5, 2)).register_buffer("order", torch.randperm(20))
