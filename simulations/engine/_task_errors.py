@@ -62,7 +62,8 @@ def one_line_errors() -> Iterator[None]:
         if not any(_in_task(frame) for frame, _ in traceback.walk_tb(err.__traceback__)):
             raise
         hint = "fl --verbose shows the full traceback"
-        raise FLError(f"the task failed: {describe(err).message}", hint=hint) from err
+        error = describe(err)
+        raise FLError(f"the task failed: {error.message}", hint=hint) from error
 
 
 def _in_task(frame: FrameType) -> bool:

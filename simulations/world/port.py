@@ -243,7 +243,9 @@ class SimulatedSites:
         if self._chosen is None:
             if phase in ("evaluate", "measure"):  # the trial needs a training request
                 return self._sequential
-            self._chosen = self._choose(self._jobs(self._waiting), self._model)
+            if not (jobs := self._jobs(self._waiting)):  # every site has an injected fault
+                return self._sequential
+            self._chosen = self._choose(jobs, self._model)
         return self._chosen
 
     def _jobs(self, pending: Sequence[_PendingReply]) -> list[Job]:
