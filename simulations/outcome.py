@@ -57,9 +57,9 @@ class SimulatedRun(RunState):
     _task: Task | Callable[[], Task] | None = None
 
     @classmethod
-    def in_directory(cls, state: RunState, directory: Path) -> SimulatedRun:
+    def in_directory(cls, state: RunState, directory: Path | str) -> SimulatedRun:
         """Return a state with its journal's directory."""
-        return cls(**{field.name: getattr(state, field.name) for field in _STATE_FIELDS}, directory=directory)
+        return cls(**{field.name: getattr(state, field.name) for field in _STATE_FIELDS}, directory=Path(directory))
 
     @property
     def metrics(self) -> dict[str, float]:

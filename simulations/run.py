@@ -27,6 +27,7 @@ from fl.queries.evaluation import SelfEvaluating
 from fl.report.summary import sums_done
 from fl.runfile import RunConfig
 from fl.runfile._effects import with_task_directions
+from fl.runfile._tables import plain
 from fl.runfile._written import written_of
 from fl.system.extras import import_torch
 from fl.tasks._inline.naming import MEMORY
@@ -162,7 +163,7 @@ def simulate(
     count, search_path = None if sites is _DEFAULT_SITES else sites, Path(search_path) if search_path else None
     if isinstance(what, Scenario | RunConfig):
         scenario = _scenario_of(what, count, Path(data) if data else None)
-        scenario = scenario.changed(_arguments.plain(changes)) if changes else scenario
+        scenario = scenario.changed(plain(changes)) if changes else scenario
     else:
         given = {"population.sites": count, "population.data": Path(data).absolute() if data else None}
         changes |= {key: value for key, value in given.items() if value is not None}

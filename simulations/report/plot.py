@@ -30,13 +30,14 @@ EXTENSIONS = ("svg", "png", "html")
 """Supported file extensions; ``html`` writes the full report."""
 
 
-def write(comparison: Comparison, path: Path, *, title: str) -> None:
+def write(comparison: Comparison, path: Path | str, *, title: str) -> None:
     """Write the plot or the HTML report, depending on the file extension.
 
     Raises:
         ConfigError: If the extension is unknown, there is nothing to plot, or matplotlib is not installed.
         StorageError: If the file cannot be written.
     """
+    path = Path(path)
     ending = check(path)
     if ending == "html":
         from simulations.report.page import render
@@ -46,7 +47,7 @@ def write(comparison: Comparison, path: Path, *, title: str) -> None:
     write_atomic(path, draw(comparison, ending))
 
 
-def check(path: Path) -> str:
+def check(path: Path | str) -> str:
     """Validate a plot's path before any work is done.
 
     Returns:
@@ -55,6 +56,7 @@ def check(path: Path) -> str:
     Raises:
         ConfigError: If the extension is unknown, or matplotlib is needed and not installed.
     """
+    path = Path(path)
     ending = path.suffix[1:].lower()
     if ending not in EXTENSIONS:
         raise ConfigError(f"cannot plot to {path}", hint=f"use one of: {', '.join('.' + e for e in EXTENSIONS)}")
