@@ -165,11 +165,11 @@ class Schema:
             for name, (_, shape) in self._outputs.items()
         }
         if sum(sizes.values()) > _MAX_RESPONSE_VALUES and request.rows * length > 1:
-            raise RequestError(f"the outputs would have over {_MAX_RESPONSE_VALUES:,} values; split the request", 413)
+            raise RequestError(f"the outputs exceed {counted(_MAX_RESPONSE_VALUES, 'value')}; split the request", 413)
         limit = _MAX_RESPONSE_VALUES // 4
         if sum(sizes[name] for name, is_binary in request.outputs.items() if not is_binary) > limit:
             fix = "send fewer rows, or request fewer or binary outputs"
-            raise RequestError(f"the JSON response would have over {limit:,} values; {fix}", 413)
+            raise RequestError(f"the JSON response would have over {counted(limit, 'value')}; {fix}", 413)
 
     def respond(
         self,

@@ -93,7 +93,7 @@ def _write_simplest(serving: ServingModule, manifest: Manifest, references: list
     except TaskError as err:
         if not isinstance(module := serving.module, ExampleModule):
             raise
-        if module.dtype == torch.float64 and "onnxruntime cannot load" in err.message:
+        if module.dtype == torch.float64 and "onnxruntime" in err.message:
             module.float()
             change = "computes in float32, because onnxruntime lacks one of its operators in float64"
         elif module.has_guessed_axes and len(references) > 1:

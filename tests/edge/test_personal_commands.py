@@ -169,3 +169,18 @@ def test_runs_with_the_same_name_are_selected_by_id(journal, personal, tmp_path)
     assert "2 runs are named 'heads'" in personal("delete", "heads", "--home", home)[1]
     personal("delete", first["id"], "--home", home)
     assert personal("list", "--home", home, "--json")[1] == [second]
+
+
+def test_a_tabular_model_is_exported_with_the_sites_own_scaling(personal, tmp_path):
+    from fl import predict
+
+    pytest.importorskip("onnxscript")
+    (tmp_path / "all.csv").write_text("age,ill\n" + "".join(f"{1000 + n},{int(n > 99)}\n" for n in range(200)))
+    task = {"name": "tabular", "path": str(tmp_path / "all.csv"), "columns": ["age"], "target": "ill"}
+    tables = {"run": {"rounds": 5}, "population": {"sites": 2}, "personalisation": {"method": "finetune"}}
+    simulate(Scenario.from_dict({"task": task | {"classes": [0, 1]}, **tables}), tmp_path / "run")
+
+    status, output = personal("export", "site-1", tmp_path / "m.onnx", "--simulation", tmp_path / "run")
+
+    assert not status, output
+    assert predict.load(tmp_path / "m.onnx").predict({"age": [1000, 1200]})["label"].tolist() == [0, 1]
