@@ -190,13 +190,13 @@ def simulated(directory, model, overrides, **functions):
         ({"strategy.name": "fedprox", "strategy.proximal_mu": 1.0}, {}),
         ({"strategy.name": "scaffold"}, {"configure_optimizers": lightning.LightningModule.configure_optimizers}),
         ({"personalisation.method": "ditto"}, {}),
-        ({"privacy.epsilon": 8.0, "secagg": {}, "engine.mode": "sequential"}, {}),
+        ({"privacy.epsilon": 8.0, "secagg": {}}, {}),
     ],
 )
 def test_a_simulation_equals_that_of_a_task_whose_own_loss_replaces_the_steps(tmp_path, overrides, members):
     plain = module(forward=lambda self, x: self.net(x), automatic_optimization=False, **returning(lambda _: None))
     loss = nn.CrossEntropyLoss(label_smoothing=0.2)
-    expected = simulated(tmp_path / "plain", plain, overrides | {"engine.mode": "sequential"}, loss=loss)
+    expected = simulated(tmp_path / "plain", plain, overrides, loss=loss)
     found = simulated(tmp_path / "steps", module(**members), overrides)
     torch.testing.assert_close(found.model().state_dict(), expected.model().state_dict())
     assert found.metrics["loss"] == pytest.approx(expected.metrics["loss"])
