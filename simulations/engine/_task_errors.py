@@ -1,6 +1,6 @@
 """Show a task's exceptions in a simulation, where the user has all the data and there is no site's log.
 
-``unredacted`` describes an exception in the process that raised it. The description travels with the reply to the
+``unredacted`` describes an exception in the process that raised it. The description is sent with the reply to the
 transport, whose ``SiteErrors`` decides whether another attempt could succeed, and explains a failed run.
 """
 

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from fl import disclosure, seeding
 from fl.arrays import F32, Layout, VectorArrays
+from fl.errors import FLError
 from fl.protocol.port import Reply
 from fl.tasks.base import Task
 from fl.tasks.trainer.device import choose
@@ -160,9 +161,8 @@ class Vectorised:
     def _record_problem(self, err: Exception) -> None:
         """Record and log the first reason for training sites sequentially."""
         if self.problem is None:
-            # The reason is stored in the journal. vmap errors describe the model's code, so they need no redaction.
             is_vmap = isinstance(err, RuntimeError) and str(err).startswith("vmap:")
-            self.problem = disclosure.private(err)[:200] if is_vmap else disclosure.public(err)
+            self.problem = disclosure.public(err) if isinstance(err, FLError) else disclosure.private(err)[:200]
             level = (
                 logging.DEBUG
                 if self.is_on_trial and (is_vmap or isinstance(err, UnsupportedError))
