@@ -75,7 +75,7 @@ def test_the_export_predicts_as_the_reference_model_does(name, plain, tmp_path):
     session = onnxruntime.InferenceSession(tmp_path / "model.onnx")
     feed = {it.name: tensor.numpy() for it, tensor in zip(session.get_inputs(), tree_leaves(inputs), strict=True)}
     (found,), (expected,) = session.run(None, feed), tree_leaves(reference.call(reference.fedavg(name), inputs))
-    np.testing.assert_allclose(found, expected.detach().numpy(), atol=1e-5)
+    np.testing.assert_allclose(found, expected.squeeze(-1).detach().numpy(), atol=1e-5)  # one column has no axis
 
 
 def test_a_private_run_trains_or_is_refused_before_it_starts(name, tmp_path):

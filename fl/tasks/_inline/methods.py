@@ -53,7 +53,7 @@ def members(model: Any, loss: Any, metrics: Any, optimiser: Any, collate: Any, e
         functions["_optimiser"] = checked("optimiser", optimiser, "parameters")
         found["optimiser"] = _optimiser_of_class if isinstance(optimiser, type) else _optimiser
     if collate is not None:
-        functions["_collate"], found["collate"] = checked("collate", collate, "examples"), _collate
+        functions["collate"] = checked("collate", collate, "examples")
     if example is not None:
         found |= {"_example": example, "serving_module": _serving_module}
     # The digest of the task's code covers this text, and so the choice among a library's functions.
@@ -147,10 +147,6 @@ def _optimiser(task: Any, parameters: Iterable[nn.Parameter], training: Training
 
 def _optimiser_of_class(task: Any, parameters: Iterable[nn.Parameter], training: TrainingConfig) -> Any:
     return task._optimiser(parameters, lr=training.learning_rate)
-
-
-def _collate(task: Any, examples: Any) -> Any:
-    return task._collate(examples)
 
 
 def _serving_module(task: Any, model: nn.Module) -> ServingModule:
