@@ -13,6 +13,7 @@ from fl.data.partitioning import SplitConfig
 from fl.data.site_naming import site_names
 from fl.errors import ConfigError
 from fl.runfile._population import Population, PopulationConfig, site_paths
+from fl.system.text import counted
 from fl.tasks.base import Site
 from fl.tasks.shards import partition
 from fl.tasks.shared_dataset import SharedDataset
@@ -62,7 +63,7 @@ def with_sites(
     population = Population(wanted, split, dataset.task, seed, dataset.holdout.as_split(), source=source)
     if len(population) > MAX_SITES:
         raise ConfigError(
-            f"there are {len(population):,} sites, and fl up starts at most {MAX_SITES}",
+            f"there are {counted(len(population), 'site')}, and fl up starts at most {MAX_SITES}",
             hint="choose some with population.include, or use fl sim run",
         )
     sites, valid = list[Site](), site_names(population.names)

@@ -126,7 +126,7 @@ def _check_people(task: Any, site: Any, part: str, data: Any) -> None:
         people = task.person_ids(site, part)
         if people is not None and len(people) > len(data):
             raise TaskError(
-                f"the task's person_ids or patients include {part} examples that the DataLoader's sampler leaves out",
+                f"the task's person_ids or patients include {part} data that the DataLoader's sampler leaves out",
                 hint="select the examples with a Subset, and return only their people",
                 public=True,
             )

@@ -115,7 +115,7 @@ def _tensor(values: Any, where: str, hint: str = "encode it as numbers, or leave
     if not isinstance(values, torch.Tensor):
         if (array := np.asarray(values)).dtype.kind not in "biuf":
             raise TaskError(f"{where} is not numeric, or has missing values", hint=hint)
-        values = torch.from_numpy(np.require(array, requirements="CW"))
+        values = torch.from_numpy(np.require(array, requirements=("C", "W")))
     tensor: torch.Tensor = values.detach().float() if values.dtype == torch.float64 else values.detach()
     if not tensor.isfinite().all():
         raise TaskError(f"{where} has missing or infinite values", hint="fill them in, or drop their rows")
@@ -156,7 +156,7 @@ def like(data: Any, dataset: Any) -> Any:
 def labels(dataset: Any) -> npt.NDArray[Any]:
     """Return each example's class or the quantile of its mean target; NaN, which no label skew accepts, without one."""
     if type(dataset) is TensorDataset and len(dataset.tensors) > 1:
-        targets = dataset.tensors[-1].cpu()
+        targets: Any = dataset.tensors[-1].cpu()
     elif not (isinstance(targets := getattr(dataset, "targets", None), list) and len(targets) == len(dataset)):
         targets = (structure.split(dataset[index])[1] for index in range(len(dataset)))
     try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -80,7 +80,7 @@ def _targets(dataset: Any) -> I64:
     if isinstance(dataset, TensorDataset):
         return dataset.tensors[-1].numpy()
     if isinstance(dataset, loaders.Batched) and dataset.collate:
-        found = [np.asarray(targets) for _, targets in batches.batches(dataset, 1)]
+        found = [np.asarray(targets) for _, targets in batches.batches(cast("Any", dataset), 1)]
         return np.concatenate(found) if found[0].ndim == 1 else found[0]
     if (targets := getattr(dataset, "targets", None)) is not None:
         return np.asarray(targets)

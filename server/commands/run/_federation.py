@@ -9,7 +9,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, Unpack
+from typing import TYPE_CHECKING, Any, Self, Unpack, cast
 
 from fl import console
 from fl.config.toml import read_toml
@@ -105,7 +105,7 @@ class Federation(Client):
         loaded = RunConfig.from_dict(_tables.plain(_tables.overridden(tables, changes)))
         config = journals._prepare(loaded, file, for_centre=True, is_local=self._has_local_sites)
         printed = _settings.review(loaded, file)
-        fields: AppFields = {**submission}
+        fields = cast("AppFields", dict(submission))
         if idempotency_key is not None:
             fields["idempotency_key"] = idempotency_key
         name = run_client.start(self, file, config, submission=fields)
@@ -126,6 +126,7 @@ def _read(run: Path | str | Mapping[str, Any] | RunConfig | Task | type[Task]) -
         if Path(run).is_dir():
             raise ConfigError(f"{run} is a directory", hint="name a run file; start_app submits a Flower app")
         return read_toml(Path(run)), Path(run)
+    tables: dict[str, Any]
     tables = run.to_dict() if isinstance(run, RunConfig) else dict(run) if isinstance(run, Mapping) else {"task": run}
     directory = None
     if not isinstance(task := tables.get("task", {}), Mapping | str):
