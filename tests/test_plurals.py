@@ -82,8 +82,8 @@ ALLOWED = {
     "simulations/engine/flower/run.py: required clients",
     "simulations/engine/vectorised/executor.py: self.width sites",
     "simulations/report/page.py: rounds / wall_s rounds",
-    "simulations/world/population.py: len(self.names) sites",
-    "simulations/world/population.py: number sites",
+    "fl/runfile/_population.py: len(self.names) sites",
+    "fl/runfile/_population.py: number sites",
     "simulations/world/replay.py: count sites",
 }
 """The places where the count is never 1, or only with unrealistic input, and those where the word is no plural."""
