@@ -79,7 +79,8 @@ class Task(abc.ABC):
     """Base class of learning problems: a model, each site's data, a loss and metrics.
 
     Subclass it as a frozen dataclass whose fields are the options of ``[task]``, and implement ``model``,
-    ``train_data`` and ``evaluation_data``. The other methods have defaults for classification.
+    ``train_data`` and ``evaluation_data``. The other methods have defaults for classification. To train a
+    ``LightningModule`` through its own steps, declare the class as ``class Name(Task, lightning=True)``.
     """
 
     metric_directions: ClassVar[Mapping[str, str]] = {}
@@ -87,6 +88,12 @@ class Task(abc.ABC):
 
     Write it as a literal, because the centre reads it without importing the task.
     """
+
+    def __init_subclass__(cls, *, lightning: bool | None = None, **options: Any) -> None:
+        """Take ``lightning``. Releases up to 0.2.0 fail on a class keyword, whereas they would ignore an attribute."""
+        super().__init_subclass__(**options)
+        if lightning is not None:
+            cls._is_lightning = lightning  # type: ignore[attr-defined]
 
     @staticmethod
     def from_datasets(
@@ -138,7 +145,7 @@ class Task(abc.ABC):
         members |= sources.members(train, evaluation, split, target, columns, classes)
         members |= {"metric_directions": metric_directions or {}, "_is_independent": independent}
         members["__module__"] = sys._getframe(1).f_globals.get("__name__", "__main__")
-        task: Task = type("from_datasets", (Task,), members)()
+        task: Task = type("from_datasets", (Task,), members, lightning=True)()
         return task
 
     @abc.abstractmethod
@@ -234,8 +241,8 @@ class Task(abc.ABC):
     def loss(self, model: nn.Module, inputs: Any, targets: Any) -> Tensor:
         """Return the mean loss of a batch as a differentiable scalar; by default cross entropy.
 
-        If the model has a loss of its own, the default uses that: the ``training_step`` of a ``LightningModule``, or
-        the ``loss`` in the output of a Hugging Face model.
+        If the model has a loss of its own, the default uses that: the ``training_step`` of a ``LightningModule``
+        (with ``lightning=True``), or the ``loss`` in the output of a Hugging Face model.
 
         Args:
             model: The model, on the device, in training or evaluation mode.
@@ -530,6 +537,12 @@ def has_fit(task: Task) -> bool:
 
 def _uses_training_step(task: Task, model: nn.Module) -> bool:
     """Whether a model is a ``LightningModule`` whose task leaves the training to it."""
+    # Releases up to 0.2.0 trained a module with cross entropy if it has ``forward``, and such tasks keep that result.
+    has_step = _offers_training_step(task, model)
+    return has_step and bool(getattr(task, "_is_lightning", not _own_loss.defines(model, "forward")))
+
+
+def _offers_training_step(task: Task, model: nn.Module) -> bool:
     return _own_loss.defines(model, "training_step") and not (overrides(task, "loss") or has_fit(task))
 
 

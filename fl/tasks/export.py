@@ -83,7 +83,20 @@ def _export(
                 f"the task {name} failed during the export: {reason}",
                 hint="check its serving_module or example; fl --verbose shows the traceback",
             ) from err
-        return _write_simplest(serving, manifest, references, out)
+        serving = _matching_loss(task, serving, references[0][1])
+        return _write_simplest(serving, _manifest(serving, name, lineage), references, out)
+
+
+def _matching_loss(task: Task, serving: ServingModule, result: Any) -> ServingModule:
+    """Avoid a softmax over outputs that ``from_datasets`` trained with binary cross entropy."""
+    if not (serving.classes and (kind := getattr(task, "_binary_outputs", ""))):
+        return serving
+    if kind == "probabilities":
+        console.warn("a model trained with BCELoss returns probabilities, so they are exported without classes")
+        return dataclasses.replace(serving, classes=(), is_multilabel=False)
+    logits = result["logits"] if isinstance(result, Mapping) else result
+    is_one_logit = len(serving.classes) == 2 and logits.shape[1:2] in ((), (1,))
+    return dataclasses.replace(serving, is_multilabel=not is_one_logit)
 
 
 def _write_simplest(serving: ServingModule, manifest: Manifest, references: list[Reference], out: Path) -> Exported:

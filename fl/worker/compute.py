@@ -26,6 +26,7 @@ from fl.tasks import holdout_marks
 from fl.tasks._data import loaders
 from fl.tasks.personalisation.description import save_description
 from fl.tasks.personalisation.site import evaluate, initial_arrays, personalise, train
+from fl.tasks.trainer import _lightning
 from fl.tasks.trainer.class_counts import count_classes
 from fl.tasks.trainer.hooks import TrainingHook
 from fl.tasks.trainer.loop import EvaluationResult
@@ -79,7 +80,10 @@ def _compute(job: Job) -> Result:
 
                 _rehearse(job.task, job.site, protects)
             method = job.training.personalisation
-            return Result(arrays=initial_arrays(job.task, method, job.request.seed, with_frozen=send_frozen))
+            arrays = initial_arrays(job.task, method, job.request.seed, with_frozen=send_frozen)
+            if protects in ("", "site"):  # otherwise the weights apply to each record's gradient, with any loss
+                _lightning.check_class_weights(job.task, job.training)
+            return Result(arrays=arrays)
         case operations.FetchBase(entry=entry):
             return Result(arrays=whole_model(job.task, entry))
         case operations.Ping(with_max_clip=with_max_clip):

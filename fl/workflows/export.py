@@ -111,6 +111,8 @@ def _export_task(
 
     def describe(model: Any) -> ServingModule:
         if example is not None:
+            if hasattr(task, "_held_data") and not len(description.get("classes", ())):  # from_datasets
+                description["classes"] = tuple(map(str, task._reader.classes))  # type: ignore[attr-defined]
             return ServingModule.from_example(model, example, **description)
         if description.get("variable_axes") is not None:
             raise ConfigError("variable_axes is set without an example", hint="add example=, one input of the model")

@@ -42,7 +42,9 @@ def members(model: Any, loss: Any, metrics: Any, optimiser: Any, collate: Any, e
             raise TaskError("loss has parameters, which would not be trained", hint="make them part of the model")
         found |= {"loss": _loss, "_is_cross_entropy": _is_cross_entropy(functions["_loss"])}
         if loss is functional.binary_cross_entropy_with_logits or type(functions["_loss"]) is nn.BCEWithLogitsLoss:
-            found["predictions"] = _binary_predictions
+            found |= {"predictions": _binary_predictions, "_binary_outputs": "logits"}
+        elif loss is functional.binary_cross_entropy or type(functions["_loss"]) is nn.BCELoss:
+            found["_binary_outputs"] = "probabilities"
     if metrics is not None:
         if not isinstance(metrics, Mapping) or "loss" in metrics:
             raise TaskError('metrics must map names other than "loss" to functions', hint='metrics={"mae": F.l1_loss}')

@@ -7,8 +7,10 @@ so schedulers are first advanced over the earlier rounds. That needs no state at
 from __future__ import annotations
 
 import contextlib
+import dis
 import functools
 import inspect
+import itertools
 import re
 import sys
 import types
@@ -19,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks._data import dtypes, structure
-from fl.tasks.base import Task, _uses_training_step, overrides
+from fl.tasks.base import Task, _offers_training_step, _uses_training_step, overrides
 from fl.tasks.site import _current
 from fl.tasks.trainer import batches
 from fl.tasks.trainer._own_loss import (
@@ -46,6 +48,7 @@ _REFUSED = {
         f"{it}_{unit}_end": "use Lightning 2's hooks" for it in ("training", "validation") for unit in ("step", "epoch")
     },
 }
+_STOP_HINT = "remove it; journal.keep_best keeps the best round's model, and training.max_batches shortens an epoch"
 _UNUSED = ("prepare_data", "train_dataloader", "val_dataloader", "on_save_checkpoint", "on_load_checkpoint")
 _OPTIMISER_KEYS = ("optimiser", "learning_rate", "momentum", "weight_decay", "schedule", "warmup_rounds")
 _TRAINING_HOOK = re.compile(r"on_(fit|train|before|after)_|(setup|backward|optimizer_step|transfer_batch_to_device)$")
@@ -66,18 +69,55 @@ def has_own_optimiser(task: Task, model: Any) -> bool:
     return is_defined and not overrides(task, "optimiser")
 
 
-def builds_optimiser(task: Task) -> bool:
-    """As ``has_own_optimiser``, for a new model. It is built only for a custom task, and if Lightning is imported."""
+def _new_model(task: Task) -> Any:
+    """Return a new model if it can be a module: for a custom task, once Lightning is imported. Otherwise ``None``."""
     is_imported = any(f"{package}module" in sys.modules for package in LIGHTNING)
     is_custom = not getattr(task.model, "__module__", "").startswith("fl.tasks.builtin.")
-    return is_imported and is_custom and has_own_optimiser(task, task.model())
+    return task.model() if is_imported and is_custom else None
+
+
+def builds_optimiser(task: Task) -> bool:
+    """As ``has_own_optimiser``, for a new model."""
+    return has_own_optimiser(task, _new_model(task))
+
+
+def warn_if_ignored(task: Task, model: Any) -> None:
+    """Warn if a module's ``training_step`` is unused although its task has not chosen that."""
+    is_ignored = _offers_training_step(task, model) and not _uses_training_step(task, model)
+    if is_ignored and not hasattr(task, "_is_lightning"):
+        _warn(
+            "the LightningModule trains with cross entropy, not with its training_step and configure_optimizers; "
+            f"write `class {type(task).__name__}(fl.Task, lightning=True)` to use them, or lightning=False to keep this"
+        )
+
+
+def check_class_weights(task: Task, training: TrainingConfig, model: Any = None) -> None:
+    """Raise a ``TaskError`` if a run has class weights that a model, by default a new one, would ignore."""
+    if training.class_weights and _uses_training_step(task, _new_model(task) if model is None else model):
+        hint = "leave that key out, and weight the loss in training_step"
+        raise _unsupported("its own loss with training.class_weights", hint)
+
+
+def _stops_early(method: Any) -> bool:
+    """Whether a method's code sets the trainer's ``should_stop``, or ends an epoch by returning -1."""
+    for before, it in itertools.pairwise(dis.get_instructions(method)):
+        if (before.argval, it.opname, it.argval) == ("trainer", "STORE_ATTR", "should_stop"):
+            return True
+        returned = {"RETURN_VALUE": before.argval, "RETURN_CONST": it.argval}.get(it.opname)
+        if method.__name__ == "on_train_batch_start" and returned == -1:
+            return True
+    return False
 
 
 def check(task: Task, model: Any) -> None:
     """Raise a ``TaskError`` before a run if a new model, which may be modified, has an unsupported feature."""
+    warn_if_ignored(task, model)
     if _uses_training_step(task, model):
         import torch
 
+        for name, method in inspect.getmembers(type(model), inspect.isfunction):
+            if defines(model, name) and _stops_early(inspect.unwrap(method)):
+                raise _unsupported(f"early stopping in {name}", _STOP_HINT)
         cpu = torch.device("cpu")
         steps = Steps(task, model, TrainingConfig(), cpu, LossAndMetrics(task, model, cpu, "float32"))
         with steps.attached("fit"):
@@ -174,8 +214,7 @@ class Steps:
         """Enclose the calls of ``train``, for epochs with these numbers of batches."""
         self._lengths, epoch_steps = iter(lengths), max(lengths)
         model, trainer, training = self._model, self._trainer, self._training
-        if training.class_weights:
-            raise _unsupported("its own loss with training.class_weights", "weight the loss in training_step")
+        check_class_weights(self._task, training, model)
         if unused := [method for method in _UNUSED if defines(model, method)]:
             _warn(f"the task provides data and checkpoints, so these methods are not called: {', '.join(unused)}")
         for key in _OPTIMISER_KEYS if has_own_optimiser(self._task, model) else ():
@@ -205,7 +244,7 @@ class Steps:
         trainer.is_last_batch = index + 1 == trainer.num_training_batches
         batch = self._transfer(batch)
         if model.on_train_batch_start(batch, index) == -1 or trainer.should_stop:
-            raise _unsupported("early stopping (should_stop, or -1 from a hook)", "set training.max_batches")
+            raise _unsupported("early stopping (should_stop, or -1 from a hook)", _STOP_HINT)
 
         def differentiate() -> Any:
             loss = self._loss(self._training_loss, batch)
@@ -340,7 +379,11 @@ def _parse(returned: Any) -> tuple[Any, list[types.SimpleNamespace]]:
         config = types.SimpleNamespace(**defaults | (entry if isinstance(entry, dict) else {"scheduler": entry}))
         unknown |= vars(config).keys() - {*defaults, "monitor", "strict", "name"}
         if config.reduce_on_plateau or isinstance(config.scheduler, ReduceLROnPlateau):
-            raise _unsupported("ReduceLROnPlateau", "sites keep no history of a metric; use a fixed schedule")
+            raise _unsupported(
+                "ReduceLROnPlateau",
+                "end configure_optimizers with `return optimizer`, or with a fixed schedule such as "
+                "`return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, step_size=10, gamma=0.5)]`",
+            )
         if config.interval not in ("step", "epoch"):
             raise _unsupported(f"the scheduler interval {config.interval!r}", 'use "step" or "epoch"')
         configs.append(config)

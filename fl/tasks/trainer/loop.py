@@ -485,6 +485,7 @@ class _Trainer:
         self._convert = dtypes.Converter(model)
         self._trained, self._corrections = trainable(model), corrections
         self._module = None
+        _lightning.warn_if_ignored(task, model)
         if _uses_training_step(task, model):
             self._module = _lightning.Steps(task, model, training, device, self._measured)
             if any(isinstance(hook, scaffold.ControlVariates) for hook in corrections):

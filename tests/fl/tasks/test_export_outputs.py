@@ -13,7 +13,7 @@ pytest.importorskip("onnxscript")
 from torch import nn  # noqa: E402
 from torch.utils.data import TensorDataset  # noqa: E402
 
-from fl import Site, Task, predict  # noqa: E402
+from fl import Site, Task, predict, simulate  # noqa: E402
 from fl.errors import InputError, TaskError  # noqa: E402
 from fl.predict.compatibility import difference  # noqa: E402
 from fl.serving import drift, inference, protocol  # noqa: E402
@@ -221,3 +221,21 @@ def test_a_sites_own_scaling_imputation_and_clipping_are_exported(tmp_path):
 
     expected = load_model(task, arrays)(task.evaluation_data(site).tensors[0]).detach()[:, 0]
     close(predict.load(tmp_path / "m.onnx").predict(frame.loc[held_out])["value"], expected)
+
+
+@pytest.mark.parametrize(
+    ("loss", "last", "width", "column"),
+    [
+        (nn.BCEWithLogitsLoss, nn.Identity, 2, "probability_b"),
+        (nn.BCEWithLogitsLoss, nn.Identity, 1, "probability_b"),
+        (nn.BCELoss, nn.Sigmoid, 1, "value"),
+    ],
+)
+def test_binary_cross_entropy_exports_the_probabilities_that_it_trained(tmp_path, loss, last, width, column):
+    rows = normal(20, 3)
+    data = rows, (rows[:, :width] > 0).float()
+    task = Task.from_datasets(lambda: nn.Sequential(nn.Linear(3, width), last()), data, loss=loss, classes=["a", "b"])
+    result = simulate(task, tmp_path / "run", sites=2, rounds=1)
+    result.export(tmp_path / "model.onnx", example=rows[0])
+    found = predict.load(tmp_path / "model.onnx").predict({"input": rows.numpy()})
+    close(found[column], result.model()[0](rows).detach().sigmoid()[:, -1])

@@ -50,9 +50,9 @@ def returning(form):
     return {"configure_optimizers": lambda self: form(optim.SGD(self.parameters(), 0.3))}
 
 
-def task_of(model, data=LOADER, **methods):
+def task_of(model, data=LOADER, choice=True, **methods):
     members = {"model": lambda _: model(), "train_data": lambda *_: data, "evaluation_data": lambda *_: data}
-    return type("Own", (Task,), members | methods)()
+    return type("Own", (Task,), members | methods, lightning=choice)()
 
 
 def federated(task, rounds=1, training=CPU):
@@ -77,6 +77,16 @@ def fitted(task, reference):
 def one_cycle(self):
     adam = optim.Adam(self.parameters())
     return [adam], [{"scheduler": OneCycleLR(adam, 0.1, self.trainer.estimated_stepping_batches), "interval": "step"}]
+
+
+def stop(self):
+    self.trainer.should_stop = self.current_epoch > 5
+
+
+def on_train_batch_start(self, batch, index):
+    if self.current_epoch > 5:
+        return -1
+    return None
 
 
 def frozen_dropout(self):
@@ -157,11 +167,28 @@ def test_evaluation_equals_a_validation_of_lightning():
         (returning(lambda it: (it, it)), "several optimisers"),
         (returning(lambda it: {"optimizer": it, "scheduler": StepLR(it, 1)}), "the key 'scheduler'"),
         (returning(lambda it: {"optimizer": it, "lr_scheduler": ReduceLROnPlateau(it)}), "ReduceLROnPlateau"),
+        ({"on_validation_epoch_end": stop}, "early stopping in on_validation_epoch_end"),
+        ({"on_train_batch_start": on_train_batch_start}, "early stopping in on_train_batch_start"),
     ],
 )
 def test_an_unsupported_feature_is_refused_before_the_first_round(members, name):
     with pytest.raises(TaskError, match=name):
         initial_arrays(task_of(module(**members)), 1)
+
+
+@pytest.mark.parametrize("choice", [None, False])
+def test_a_task_of_an_earlier_release_keeps_cross_entropy(choice):
+    model = module(forward=lambda self, x: self.net(x), automatic_optimization=False)
+    training = dataclasses.replace(CPU, class_weights=(1.0, 3.0))
+    expected = federated(task_of(lambda: model().net), training=training)[0]
+    with data_warnings.collect() as warned:
+        found = federated(task_of(model, choice=choice), training=training)[0]
+    torch.testing.assert_close(list(found.values()), list(expected.values()))
+    assert any("lightning=True" in it.public for it in warned) == (choice is None)
+
+
+def test_a_module_without_forward_needs_no_declaration():
+    torch.testing.assert_close(federated(task_of(module(), choice=None)), federated(task_of(module())))
 
 
 def test_unused_settings_and_methods_are_named():
@@ -207,6 +234,7 @@ def test_a_simulation_equals_that_of_a_task_whose_own_loss_replaces_the_steps(tm
     [
         ({"strategy.name": "scaffold"}, "configure_optimizers"),
         ({"privacy.epsilon": 8.0, "secagg": {}}, r"on_after_backward with \[privacy\]"),
+        ({"training.class_weights": "balanced"}, "initial parameters.*class_weights"),
         ({"engine.mode": "vectorised"}, "computes its own loss"),
     ],
 )
