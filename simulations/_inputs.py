@@ -6,6 +6,7 @@ start of the run, and they are compared whenever the journal is reused.
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import dataclasses
 import hashlib
@@ -13,11 +14,12 @@ import inspect
 import io
 import json
 import os
+import re
 import sys
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from types import CodeType
+from types import CodeType, SimpleNamespace
 from typing import Any
 
 from fl.config import plugins
@@ -29,6 +31,7 @@ from fl.report.formatting import names
 from fl.system.files import write_atomic
 from fl.tasks import _inline, _outline, fingerprints
 from fl.tasks._data import loaders
+from fl.tasks._inline.naming import MEMORY
 from fl.tasks.base import Task
 from fl.tasks.site import use_site
 from simulations.engine._imports import imports_of, module_file
@@ -46,6 +49,7 @@ MAX_READ_BYTES = 64 << 20
 
 SUBJECTS = {
     "task": "the task's code",
+    "object": "the task's code",
     "strategy": "the strategy's code",
     "files": "the data",
     "datasets": "the data",
@@ -76,6 +80,8 @@ class Inputs:
         digests = {"files": _digest([by_site, *map(_path_digest, paths)]), "noise": str(noise or not config.privacy)}
         if held := getattr(task, "_held_data", None):  # also where the datasets cannot be read in a fork
             digests["held"] = _held_digest(held)
+        if config.task["name"].startswith(MEMORY):
+            digests["object"] = _object_digest(task)
         if population.is_numbered and not _inline.site_names(task):
             digests["sites"] = str(population.sites)
         if config.run.initial_model and (model := Path(config.run.initial_model)).exists():
@@ -185,7 +191,11 @@ def _held_digest(data: Any) -> str:
     if isinstance(data, dict):
         return _digest((name, _held_digest(data[name])) for name in sorted(data))
     with contextlib.suppress(Exception):  # the site reports it
-        return _digest([getattr(data, "batch_size", None), _dataset_digest(dataset_of(data))])
+        sampler = getattr(data, "sampler", None)
+        settings = [getattr(data, name, None) for name in ("batch_size", "drop_last", "collate_fn")]
+        settings += [type(sampler), type(getattr(data, "batch_sampler", None))]
+        drawn = fingerprints._digest([getattr(sampler, name, None) for name in ("indices", "weights", "num_samples")])
+        return _digest([_values_digest(settings), drawn, _dataset_digest(dataset_of(data))])
     return ""
 
 
@@ -227,6 +237,29 @@ def _code_digest(cls: type, warnings: list[str]) -> str:
     return _digest([imported, on_disk, *(part for definition in in_memory for part in _content(definition))])
 
 
+def _object_digest(task: Task) -> str:
+    """Digest the arguments and the initial model of a task that no module defines."""
+    parts = [_values_digest([getattr(task, name, None) for name in inspect.signature(type(task)).parameters])]
+    if not isinstance(task, SelfEvaluating):
+        import torch
+
+        from fl.tasks.trainer.determinism import deterministic
+
+        with contextlib.suppress(Exception), deterministic(0, torch.device("cpu"), 1):  # the site reports it
+            parts.append(re.sub(r" at 0x\w+", "", repr(model := task.model())))
+            parts.append(fingerprints._digest([model.state_dict()]))
+    return _digest(parts)
+
+
+def _values_digest(values: list[Any]) -> str:
+    return _digest((_name(it), *_content(it)) for it in [*values, *_outline.definitions(values)])
+
+
+def _name(value: Any) -> str:
+    """Identify a class or function, which may belong to a library."""
+    return str(getattr(value, "__qualname__", type(value).__qualname__))
+
+
 def _add_sources(root: Path, module: str, sources: dict[str, bytes]) -> None:
     """Add a module, and the modules below the same directory that it imports."""
     path = module_file(root, module)
@@ -245,14 +278,18 @@ def _content(value: Any) -> Iterator[object]:
         yield value.co_code, value.co_names
         parts = value.co_consts
     elif inspect.isfunction(value):
-        read = [found for found in _outline.referenced(value) if not callable(found)]
-        parts = (value.__code__, value.__defaults__, value.__kwdefaults__, *read)
+        read = [*_outline.referenced(value), *(value.__defaults__ or ())]
+        parts = (value.__code__, value.__kwdefaults__, *read)
     elif isinstance(value, type):
         parts = [part for pair in vars(value).items() if not pair[0].startswith("__") for part in pair]
+    elif isinstance(value, argparse.Namespace | SimpleNamespace):
+        parts = vars(value).values()
+    elif dataclasses.is_dataclass(value):
+        parts = [repr(it) for it in getattr(value, "__dict__", {}).values() if isinstance(it, str | int | float)]
     elif isinstance(value, frozenset | set):
         yield sorted(repr(list(_content(part))) for part in value)
     elif isinstance(value, str | bytes | int | float | tuple | list | dict):
         with contextlib.suppress(TypeError, ValueError):  # only plain data: a cache of tensors is not code
             yield json.dumps(value) if value or not isinstance(value, list | dict) else ""
     for part in parts:
-        yield from () if callable(part) else filter(None, _content(part))
+        yield from (_name(part),) if callable(part) else filter(None, _content(part))

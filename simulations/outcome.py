@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from html import escape
 from pathlib import Path
@@ -24,6 +26,8 @@ from fl.report.summary import RunSummary, summarise
 from fl.runfile import RunConfig
 from fl.system.text import counted
 from fl.tasks import Task, load_model
+from fl.tasks._inline.naming import MEMORY
+from fl.tasks.trainer.determinism import deterministic
 from fl.workflows import standardisation
 from simulations.engine.worker_spec import create_task
 from simulations.scenario import Scenario
@@ -43,6 +47,12 @@ _STATE_FIELDS = dataclasses.fields(RunState)
 
 class ExpectationError(FLError):
     """A run did not meet its scenario's expectations."""
+
+
+def _copy_of(model: nn.Module) -> nn.Module:
+    with contextlib.suppress(RuntimeError, TypeError):  # a module that holds a computed tensor cannot be copied
+        return copy.deepcopy(model)
+    return model
 
 
 @dataclasses.dataclass(eq=False, repr=False, kw_only=True)
@@ -138,9 +148,22 @@ class SimulatedRun(RunState):
     def _config(self) -> RunConfig:
         return RunConfig.from_dict(load_config(self.directory))
 
+    def _keep(self, task: Task) -> None:
+        """Keep a task with the model that it builds now, because a notebook may reassign the names that it uses."""
+        self._task = task
+        if self.planned_rounds:
+            import torch
+
+            with contextlib.suppress(Exception), deterministic(0, torch.device("cpu"), 1):  # model() reports it
+                model, self._task = self.model(), copy.copy(task)
+                vars(self._task)["model"] = functools.partial(_copy_of, model)
+
     def _own_task(self) -> Task:
         if isinstance(self._task, Task):
             return self._task
+        if not self._task and self._config().task["name"].startswith(MEMORY):  # the name may now be another task's
+            hint = "pass the task and the run's directory to fl.simulate again"
+            raise ConfigError("the run's task is not defined in a module", hint=hint)
         return self._task() if self._task else create_task(self._config(), None)
 
     def _check_training(self, wanted: str) -> None:

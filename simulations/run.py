@@ -292,7 +292,10 @@ def simulate(
             port._errors.explain(err, config.round.sites or world.population.names)
             raise
         # Only a task that cannot be created again is kept, because a task may hold caches and open files.
-        result._task = own_task if config.task["name"].startswith(MEMORY) else partial(create_task, config, search_path)
+        if config.task["name"].startswith(MEMORY):
+            result._keep(own_task)
+        else:
+            result._task = partial(create_task, config, search_path)
         return result
 
 
@@ -311,7 +314,10 @@ def _warn(journal: Journal, inputs: Inputs, warnings: Sequence[str]) -> None:
     """Record or compare the inputs, and report all warnings. A completed journal is not changed."""
     state = journal.state
     if state.initialised or state.sums or state.measured:
-        warnings = [*warnings, *inputs.changes(journal.directory)]
+        changes = inputs.changes(journal.directory)
+        if changes and "object" in inputs.digests:  # only the digests tell two tasks in memory apart
+            raise JournalError(f"{journal.directory} holds the run of another task, so {changes[0]}")
+        warnings = [*warnings, *changes]
     else:
         inputs.record(journal.directory)
     if is_complete := state.status == "completed":

@@ -200,7 +200,7 @@ def test_people_sign_in_as_the_page_says(session):
 @also_installed
 def test_a_task_is_written_and_checked_as_the_page_says(session):
     page = "docs/how-to/write-a-task.md"
-    task, data, *_ = pages.fences(page, "python")
+    _, task, data, *_ = pages.fences(page, "python")
     (session.directory / "wards.py").write_text(task)
     (session.directory / "run.toml").write_text(pages.fences(page, "toml")[0])
     assert "name one with --data" in session.type("fl task train run.toml")

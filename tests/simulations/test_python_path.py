@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 
 import fl
 from fl import cli, disclosure, predict
-from fl.errors import ConfigError, TooFewSitesError
+from fl.errors import ConfigError, JournalError, TooFewSitesError
 from tests.support.errors import raises_error
 
 PRIVACY = {"epsilon": 8.0, "delta": 1e-5}
@@ -199,3 +199,19 @@ def test_the_command_prints_the_exception_and_its_fix(options, status, expected,
     err = " ".join(capsys.readouterr().err.split())
     assert expected in err
     assert "resume" not in err
+
+
+def test_reassigning_a_name_changes_neither_a_result_nor_a_stored_run(tmp_path):
+    def simulate():
+        task = fl.Task.from_datasets(lambda: nn.Sequential(nn.Linear(2, 1), last()), examples(0), loss=mse_loss)
+        return fl.simulate(task, tmp_path, rounds=1, sites=2)
+
+    last = nn.ReLU
+    result = simulate()
+    assert simulate().model_digest == result.model_digest
+    last = nn.Tanh
+    assert isinstance(result.model()[1], nn.ReLU)
+    with pytest.raises(JournalError, match="another task"):
+        simulate()
+    with pytest.raises(ConfigError, match="not defined in a module"):
+        fl.SimulatedRun.in_directory(result, tmp_path).model()

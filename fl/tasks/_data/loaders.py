@@ -20,6 +20,7 @@ import numpy as np
 
 from fl.data import data_warnings
 from fl.errors import TaskError
+from fl.tasks._data import code
 from fl.tasks.trainer.determinism import deterministic
 
 if TYPE_CHECKING:
@@ -154,7 +155,7 @@ def adapt(task: Any, data: Any) -> Any:
 
 
 def collate_of(task: Any) -> Callable[[list[Any]], Any] | None:
-    """Return a task's own ``collate``; an option or another helper of that name does not count."""
+    """Return a task's own ``collate``; an option, or a helper that the task uses itself, does not count."""
     collate: Any = getattr(task, "collate", None)
     if getattr(collate, "__module__", "") in ("fl.tasks.base", "torch.utils.data._utils.collate"):
         return None
@@ -162,6 +163,9 @@ def collate_of(task: Any) -> Callable[[list[Any]], Any] | None:
         with contextlib.suppress(ValueError):  # a built-in function has no signature
             inspect.signature(collate).bind([])
     except TypeError:
+        return None
+    owner = getattr(task.with_options, "__self__", task)  # also behind a simulation's wrapper
+    if not hasattr(owner, "_held_data") and code.uses_own(type(owner), "collate"):
         return None
     found: Callable[[list[Any]], Any] = collate
     return found
@@ -334,9 +338,17 @@ def _with_custom_sampler(found: Batched, sampler: Any, *, yields_batches: bool) 
                     groups.append(list(new))
             if len(seen) in (before, len(found)):
                 break
+
+    def seeded_pass() -> tuple[list[Any], list[str]]:
+        with deterministic(0, torch.device("cpu"), cpu_threads=1):
+            drawn = one_pass(probe)
+        return drawn, [repr(it) for it in getattr(probe, "__dict__", {}).values() if isinstance(it, int | float)]
+
     generators, warnings = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random), found.warnings
     if any(isinstance(value, generators) for value in getattr(sampler, "__dict__", {}).values()):
         warnings += (f"a resumed run may differ, because the sampler {name} has its own generator; use the global one",)
+    elif seeded_pass() != seeded_pass():
+        warnings += (f"a resumed run may differ, because the sampler {name} keeps state; use the global generator",)
     if hasattr(sampler, "set_epoch"):
         warnings += (f"set_epoch of the sampler {name} is not called; shuffle with the global generator",)
     if yields_batches:

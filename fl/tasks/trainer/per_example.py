@@ -181,11 +181,16 @@ def _rehearse(task: Task, site: Site, protects: str) -> None:
         if protects != "site":
             _lightning.check_per_record(task, model)
         if is_built_in:
+            if protects != "site":
+                loaders.check_private(task)
             return
+        dataset: Any = None
         try:
             dataset = loaders.read(task, site)
             batch = _dry_run.first_example(dataset, site.id)
         except Exception:  # a fault of the data, which the site reports in the first round
+            if protects != "site":
+                loaders.check_private(task, dataset)
             return
         if protects != "site":
             dataset = _as_records(task, dataset)
@@ -198,7 +203,20 @@ def _rehearse(task: Task, site: Site, protects: str) -> None:
             with torch.no_grad():
                 gradients(*batches.blank(batch))
         except (RuntimeError, ValueError, IndexError) as err:
+            _check_without_privacy(task, model, batch)
             raise _unsupported(err) from err
+
+
+def _check_without_privacy(task: Task, model: nn.Module, single: Any) -> None:
+    """Raise a ``TaskError`` if the loss also fails on an ordinary batch of placeholders."""
+    pair = batches._map_only_tensors(single, lambda tensor: torch.cat([tensor, tensor]))
+    try:
+        _dry_run.on_placeholder(functools.partial(task.loss, model), pair)
+    except (RuntimeError, ValueError, IndexError) as err:
+        problem = "the model, or its loss, fails on a placeholder with the examples' shapes and types"
+        reason = str(err).split("\n", 1)[0]
+        hint = "check that the model's inputs and outputs match the data"
+        raise TaskError(f"{problem}: {reason}", hint=hint, public=problem) from err
 
 
 def _default_metric_names(task: Task, table: Mapping[str, Any]) -> Iterable[str]:

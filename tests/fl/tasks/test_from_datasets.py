@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 import fl
 from fl.commands import task as commands
 from fl.data.access import DataAccess
-from fl.errors import ConfigError, TaskError
+from fl.errors import ConfigError, JournalError, TaskError
 from fl.tasks import Site, Task, _outline, create
 from fl.tasks._inline import naming, reference
 from fl.tasks.base import overrides
@@ -122,8 +122,10 @@ def test_another_loss_or_other_data_makes_a_stored_result_stale(tmp_path):
         return " ".join(it for it in fl.simulate(task, tmp_path / "run", rounds=1).warnings if "stale" in it)
 
     assert stale(regression(SITES)) == stale(regression(SITES)) == ""
-    assert "the task's code changed" in stale(regression(SITES, loss=functional.l1_loss))
-    assert "the data changed" in stale(regression({**SITES, "ulm": (X[:40], -Y[:40])}))
+    with pytest.raises(JournalError, match="the task's code changed"):
+        stale(regression(SITES, loss=functional.l1_loss))
+    with pytest.raises(JournalError, match="the data changed"):
+        stale(regression({**SITES, "ulm": (X[:40], -Y[:40])}))
 
 
 def test_privacy_needs_the_authors_declaration_and_gets_metrics_per_record():

@@ -25,7 +25,7 @@ def blocks(language):
 def wards(tmp_path, monkeypatch):
     """The guide's own task in a file, with data for one site."""
     monkeypatch.setattr(sys, "path", sys.path.copy())
-    code = blocks("python")[0]
+    code = blocks("python")[1]
     (tmp_path / "wards.py").write_text(code)
     random = np.random.default_rng(1)
     for name in ("train", "test"):
@@ -60,3 +60,8 @@ def test_the_guide_states_the_defaults_of_training():
     table = tomllib.loads(blocks("toml")[-1])["training"]
     defaults = dataclasses.asdict(TrainingConfig())
     assert table == {key: defaults[key] for key in table}
+
+
+def test_the_guide_starts_with_a_simulation_that_learns():
+    exec(blocks("python")[0], names := {"__name__": "__main__"})
+    assert names["result"].metrics["accuracy"] > 0.7

@@ -126,7 +126,7 @@ def test_a_private_model_has_the_same_epsilon_from_its_journal_and_from_the_regi
 
 
 def test_the_guides_custom_task_is_imported_only_from_a_directory_that_the_user_names(fl, tmp_path):
-    task, data, *others = pages.fences(GUIDE, "python")
+    _, task, data, *others = pages.fences(GUIDE, "python")
     imports, _, method = next(block for block in others if "serving_module" in block).partition("\n\n\n")
     Path("wards.py").write_text(f"{imports}\n{task}")
     Path("run.toml").write_text(pages.fences(GUIDE, "toml")[0] + '[run]\nrounds = 1\n[population]\ndata = "sites"\n')

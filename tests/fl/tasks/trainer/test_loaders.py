@@ -13,11 +13,13 @@ from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler, T
 import fl
 from fl.data import data_warnings
 from fl.errors import FLError, TaskError
+from fl.protocol.operations import Initialise
 from fl.tasks import Site, Task, TrainingConfig
-from fl.tasks._data import structure
+from fl.tasks._data import loaders, structure
 from fl.tasks.trainer import batches, per_example
 from fl.tasks.trainer.class_counts import count_classes
 from fl.tasks.trainer.loop import evaluate_at_site, initial_arrays, train
+from fl.worker.worker import Worker
 from simulations.world.pooled import PooledTask
 
 SITE, CPU = Site("ulm"), TrainingConfig(device="cpu", batch_size=4, epochs=2)
@@ -241,3 +243,39 @@ def test_a_simulation_follows_a_sampler_and_warns_of_its_generator(tmp_path):
     torch.testing.assert_close(sampled.model().weight, plain.model().weight)
     events = (tmp_path / "sampled" / "events.jsonl").read_text()
     assert "the sampler OwnGenerator has its own generator" in events
+
+
+class Curriculum(list):
+    passes = 0
+
+    def __iter__(self):
+        self.passes += 1
+        return iter(self[: 2 + self.passes // 100])
+
+
+def test_only_a_sampler_with_state_is_warned_of():
+    plain, counting = (loaders.adapt(None, DataLoader(PAIRS, sampler=kind(range(6)))) for kind in (list, Curriculum))
+    assert not plain.warnings
+    assert "Curriculum keeps state" in counting.warnings[0]
+
+
+def test_a_helper_named_collate_does_not_form_batches():
+    task = task_of(PAIRS, collate=lambda self, x: TensorDataset(x, Y), train_data=lambda self, site: self.collate(X))
+    np.testing.assert_equal(trained(task).update, trained(task_of(PAIRS)).update)
+    np.testing.assert_equal(private_sum(task), private_sum(task_of(PAIRS)))
+    assert loaders.collate_of(PooledTask(inner=task, members=(SITE,))) is None
+    assert loaders.collate_of(task_of(PAIRS, collate=lambda self, examples: Task.collate(self, examples)))
+
+
+@pytest.mark.parametrize(
+    ("task", "reason"),
+    [
+        (task_of(DataLoader(PAIRS, 4, collate_fn=lambda examples: examples[1])), "the collate function"),
+        (task_of(DataLoader(PAIRS, sampler=OwnGenerator())), "the sampler OwnGenerator"),
+        (type("Own", (type(fl.tasks.create("digits", {})),), {"collate": staticmethod(packed)})(), "function packed"),
+        (task_of(PAIRS, lambda: nn.Linear(4, 2)), "shapes and types"),
+    ],
+)
+def test_a_site_refuses_a_private_run_before_its_first_round(task, reason):
+    request = Initialise(protects="record").request(round=0, attempt=1, seed=1)
+    assert reason in Worker(task, CPU, SITE).answer(request, None).failure.reason
