@@ -46,6 +46,8 @@ class Outline:
     warnings: tuple[str, ...] = ()
     holds_data: bool = False
     """Its source shows that ``from_datasets`` gets data, and not a function."""
+    may_hold_data: bool = False
+    """Only an import would show whether it gets data."""
 
 
 def custom_classes(task: Task) -> list[type]:
@@ -129,11 +131,34 @@ def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
     if any(not isinstance(call.get("optimiser"), ast.Lambda) for call in calls):
         used.add("learning_rate")  # a class gets it
     holds_data = any(_is_data(call.get(name), trees) for call in calls for name in ("train_data", "evaluation_data"))
-    return dataclasses.replace(_outline(classes, used, directions), holds_data=holds_data)
+    may_hold_data = _may_hold_data(class_name, nodes, trees)
+    return dataclasses.replace(_outline(classes, used, directions), holds_data=holds_data, may_hold_data=may_hold_data)
+
+
+def _may_hold_data(variable: str, nodes: Sequence[ast.AST], trees: Mapping[str, ast.Module]) -> bool:
+    """Whether a task object gets anything but functions as its data, or anything but constants as its options."""
+    body = [statement for tree in trees.values() for statement in tree.body]
+    values = dict(pair for statement in body for pair in _assigned(statement))
+    if any(isinstance(node, ast.ClassDef) for node in nodes):
+        call = values.get(variable)
+        given = [*call.args, *(keyword.value for keyword in call.keywords)] if isinstance(call, ast.Call) else []
+        return any(isinstance(node, ast.Name) for value in given for node in ast.walk(value))
+    values |= {statement.name: statement for statement in body if isinstance(statement, ast.ClassDef)}
+
+    def is_function(node: ast.AST | None) -> bool:
+        node = values.get(getattr(node, "attr", getattr(node, "id", "")), node)
+        is_partial = isinstance(node, ast.Call) and _called(node) == "partial"
+        return is_partial or isinstance(node, ast.FunctionDef | ast.Lambda | ast.ClassDef | ast.Constant)
+
+    # If a function builds the task, any of the calls may be the one.
+    found = nodes or [node for tree in trees.values() for node in ast.walk(tree)]
+    calls = [dict(_members(node)) for node in found if isinstance(node, ast.Call) and _called(node) == "from_datasets"]
+    data = [call.get(name, call.get("train_data")) for call in calls for name in ("train_data", "evaluation_data")]
+    return not all(map(is_function, data))
 
 
 def _is_data(node: ast.AST | None, trees: Mapping[str, ast.Module]) -> bool:
-    """Whether an expression is certainly data. Clients and sites, which import the task, detect the other cases."""
+    """Whether an expression is certainly data."""
     if isinstance(node, ast.Name):
         body = [statement for tree in trees.values() for statement in tree.body]
         values = [value for statement in body for name, value in _assigned(statement) if name == node.id]

@@ -108,13 +108,28 @@ def check_deployable(task: Task) -> None:
 def check_module(name: str, directory: Path | None) -> None:
     """As ``check_deployable``, for the user's own module before it is sent. Never call it on an upload."""
     files, task = plugins.local_module_files(name, directory), None
-    if of_source(name, files).holds_data:
-        raise not_deployable()
-    if any(b"from_datasets" in content for content in files.values()) and importlib.util.find_spec("torch"):
+    is_built = any(b"from_datasets" in content for content in files.values())
+    if (is_built or of_source(name, files).may_hold_data) and importlib.util.find_spec("torch"):
         with contextlib.suppress(TaskError):  # its libraries may be installed only at the sites
             task = find(name, {}, directory)
-    if task is not None:
+    if task is None:
+        check_source(name, files)
+    else:
         check_deployable(task)
+
+
+def check_source(name: str, files: Mapping[str, bytes]) -> None:
+    """Raise a ``TaskError`` unless a task's source shows, without an import, that the task holds no data."""
+    outline = of_source(name, files)
+    if outline.holds_data:
+        raise not_deployable()
+    if outline.may_hold_data:
+        raise TaskError(
+            f"the task {name} may hold its data in memory, and was not imported to check that",
+            hint="give from_datasets train=lambda site: read(site.data_dir), and the same for evaluation; "
+            "for a task class, name the class and put its options in [task]",
+            code="task_holds_data",
+        )
 
 
 def not_deployable() -> TaskError:

@@ -13,12 +13,11 @@ from typing import Any
 
 from fl.config import located, names, plugins, uploads
 from fl.config.toml import read_toml
-from fl.errors import ConfigError, InputError
+from fl.errors import ConfigError, InputError, TaskError
 from fl.runfile import RunConfig, _tables, options
 from fl.system._file_errors import reading
 from fl.tasks import registry
-from fl.tasks._inline.naming import not_deployable
-from fl.tasks._outline import of_source
+from fl.tasks._inline.naming import check_source
 from server.settings.gate import Gate
 from server.settings.pipeline import MAX_SOURCE, PipelineConfig, to_json
 
@@ -138,6 +137,10 @@ def _inlined(tables: dict[str, Any], directory: Path, referenced: list[Path]) ->
                 definition[key] = _with_absolute_paths(value, base) if key == "run" else value
                 if key == "run" and ":" in (task := value["task"]["name"]):
                     files = _read_code(task, base)
+                    try:
+                        check_source(task, files)  # no import: a dry run may read an unreviewed pull request
+                    except TaskError as err:
+                        raise ConfigError(err.message, hint=err.hint, code=err.code) from err
                     definition["code"] = uploads.encode(files)
                     referenced += [base / name for name in files]
     PipelineConfig.from_dict(definition)
@@ -151,8 +154,6 @@ def _read_code(task: str, directory: Path) -> dict[str, bytes]:
     with reading(directory, ConfigError):
         files = plugins.module_files(task, directory)
     uploads.check(task, files)
-    if of_source(task, files).holds_data:
-        raise not_deployable()
     return files
 
 

@@ -126,6 +126,52 @@ def test_a_task_with_data_in_memory_is_not_submitted(ada):
     assert ada.runs() == []
 
 
+HOLDER = """
+import dataclasses
+
+@dataclasses.dataclass(frozen=True)
+class Holder(fl.Task):
+    data: object = None
+    def model(self): return network()
+    def train_data(self, site): return self.data
+    def evaluation_data(self, site): return self.data
+"""
+
+
+def test_a_module_whose_task_holds_data_is_sent_with_neither_a_run_nor_a_pipeline(ada, laptop):
+    for ending in (
+        "task = fl.Task.from_datasets(network, {'ulm': rows(None)})",
+        "data = rows(None); task = fl.Task.from_datasets(network, data)",
+        "task = fl.Task.from_datasets(network, rows, evaluation=rows(None))",
+        "def build(data): return fl.Task.from_datasets(network, data)\ntask = build(rows(None))",
+        "import only_at_the_sites; task = fl.Task.from_datasets(network, rows(None))",
+        HOLDER + "task = Holder(rows(None))",
+    ):
+        (laptop / "slopes.py").write_text(TASK.partition("task =")[0] + ending)
+        found = pipeline_files.read(laptop)
+        assert (found.definitions, [it.code for it in found.problems]) == ({}, ["task_holds_data"]), ending
+        assert "p.toml" in found.problems[0].message
+        assert "slopes" not in sys.modules
+        with pytest.raises(TaskError, match="memory"):
+            ada.submit("run.toml")
+        sys.modules.pop("slopes", None)
+    assert ada.runs() == []
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "task = fl.Task.from_datasets(network, lambda site: rows(site), None)",
+        "from functools import partial; task = fl.Task.from_datasets(network, partial(rows))",
+        "def build(): return fl.Task.from_datasets(network, rows)\ntask = build()",
+        HOLDER + "task = Holder(data=-1)",
+    ],
+)
+def test_a_pipeline_accepts_a_task_without_data(laptop, ending):
+    (laptop / "slopes.py").write_text(TASK.partition("task =")[0] + ending)
+    assert list(definitions(laptop)["p"]["code"]) == ["slopes.py"]
+
+
 def test_connecting_names_what_is_missing(laptop):
     with pytest.raises(UnreachableError, match="no federation is running"):
         fl.connect(home="nowhere")
