@@ -7,23 +7,21 @@ created the task inspects the class (``of_task``), which also works in a noteboo
 from __future__ import annotations
 
 import ast
-import contextlib
 import dataclasses
 import difflib
-import functools
 import importlib.util
 import inspect
-import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from types import CodeType, FunctionType
-from typing import Any
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from fl.config.names import printable
+from fl.tasks._data.code import OWN_PACKAGES as OWN_PACKAGES
+from fl.tasks._data.code import definitions as definitions
+from fl.tasks._data.code import names_in as names_in
+from fl.tasks._data.code import referenced as referenced
 from fl.tasks.base import Task
 
 DIRECTIONS = "metric_directions"
 
-OWN_PACKAGES = ("fl", "simulations", "server", "edge")
 
 SYNONYMS = {
     **dict.fromkeys(("configure_optimizers", "get_optimizer", "make_optimizer"), "optimiser"),
@@ -54,46 +52,6 @@ def custom_classes(task: Task) -> list[type]:
     """Return the classes of a task that fedfleet does not provide, the most derived first."""
     provided = (*OWN_PACKAGES, "abc", "typing", "builtins")
     return [cls for cls in type(task).__mro__ if cls.__module__.partition(".")[0] not in provided]
-
-
-def names_in(code: CodeType) -> Iterator[str]:
-    """Yield the global names and attributes that a function uses, including its nested functions."""
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from names_in(constant)
-
-
-def referenced(function: FunctionType) -> Iterator[Any]:
-    """Yield the values that a function reads from its module, from other custom modules, and from its closure."""
-    names = list(dict.fromkeys(names_in(function.__code__)))
-    for value in (function.__globals__[name] for name in names if name in function.__globals__):
-        yield value
-        if inspect.ismodule(value) and _is_custom(value.__name__):
-            yield from (vars(value)[name] for name in names if name in vars(value))
-    for cell in function.__closure__ or ():
-        with contextlib.suppress(ValueError):  # not assigned yet
-            yield cell.cell_contents
-
-
-def definitions(roots: Iterable[Any]) -> Iterator[Any]:
-    """Yield the classes and functions outside of libraries that are reachable from some, in a fixed order."""
-    waiting, seen = list(roots), set[int]()
-    for value in waiting:
-        if isinstance(value, property | functools.cached_property | classmethod | staticmethod | functools.partial):
-            waiting += [getattr(value, name, None) for name in ("fget", "func", "__func__")]
-        elif callable(value) and id(value) not in seen:
-            seen.add(id(value))
-            waiting.append(inspect.getattr_static(value, "__wrapped__", None))
-            if isinstance(value, type | FunctionType) and _is_custom(value.__module__):
-                yield value
-                waiting += [*vars(value).values(), *value.__bases__] if isinstance(value, type) else referenced(value)
-
-
-def _is_custom(module: str | None) -> bool:
-    if not module or module.partition(".")[0] in (*OWN_PACKAGES, *sys.stdlib_module_names):
-        return False
-    return module == "__main__" or "-packages" not in (getattr(sys.modules.get(module), "__file__", None) or "")
 
 
 def of_task(task: Task, *methods: str) -> Outline:
