@@ -40,6 +40,7 @@ from fl.workflows.central_evaluation import centre_evaluation
 from fl.workflows.training import Engine
 from simulations import _arguments, _effects
 from simulations._inputs import Inputs
+from simulations.engine._task_errors import as_failed_round
 from simulations.engine.choose import choose, recorded, write
 from simulations.engine.executors import ExecutorFactory
 from simulations.engine.log_filter import deduplicated_logs
@@ -193,11 +194,12 @@ def simulate(
         from fl.tasks.trainer.per_example import _rehearse, check_task
         from simulations.privacy import private_cohort
 
+        is_batched = private_cohort.is_one_batch(scenario, aggregator, is_timed=world.is_timed, exact=exact)
         if config.kind.has_rounds:
             check_task(task, config.task, config.privacy.protects, config.privacy.terms(1).metrics)
             if ":" in config.task["name"]:
-                _rehearse(task, world.population.site(world.population.names[0]), config.privacy.protects)
-        is_batched = private_cohort.is_one_batch(scenario, aggregator, is_timed=world.is_timed, exact=exact)
+                with as_failed_round(is_batched=is_batched):
+                    _rehearse(task, world.population.site(world.population.names[0]), config.privacy.protects)
         if not (noise or is_batched):
             raise ConfigError(
                 "the noise cannot be disabled, because this run needs individual site updates",

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import FrameType
 
 from fl import disclosure
-from fl.errors import FLError, TooFewSitesError
+from fl.errors import FLError, RunError, TooFewSitesError
 from fl.protocol.operations import computes
 from fl.protocol.port import Request
 from fl.tasks._outline import OWN_PACKAGES
@@ -64,6 +64,19 @@ def one_line_errors() -> Iterator[None]:
         hint = "fl --verbose shows the full traceback"
         error = describe(err)
         raise FLError(f"the task failed: {error.message}", hint=hint) from error
+
+
+@contextlib.contextmanager
+def as_failed_round(*, is_batched: bool) -> Iterator[None]:
+    """Give a task's exception in a check before a private run the class and exit status that it has in a round."""
+    try:
+        yield
+    except Exception as err:
+        is_wrapped = isinstance(err, FLError)
+        if (is_wrapped and not err.__cause__) or (is_batched and not is_wrapped):
+            raise  # a refusal, or an exception that a batched round does not catch either
+        error = describe(err)
+        raise (RunError if is_batched else TooFewSitesError)(error.message, hint=error.hint) from error
 
 
 def _in_task(frame: FrameType) -> bool:

@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 
 import fl
 from fl import cli, disclosure, predict
-from fl.errors import ConfigError, JournalError, TooFewSitesError
+from fl.errors import ConfigError, JournalError, RunError, TooFewSitesError
 from tests.support.errors import raises_error
 
 PRIVACY = {"epsilon": 8.0, "delta": 1e-5}
@@ -215,3 +215,12 @@ def test_reassigning_a_name_changes_neither_a_result_nor_a_stored_run(tmp_path):
         simulate()
     with pytest.raises(ConfigError, match="not defined in a module"):
         fl.SimulatedRun.in_directory(result, tmp_path).model()
+
+
+@pytest.mark.parametrize(("setting", "kind"), [("private-batch", RunError), ("private-sites", TooFewSitesError)])
+def test_a_wrong_width_under_privacy_has_the_error_class_of_a_failed_round(setting, kind):
+    task = fl.Task.from_datasets(lambda: nn.Linear(3, 1), examples(0), loss=mse_loss)
+    with pytest.raises(kind, match="cannot be multiplied") as caught:
+        fl.simulate(task, overrides=SETTINGS[setting])
+    assert type(caught.value) is kind
+    assert "match the data" in caught.value.hint
