@@ -114,6 +114,7 @@ def write(home: Home, file: Path, *, journals: Journals = "none") -> list[Listed
                             tar.add(home.path / included, included, filter=_exclude_transient)
                     if journals != "none":
                         _add_runs(tar, home.runs, listed, journals)
+                    _add_code(tar, home, listed)
                     _add_logs(tar, home, {entry.name for entry in listed if entry.is_included})
             raw.flush()
             os.fsync(raw.fileno())
@@ -277,6 +278,15 @@ def _add_runs(tar: tarfile.TarFile, folder: Path, listed: list[Listed], wanted: 
                 _add_files(tar, directory, snapshot.files(directory))
             except JournalError:  # raised before the first file; one damaged journal must not prevent backups
                 _add_files(tar, directory, snapshot.plain_files(directory, snapshot.all_paths(directory)))
+
+
+def _add_code(tar: tarfile.TarFile, home: Home, listed: list[Listed]) -> None:
+    """Add the custom tasks of the journals that are left out, because their models cannot be evaluated without them."""
+    for entry in listed:
+        if entry.rounds and not entry.is_included:
+            journal, kept = home.runs / entry.name, home._kept_code.relative_to(home.path) / entry.name
+            for path, file, _ in snapshot.plain_files(journal, snapshot._code_files(journal)):
+                _add(tar, f"{kept}/{path}", file.read())
 
 
 def _add_logs(tar: tarfile.TarFile, home: Home, included: Container[str]) -> None:

@@ -109,6 +109,10 @@ class Home:
         return self.path / "runs"
 
     @property
+    def _kept_code(self) -> Path:
+        return self.models / "code"
+
+    @property
     def restored_logs(self) -> Path:
         """Directory of the run logs that were restored without their journals, with one subdirectory per run."""
         return self.path / "run-logs"

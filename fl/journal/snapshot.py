@@ -17,6 +17,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from fl.config import plugins, uploads
 from fl.errors import BusyError
 from fl.journal import events, spool
 from fl.journal.app_run import FILES, REPLAY
@@ -106,6 +107,11 @@ def plain_files(directory: Path, paths: Iterable[Path]) -> Iterator[SnapshotFile
                 shutil.copyfileobj(file, copy)
                 copy.seek(0)
                 yield relative, copy, os.fstat(copy.fileno()).st_size
+
+
+def _code_files(journal: Path) -> list[Path]:
+    paths = (journal / uploads.FILE, *(journal / plugins.MODULES_DIRECTORY).rglob("*"))
+    return [path for path in paths if path.is_file() and not path.is_symlink() and "__pycache__" not in path.parts]
 
 
 def all_paths(directory: Path) -> Iterator[Path]:

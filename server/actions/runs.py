@@ -396,7 +396,9 @@ class RunActions:
         if run is None:
             return None, {}
         home = self._context.home
-        journal = (kept_files.kept_code(home, run.name) if run.state == DELETED else home.runs / run.name).resolve()
+        journal = (home.runs / run.name).resolve()
+        if run.state == DELETED or not kept_files.code_files(journal):  # a backup may have left the journal out
+            journal = kept_files.kept_code(home, run.name).resolve()
         if ":" in task and (upload := uploads.load(journal)):
             uploads.check(task, upload)
             return None, upload

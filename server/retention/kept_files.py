@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from fl.aggregation.data_checks import Lineage
-from fl.config import plugins, uploads
+from fl.journal import snapshot
 from fl.journal.checkpoint import MODEL, model_path
 from fl.system.digests import is_intact
 from fl.system.files import sync_directory, write_atomic
@@ -30,14 +30,13 @@ def model_files(home: Home, number: int) -> list[Path]:
 
 
 def kept_code(home: Home, run: str) -> Path:
-    """Return the directory with the custom task of a deleted run that still has a model."""
-    return home.models / "code" / run
+    """Return the directory with the custom task of a run that was deleted, or restored without its journal."""
+    return home._kept_code / run
 
 
 def code_files(journal: Path) -> list[Path]:
     """Return the files of a run's custom code, with which sites evaluate its models."""
-    paths = (journal / uploads.FILE, *(journal / plugins.MODULES_DIRECTORY).rglob("*"))
-    return [path for path in paths if path.is_file() and not path.is_symlink() and "__pycache__" not in path.parts]
+    return snapshot._code_files(journal)
 
 
 def keep_models(home: Home, run: str, models: Collection[Model]) -> None:

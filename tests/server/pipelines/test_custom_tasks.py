@@ -14,13 +14,17 @@ from sqlalchemy import select
 import fl
 from fl.config import uploads
 from fl.errors import BusyError, ConfigError, RefusedError, RunError, TaskError, UnreachableError
+from server import backup
+from server.actions import Actions
 from server.commands.model.release_client import Source
 from server.commands.pipeline import pipeline_files
 from server.commands.pipeline.pipeline_releaser import Releaser, Scope, _verified_code
+from server.home import Home
+from server.registry.registrar import Registrar
 from server.settings.pipeline import PipelineConfig
 from server.store.tables import Execution
-from tests.support import control_planes
-from tests.support.pipelines import PROJECT, ROOT
+from tests.support import control_planes, members
+from tests.support.pipelines import ADA, PROJECT, ROOT
 from tests.support.releases import KEY
 from tests.support.uploads import needs_confinement
 
@@ -211,6 +215,23 @@ def test_an_uploaded_task_is_released_only_from_the_key_holders_identical_copy(c
         execution = session.scalars(select(Execution)).one()
     assert (execution.state, json.loads(execution.definition)["code"]) == ("succeeded", digests)
     assert centre.execute(force=True).state == "waiting_for_release"  # compared with the first model
+
+
+@pytest.mark.parametrize("author", [ADA, ROOT], ids=["uploaded", "trusted"])
+def test_a_promoted_model_is_evaluated_after_a_restore_without_journals(centre, laptop, tmp_path, author):
+    centre.actions.users.set_permission(ROOT, "ada", "submit-code", is_granted=True)
+    centre.apply(actor=author, **{key: definitions(laptop)["p"][key] for key in ("run", "code", "promote")})
+    centre.execute()
+    backup.write(centre.home, tmp_path / "backup")
+    centre.centre.close()
+    centre.home = Home(tmp_path / "restored")
+    backup.restore(tmp_path / "backup", centre.home)
+    centre.centre = Registrar(centre.home, connect=members.SuperLinkNodes)
+    centre.actions, centre.store = Actions(centre.centre), centre.centre.registry.store
+    centre.restart()
+    centre.apply("monitor", ROOT, model="production", gate={"sites": {"loss": {"at_most": 0.01}}})
+    assert centre.execute("monitor").state == "succeeded", centre.last("monitor").reason
+    assert bool(uploads.load(centre.home.runs / centre.runs()[-1].name)) == (author is ADA)
 
 
 def test_a_watching_releaser_imports_the_updated_module(laptop):
