@@ -35,9 +35,9 @@ UNUSABLE = "this site's policy file cannot be used: fl site status tells its own
 """The only text that the centre receives about an invalid policy file."""
 
 VERSION = 2
-"""The current version of the policy file."""
+"""The version that ``fl site policy upgrade`` writes by default. Rules depend on the properties of ``Policy``."""
 
-VERSIONS = (1, 2)
+VERSIONS = (1, 2, 3)
 """The policy versions that this release enforces. A file without ``version``, or no file, has version 1."""
 
 _NOISE_KEYS = {"privacy": "required", "secagg": "privacy_required"}
@@ -49,8 +49,9 @@ class Policy:
     """A policy file. Without a version, it allows anything that it does not restrict, but see serving and analyses."""
 
     version: int = 1
-    """`2` applies the policy to every request, and confines tasks to the data that the owner has declared. Write it
-    above the first table, or run `fl site policy upgrade`."""
+    """`2` applies the policy to every request, and confines tasks to the data that the owner has declared. With `3`,
+    the owner also decides how rows are selected and recoded, and the site refuses all work if the file is lost. Write
+    it above the first table, or run `fl site policy upgrade`."""
 
     apps: AppsPolicy = field(default_factory=AppsPolicy)
     """Which code may run here."""
@@ -88,8 +89,13 @@ class Policy:
 
     @property
     def is_strict(self) -> bool:
-        """Whether the rules of version 2 apply."""
+        """Whether the rules of version 2 apply, as they also do in later versions."""
         return self.version >= 2
+
+    @property
+    def controls_selections(self) -> bool:
+        """Whether the rules of version 3 apply: the owner decides how rows are selected and recoded."""
+        return self.version >= 3
 
     @property
     def needs_noise(self) -> bool:
@@ -192,7 +198,7 @@ def version_of(tables: Mapping[str, Any]) -> int:
     version = tables.get("version", 1)
     if type(version) is not int or version not in VERSIONS:
         raise ConfigError(
-            f"the policy's version is {version!r:.40}, must be 1 or 2",
+            f"the policy's version is {version!r:.40}, must be 1, 2 or 3",
             hint="correct it, or upgrade fedfleet at the site and in its task pods",
             code="invalid_value",
             key="version",
@@ -237,7 +243,7 @@ def _check_versions(tables: Mapping[str, Any], tolerates: Tolerance, source: obj
         version = version_of(tables)
     for table, name, since in _keys_after(version):
         if (table, name) in present:
-            key, hint = f"{table}.{name}", "fl site policy upgrade"
+            key, hint = f"{table}.{name}", "fl site policy upgrade" + f" --version {since}" * (since > VERSION)
             with checking(key, tolerates, source):
                 raise ConfigError(f"{key} needs version = {since}", hint=hint, code="needs_version", key=key)
 

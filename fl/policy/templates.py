@@ -93,6 +93,11 @@ min_cell = 5                                     # smaller counts are suppressed
 """
 """The policy of ``fl site join --policy safe``. Its first and last line reveal truncation, also of an edited copy."""
 
+_STRICT_POLICY = SAFE_POLICY.replace("version = 2", "version = 3").replace("enabled = false", "enabled = true ")
+
+_PRESETS = {"strict": _STRICT_POLICY, "safe": SAFE_POLICY}
+"""The policies that ``--policy`` installs, by name."""
+
 START_LINE, *_, END_LINE = SAFE_POLICY.splitlines()
 """A file that begins with the first of these comments counts as truncated unless it contains the second."""
 
