@@ -4,6 +4,7 @@
 
     site.toml            SiteFile; written by fl site join, then edited by hand
     policy.toml          the owner's policy (fl.policy)
+    .had-policy-v*       the policy versions that the site has had (fl.policy._history)
     datasets.toml        the owner's named datasets (edge.datasets)
     removed-datasets.toml    the populations of removed datasets (edge.datasets.dataset_edits)
     approvals/           studies that wait for the owner, and the owner's decisions (edge.approvals)

@@ -2,7 +2,7 @@
 
 The chart renders the same manifests for an installation and an upgrade, so only ``fl site enrol`` can tell a new site
 from an enrolled one. It therefore writes the initial policy, once, and the identity Secret keeps the text. That policy
-applies whenever the owner's ConfigMap has none.
+applies whenever the owner's ConfigMap has none, until it is replaced at a site that has had version 3.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Any
 from edge.home import Home
 from fl.config.toml import parse_toml, read_toml
 from fl.errors import ConfigError
+from fl.policy import _history
 from fl.system._file_errors import writing
 
 MOUNTED_POLICY = Path("/etc/fedfleet/policy/policy.toml")
@@ -24,18 +25,18 @@ INITIAL_POLICY = "initial-policy.toml"
 """The name of the initial policy, in the state directory and in the Secret."""
 
 
-def safe_policy_with_serving(path: Path) -> str:
-    """Return the text of the safe policy with the ``[serving]`` table of a file.
+def safe_policy_with_serving(path: Path, *, preset: str = "safe") -> str:
+    """Return the text of a preset with the ``[serving]`` table of a file.
 
     Raises:
         ConfigError: If the file is invalid or has other tables.
     """
-    from fl.policy.templates import SAFE_POLICY
+    from fl.policy.templates import _PRESETS
 
     tables = read_toml(path)
     if set(tables) != {"serving"}:
         raise ConfigError(f"{path} must have the table [serving] and nothing else")
-    return _extend(SAFE_POLICY, tables)
+    return _extend(_PRESETS[preset], tables)
 
 
 def with_analyses(policy: str, kinds: Sequence[str]) -> str:
@@ -71,10 +72,14 @@ def link_policy(home: Home) -> None:
     Raises:
         StorageError: If the state directory cannot be written.
     """
-    for target in (MOUNTED_POLICY, home.path.resolve() / INITIAL_POLICY):
-        if target.exists():
-            link(home.policy, target)
-            return
+    initial = home.path.resolve() / INITIAL_POLICY
+    if MOUNTED_POLICY.exists():
+        link(home.policy, MOUNTED_POLICY)
+        if _history.is_required(home.policy):
+            with writing(initial):  # it may allow more than the owner's, so it must not stand in for a lost ConfigMap
+                initial.unlink(missing_ok=True)
+    elif initial.exists():
+        link(home.policy, initial)
 
 
 def link(path: Path, target: Path) -> None:

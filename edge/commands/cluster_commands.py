@@ -28,7 +28,7 @@ def enrol(
     ] = None,
     settings: Annotated[Path | None, typer.Option(help="TOML file with settings that override site.toml.")] = None,
     initial_policy: Annotated[
-        Literal["safe"] | None, typer.Option(help="Policy for a site that enrols for the first time.")
+        Literal["strict", "safe"] | None, typer.Option(help="Policy for a site that enrols for the first time.")
     ] = None,
     datasets: Annotated[Path | None, typer.Option(help="File to use as the site's datasets.toml.")] = None,
     initial_serving: Annotated[
@@ -52,16 +52,16 @@ def enrol(
     from edge.commands.join_command import read_token
     from edge.reports import policy_report
     from fl.policy.loader import Policy
-    from fl.policy.templates import SAFE_POLICY
+    from fl.policy.templates import _PRESETS
 
     is_missing = token is not None and token.startswith("@") and not Path(token[1:]).exists()
     text = "" if token is None or is_missing else read_token(token)
     state = home_of(home)
     if datasets is not None:
         declared.parse(read_text(datasets), datasets)  # so that an invalid file fails the release, and not each run
-    policy = SAFE_POLICY if initial_policy else None
+    policy = _PRESETS[initial_policy] if initial_policy else None
     if initial_serving is not None:
-        extended = owner_files.safe_policy_with_serving(initial_serving)
+        extended = owner_files.safe_policy_with_serving(initial_serving, preset=initial_policy or "safe")
         policy = extended if initial_policy else None
     if policy and initial_analysis:
         policy = owner_files.with_analyses(policy, initial_analysis)

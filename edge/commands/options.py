@@ -14,8 +14,9 @@ HomeOption = Annotated[Path | None, typer.Option(help="Site state directory; def
 PolicyOption = Annotated[
     str | None,
     typer.Option(
-        metavar="safe|FILE",
-        help="Policy for a new site; safe allows only built-in tasks on declared datasets. Never replaces a policy.",
+        metavar="strict|safe|FILE",
+        help="Policy for a new site. Both presets allow only built-in tasks on declared datasets; with strict, the "
+        "owner also decides how rows are selected. Never replaces a policy.",
     ),
 ]
 KeyOption = Annotated[Path | None, typer.Option(help="The owner's private key, if the site requires signatures.")]

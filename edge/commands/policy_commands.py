@@ -6,7 +6,7 @@ import dataclasses
 import datetime
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -46,13 +46,13 @@ def check(
     from edge.reports import dataset_check, policy_report, privacy
     from edge.status.usage import Usage
     from fl.config import time_windows
-    from fl.policy import signatures, site_checks
+    from fl.policy import policy_upgrade, signatures, site_checks
     from fl.policy.loader import Policy
 
     state = home_of(home)
     path = file or state.policy
     if not path.exists() and (file is not None or not state.site_file.exists()):
-        raise ConfigError(f"no such file: {path}", hint="fl site policy template prints a safe policy")
+        raise ConfigError(f"no such file: {path}", hint="fl site policy template strict prints a policy")
     found = Policy.from_file(path)
     zone = time_windows.find_zone(found.hours.time_zone)
     now = at.replace(tzinfo=zone) if at else datetime.datetime.now(zone)
@@ -64,10 +64,15 @@ def check(
             raise
         offered = {}  # the site's other files do not make this one invalid
         gaps = [policy_report.Gap("datasets", err.message), *policy_report.gaps(found, offered)]
+    gaps += [policy_report.Gap("lost_policy", text) for text in ([] if file else policy_report._loss_warnings(state))]
     gaps += [policy_report.Gap("ledger", alert) for alert in ledger_guard.alerts(state)]
     spending = privacy.statement(state, found)
+    added = [] if found.controls_selections else policy_upgrade._added_by_version_3(found)
     if not as_json:
         rows = policy_report.protection_rows(found, offered, spending)
+        if added:
+            rows += [("" if index else "version 3 adds", text) for index, text in enumerate(added)]
+            rows.append(("", "to get it: fl site policy upgrade --version 3"))
         rows += policy_report.resource_rows(found, Usage(state.usage, found), now)
         console.print_table(("", ""), rows, prose=True)
         for gap in gaps:
@@ -85,6 +90,7 @@ def check(
                 "allows_any_code": found.allows_any_code,
                 "datasets": [dataset_check.describe(name, dataset, found) for name, dataset in offered.items()],
                 "privacy": spending,
+                "version_3_adds": added,
                 "warnings": [dataclasses.asdict(gap) for gap in gaps],
             }
         )
@@ -100,16 +106,18 @@ def upgrade(
     ] = None,
     key: KeyOption = None,
     password_file: PasswordFile = None,
+    *,
+    version: Annotated[int, typer.Option(min=2, max=3, help="The version to write.")] = 2,
 ) -> None:
-    """Convert a policy to version 2, and show what becomes stricter.
+    """Convert a policy to version 2 or 3, and show what becomes stricter.
 
-    Keeps all comments and restrictions, and saves the old file as policy.toml.v1. Creates a policy if the site has
-    none. The change applies without a restart.
+    Keeps all comments and restrictions, and saves the old file as policy.toml.v1 or .v2. Creates a policy if the site
+    has none. The change applies without a restart.
     """
     from edge import owner_files
     from edge.reports import policy_report
-    from fl.policy import policy_upgrade, signatures
-    from fl.policy.loader import VERSION, Policy
+    from fl.policy import _history, policy_upgrade, signatures
+    from fl.policy.loader import Policy
     from fl.policy.templates import FIRST_POLICY
 
     state = home_of(home)
@@ -117,19 +125,23 @@ def upgrade(
     if file is None and not path.exists():
         state.site()  # a mistyped --home must not create a policy
     # An upgrade must not sign a file that someone else has changed, so this also verifies the signature.
-    if Policy.from_file(path).version >= VERSION:
-        console.say(f"{path} already has version {VERSION}")
+    if (before := Policy.from_file(path).version) >= version:
+        console.say(f"{path} already has version {before}" + "; --version 3 is stricter" * (before < 3))
         if output is None:
             return
         text = read_text(path)
     else:
-        text = policy_upgrade.upgraded(read_text(path) if file or path.exists() else FIRST_POLICY, path)
+        text = policy_upgrade.upgraded(
+            read_text(path) if file or path.exists() else FIRST_POLICY, path, version=version
+        )
         found = Policy.from_tables(parse_toml(text, str(path)))
         offered = policy_report.offered_data(state)
-        console.say(f"version {VERSION} is stricter:")
-        for change in policy_upgrade.changes(found, has_data=bool(offered) or not state.site_file.exists()):
+        console.say(f"version {version} is stricter:")
+        has_data = bool(offered) or not state.site_file.exists()
+        changes = policy_upgrade.changes(found, has_data=has_data) if before == 1 else []
+        for change in changes + (policy_upgrade._added_by_version_3(found) if found.controls_selections else []):
             console.say(f"  {change}")
-        if not found.apps.builtin:
+        if before == 1 and not found.apps.builtin:
             console.say("apps.builtin = false is added, so that apps.allow still limits the built-in tasks")
         for gap in policy_report.gaps(found, offered):
             if gap.key != "datasets":
@@ -145,19 +157,54 @@ def upgrade(
         owner_files.check_writable(path, signer, otherwise="--output FILE writes the result elsewhere")
     elif output.exists():
         raise ConfigError(f"{output} already exists", hint="choose another name for --output")
-    backup = policy_upgrade.back_up(path) if output is None and path.exists() else None
+    backup = policy_upgrade.back_up(path, version=before) if output is None and path.exists() else None
     owner_files.replace(target, text, signer, signatures.SIGNING_CONTEXT)
+    if target.resolve() == state.policy.resolve():
+        _history.remember(state.policy, max(before, version))
     console.say(f"wrote {target}" + (f"; the old policy is in {backup}" if backup else ""))
     if signer is None and signatures.signature_path(path).exists():
         console.warn(f"the new policy is not signed yet: fl site policy sign {target} --key FILE")
 
 
 @policy.command()
-def template() -> None:
-    """Print the safe policy, as fl site join --policy safe installs it."""
-    from fl.policy.templates import SAFE_POLICY
+def template(
+    preset: Annotated[Literal["strict", "safe"], typer.Argument(help="strict is version 3, safe version 2.")] = "safe",
+) -> None:
+    """Print a preset, as fl site join --policy installs it."""
+    from fl.policy.templates import _PRESETS
 
-    sys.stdout.write(SAFE_POLICY)
+    sys.stdout.write(_PRESETS[preset])
+
+
+@policy.command("open")
+def _open(
+    reason: Annotated[str, typer.Option(help="Why; recorded in the egress log.")], home: HomeOption = None
+) -> None:
+    """Let a site that has lost its policy work without one.
+
+    The site then runs any code, and no longer warns about the loss. To keep it protected, restore the file instead.
+    """
+    from edge.egress.entries import describe_owner, record_policy
+    from edge.egress.log import open_log
+    from fl.policy import _history, reloading, signatures
+    from fl.system._file_errors import writing
+
+    state = home_of(home)
+    if not reason.strip():
+        raise ConfigError("the decision needs a reason, which is recorded in the egress log", hint=_history.OPEN)
+    if not (version := reloading._lost_version(state.policy)):
+        raise ConfigError(f"the site in {state.path} has not lost a policy", hint="see fl site policy check")
+    if not state.policy.exists() and signatures.pinned_key(state.policy):
+        raise ConfigError("this site requires a signed policy", hint=f"restore {state.policy} and its signature")
+    with open_log(state.egress) as log:
+        record_policy(state, log)
+        entry = {"file": state.policy.name, "sha256": log.summary.policies.get(state.policy.name, ""), "text": ""}
+        log.append("policy", entry | {"lost_version": version} | describe_owner(reason), refusals={})
+    with writing(state.path):
+        for name in _history.MARKERS.values():
+            for directory in (state.secagg, state.path):
+                (directory / name).unlink(missing_ok=True)
+    console.say(f"the site now works without its version {version} policy; see what it allows: fl site policy check")
 
 
 @policy.command()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import select
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -13,10 +15,11 @@ from fl.errors import ConfigError, FLError
 from fl.policy.loader import Policy
 from fl.policy.reloading import current
 from fl.policy.signatures import check_signature, pinned_key, signature_path
-from fl.policy.templates import SAFE_POLICY
+from fl.policy.templates import _PRESETS
 from fl.system.files import write_atomic
 
 SAFE = "safe"
+_ANSWER_WAIT_S = 60
 EARLIER_STATE = (
     "if this site has run before, copy its privacy ledger and policy from the old state directory before you start it: "
     "secagg/privacy*, egress/, policy.toml and datasets.toml"
@@ -32,26 +35,41 @@ class FirstPolicy:
     signature: bytes | None = None
 
 
+def _offer(home: Home, say: Callable[[str], None]) -> str | None:
+    """Offer the strict preset to a new site's owner on a terminal. The wait ends, because a script may have one too."""
+    is_terminal = sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()
+    if not is_terminal or is_enrolled(home) or _has_policy(home) or pinned_key(home.policy):
+        return None
+    say("Without a policy, this site runs any code. The strict policy allows only built-in tasks on declared datasets.")
+    sys.stderr.write("Install the strict policy (recommended)? [y/N]: ")
+    sys.stderr.flush()
+    answer = sys.stdin.readline() if select.select([sys.stdin], [], [], _ANSWER_WAIT_S)[0] else ""
+    if answer.strip().lower() in ("y", "yes", "strict"):
+        return "strict"
+    say("continuing without a policy")
+    return None
+
+
 def read(choice: str | None, home: Home) -> FirstPolicy | None:
-    """Validate ``--policy safe|FILE`` before the join token is used. Return ``None`` if there is nothing to install.
+    """Validate ``--policy PRESET|FILE`` before the join token is used. Return ``None`` if nothing is to be installed.
 
     Raises:
-        ConfigError: If the file is invalid, or the site has pinned a key and ``choice`` is the unsigned safe policy.
+        ConfigError: If the file is invalid, or the site has pinned a key and ``choice`` is a preset, which is unsigned.
         RefusedError: If the site has pinned a key that has not signed the file.
     """
     if choice is None or is_enrolled(home) or _has_policy(home):
         return None
     pinned = pinned_key(home.policy)
-    if choice == SAFE:
+    if choice in _PRESETS:
         if pinned:
             raise ConfigError(
-                "this site requires a signed policy, and the safe policy is not signed",
-                hint="save it with fl site policy template, sign it with fl site policy sign, and pass that file",
+                f"this site requires a signed policy, and the {choice} policy is not signed",
+                hint=f"save it with fl site policy template {choice}, sign it with fl site policy sign, and pass that",
             )
-        return FirstPolicy(SAFE_POLICY.encode())
+        return FirstPolicy(_PRESETS[choice].encode())
     path = Path(choice)
     if not path.exists():
-        raise ConfigError(f"no such file: {path}", hint=f"--policy takes {SAFE} or the path of a policy file")
+        raise ConfigError(f"no such file: {path}", hint=f"--policy takes strict, {SAFE} or the path of a policy file")
     Policy.from_text(read_text(path), path)
     if pinned:
         check_signature(path, pinned)
@@ -79,7 +97,7 @@ def summarise(home: Home, say: Callable[[str], None], *, is_installed: bool) -> 
     elif _has_policy(home):
         say(f"{IGNORED}; {home.policy} stays in force:")
     else:
-        say(f"{IGNORED}; to use the safe policy: fl site policy template > {home.policy}")
+        say(f"{IGNORED}; to use the strict policy: fl site policy template strict > {home.policy}")
         return
     try:
         policy, offered = current(home.policy), policy_report.offered_data(home)

@@ -20,8 +20,9 @@ from fl.config import DOCUMENTED_KEYS, to_dict
 from fl.config._task_specs import ANALYSIS_KINDS
 from fl.console import human_bytes, human_seconds
 from fl.errors import FLError
+from fl.policy import _history
 from fl.policy.loader import Policy, _keys_after
-from fl.policy.reloading import current
+from fl.policy.reloading import _lost_version, current
 
 Row = tuple[str, str]
 
@@ -57,7 +58,7 @@ def warnings(home: Home) -> list[str]:
     found = []
     try:
         if not current(home.policy).is_strict:
-            found.append(UNVERSIONED)
+            found += [*_loss_warnings(home), UNVERSIONED]
     except FLError as err:
         found.append(f"all work is refused: {err.message}; see fl site policy check")
     else:
@@ -66,6 +67,15 @@ def warnings(home: Home) -> list[str]:
         except FLError as err:
             found.append(f"all work is refused: {err.message}; see fl site dataset check")
     return found + ledger_guard.alerts(home)
+
+
+def _loss_warnings(home: Home) -> list[str]:
+    if not (version := _lost_version(home.policy)):
+        return []
+    return [
+        f"this site has lost its version {version} policy, and works without it; restore {home.policy}, "
+        f"or confirm the change with {_history.OPEN}"
+    ]
 
 
 def gaps(policy: Policy, offered: Mapping[str, Dataset]) -> list[Gap]:

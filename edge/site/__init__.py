@@ -23,6 +23,7 @@ from edge.runner.config import command
 from edge.serving.supervisor import Supervisor
 from edge.site import site_log
 from edge.status.crashes import CrashLog
+from fl.policy import _history
 from fl.policy.signatures import PINNED
 from fl.policy.templates import FIRST_POLICY
 from fl.system import fork_server, ports
@@ -158,7 +159,7 @@ def prepare(home: Home) -> None:
     for directory in (home.path, home.keys, home.certificates, home.secagg):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     home.keys.chmod(0o700)
-    if not home.policy.exists() and not (home.path / PINNED).exists():
+    if not (home.policy.exists() or (home.path / PINNED).exists() or _history.is_required(home.policy)):
         write_atomic(home.policy, FIRST_POLICY, mode=0o600)
     secagg_policy = home.secagg / "policy.toml"
     if not secagg_policy.exists() and not secagg_policy.is_symlink():

@@ -19,7 +19,7 @@ from fl.config import load, type_hints
 from fl.config.toml import parse_toml, read_text
 from fl.errors import ConfigError, FLError
 from fl.metrics.thresholds import bounds_of
-from fl.policy import _tolerance
+from fl.policy import _history, _tolerance
 from fl.policy._tolerance import BAD_SIGNATURE, Tolerance, at_site, checking
 from fl.policy.analyses import AnalysisLimits, AnalysisPolicy
 from fl.policy.data import DataPolicy
@@ -172,11 +172,13 @@ class Policy:
         """Load and validate a policy file. Without a file and a pinned key, return a policy that allows everything.
 
         Raises:
-            ConfigError: If it is truncated, or has an unknown key or a value out of its range.
+            ConfigError: If it is truncated, has an unknown key or a value out of its range, or is missing at a site
+                that has had version 3.
             RefusedError: If a key is pinned and the signature is missing or invalid.
         """
         is_signed = _is_signed(path, tolerates)
         if not (is_signed or path.exists()):
+            _check_not_lost(path)
             return cls()
         try:
             return cls.from_text(read_text(path), path, tolerates=tolerates, is_signed=is_signed)
@@ -220,6 +222,18 @@ def sign(path: Path, key: object) -> Path:
     Policy.from_text(text, path, is_signed=is_blank(text))  # a blank file gets the warning that the site will give
     write_atomic(signature_path(path), signature(path.read_bytes(), key))
     return signature_path(path)
+
+
+def _check_not_lost(path: Path) -> None:
+    """Refuse to work without a policy file at a site that has had version 3."""
+    if _history.is_required(path):
+        err = ConfigError(
+            f"{path} is missing, and this site has had a version 3 policy",
+            hint=f"restore the file or its ConfigMap, or allow everything with {_history.OPEN}",
+            code="policy_missing",
+        )
+        err.public = UNUSABLE
+        raise err
 
 
 def _keys_after(version: int) -> Iterator[tuple[str, str, int]]:

@@ -6,6 +6,7 @@ import dataclasses
 from pathlib import Path
 
 from fl.errors import RefusedError
+from fl.policy import _history
 from fl.policy._tolerance import in_task
 from fl.policy.analyses import KINDS, AnalysisPolicy
 from fl.policy.loader import FILE, Policy
@@ -26,7 +27,12 @@ class OwnerPolicy(Policy):
             ConfigError: If the file is truncated, has an unknown table or version, or a fault in a table that a task
                 enforces.
         """
-        return cls.from_file(directory / FILE, tolerates=in_task).with_aliases() if directory else cls()
+        if not directory:
+            return cls()
+        policy = cls.from_file(path := directory / FILE, tolerates=in_task)
+        if policy.controls_selections and not _history.is_required(path):  # a plain SuperNode has no runner for this
+            _history.remember(path, policy.version)
+        return policy.with_aliases()
 
     def restrict(self, site: Site, protects: str | None, *, is_masked: bool) -> Site:
         """Return the site with this policy's restrictions on its data.

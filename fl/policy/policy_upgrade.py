@@ -1,4 +1,4 @@
-"""Converts a policy without a version to version 2, for ``fl site policy upgrade``.
+"""Converts a policy to a later version, for ``fl site policy upgrade``.
 
 The text is edited, not regenerated, so that comments stay. The result is parsed and compared with the original: it
 may differ only in the keys that the upgrade adds.
@@ -18,14 +18,14 @@ from fl.policy.signatures import signature_path
 from fl.policy.templates import END_LINE, START_LINE
 from fl.system.files import write_atomic
 
-_VERSION_1 = re.compile(r"^([ \t]*version[ \t]*=[ \t]*)1\b", re.MULTILINE)
+_VERSION = re.compile(r"""^([ \t]*["']?version["']?[ \t]*=[ \t]*)[12]\b""", re.MULTILINE)
 _APPS_HEADER = re.compile(r"""^[ \t]*\[[ \t]*["']?apps["']?[ \t]*\].*\n""", re.MULTILINE)
 _APPS_INLINE = re.compile(r"""^[ \t]*["']?apps["']?[ \t]*=[ \t]*\{""", re.MULTILINE)
 _BUILTIN = "builtin = false  # built-in tasks run only if their app is in allow; true allows them under any digest\n"
 
 
-def upgraded(text: str, path: Path) -> str:
-    """Return the version 2 text of a valid policy without a version; ``path`` is for messages.
+def upgraded(text: str, path: Path, *, version: int = VERSION) -> str:
+    """Return the text of a valid policy, converted to a later version; ``path`` is for messages.
 
     In version 2, built-in tasks need no entry in ``apps.allow``. A policy with that list therefore gets
     ``apps.builtin = false``, so that it allows exactly the same apps as before.
@@ -34,22 +34,23 @@ def upgraded(text: str, path: Path) -> str:
         ConfigError: If the file's layout prevents the edit.
     """
     tables = parse_toml(text, str(path))
-    expected = tables | {"version": VERSION}
+    expected = tables | {"version": version}
     text = text.rstrip("\n") + "\n"
-    text = _VERSION_1.sub(rf"\g<1>{VERSION}", text) if "version" in tables else f"version = {VERSION}\n\n{text}"
+    text = _VERSION.sub(rf"\g<1>{version}", text) if "version" in tables else f"version = {version}\n\n{text}"
     candidates: Iterator[str] = iter([text])
-    if "allow" in tables.get("apps", {}):
+    if limits_builtin := tables.get("version", 1) == 1 and "allow" in tables.get("apps", {}):
         expected["apps"] = tables["apps"] | {"builtin": False}
         candidates = _with_builtin_off(text)
     for candidate in candidates:
         try:
             if parse_toml(candidate, str(path)) == expected:
-                return f"{START_LINE}\n{candidate}\n{END_LINE}\n"
+                return candidate if candidate.startswith(START_LINE) else f"{START_LINE}\n{candidate}\n{END_LINE}\n"
         except ConfigError:
             continue
     raise ConfigError(
         f"cannot edit {path} without changing its meaning",
-        hint=f"write version = {VERSION} above the first table, and builtin = false next to apps.allow",
+        hint=f"write version = {version} above the first table"
+        + ", and builtin = false next to apps.allow" * limits_builtin,
     )
 
 
@@ -108,13 +109,26 @@ def changes(policy: Policy, *, has_data: bool) -> list[str]:
     return [text for applies, text in effects if applies]
 
 
-def back_up(path: Path) -> Path:
+def _added_by_version_3(policy: Policy) -> list[str]:
+    """Return what version 3 adds to version 2, one line each."""
+    otherwise = "waits for your approval" if policy.approvals.enabled else "is refused, unless you enable approvals"
+    return [
+        f"selecting or recoding rows in a way that you have not declared {otherwise}",
+        "a new approval also binds the run's selections, mappings and output control",
+        f"the centre applies at least data.min_cell = {policy.data.min_cell} to the results",
+        "the site refuses all work if its policy file is missing",
+    ]
+
+
+def back_up(path: Path, *, version: int = 1) -> Path:
     """Copy a policy file and its signature to an unused name, and return that name.
 
     Raises:
         StorageError: If the copy cannot be written.
     """
-    names = (path.with_name(f"{path.name}.v1{f'-{number}' if number > 1 else ''}") for number in itertools.count(1))
+    names = (
+        path.with_name(f"{path.name}.v{version}{f'-{number}' if number > 1 else ''}") for number in itertools.count(1)
+    )
     backup = next(name for name in names if not name.exists())
     write_atomic(backup, path.read_bytes(), mode=0o600)
     if signature_path(path).exists():

@@ -101,7 +101,7 @@ _PRESETS = {"strict": _STRICT_POLICY, "safe": SAFE_POLICY}
 START_LINE, *_, END_LINE = SAFE_POLICY.splitlines()
 """A file that begins with the first of these comments counts as truncated unless it contains the second."""
 
-TRUNCATED_HINT = "restore the file, or delete it to allow everything"
+TRUNCATED_HINT = "restore the file; fl site policy template strict prints a new one"
 """The hint for a truncated policy file."""
 
 

@@ -63,8 +63,8 @@ properties:
     type: object
     description: The site owner's policy. The chart only mounts the file, and changes apply without a restart.
     properties:
-      existingConfigMap: {type: string, default: fl-site-policy, description: "ConfigMap with `policy.toml` and, if signed, `policy.toml.sig` and `datasets.toml.sig`. It may be missing: then the initial policy applies, or everything is allowed if the site has none."}
-      initial: {type: string, enum: ["", safe], default: "", description: "`safe`: a site that enrols for the first time gets the version 2 policy of `fl site policy template`, and keeps it in its identity Secret. It has no effect on an enrolled site, so an upgrade never changes a policy."}
+      existingConfigMap: {type: string, default: fl-site-policy, description: "ConfigMap with `policy.toml` and, if signed, `policy.toml.sig` and `datasets.toml.sig`. It may be missing: then the initial policy applies, or everything is allowed if the site has none. A site that loses it after a version 3 policy refuses all work."}
+      initial: {type: string, enum: ["", strict, safe], default: "", description: "`strict` (version 3) or `safe` (version 2): a site that enrols for the first time gets this preset of `fl site policy template`, and keeps it in its identity Secret. It has no effect on an enrolled site, so an upgrade never changes a policy."}
       publicKey: {type: string, pattern: "^([0-9a-fA-F]{64})?$", default: "", description: "The owner's public key, 64 hexadecimal digits; if set, only a policy and datasets signed with it are accepted, and `initial` is ignored."}
       analyses: {type: array, items: {common: analysisKind}, default: [], description: "`analyses.allow` of the initial policy: the kinds of analysis that the site answers. Like `initial`, it has no effect on an enrolled site."}
       serving:

@@ -250,7 +250,7 @@ def test_built_in_tasks_and_custom_code_are_allowed_separately(tmp_path, text, b
         ("version = 1\n[data]\nmin_cell = 5", "data.min_cell needs version = 2"),
         ("[privacy]\nallow_unprotected = false", "privacy.allow_unprotected needs version = 2"),
         ("[apps]\nversion = 2", "unknown key apps.version"),
-        ("version = 3", "version is 3"),
+        ("version = 4", "version is 4"),
         ('version = "2"', "version is '2'"),
         ('version = 2\n[apps]\ntrusted_keys = ["owner.pub"]', r"apps.trusted_keys\[0\] is not a public key"),
         ("version = 2\n[approvals]\nevery_study = true", "approvals.enabled is not"),

@@ -13,4 +13,4 @@ networkPolicy:
     ports: [443, 6443]
 # Applies only when a site enrols for the first time, so an upgrade with this file keeps the site's policy.
 policy:
-  initial: safe
+  initial: strict

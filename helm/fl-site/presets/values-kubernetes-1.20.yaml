@@ -7,4 +7,4 @@ tasks:
     create: false
 # Applies only when a site enrols for the first time, so an upgrade with this file keeps the site's policy.
 policy:
-  initial: safe
+  initial: strict

@@ -6,4 +6,4 @@ storage:
   persistent: true
 # Applies only when a site enrols for the first time, so an upgrade with this file keeps the site's policy.
 policy:
-  initial: safe
+  initial: strict

@@ -11,4 +11,4 @@ networkPolicy:
     ports: [443, 16443]
 # Applies only when a site enrols for the first time, so an upgrade with this file keeps the site's policy.
 policy:
-  initial: safe
+  initial: strict

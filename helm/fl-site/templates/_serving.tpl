@@ -55,7 +55,7 @@ returns to their node. The site's term also matches the site's pod itself, so th
 {{- fail "policy.serving needs both models and keys: set the aliases to serve, and the public keys of their signers" -}}
 {{- end -}}
 {{- if not (include "site.hasInitialPolicy" .) -}}
-{{- fail "policy.serving extends the initial policy: set policy.initial to safe without policy.publicKey, or put [serving] into the owner's policy.toml" -}}
+{{- fail "policy.serving extends the initial policy: set policy.initial to strict or safe without policy.publicKey, or put [serving] into the owner's policy.toml" -}}
 {{- end -}}
 {{- if not (include "serving.isEnabled" .) -}}
 {{- fail "policy.serving names models, but there is no model server: set serving.enabled" -}}

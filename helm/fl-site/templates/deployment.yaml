@@ -93,7 +93,7 @@ spec:
               # An enrolled site does not need the option, and its image may be too old for it.
               [ -e {{ $home }}/certificates/chain.pem ] || set -- "$@" --initial-policy {{ .Values.policy.initial }}{{ range .Values.policy.analyses }} --initial-analysis {{ . }}{{ end }}
               {{- else if .Values.policy.analyses }}
-              {{- fail "policy.analyses extends the initial policy: set policy.initial to safe without policy.publicKey, or put [analyses] into the owner's policy.toml" }}
+              {{- fail "policy.analyses extends the initial policy: set policy.initial to strict or safe without policy.publicKey, or put [analyses] into the owner's policy.toml" }}
               {{- end }}
               {{- if include "serving.policy" . }}
               set -- "$@" --initial-serving /etc/fedfleet/site/initial-serving.toml

@@ -579,7 +579,7 @@ spec:
                 ln -sfn "/etc/fedfleet/policy/$file" "/var/lib/fedfleet/site/$file"
               done
               # An enrolled site does not need the option, and its image may be too old for it.
-              [ -e /var/lib/fedfleet/site/certificates/chain.pem ] || set -- "$@" --initial-policy safe
+              [ -e /var/lib/fedfleet/site/certificates/chain.pem ] || set -- "$@" --initial-policy strict
               rm -f /var/lib/fedfleet/site/keys/policy.pub
               exec fl site enrol --secret fl-site-identity --home /var/lib/fedfleet/site \
                 --token @/etc/fedfleet/join/token --settings /etc/fedfleet/site/site.toml "$@"
