@@ -184,12 +184,16 @@ def _verify(reader: Reader, *, as_json: bool) -> int:
     return 0
 
 
-def _latest(home: Home, reader: Reader, selection: Selection, count: int) -> list[dict[str, object]]:
+def _latest(
+    home: Home, reader: Reader, selection: Selection, count: int, *, with_steps: bool = True
+) -> list[dict[str, object]]:
     """Return the last selected entries, oldest first, and warn of what is known to be wrong."""
     from edge.egress import ledger_guard
+    from edge.egress.summary import _is_silent_step
 
     with console.busy("searching the egress log"):
-        entries = list(itertools.islice(filter(selection.matches, reader.backward()), count))[::-1]
+        found = (entry for entry in reader.backward() if with_steps or not _is_silent_step(entry))
+        entries = list(itertools.islice(filter(selection.matches, found), count))[::-1]
     for alert in ledger_guard.alerts(home):
         console.warn(alert)
     if not reader.is_end_intact() or any("damaged" in entry for entry in entries):
@@ -200,7 +204,7 @@ def _latest(home: Home, reader: Reader, selection: Selection, count: int) -> lis
 def _print_latest(home: Home, reader: Reader, selection: Selection, count: int) -> None:
     from edge.egress import export
 
-    entries = _latest(home, reader, selection, count + 1)
+    entries = _latest(home, reader, selection, count + 1, with_steps=selection.protection is not None)
     if not entries:
         console.say("nothing has been logged yet" if selection == export.Selection() else "no entry matches")
         return

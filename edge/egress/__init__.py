@@ -1,6 +1,6 @@
 """The egress log: an append-only, hash-chained record of every reply and refusal that left the site.
 
-* ``entries``: what the runner, the link and the owner's commands record.
+* ``entries``: what the runner, the link and the owner's commands record. ``_serving``: served models.
 * ``log``, ``state``: the files, how they are appended to, and the summary in the head file.
 * ``ledgers``, ``witness``: the positions of the privacy ledgers, and the centre as a witness of the log's length.
 * ``reader``, ``acceptance``: streaming reads with verification, and the owner's decision after a gap.

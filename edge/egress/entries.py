@@ -31,7 +31,7 @@ MAX_POLICY_BYTES = 64 * 1024
 MAX_COLUMNS = 1000
 """Further columns are only counted, in ``more_columns``."""
 _MAX_TEXTS_BYTES = 192 * 1024
-"""Further texts are only counted, in ``more_texts``."""
+"""The limit of an entry's lists together. Further items are only counted, for example in ``more_texts``."""
 
 
 def record(
@@ -45,6 +45,10 @@ def record(
     error: str = "",
     is_from_app: bool = True,
     texts: Iterable[str] = (),
+    figures: Iterable[str] = (),
+    study_id: str = "",
+    approval: str = "",
+    selections: Iterable[str] = (),
 ) -> None:
     """Log a reply. Call this before the reply is sent; the entry is on disk when it returns.
 
@@ -58,6 +62,10 @@ def record(
         error: The error that is sent instead of a result.
         is_from_app: False if the runner wrote that error itself, so that custom code had no part in the reply.
         texts: The failure, the warnings and the problems of a data check in the reply's records.
+        figures: The counts, metrics and checksums that the centre can read in them, each as ``name = value``.
+        study_id: The study's ID, if the request has one.
+        approval: What admitted the request: the ``owner`` or the ``policy``.
+        selections: How the request selects and recodes rows.
 
     Raises:
         StorageError: If the entry cannot be written. The reply must then not be sent.
@@ -83,6 +91,8 @@ def record(
         "verified": is_verified,
     }
     optional = {
+        "study": study_id or None,
+        "approval": approval or None,
         "round": _number(request.job and request.job.request.round),
         "claimed_protection": _text(protection) if release and not is_verified else None,
         "epsilon": _number(release and release.epsilon),
@@ -91,8 +101,9 @@ def record(
         "error": _text(error, MAX_PURPOSE_CHARS) if error and outcome == "error" else None,
     }
     entry |= {key: value for key, value in optional.items() if value is not None}
-    entry |= _describe_texts([text for text in texts if not (release and text == release.refusal)])
-    if entry["protection"] == "none" and "texts" in entry:
+    texts = [text for text in texts if not (release and text == release.refusal)]
+    entry |= _describe_lists(texts=texts, selections=selections, figures=figures)
+    if entry["protection"] == "none" and ("texts" in entry or (is_from_app and "error" in entry)):
         entry["protection"] = "text"
     _append_reply(home, entry, has_run=has_run)
 
@@ -126,6 +137,9 @@ def record_decision(
     columns: Iterable[str] | None = (),
     reason: str = "",
     until: str = "",
+    study_id: str = "",
+    protection: str = "",
+    settings: Iterable[str] = (),
 ) -> None:
     """Log the owner's decision on a study. Call this before the decision takes effect.
 
@@ -138,6 +152,9 @@ def record_decision(
         columns: The columns that the decision covers.
         reason: The owner's reason.
         until: When an approval expires, in ISO 8601.
+        study_id: The study's ID.
+        protection: The weakest protection that the decision covers, in words.
+        settings: Everything else that it is bound to, each as ``key = value``.
 
     Raises:
         StorageError: If the entry cannot be written.
@@ -148,6 +165,9 @@ def record_decision(
         "app": _text(app),
         "dataset": _text(dataset or study.dataset or DEFAULT_DATASET),
         **_describe_columns(columns or ()),
+        "study": study_id,
+        "required_protection": _text(protection, MAX_PURPOSE_CHARS),
+        **_describe_lists(settings=settings),
         "until": _text(until),
         **describe_owner(reason),
     }
@@ -210,11 +230,14 @@ def _describe_columns(columns: Iterable[str]) -> Entry:
     return {"columns": [_text(name) for name in names[:MAX_COLUMNS]], **more}
 
 
-def _describe_texts(texts: list[str]) -> Entry:
-    cut = [_text(text, MAX_PURPOSE_CHARS) for text in texts]
-    sizes = itertools.accumulate(len(json.dumps(text)) + 1 for text in cut)
-    kept = sum(size <= _MAX_TEXTS_BYTES for size in sizes)
-    return {key: value for key, value in (("texts", cut[:kept]), ("more_texts", len(cut) - kept)) if value}
+def _describe_lists(**lists: Iterable[str]) -> Entry:
+    found, left_bytes = Entry(), _MAX_TEXTS_BYTES
+    for key, texts in lists.items():
+        cut = [_text(text, MAX_PURPOSE_CHARS) for text in texts]
+        ends = [end for end in itertools.accumulate(len(json.dumps(text)) + 1 for text in cut) if end <= left_bytes]
+        found |= {key: cut[: len(ends)], f"more_{key}": len(cut) - len(ends)}
+        left_bytes -= max(ends, default=0)
+    return {key: value for key, value in found.items() if value}
 
 
 def _text(value: object, limit: int = MAX_NAME_CHARS) -> str:

@@ -21,6 +21,7 @@ CSV_COLUMNS = (
     *("seq", "time", "event", "outcome", "project", "submitter", "run", "run_id", "round", "purpose", "request", "app"),
     *("builtin", "dataset", "columns", "more_columns", "rows", "bytes", "protection", "verified", "claimed_protection"),
     *("epsilon", "epsilon_total", "refusal", "error", "user", "reason", "until", "details", "damaged", "check"),
+    *("study", "approval", "selections", "figures", "settings", "required_protection"),
 )
 TABLE_COLUMNS = ("time (UTC)", "project", "run", "request", "dataset", "rows", "size", "protection", "ε", "details")
 MAX_DETAILS_CHARS = 160
@@ -141,7 +142,10 @@ def describe(entry: Entry) -> str:
             return _describe_reply(entry)
         case "decision":
             until = f" until {entry['until']}" if entry.get("until") else ""
-            return f"{entry.get('outcome', '')} by {user}{until}" + (f": {reason}" if reason else "")
+            study = f"study {entry['study']} " if entry.get("study") else ""
+            return f"{study}{entry.get('outcome', '')} by {user}{until}" + (f": {reason}" if reason else "")
+        case "serving":
+            return _describe_serving(entry)
         case "acceptance":
             return f"{user} accepted the gap ({reason}): {'; '.join(map(str, entry.get('findings', ())))}"
         case "recovery":
@@ -164,16 +168,29 @@ def _describe_reply(entry: Entry) -> str:
     if columns := entry.get("columns"):
         more = len(columns) - 4 + entry.get("more_columns", 0)
         parts.append(", ".join(map(str, columns[:4])) + (f" and {counted(more, 'more column')}" if more > 0 else ""))
-    return "; ".join(parts)
+    if study := entry.get("study"):
+        parts.append(f"{'approved ' if entry.get('approval') == 'owner' else ''}study {study}")
+    return "; ".join([*parts, *_texts(entry, "selections")])
 
 
-def _texts(entry: Entry) -> list[str]:
-    more = [f"and {counted(entry['more_texts'], 'more text')}"] if entry.get("more_texts") else []
-    return [*map(str, entry.get("texts", ())), *more]
+def _describe_serving(entry: Entry) -> str:
+    state = str(entry.get("rollout")).replace("_", " ")
+    parts = [f"model {entry.get('alias')} v{entry.get('latest')}: {state}", entry.get("reason", "")]
+    if "drift" in entry:
+        parts.append(f"drift in {', '.join(map(str, entry['drift']))}" if entry["drift"] else "no drift")
+    labels = {"requests": "requests", "errors": "errors", "p95_ms": "95th percentile of latency (ms)"}
+    parts += [f"{label}: {entry[key]}" for key, label in labels.items() if key in entry]
+    return "; ".join(filter(None, [*parts, "enough requests to be assessed" if entry.get("has_traffic") else ""]))
+
+
+def _texts(entry: Entry, key: str = "texts") -> list[str]:
+    more = [f"and {counted(count, f'more {key[:-1]}')}"] if (count := entry.get(f"more_{key}")) else []
+    return [*map(str, entry.get(key, ())), *more]
 
 
 def _csv_row(entry: Entry) -> list[str]:
     values = {**entry, "columns": " | ".join(map(str, entry.get("columns", ())))}
+    values |= {key: " | ".join(_texts(entry, key)) for key in ("selections", "figures", "settings")}
     values["details"] = " | ".join(_texts(entry)) if entry["event"] == "reply" else describe(entry)
     cells = ["" if (value := values.get(key)) is None else str(value).strip() for key in CSV_COLUMNS]
     # A spreadsheet that separates cells with semicolons would start a cell at a formula after one.

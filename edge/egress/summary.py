@@ -15,6 +15,19 @@ MAX_DATASETS, MAX_STUDIES, MAX_REASONS, MAX_EVENTS = 50, 200, 100, 200
 MAX_NAMES = 60
 """The limit of each list of columns, runs or request types."""
 _MAX_TEXT_CHARS = 300
+_STEPS = ("secure aggregation: ", "ping", "query.fedfleet_")
+"""How the request types of protocol steps begin."""
+_APPROVALS = {"owner": "the owner's approval", "policy": "the policy, without the owner's review"}
+
+
+def _is_silent_step(entry: Entry) -> bool:
+    """Return whether a reply is a protocol step that verifiably carried nothing about the records."""
+    is_empty = entry.get("protection") == "none" and not entry.keys() & {"damaged", "error", "refusal", "figures"}
+    return is_empty and bool(entry.get("request", "").startswith(_STEPS))
+
+
+def _shortened(text: str) -> str:
+    return text if len(text) <= _MAX_TEXT_CHARS else text[:_MAX_TEXT_CHARS] + "…"
 
 
 @dataclasses.dataclass(slots=True)
@@ -66,18 +79,34 @@ class Totals:
     _last_columns: object = None
     texts: Names = dataclasses.field(default_factory=Names, kw_only=True)
     """The start of each error and warning that was sent."""
+    figures: Names = dataclasses.field(default_factory=Names, kw_only=True)
+    """The names of the figures that the centre could read."""
+    selections: Names = dataclasses.field(default_factory=Names, kw_only=True)
+    approvals: Names = dataclasses.field(default_factory=Names, kw_only=True)
+    steps: int = dataclasses.field(default=0, kw_only=True)
+    """The number of protocol steps, which do not count as replies."""
 
     def add(self, entry: Entry) -> None:
         """Count a reply."""
         self.first, self.last = self.first or entry["time"], entry["time"]
         self.projects.add(entry.get("project", ""))
         self.runs.add(entry.get("run") or entry.get("run_id", ""))
-        self.requests.add(entry.get("request", ""))
+        if _is_silent_step(entry):
+            self.steps += 1
+            return
+        if not (request := entry.get("request", "")).startswith(_STEPS):
+            self.requests.add(request)
+        for selection in entry.get("selections", ()):
+            self.selections.add(_shortened(str(selection)))
+        for figure in entry.get("figures", ()):
+            self.figures.add(_shortened(str(figure).rpartition(" = ")[0]))
         for text in (entry.get("error", ""), *entry.get("texts", ())):
-            self.texts.add(str(text)[:_MAX_TEXT_CHARS])
+            self.texts.add(_shortened(str(text)))
         if entry.get("outcome") == "refused":
             self.refusals += 1
             return
+        self.texts.add(_shortened(entry.get("refusal", "")))  # custom code's, which does not count as a refusal
+        self.approvals.add(_APPROVALS.get(entry.get("approval", ""), ""))
         is_verified = bool(entry.get("verified")) and "damaged" not in entry
         protection = entry.get("protection") if is_verified else None
         protection = protection if protection in EXPLANATIONS else "unknown"
@@ -110,9 +139,9 @@ EXPLANATIONS = {
     "reveal that some row has a value that the study asked about.",
     "unknown": "Produced by code other than fedfleet's built-in tasks. The site cannot verify what it sent, so treat "
     "it as unprotected.",
-    "none": "Contains no statistic of the records: an initial model, the keys of secure aggregation, a technical "
-    "error, or the confirmation that the data fits the study. Up to fedfleet 0.2.0, errors and warnings about the data "
-    "were also counted here.",
+    "none": "Contains no statistic of the records: an initial model, a technical error, a checksum, or the "
+    "confirmation that the data fits the study, which reveals that no row has a value that the study forbids. Up to "
+    "fedfleet 0.2.0, errors and warnings about the data were also counted here.",
 }
 """What each protection means, for a reader who is not an engineer."""
 
@@ -125,6 +154,7 @@ class StudyKey:
     submitter: str
     purpose: str
     dataset: str
+    id: str = dataclasses.field(default="", kw_only=True)
 
 
 class Overview:
@@ -144,12 +174,13 @@ class Overview:
     def add(self, entry: Entry) -> None:
         """Count an entry."""
         if (event := entry["event"]) != "reply":
-            if event in ("decision", "policy", "rollback", "recovery"):
+            if event in ("decision", "policy", "rollback", "recovery", "serving"):
                 self.events[event].append({key: value for key, value in entry.items() if key not in ("text", "state")})
                 self.event_counts[event] += 1
             return
         dataset = entry.get("dataset", "")
-        study = StudyKey(entry.get("project", ""), entry.get("submitter", ""), entry.get("purpose", ""), dataset)
+        project, submitter, purpose = (entry.get(key, "") for key in ("project", "submitter", "purpose"))
+        study = StudyKey(project, submitter, purpose, dataset, id=entry.get("study", ""))
         self.total.add(entry)
         _totals(self.studies, study, MAX_STUDIES).add(entry)
         if entry.get("outcome") == "refused":

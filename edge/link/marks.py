@@ -9,7 +9,7 @@ from edge.connection.channel import Channel
 from edge.egress import ledger_guard
 from edge.link.status import TICK_S, Status
 from fl.errors import FLError
-from fl.link import link_pb2, marks
+from fl.link import marks
 
 LAST_REPORT_S = 1.0
 
@@ -33,4 +33,4 @@ async def report_last(channel: Channel, status: Status) -> None:
         return
     with contextlib.suppress(FLError):
         async with channel.calling(LAST_REPORT_S) as stub:
-            await stub.Report(link_pb2.SiteReport(json=status.report().to_json()), timeout=LAST_REPORT_S)
+            await stub.Report(await status._logged_report(), timeout=LAST_REPORT_S)

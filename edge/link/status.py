@@ -19,6 +19,7 @@ from edge.connection.centre import CentreClient
 from edge.connection.channel import LostError
 from edge.connection.schedule import midnight_s
 from edge.egress import ledger_guard
+from edge.egress._serving import ServingLog
 from edge.home import Home, SiteFile
 from edge.link._site_status import Failure, LinkStatus, OutboxStatus, UsageToday
 from edge.link.outbox import Outbox
@@ -84,6 +85,7 @@ class Status:
     ) -> None:
         self.home, self.site, self.centre, self.outbox = home, site, centre, outbox
         self._facts, self._served = dict(facts or {}), served
+        self._serving_log = ServingLog(home)
         self.run_id = 0
         """The run of the SuperLink route's message that was delivered last and is not answered yet; 0 without one."""
         self._direct_run_id, self._direct_run_until = 0, 0.0
@@ -281,6 +283,12 @@ class Status:
             disk_bytes=self._disk_bytes(),
         )
 
+    async def _logged_report(self) -> link_pb2.SiteReport:
+        """Return the report to send, after entering its served models in the egress log."""
+        report = self.report()
+        serving = [await asyncio.to_thread(self._serving_log.record, model) for model in report.serving or ()]
+        return link_pb2.SiteReport(json=dataclasses.replace(report, serving=tuple(serving)).to_json())
+
     def _datasets(self) -> tuple[OfferedDataset, ...]:
         """Return what the owner has declared about the datasets; nothing if the file is invalid."""
         policy = self.centre.limits.policy.now()
@@ -331,7 +339,7 @@ class Status:
             self._changed.clear()
             try:
                 async with self.centre.channel.calling() as stub:
-                    answer = await stub.Report(link_pb2.SiteReport(json=self.report().to_json()), timeout=15)
+                    answer = await stub.Report(await self._logged_report(), timeout=15)
                     self.centre.channel.apply_reply(answer)
             except LostError:
                 self.change()

@@ -1,4 +1,4 @@
-"""Reads and redacts the errors and warnings in a task's output file.
+"""Reads and redacts the errors and warnings in a task's output file, and reads its figures.
 
 This works on the serialised reply, so that it covers run files, Flower apps and task images of earlier releases alike.
 """
@@ -19,11 +19,17 @@ from fl.flower.node import STAGE_RECORD
 from fl.flower.wire import messages
 from fl.flower.wire.task import Task
 from fl.link import task_file
-from fl.protocol._texts import redacted, texts_of
+from fl.protocol._texts import _PROBLEMS, redacted, texts_of
 from fl.protocol.port import Failure, Reply, Request
 
 _FAILURE_KEYS = {"reply": "failure_reason", STAGE_RECORD: "failure"}
 """The records in which a run file's task and the mods reply, each with the key of its failure."""
+NOT_FROM_RECORDS = (
+    *("columns", "min_cell", "max_clip", "buffers"),
+    *("device", "precision", "micro_batch_size", "out_of_memory", "peak_memory_bytes", "wall_s", "energy_j"),
+)
+"""The keys of ``Reply.report`` that describe the run file, the policy or the machine. Any other key is logged."""
+_LABELS = {records.NUM_EXAMPLES: "examples", "missing": "missing values", "samples_per_s": "examples per second"}
 _MAX_RECORD_BYTES = 64 << 20
 _ANY_REQUEST = Request(phase="evaluate", round=0, attempt=0, seed=0)
 
@@ -31,6 +37,23 @@ _ANY_REQUEST = Request(phase="evaluate", round=0, attempt=0, seed=0)
 def read(path: Path) -> list[str]:
     """Return the texts in the records of a reply."""
     return [text for reply in _replies(path).values() for text in texts_of(reply)]
+
+
+def read_figures(path: Path) -> list[str]:
+    """Return the counts, metrics and checksums that the centre can read in a reply, each as ``name = value``."""
+    found, reply_id = list[tuple[str, object]](), messages.id_of(clientapp.read_reply(path).tree)
+    # An app's own record may have the same name, and any content.
+    with path.open("rb") as file, contextlib.suppress(ValueError, TypeError, AttributeError, RecursionError):
+        objects = _Objects(file)
+        record: Mapping[str, Any] = messages.config_record(reply_id, objects, "reply") or {}
+        separate = (messages._metric_record(reply_id, objects, name) for name in ("metrics", "sums"))
+        metrics, sums = json.loads(record[records.BRIEF]) if records.BRIEF in record else separate
+        found += [item for item in metrics.items() if item != (records.NUM_EXAMPLES, 0)]
+        omitted = (*NOT_FROM_RECORDS, *_PROBLEMS, "withheld_metrics")  # the last are texts
+        found += [item for item in json.loads(record.get("report", "{}")).items() if item[0] not in omitted]
+        _, fingerprint, _ = json.loads(record.get(records.DATA, '[[], "", []]'))
+        found += [("data checksum", fingerprint if ":" in fingerprint else None), ("metric sums", dict(sums) or None)]
+    return [f"{_LABELS.get(name, name)} = {value}" for name, value in found if value is not None]
 
 
 def redact(path: Path, task: Task) -> None:

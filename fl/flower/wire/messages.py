@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from flwr.app import ConfigRecord, Context, Error, Message, RecordDict
+from flwr.app import ConfigRecord, Context, Error, Message, MetricRecord, RecordDict
 from flwr.app.message import remove_content_from_message
 from flwr.common.constant import ErrorCode
 from flwr.common.serde import (
@@ -238,10 +238,22 @@ def holds_config(content: bytes) -> bool:
 def config_record(message_id: str, contents: Mapping[str, bytes], name: str) -> ConfigRecord | None:
     """Deserialise one ``ConfigRecord`` of a message from its objects; ``None`` if the message has no such record."""
     try:
-        (records_id,) = get_object_children_ids_from_object_content(contents[message_id])
-        return ConfigRecord.inflate(contents[json.loads(get_object_body(contents[records_id], RecordDict))[name]])
+        return ConfigRecord.inflate(_record_content(message_id, contents, name))
     except Exception:  # the centre may send anything, and Flower's parsers raise various errors
         return None
+
+
+def _metric_record(message_id: str, contents: Mapping[str, bytes], name: str) -> MetricRecord:
+    """As ``config_record``, for a ``MetricRecord``; empty if there is none."""
+    try:
+        return MetricRecord.inflate(_record_content(message_id, contents, name))
+    except Exception:  # a task may write anything
+        return MetricRecord()
+
+
+def _record_content(message_id: str, contents: Mapping[str, bytes], name: str) -> bytes:
+    (records_id,) = get_object_children_ids_from_object_content(contents[message_id])
+    return contents[json.loads(get_object_body(contents[records_id], RecordDict))[name]]
 
 
 def failure_in(head: bytes) -> str:
