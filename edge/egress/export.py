@@ -150,6 +150,8 @@ def describe(entry: Entry) -> str:
             return f"{user} accepted the gap ({reason}): {'; '.join(map(str, entry.get('findings', ())))}"
         case "recovery":
             return f"{user} continued after the rollback ({reason}): {entry.get('finding', '')}"
+        case "policy" if "lost_version" in entry:
+            return f"the owner lets the site work without its version {entry['lost_version']} policy: {reason}"
         case "policy":
             return f"{entry.get('file', '')} is now " + (f"{entry['sha256'][:12]}" if entry.get("sha256") else "absent")
         case "start":

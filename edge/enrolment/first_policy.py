@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import select
 import sys
@@ -88,6 +89,8 @@ def install(first: FirstPolicy | None, home: Home) -> None:
     if first.signature is not None:
         write_atomic(signature_path(home.policy), first.signature)
     write_atomic(home.policy, first.content, mode=0o600)
+    with contextlib.suppress(FLError):
+        current(home.policy)  # records its version, in case the file is lost before the site starts
 
 
 def summarise(home: Home, say: Callable[[str], None], *, is_installed: bool) -> None:

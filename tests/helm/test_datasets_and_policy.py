@@ -80,7 +80,7 @@ def test_an_invalid_dataset_is_refused(values, words):
 
 
 @pytest.mark.parametrize("preset", sorted(path.name for path in (HELM / "fl-site/presets").iterdir()))
-def test_a_preset_asks_for_the_safe_policy_until_the_site_has_enrolled(tmp_path, preset):
+def test_a_preset_asks_for_the_strict_policy_until_the_site_has_enrolled(tmp_path, preset):
     documents = manifests("fl-site", "minimal", NEWEST, "--values", str(HELM / "fl-site/presets" / preset))
     assert enrol_arguments(documents, tmp_path).endswith(" --initial-policy strict\n")
     (chain := tmp_path / "var/lib/fedfleet/site/certificates/chain.pem").parent.mkdir()

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from fl.errors import RefusedError, StorageError
 from fl.link import task_file
-from fl.policy import loader
+from fl.policy import _history, loader
 from fl.privacy.ledger import FILE, HEAD, LOCK, Ledger, is_ledger_file
 from fl.system._file_errors import writing
 from fl.system.files import write_atomic
@@ -41,6 +41,8 @@ def pack(directory: Path, path: Path) -> None:
     for file in sorted(directory.iterdir()) if directory.is_dir() else ():
         if file.is_file() and not file.name.startswith("."):
             writer.add(file.name, loader._copy_for_pod(file) if file.name == loader.FILE else file.read_bytes())
+    if _history.is_required(directory / loader.FILE):  # the policy may have been lost since the task's admission
+        writer.add(_history.MARKERS[3], b"\n")
     writer.finish()
 
 
