@@ -112,6 +112,8 @@ def _append_reply(home: Home, entry: Entry, *, has_run: bool) -> None:
     """Append a reply's entry with the ledgers' positions, unless it repeats a recent refusal."""
     run = _digest([entry["run"], entry["run_id"]])
     with open_log(home.egress) as log:
+        if not has_run and log.summary.policies.get(home.policy.name) and not home.policy.exists():
+            record_policy(home, log)  # a site that has lost its policy refuses before admission would log that
         now_s = int(time.time())
         recent = {key: at_s for key, at_s in log.head.refusals.items() if 0 <= now_s - at_s < REPEAT_AFTER_S}
         if has_run:  # otherwise another task may be writing to a ledger
