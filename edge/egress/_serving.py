@@ -33,7 +33,7 @@ class ServingLog:
         if not model.latest or (findings == old_findings and state in self._states and not is_due):
             return model
         entry = {name: value for name, value in dataclasses.asdict(model).items() if value is not None}
-        entry["rollout"] = entry.pop("state")  # in the log, ``state`` changes the running totals
+        entry["rollout"], entry["retained"] = entry.pop("state"), entry.pop("previous")  # the log reserves both keys
         try:
             with open_log(self._home.egress) as log:
                 log.append("serving", entry)

@@ -175,4 +175,5 @@ class Oversight:
             error="" if self._refusal else reply.failure,
             is_from_app=self.is_from_app,
             texts=_reply_texts.read(answered),
+            figures=_reply_texts.read_figures(answered),
         )

@@ -12,8 +12,9 @@ from edge import egress
 from edge.egress import ledger_guard, summary
 from fl import cli
 from fl.privacy.cost import epsilon_of
+from fl.protocol.release import Release
 from fl.protocol.study import Study
-from tests.support.egress import APP, make_home, refuse, send, send_private
+from tests.support.egress import APP, make_home, refuse, request, send, send_private
 
 MARKUP = '<script>alert(1)</script><img src="http://127.0.0.1:9/x"> [red]\\[/x] {{ 7 * 7 }}'
 
@@ -154,6 +155,15 @@ def test_the_report_states_who_asked_why_and_what_left(fl, home):
     assert re.search("outside hours.work xray 1 .* approved by .* until 2027-01-01", text)
     assert ("<script" in html, "<img" in html, "{{ 7 * 7 }}" in html) == (False, False, True)
     assert "No study sent a request in this period" in report(fl, home, "--until", "2020-01-01")
+
+
+def test_protocol_steps_are_folded_into_their_request_unless_they_carry_text(fl, home):
+    for step, texts in [("ping", ()), ("secure aggregation: advertise", ()), ("secure aggregation: share", ["lost"])]:
+        egress.record(home, request(), dataset="heart", release=Release(request=step), bytes_sent=9, texts=texts)
+    text, table = words_of(report(fl, home)), fl("log").out
+    assert re.search("Replies sent 5 .* 2 protocol steps.* heart-1 Requests train Code .* warnings sent lost", text)
+    assert ("advertise" in text + table, "lost" in table) == (False, True)
+    assert "advertise" in fl("log", "--format", "csv").out
 
 
 @pytest.mark.parametrize("then", ["plain", "masked", "custom code", "rollback", "gap"])

@@ -26,6 +26,7 @@ from server.gateway import releases as gateway_releases
 from server.registry import releases as registry
 from tests.support import control_planes, releases
 from tests.support.centre import channel
+from tests.support.egress import entries
 from tests.support.link.fleet_centre import FleetCentre
 from tests.support.link.killed_link import KILL_POINTS
 from tests.support.link.releases import SITE, Delivery
@@ -94,6 +95,8 @@ def test_a_release_is_served_and_a_withdrawal_restores_the_previous_one(it):
         assert (await it.reaches(2, "withdrawn")).active == 1
         await until(lambda: it.answering() == 1)
         assert it.requests == [0]
+        reported = {(entry["latest"], entry["rollout"]) for entry in entries(it.home, "serving")}
+        assert reported >= {(1, "active"), (2, "active"), (2, "withdrawn")}
 
     serving_v1(it, scenario)
 

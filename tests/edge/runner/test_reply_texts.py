@@ -27,6 +27,18 @@ def train(message, context):
     )
     return Message(RecordDict({**records.encode_reply(found), **content_of(found)}), reply_to=message)
 """
+FIGURES = """
+from fl.flower import records
+from fl.protocol.port import Reply
+
+@app.train()
+def train(message, context):
+    found = Reply(
+        site="", request=None, num_examples=9, metrics={"loss": 0.5}, sums={"tp": 3.0}, fingerprint="content:9f",
+        report={"device": "cpu", "people": 7, "missing": {"age": 5}, "refused": ["a"], "new": 1},
+    )
+    return Message(records.encode_reply(found, brief=BRIEF), reply_to=message)
+"""
 OWN_RECORD = """
 @app.train()
 def train(message, context):
@@ -48,3 +60,9 @@ def test_only_a_version_2_policy_removes_row_numbers_and_the_log_has_what_was_se
         assert (reply.report["rows"], reply.arrays["w"].tolist()) == (250, [1, 1, 1])
         assert entries(Home(site.home))[-1]["texts"] == [*expected, expected[0]]
     assert dict(site.ask(app_of(OWN_RECORD)).content["reply"]) == {"report": "[1]", "failure_reason": 3}
+    for brief in ("True", "False"):
+        site.ask(app_of(FIGURES.replace("BRIEF", brief)))
+        assert set(entries(Home(site.home))[-1]["figures"]) == {
+            *("examples = 9", "loss = 0.5", "metric sums = {'tp': 3.0}", "data checksum = content:9f"),
+            *("people = 7", "missing values = {'age': 5}", "new = 1"),
+        }
