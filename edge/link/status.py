@@ -30,6 +30,7 @@ from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.identity import describe_clock_skew
 from fl.link.report import Crash, OfferedDataset, Refused, SiteReport, within_limit
 from fl.link.serving_report import ServedModel
+from fl.policy.reloading import _lost_version
 from fl.policy.site_tables import MIB
 from fl.system.files import write_atomic
 
@@ -271,6 +272,7 @@ class Status:
             hours=self._hours(),
             facts=self.facts,
             policy_version=policy.version,
+            lost_policy_version=_lost_version(self.home.policy),
             datasets=self._datasets(),
             has_approvals=policy.approvals.enabled,
             checks_requirements=True,

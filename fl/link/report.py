@@ -142,6 +142,8 @@ class SiteReport:
     """The latest crash of each process since ``fl site run`` started."""
     disk_bytes: tuple[int, int] | None = None
     """Free and total space of the state directory's file system; ``None`` from a site that does not report it."""
+    lost_policy_version: int = dataclasses.field(default=0, kw_only=True)
+    """The version that the policy has had, if the file is now missing or has no version; otherwise 0."""
 
     def to_json(self) -> str:
         """Serialise the report."""
@@ -190,6 +192,7 @@ def from_json(text: str) -> SiteReport:
         values["ledger_marks"] = {str(budget): str(mark) for budget, mark in values.get("ledger_marks", {}).items()}
         values["has_approvals"] = bool(values.get("has_approvals"))
         values["checks_requirements"] = bool(values.get("checks_requirements"))
+        values["lost_policy_version"] = int(values.get("lost_policy_version", 0))
         values["policy_version"] = int(values.get("policy_version", 1))
         if values.get("transfer_ends_s") is not None:
             values["transfer_ends_s"] = float(values["transfer_ends_s"])
