@@ -19,6 +19,7 @@ from fl import config
 from fl.config import located, names
 from fl.config.names import printable
 from fl.config.toml import parse_toml, read_text
+from fl.data._declarations import Declarations
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, InputError, RefusedError
@@ -68,6 +69,9 @@ class Dataset:
     task: SiteTask = dataclasses.field(default_factory=SiteTask, hash=False)
     """The dataset's column mapping, with the keys of `[task]` in `site.toml`."""
 
+    allow: Declarations = dataclasses.field(default_factory=Declarations)
+    """The codes and categories that runs may use without an approval under a version 3 policy."""
+
     def __post_init__(self) -> None:
         if not self.name:
             return
@@ -99,6 +103,7 @@ class Dataset:
             id_column=self.id_column or (data.id_column if data else None),
             budget=self.population,
             is_confined=bool(self.name) or data is not None,
+            declarations=self.allow if policy is not None and policy.controls_selections else None,
         )
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Literal
 
 from fl.config import load, to_dict
+from fl.data._declarations import Declarations
 from fl.data.column_mapping import SiteTask
 from fl.errors import TaskError
 
@@ -42,6 +43,9 @@ class DataAccess:
 
     approved_analysis: str | None = None
     """The kind of analysis that the owner has approved for this study, whatever ``analyses.allow`` lists."""
+
+    declarations: Declarations | None = None
+    """The selections that need no approval; set only under a version 3 policy."""
 
     # ``fl.policy.data.DataPolicy.restrict`` sets the following fields under a version 2 policy.
     is_strict: bool = False
