@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import json
 import time
 
 from edge import egress
@@ -13,6 +14,7 @@ from fl.config.time_windows import find_zone
 from fl.errors import ConfigError
 from fl.policy.loader import Policy
 from fl.policy.signatures import PINNED
+from fl.protocol.protection import MinimumProtection
 from fl.secagg.identity import Identity
 from fl.system._formatting import one_line
 
@@ -111,6 +113,8 @@ def _expiry(until: str, zone: datetime.tzinfo) -> datetime.datetime:
 
 def _record(home: Home, entry: Entry, decision: Decision, until: str = "") -> None:
     scope = entry.scope
+    own_keys = ("project", "purpose", "dataset", "kind", "app", "settings", "columns", "protection")
+    bound = [(key, value) for key, value in json.loads(scope.text).items() if value and key not in own_keys]
     egress.record_decision(
         home,
         decision.verdict,
@@ -120,5 +124,10 @@ def _record(home: Home, entry: Entry, decision: Decision, until: str = "") -> No
         columns=scope.columns,
         reason=decision.reason,
         until=until,
+        study_id=entry.id,
+        protection=scope.protection and MinimumProtection.decode(scope.protection).describe(),
+        settings=[
+            f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in (*scope.settings.items(), *bound)
+        ],
     )
     store.write_decision(home, scope, decision)
