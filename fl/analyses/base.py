@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from fl import disclosure
 from fl.analyses import evaluation
+from fl.analyses._cells import Cell
 from fl.analyses.codec import Field
 from fl.analyses.estimates import Estimates
 from fl.analyses.rows import Rows, TableSource
@@ -97,6 +98,18 @@ class Analysis(TableOptions, SelfEvaluating):
             TaskError: With ``public=True``, naming the column but no value.
         """
 
+    def _cells(self) -> Sequence[Cell]:
+        """Return the sets of rows that must each have ``min_cell`` people, or none."""
+        return ()
+
+    def _share_field(self, step: Step) -> Field | None:
+        """Return the field of ``_shares``, if the centre merges the cells of this step."""
+        return None
+
+    def _shares(self, step: Step, rows: Rows) -> npt.ArrayLike:
+        """At a site: return the shares of people in each cell of a step; see ``fl.data._people``."""
+        raise NotImplementedError
+
     def scope(self) -> Scope:
         """Describe the analysis for the owner's limits."""
         return Scope(terms=len(self.columns))
@@ -120,6 +133,9 @@ class Analysis(TableOptions, SelfEvaluating):
 
     def evaluate_at_site(self, model: Arrays, site: Site, asked: Sequence[str]) -> EvaluationResult:  # noqa: D102
         return evaluation.evaluate(self, model, site, asked)
+
+    def _evaluated_people(self, site: Site) -> I64 | None:
+        return self.read(site, "evaluation")._persons
 
     def private_query(self) -> Noised:
         """Return the one query that replaces ``workflow`` under differential privacy."""

@@ -18,6 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.analyses import distributions
+from fl.analyses._cells import ALL, Cell, of_columns, where
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Reals
 from fl.analyses.estimates import Estimates
@@ -81,6 +82,12 @@ class Cox(TimeToEvent):
     def scope(self) -> Scope:
         """See ``Analysis``."""
         return Scope(terms=Design.of(self).size)
+
+    def _cells(self) -> list[Cell]:
+        return [ALL, self._events(), *of_columns(self.source(), self.columns)]
+
+    def _events(self) -> Cell:
+        return where(self.event, lambda events_N: events_N > 0, f"the event {self.event}", "add sites")
 
     def fields(self, step: Step) -> Mapping[str, Field]:
         """See ``Analysis``."""
@@ -154,7 +161,7 @@ class Cox(TimeToEvent):
 
     def ratio_sums(self, predictions_N: F64, rows: Rows, min_cell: int) -> Mapping[str, tuple[float, float]]:
         """Return the site's concordant and comparable pairs as ``c_index``, unless it has few events."""
-        if 0 < rows[self.event].sum() < min_cell:
+        if 0 < self._events().people(rows) < min_cell:
             return {}
         return {"c_index": count_pairs(rows[self.time], rows[self.event], predictions_N)}
 

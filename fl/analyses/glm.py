@@ -18,6 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.analyses import evaluation
+from fl.analyses._cells import ALL, Cell, of_columns, where
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Moments, Reals, unpack_float64
 from fl.analyses.estimates import Estimates
@@ -49,6 +50,13 @@ class GLM(GLMOptions):
 
     def scope(self) -> Scope:  # noqa: D102
         return Scope(terms=self.design.size + 1)
+
+    def _cells(self) -> list[Cell]:
+        source = self.source()
+        if self.family != "poisson":
+            return [ALL, *of_columns(source, [self.target, *source.columns])]
+        events = where(self.target, lambda counts_N: counts_N > 0, f"an event in {self.target}", "add sites")
+        return [ALL, events, *of_columns(source, source.columns)]
 
     def check_rows(self, rows: Rows) -> None:  # noqa: D102
         targets_N = rows[self.target]

@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 import numpy as np
 import numpy.typing as npt
 
+from fl.analyses._cells import SHARES
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Reals
 from fl.analyses.estimates import Estimates
@@ -23,7 +24,7 @@ from fl.analyses.survival.time_grid import TimeGrid
 from fl.analyses.survival.time_to_event import TimeToEvent
 from fl.arrays import F64, I64, Arrays
 from fl.config._bounds import PositiveInt, check_bounds
-from fl.data import tables
+from fl.data import _people, tables
 from fl.errors import ConfigError, RunError, TaskError
 from fl.privacy.noise import MAX_NORM
 from fl.queries.noised import Noised, privacy_units
@@ -118,6 +119,19 @@ class KaplanMeier(TimeToEvent):
         counts = np.bincount(grid.cells(time_N, event_N, group_N), minlength=grid.size)
         return {"counts": counts, "excess": excess_G, "covariances": covariances}
 
+    def _share_field(self, step: Step) -> Field | None:
+        return Integers(self.grid().size, 50) if step.name == COUNTS else None
+
+    def _shares(self, step: Step, rows: Rows) -> npt.ArrayLike:
+        """For each group and time, the shares among all of the group's rows, and then among its events."""
+        grid, people_N = self.grid(), rows._person_keys()
+        times, size = grid.shape[2], grid.size // 2
+        event_N, cells_N = np.divmod(grid.cells(*self.outcomes(rows.values)), size)
+        return [
+            np.bincount(cells_N[chosen], _people.shares(people_N[chosen], cells_N[chosen] // times), size)
+            for chosen in (event_N >= 0, event_N == 1)
+        ]
+
     def workflow(self, options: FitOptions) -> Fit[Estimates]:
         """See ``Analysis``."""
         total = yield Step(COUNTS)
@@ -128,9 +142,14 @@ class KaplanMeier(TimeToEvent):
         at_risk_GT = count_at_risk(censored_GT + events_GT)
         rows_G, events_G = at_risk_GT[:, 0], events_GT.sum(axis=1)
         self._check_totals(rows_G, events_G, options.min_cell)
+        shares = [None] * len(names)
+        if SHARES in total.values:
+            shares = list(total[SHARES].reshape(grid.shape).swapaxes(0, 1))
+            people_G, affected_G = total[SHARES].reshape(grid.shape).sum(axis=2) // _people.PERSON
+            self._check_totals(people_G, affected_G, options.min_cell, ("people", "people who have an event"))
         curves = [
-            estimate_curve(events_T, censored_T, grid, options.confidence, options.min_cell)
-            for events_T, censored_T in zip(events_GT, censored_GT, strict=True)
+            estimate_curve(events_T, censored_T, grid, options.confidence, options.min_cell, shares=own)
+            for events_T, censored_T, own in zip(events_GT, censored_GT, shares, strict=True)
         ]
         found = {
             "survival": [
@@ -211,15 +230,17 @@ class KaplanMeier(TimeToEvent):
     def _in_group(self, name: str) -> str:
         return f" with {self.by} = {name}" if self.by else ""
 
-    def _check_totals(self, rows_G: I64, events_G: I64, min_cell: int) -> None:
+    def _check_totals(
+        self, rows_G: I64, events_G: I64, min_cell: int, units: tuple[str, str] = ("rows", "events")
+    ) -> None:
         """Refuse a small group. Leaving it out would not help, because the totals and the tests would reveal it."""
         merge = "merge groups with task.value_map, " if self.by else ""
-        for what, counts_G, fix in (("rows", rows_G, merge), ("events", events_G, merge + "raise task.until, ")):
+        for what, counts_G, fix in ((units[0], rows_G, merge), (units[1], events_G, merge + "raise task.until, ")):
             for name, count in zip(self.group_names(), counts_G, strict=True):
                 if 0 < count < min_cell:
                     raise RunError(
                         f"there are fewer than {min_cell} {what}{self._in_group(name)} (analysis.min_cell)",
-                        hint=f"{fix}add sites, or lower analysis.min_cell",
+                        hint=f"{fix}{'or ' if fix else ''}add sites",
                     )
 
 

@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from fl.analyses import _cells
 from fl.analyses.base import Analysis
 from fl.analyses.codec import BITS, Field, Integers
 from fl.analyses.row_cache import RowCache
@@ -50,6 +51,8 @@ class AnalysisQuery(Query):
     arrays: str | None = None
     """SHA-256 of the step's tensors, which are sent in place of a model."""
     length: int
+    cells: bool | None = None
+    """Whether the sum also counts people for output control. Sites before 0.3.0 refuse this key."""
 
     kind: ClassVar[str] = ANALYSIS
 
@@ -63,7 +66,7 @@ class AnalysisQuery(Query):
             )
 
     @classmethod
-    def of(cls, analysis: Analysis, step: Step, *, fit: str, number: int) -> AnalysisQuery:
+    def of(cls, analysis: Analysis, step: Step, *, fit: str, number: int, cells: bool = False) -> AnalysisQuery:
         """Encode a step."""
         return cls(
             fit=fit,
@@ -71,7 +74,8 @@ class AnalysisQuery(Query):
             step=step.name,
             arguments=dict(step.arguments),
             arrays=_digest(step.arrays),
-            length=_length(analysis.fields(step)),
+            length=_length(_fields(analysis, step, number, cells)),
+            cells=cells or None,
         )
 
     @property
@@ -95,12 +99,16 @@ class AnalysisQuery(Query):
         if _digest(model) != self.arrays:
             raise TaskError("the received tensors do not match the digest in the query", public=True)
         step = Step(self.step, self.arguments, model)
-        fields = task.fields(step)
+        fields = _fields(task, step, self.number, bool(self.cells))
         if _length(fields) != self.length:
             raise TaskError("the site's code of the analysis differs from the centre's", public=True)
         rows = _ROWS.read(self.fit, task, site)
         with np.errstate(all="ignore"):  # the flag reports what is not finite
-            values = task.answer(step, rows)
+            values = dict(task.answer(step, rows))
+            if _cells.CELLS in fields:
+                values[_cells.CELLS] = [cell.people(rows) for cell in task._cells()]
+            if _cells.SHARES in fields:
+                values[_cells.SHARES] = task._shares(step, rows)
         try:
             parts, has_overflow = [field.encode(values[name]) for name, field in fields.items()], False
         except OverflowError:
@@ -128,6 +136,15 @@ class AnalysisQuery(Query):
         )
         rows = self.examples(sum_P)[0]
         return Total(values=values, rows=rows, dropped=dropped, sites=sites, has_overflow=bool(overflows))
+
+
+def _fields(analysis: Analysis, step: Step, number: int, counts_people: bool) -> dict[str, Field]:
+    fields = dict(analysis.fields(step))
+    if counts_people and number == 1:
+        fields[_cells.CELLS] = Integers(len(analysis._cells()))
+    if counts_people and (field := analysis._share_field(step)):
+        fields[_cells.SHARES] = field
+    return fields
 
 
 def _length(fields: Mapping[str, Field]) -> int:

@@ -38,7 +38,7 @@ class RowCache:
         if known and known[0] == version:
             return copy.deepcopy(known[1])
         rows = analysis.read(site)
-        size_bytes = 8 * len(rows) * (len(rows.values) + 1) + 1024
+        size_bytes = 8 * len(rows) * (len(rows.values) + 2) + 1024
         if version and self._size_bytes + size_bytes <= MAX_BYTES:
             self._entries[site.id] = version, copy.deepcopy(rows)
             self._size_bytes += size_bytes

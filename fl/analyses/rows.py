@@ -39,6 +39,11 @@ class Rows:
     groups: I64 | None = None
     people: int | None = None
     dropped: int = 0
+    _persons: I64 | None = None
+
+    def _person_keys(self) -> I64:
+        """Return each row's key in the owner's ``id_column``; without one, each row is a person."""
+        return np.arange(len(self)) if self._persons is None else self._persons
 
     def __len__(self) -> int:
         return len(next(iter(self.values.values())))
@@ -108,6 +113,7 @@ class TableSource(Tabular):
             groups=table.keys(self.group)[kept] if self.group else None,
             people=len(np.unique(table.keys(person)[kept])) if person else None,
             dropped=len(selected) - len(kept),
+            _persons=table.keys(person)[kept] if person and site.access.id_column else None,
         )
 
 

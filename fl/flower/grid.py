@@ -82,6 +82,7 @@ class GridSites:
         digest_of: Returns the SHA-256 of a model file, or an empty string if it must be computed.
         deadline_of: Returns when the reply to a request is due; ``None`` for Flower's default TTL.
         state_of: Returns the version of its state that a site must use; ``None`` for a run without site state.
+        min_cell: The output control of an analysis, sent with each request.
     """
 
     mixes_releases = True
@@ -96,8 +97,9 @@ class GridSites:
         digest_of: Callable[[Path], str] = lambda path: "",
         deadline_of: Callable[[Request], Deadline | None] = lambda request: None,
         state_of: Callable[[str, Request], StateRef | None] | None = None,
+        min_cell: int | None = None,
     ) -> None:
-        self._state_of = state_of
+        self._state_of, self._min_cell = state_of, min_cell
         self._rounding, self._digest_of, self._deadline_of = rounding, digest_of, deadline_of
         self.grid, self._task, self._training = DirectGrid.of(grid), task, training
         self._owns_grid = self.grid is not grid
@@ -243,6 +245,7 @@ class GridSites:
                     files=uses_files,
                     rounding=rounding,
                     split=self._split,
+                    min_cell=self._min_cell,
                     state=state,
                 )
             group_id = file_group if uses_files else group

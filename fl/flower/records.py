@@ -42,6 +42,7 @@ SPLIT, DATA = "split", "data"
 and its warnings. Earlier releases ignore both, and split by position."""
 _SPLIT_CATEGORIES = "split_categories"
 """In a request: this option of ``tabular``. It is outside the job, where sites before 0.3.0 would refuse it."""
+_MIN_CELL = "min_cell"
 MAX_WARNING_LENGTH = 500
 PACK_BYTES = 4 << 20
 """Maximum size of a pack of several arrays, which is Flower's chunk size."""
@@ -78,6 +79,7 @@ def encode_job(
     rounding: Rounding | None = None,
     split: str = "hash",
     state: StateRef | None = None,
+    min_cell: int | None = None,
 ) -> RecordDict:
     """Encode a job as the content of a message.
 
@@ -89,12 +91,15 @@ def encode_job(
         rounding: How to round the update. It is stored outside the job, so that older sites reply in float32.
         split: The train/evaluation split method.
         state: The version of its state that the site must use, if the run has site state.
+        min_cell: The output control of an analysis, for approvals. Sites before 0.3.0 ignore it.
     """
     fields = dataclasses.asdict(job)
     split_categories = fields["task"].pop(_SPLIT_CATEGORIES, None) if spec_of(job.task).has_split_categories else None
     request = ConfigRecord({"job": json.dumps(fields), SPLIT: split})
     if split_categories:
         request[_SPLIT_CATEGORIES] = json.dumps(split_categories)
+    if min_cell:
+        request[_MIN_CELL] = min_cell
     if files:
         request[FILES] = request[BRIEF] = True
     if rounding:
@@ -140,6 +145,12 @@ def shows_warnings(content: RecordDict) -> bool:
 def read_split(content: RecordDict) -> str:
     """The split method that a request asks for; a centre of an earlier release names none."""
     return str(content.config_records["request"].get(SPLIT, "position"))
+
+
+def _read_min_cell(content: RecordDict) -> int | None:
+    """The run's ``analysis.min_cell``; ``None`` for other kinds of run, and from a centre before 0.3.0."""
+    min_cell = content.config_records["request"].get(_MIN_CELL)
+    return min_cell if isinstance(min_cell, int) else None
 
 
 def read_rounding(content: RecordDict) -> Rounding | None:

@@ -71,6 +71,7 @@ def main(grid: Grid, context: Context) -> None:
             state_of=partial(state_ref_for, config, journal.state) if config.uses_site_state else None,
             digest_of=partial(_digest, journal),
             deadline_of=partial(deadline_for, config, journal),
+            min_cell=config.analysis.min_cell if config.analysis else None,
         )
         journal.recycle = sites.recycle
         ENGINES.get(config.kind, Engine)(

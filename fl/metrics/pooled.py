@@ -13,6 +13,7 @@ Shape letters: N examples, C classes.
 
 from __future__ import annotations
 
+import contextvars
 import itertools
 import math
 from collections import defaultdict
@@ -174,6 +175,10 @@ def class_count(task: Mapping[str, Any]) -> int:
     return len(names) if isinstance(names := task.get("classes"), (list, tuple)) else 0
 
 
+_observed: contextvars.ContextVar[list[dict[str, I64]] | None] = contextvars.ContextVar("observed", default=None)
+"""If set, receives each example's class, prediction and score bins, so that a site can count the people in a cell."""
+
+
 def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) -> dict[str, float]:
     """Compute the sums for classification metrics.
 
@@ -196,6 +201,10 @@ def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) ->
     found: dict[str, float] = {BAD: int((~is_finite).sum())} if not is_finite.all() else {}
     scores_NC, targets_N = scores_NC[is_finite], targets_N[is_finite].astype(np.int64)
     num_classes = scores_NC.shape[1]
+    cells = {"finite": is_finite.astype(np.int64), "actual": targets_N}
+    if (observed := _observed.get()) is not None:
+        cells["predicted"] = scores_NC.argmax(1)
+        observed.append(cells)
     if wanted & NEED_COUNTS:
         predicted_N = scores_NC.argmax(1)
         for key, classes in (("hit", targets_N[predicted_N == targets_N]), ("there", targets_N), ("said", predicted_N)):
@@ -213,6 +222,7 @@ def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) ->
         bins_NC = np.floor((np.arcsinh(_log_odds(scores_NC)) * BINS_PER_UNIT) + BINS / 2)
         bins_NC = np.clip(bins_NC, 0, BINS - 1).astype(np.int64)
         for label in _classes_with_curves(num_classes):
+            cells[str(label)] = bins_NC[:, label]
             for key, chosen in (("of", targets_N == label), ("not", targets_N != label)):
                 found |= _nonzero_counts(f"{key}{label}.", np.bincount(bins_NC[chosen, label], minlength=BINS))
     return found

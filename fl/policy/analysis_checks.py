@@ -12,7 +12,8 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from fl.analyses import Analysis
+from fl.analyses import Analysis, _cells
+from fl.data import _people
 from fl.errors import TaskError
 from fl.policy._request import DecodedRequest, is_fit_request
 from fl.policy.analyses import CUSTOM
@@ -109,6 +110,22 @@ def check_rows(job: DecodedRequest, rows: int, people: int | None) -> None:
             f"a value of column {column} is rarer than the site's policy allows (analyses.min_cell = {min_cell}); "
             "merge categories with task.value_map, or leave the column out"
         )
+    is_unchecked = job.policy.controls_selections and is_fit(job) and not getattr(job.query, "cells", None)
+    if is_unchecked and (column := next(_small_cells(job, data.min_cell), None)):
+        raise PolicyError(
+            f"a value of column {column} is rarer than the site's policy allows (data.min_cell = {data.min_cell}) "
+            "unless the centre counts people over all sites; upgrade the centre and every site to fedfleet 0.3.0"
+        )
+
+
+def _output_control(job: DecodedRequest) -> int | None:
+    """Return the smallest cell that the centre may publish, or ``None`` if it need not count people for this site."""
+    if not (isinstance(task := job.task, Analysis) and job.policy.is_strict):
+        return None
+    if job.policy.controls_selections:
+        return job.policy.data.min_cell
+    is_recoded = any(_cells.recoded(task.value_map, column) for column in task.value_map or ())
+    return 1 if is_recoded or job.site.access.id_column else None
 
 
 def obstacle(job: DecodedRequest, *, may_read: bool) -> str:
@@ -141,7 +158,7 @@ def _analysis(job: DecodedRequest) -> Analysis:
 
 
 def _small_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
-    """Yield the categorical and binary columns in which some value, or a missing one, belongs to too few people."""
+    """Yield the categorical, recoded and binary columns in which a value, or a missing one, has too few people."""
     task = _analysis(job)
     source = task.source()
     source = dataclasses.replace(source, group=job.site.split_column(source.group))
@@ -150,7 +167,10 @@ def _small_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
     listed = {*source.categories, *source.yes_no, *([source.target] if source.classes else [])}
     for name, values_N in rows.values.items():
         values, cells_N = np.unique(values_N, return_inverse=True)
-        if name in listed or np.count_nonzero(~np.isnan(values)) <= 2:
-            distinct_pairs = np.unique(np.stack([cells_N, people_N]), axis=1)
-            if np.bincount(distinct_pairs[0]).min() < min_cell:
-                yield name
+        if name not in listed and np.count_nonzero(~np.isnan(values)) > 2:
+            numbers = [*_cells.recoded(source.value_map, name), *_cells.recoded(job.site.task.value_map, name)]
+            if not numbers:
+                continue
+            cells_N = np.where(np.isin(values_N, numbers), cells_N, len(values))  # other numbers are one cell
+        if any(0 < people < min_cell for people in _people.count(cells_N, people_N)):
+            yield name

@@ -1,4 +1,4 @@
-"""Applies a version 2 policy's ``data.min_rows`` and ``data.min_people`` to training, evaluation and class counts.
+"""Applies a version 2 policy's minimum numbers of rows and people to training, evaluation and class counts.
 
 The minimums apply to the examples behind one result, not to the size of the dataset, because the centre chooses the
 split, the batch size and the number of batches.
@@ -11,7 +11,7 @@ import numpy as np
 from fl.policy._request import DecodedRequest
 from fl.secagg.errors import PolicyError
 from fl.tasks.training import TrainingConfig
-from fl.tasks.units import Part, count_people
+from fl.tasks.units import Part, _protected_people, count_people
 
 
 def examples_per_epoch(training: TrainingConfig, num_examples: int, effort: float = 1.0) -> int:
@@ -42,12 +42,25 @@ def check(job: DecodedRequest, part: Part, num_examples: int, num_used: int | No
         )
     if data.min_people:
         data.check_people(count_people(job.task, job.site, part))
+    is_identified = _check_min_cell(job, part)
     if num_used is None or num_used >= num_examples:
         return
     if num_used < data.min_rows:
         raise _too_few_batches(f"rows than the site's policy requires (data.min_rows = {data.min_rows})")
     if data.min_people and _fewest_people(job, part, num_used) < data.min_people:
         raise _too_few_batches(f"people than the site's policy requires (data.min_people = {data.min_people})")
+    if is_identified and _fewest_people(job, part, num_used) < data.min_cell:
+        raise _too_few_batches(f"people than the site's policy requires (data.min_cell = {data.min_cell})")
+
+
+def _check_min_cell(job: DecodedRequest, part: Part) -> bool:
+    """Refuse a part with fewer people than ``data.min_cell``; return whether its people are known."""
+    people_N, min_cell = _protected_people(job.task, job.site, part), job.policy.data.min_cell
+    if people_N is not None and len(np.unique(people_N)) < min_cell:
+        raise PolicyError(
+            f"the site has fewer people than its policy requires (data.min_cell = {min_cell})", key="data.min_cell"
+        )
+    return people_N is not None
 
 
 def _fewest_people(job: DecodedRequest, part: Part, num_used: int) -> int:

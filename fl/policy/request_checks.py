@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from fl.analyses import Analysis
 from fl.data.holdout import Holdout, holdout_of, parse_split
 from fl.errors import ConfigError, TaskError
-from fl.policy import analysis_checks
+from fl.policy import analysis_checks, minimums
 from fl.policy._request import Counts, DecodedRequest
 from fl.policy.data import check_access
 from fl.protocol import operations
@@ -113,6 +113,8 @@ def check_result(job: DecodedRequest, rule: Rule, result: Counts) -> None:
         return
     data = job.policy.data
     data.check_rows(result.rows)
+    if job.operation.uses_split and not job.private:
+        minimums._check_min_cell(job, "evaluation")
     needs_people = job.policy.is_strict and data.min_people
     if needs_people and isinstance(job.task, Analysis) and job.operation.uses_split and not job.private:
         data.check_people(job.task.read(job.site, "evaluation").people)  # only complete cases are evaluated

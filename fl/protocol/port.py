@@ -25,10 +25,13 @@ PRIVATE_CLASSES, HOLDOUT, ROW_COUNT, ANALYSES = "private-classes", "holdout", "r
 _SPLIT_CATEGORIES = "split-categories"
 _VALUE_CHECKS = "value-checks"
 """A site reports values that a yes/no map leaves undecided, and ties survival times that differ only by rounding."""
+_OUTPUT_CONTROL = "output-control"
+"""A site can count people in the sums of an analysis. In a data check: the smallest cell that its owner accepts."""
 CAPABILITIES = frozenset(
     {
         HASH_SPLIT,
         _VALUE_CHECKS,
+        _OUTPUT_CONTROL,
         HOLDOUT,
         FROZEN_BASE,
         EXACT_QUERIES,

@@ -91,12 +91,15 @@ class Evaluation(Query):
         """See ``Query``."""
         if not self.shows_warnings and pooled.of_classes(self.asked):
             suppression.refuse_old_format(site)
-        found = evaluate_model(
-            task, site, training, model, digest=self.model, asked=self.asked, personalised=bool(self.personalised)
-        )
+        with suppression._counting_people(task, site) as people:
+            found = evaluate_model(
+                task, site, training, model, digest=self.model, asked=self.asked, personalised=bool(self.personalised)
+            )
         if (min_cell := suppression.min_cell_of(site)) > 1:
             suppression.check_size(Survey(rows=found.num_examples), min_cell)
-            found = suppression.suppress_evaluation(found, self.asked, min_cell, is_masked=site.access.is_masked)
+            found = suppression.suppress_evaluation(
+                found, self.asked, min_cell, is_masked=site.access.is_masked, people=people
+            )
         number = found.num_examples
         numbers = self.head(number, None)
         for name in self.metrics:

@@ -45,12 +45,12 @@ class LogGrid:
     def _side(self) -> int:
         return (self.high - self.low) * PER_OCTAVE + 2
 
-    def counts(self, values_N: F64) -> I64:
+    def counts(self, values_N: F64, *, weights_N: I64 | None = None) -> I64:
         """The number of values in each bucket, shape ``(B,)``."""
         with np.errstate(divide="ignore"):
             steps_N = np.floor((np.log2(np.abs(values_N)) - self.low) * PER_OCTAVE)
         place_N = self._side + np.sign(values_N) * np.clip(steps_N + 2, 1, self._side)
-        return np.bincount(place_N.astype(np.int64), minlength=self.size).astype(np.int64)
+        return np.bincount(place_N.astype(np.int64), weights_N, self.size).astype(np.int64)
 
     def estimate(self, bucket: int) -> tuple[float, float]:
         """The value that represents a bucket, and its largest absolute error."""
@@ -88,12 +88,12 @@ class LinearGrid:
         exponent = max(math.floor(math.log10(deviation)) - 1, -323)
         return cls(centre=_rounded(mean, exponent + 2), exponent=exponent)
 
-    def counts(self, values_N: F64) -> I64:
+    def counts(self, values_N: F64, *, weights_N: I64 | None = None) -> I64:
         """The number of values in each bucket, shape ``(B,)``."""
         with np.errstate(over="ignore"):
             steps_N = np.rint((values_N - self.centre) / 10.0**self.exponent)
         place_N = self.side + np.clip(steps_N, -self.side, self.side)
-        return np.bincount(place_N.astype(np.int64), minlength=self.size).astype(np.int64)
+        return np.bincount(place_N.astype(np.int64), weights_N, self.size).astype(np.int64)
 
     def estimate(self, bucket: int) -> tuple[float, float]:
         """The value that represents a bucket, and its largest absolute error."""

@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from fl.arrays import F64, I64, Arrays
+from fl.data import _people
 from fl.errors import ConfigError, TaskError
 from fl.queries import moments, suppression
 from fl.queries.base import HEAD, Query
@@ -85,7 +86,7 @@ class Statistics(Query):
             numbers = digits_of(len(survey.values[column.name]) - len(known_N), COUNT_DIGITS)
             if _is_numeric(column):
                 parts += [np.array(numbers, np.int64), self._encode_numeric(column, known_N)]
-                parts += [suppression.merge_buckets(grid.counts(known_N), min_cell) for grid in self.grids]
+                parts += _histograms(survey, column.name, self.grids, min_cell)
                 continue
             counts = np.bincount(known_N.astype(np.int64), minlength=len(column.values) + 1).tolist()
             parts.append(
@@ -223,7 +224,7 @@ class Refinement(Query):
             known_N = _known(survey, window.column)
             digits = digit_array(len(known_N), COUNT_DIGITS), digit_array(moments.sums(known_N)[0], FLOAT_SUM)
             parts += digits
-            parts += [suppression.merge_buckets(grid.counts(known_N), min_cell) for grid in window.grids]
+            parts += _histograms(survey, window.column, window.grids, min_cell)
         return np.concatenate(parts)
 
     def read(self, sum_P: I64) -> dict[str, Any]:
@@ -279,6 +280,18 @@ def _known(survey: Survey, name: str) -> F64:
     if np.isinf(values_N).any():
         raise TaskError(f"column {name} contains an infinite value", hint="replace it, or leave it empty", public=True)
     return values_N[~np.isnan(values_N)]
+
+
+def _histograms(survey: Survey, name: str, grids: tuple[Grid, ...], min_cell: int) -> list[I64]:
+    """A column's counts on each grid, without buckets of fewer than ``min_cell`` people."""
+    known_N = _known(survey, name)
+    if survey.groups is None or min_cell <= 1:
+        return [suppression.merge_buckets(grid.counts(known_N), min_cell) for grid in grids]
+    shares_N = _people.shares(np.asarray(survey.groups)[~np.isnan(survey.values[name])])
+    return [
+        suppression.merge_buckets(grid.counts(known_N), min_cell, shares_B=grid.counts(known_N, weights_N=shares_N))
+        for grid in grids
+    ]
 
 
 def _add_histograms(distribution: Distribution, grids: tuple[Grid, ...], buckets: I64) -> None:

@@ -10,23 +10,26 @@ Shape letters: N rows, B buckets.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import re
 import string
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 
 from fl.arrays import F64, I64
-from fl.data import data_warnings
+from fl.data import _people, data_warnings
 from fl.metrics import pooled
 from fl.secagg.errors import PolicyError
 from fl.tasks.site import Site
 from fl.tasks.survey import Survey
+from fl.tasks.units import _protected_people
 
 if TYPE_CHECKING:
+    from fl.tasks.base import Task
     from fl.tasks.trainer.loop import EvaluationResult
 
 STATISTICS = (
@@ -97,10 +100,11 @@ def check_size(survey: Survey, min_cell: int) -> None:
         raise PolicyError(f"the site has fewer rows or people than its policy requires (data.min_cell = {min_cell})")
 
 
-def merge_buckets(counts_B: I64, min_cell: int) -> I64:
+def merge_buckets(counts_B: I64, min_cell: int, *, shares_B: I64 | None = None) -> I64:
     """Merge neighbouring small buckets of a histogram until each is empty or has ``min_cell`` values.
 
     A merged count goes to the bucket of its median value. The total must be 0 or at least ``min_cell``.
+    With each bucket's shares of people (``fl.data._people``), the minimum counts people.
 
     Example:
         >>> merge_buckets(np.array([1, 0, 2, 3, 9, 1]), 5).tolist()
@@ -108,6 +112,7 @@ def merge_buckets(counts_B: I64, min_cell: int) -> I64:
     """
     if min_cell <= 1:
         return counts_B
+    sizes_B, min_cell = (counts_B, min_cell) if shares_B is None else (shares_B, min_cell * _people.PERSON)
     runs: list[list[int]] = []
     size = min_cell
     for bucket in np.flatnonzero(counts_B).tolist():
@@ -115,7 +120,7 @@ def merge_buckets(counts_B: I64, min_cell: int) -> I64:
             runs.append([])
             size = 0
         runs[-1].append(bucket)
-        size += int(counts_B[bucket])
+        size += int(sizes_B[bucket])
     if size < min_cell and len(runs) > 1:
         runs[-2:] = [runs[-2] + runs[-1]]
     merged_B = np.zeros_like(counts_B)
@@ -125,7 +130,53 @@ def merge_buckets(counts_B: I64, min_cell: int) -> I64:
     return merged_B
 
 
-def suppress_sums(sums: Mapping[str, float], min_cell: int, *, is_masked: bool) -> dict[str, float]:
+@dataclasses.dataclass
+class _People:
+    """The people behind an evaluation or class counts. Where they are unknown, the examples are counted.
+
+    Attributes:
+        classes: The people in each class.
+        errors: The people among each class's true positives, false negatives and false positives.
+        matrix: The people in each cell of the confusion matrix.
+        shares: The shares of people in the buckets of each score histogram.
+    """
+
+    classes: Sequence[int] = ()
+    errors: Sequence[int] = ()
+    matrix: Sequence[int] = ()
+    shares: dict[str, I64] = dataclasses.field(default_factory=dict)
+
+
+@contextlib.contextmanager
+def _counting_people(task: Task, site: Site | None) -> Iterator[_People]:
+    """Count the people in the cells of the evaluation that runs in this context. The result is filled on exit."""
+    found, batches = _People(), list[dict[str, I64]]()
+    token = pooled._observed.set(batches if site and site.access.id_column else None)
+    try:
+        yield found
+    finally:
+        pooled._observed.reset(token)
+    people_N = _protected_people(task, site, "evaluation") if site and batches else None
+    if people_N is None or len(people_N) != sum(len(batch["finite"]) for batch in batches):
+        return
+    cells = {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]}
+    actual_N, predicted_N = cells.pop("actual"), cells.pop("predicted")
+    people_N, is_hit_N = people_N[cells.pop("finite") == 1], actual_N == predicted_N
+    found.classes = _people.count(actual_N, people_N).tolist()
+    found.errors = [
+        *_people.count(2 * actual_N + is_hit_N, people_N),
+        *_people.count(predicted_N[~is_hit_N], people_N[~is_hit_N]),
+    ]
+    pairs_N = np.unique(predicted_N * len(found.classes) + actual_N, return_inverse=True)[1]
+    found.matrix = _people.count(pairs_N, people_N).tolist()
+    for label, bins_N in cells.items():
+        for key, chosen in (("of", actual_N == int(label)), ("not", actual_N != int(label))):
+            found.shares[key + label] = np.bincount(bins_N[chosen], _people.shares(people_N[chosen]), pooled.BINS)
+
+
+def suppress_sums(
+    sums: Mapping[str, float], min_cell: int, *, is_masked: bool, people: _People | None = None
+) -> dict[str, float]:
     """Suppress the small counts among class counts, or among the sums of an evaluation (``fl.metrics.pooled``).
 
     Moving errors to correct predictions would inflate the metrics, so the counts of an evaluation are withheld as a
@@ -136,8 +187,9 @@ def suppress_sums(sums: Mapping[str, float], min_cell: int, *, is_masked: bool) 
     """
     if min_cell <= 1:
         return dict(sums)
+    people = people or _People()
     if pooled.OUTPUTS in sums:
-        return {**sums, **_class_counts(sums, min_cell)}
+        return {**sums, **_class_counts(sums, min_cell, people.classes)}
     confusion = {name: value for name, value in sums.items() if _CONFUSION.fullmatch(name)}
     scores = {name: value for name, value in sums.items() if _HISTOGRAM.fullmatch(name)}
     matrix = {name: value for name, value in sums.items() if _MATRIX.fullmatch(name)}
@@ -148,19 +200,20 @@ def suppress_sums(sums: Mapping[str, float], min_cell: int, *, is_masked: bool) 
     }
     if pooled.BAD in others:  # the metrics are undefined for any number of non-finite outputs
         others[pooled.BAD] = max(others[pooled.BAD], min_cell)
-    is_withheld = any(0 < count < min_cell for count in _confusion_cells(confusion, is_masked))
-    if is_masked or not any(0 < count < min_cell for count in matrix.values()):
+    cells = [*_confusion_cells(confusion, is_masked), *people.classes, *(() if is_masked else people.errors)]
+    is_withheld = any(0 < count < min_cell for count in cells)
+    if is_masked or not any(0 < count < min_cell for count in (*matrix.values(), *people.matrix)):
         confusion |= matrix
-    return others | ({} if is_withheld else confusion) | _score_histograms(scores, min_cell)
+    return others | ({} if is_withheld else confusion) | _score_histograms(scores, min_cell, people.shares)
 
 
 def suppress_evaluation(
-    evaluated: EvaluationResult, names: Sequence[str], min_cell: int, *, is_masked: bool
+    evaluated: EvaluationResult, names: Sequence[str], min_cell: int, *, is_masked: bool, people: _People | None = None
 ) -> EvaluationResult:
     """Apply ``suppress_sums`` to an evaluation, and compute the metrics ``names`` from the remaining counts."""
     if min_cell <= 1:
         return evaluated
-    sums = suppress_sums(evaluated.sums, min_cell, is_masked=is_masked)
+    sums = suppress_sums(evaluated.sums, min_cell, is_masked=is_masked, people=people)
     counted = pooled.values(pooled.of_classes(names), sums)
     metrics = {name: counted.get(name, value) for name, value in evaluated.metrics.items()}
     return dataclasses.replace(evaluated, sums=sums, metrics=metrics)
@@ -188,16 +241,10 @@ def _warn(min_cell: int, effect: str) -> None:
     data_warnings.warn(text, public=text)
 
 
-def _sizes(cells_N: I64, groups_N: npt.NDArray[Any], num_cells: int) -> I64:
-    """Return the number of distinct groups in each cell."""
-    codes_N = np.unique(groups_N, return_inverse=True)[1]
-    return np.bincount(np.unique(codes_N * num_cells + cells_N) % num_cells, minlength=num_cells)
-
-
 def _categories(values_N: F64, groups_N: npt.NDArray[Any], min_cell: int) -> F64:
     """Move the rows of small cells, missing values among them, into the largest cell; or all to missing."""
     cells_N = np.nan_to_num(values_N + 1).astype(np.int64)  # cell 0 holds the missing values
-    sizes = _sizes(cells_N, groups_N, int(cells_N.max(initial=0)) + 1)
+    sizes = _people.count(cells_N, groups_N, int(cells_N.max(initial=0)) + 1)
     largest = int(sizes.argmax()) if sizes.max() >= min_cell else 0
     cells_N = np.where(sizes[cells_N] < min_cell, largest, cells_N)
     return np.where(cells_N == 0, np.nan, cells_N - 1)
@@ -217,7 +264,7 @@ def _numbers(values_N: F64, groups_N: npt.NDArray[Any], min_cell: int) -> F64:
         values_N[is_missing_N] = np.quantile(values_N[~is_missing_N], 0.5, method="lower")
     rows = np.flatnonzero(~np.isnan(values_N))
     distinct, cells = np.unique(values_N[rows], return_inverse=True)
-    is_common = _sizes(cells, groups_N[rows], len(distinct)) >= min_cell
+    is_common = _people.count(cells, groups_N[rows], len(distinct)) >= min_cell
     is_rare_N = np.zeros(len(values_N), np.bool_)
     is_rare_N[rows] = ~is_common[cells]
     if is_common.any() and is_small(is_rare_N):
@@ -227,13 +274,15 @@ def _numbers(values_N: F64, groups_N: npt.NDArray[Any], min_cell: int) -> F64:
     return values_N
 
 
-def _class_counts(sums: Mapping[str, float], min_cell: int) -> dict[str, float]:
+def _class_counts(sums: Mapping[str, float], min_cell: int, people: Sequence[int]) -> dict[str, float]:
     _warn(min_cell, CLASSES)
     counts = {name: count for name, count in sums.items() if name != pooled.OUTPUTS}
-    largest = max(counts, key=counts.__getitem__)
-    if counts[largest] < min_cell:
-        raise PolicyError(f"no class has as many examples as the site's policy requires (data.min_cell = {min_cell})")
-    kept = {name: count if count >= min_cell else 0.0 for name, count in counts.items()}
+    sizes = counts | {pooled.class_sum_name(label): float(count) for label, count in enumerate(people)}
+    largest = max(counts, key=sizes.__getitem__)
+    if sizes[largest] < min_cell:
+        unit = "people" if people else "examples"
+        raise PolicyError(f"no class has as many {unit} as the site's policy requires (data.min_cell = {min_cell})")
+    kept = {name: count if sizes[name] >= min_cell else 0.0 for name, count in counts.items()}
     return kept | {largest: counts[largest] + sum(counts.values()) - sum(kept.values())}
 
 
@@ -246,14 +295,18 @@ def _confusion_cells(confusion: Mapping[str, float], is_masked: bool) -> list[fl
     return cells
 
 
-def _score_histograms(scores: Mapping[str, float], min_cell: int) -> dict[str, float]:
+def _score_histograms(scores: Mapping[str, float], min_cell: int, shares: Mapping[str, I64]) -> dict[str, float]:
     histograms: dict[str, I64] = {}
     for name, count in scores.items():
         prefix, _, bucket = name.partition(".")
         histograms.setdefault(prefix, np.zeros(pooled.BINS, np.int64))[int(bucket)] = count
-    if any(0 < counts_B.sum() < min_cell for counts_B in histograms.values()):
+    sizes = [*(it.sum() for it in histograms.values()), *(it.sum() // _people.PERSON for it in shares.values())]
+    if any(0 < size < min_cell for size in sizes):
         return {}
-    merged = {prefix: merge_buckets(counts_B, min_cell) for prefix, counts_B in histograms.items()}
+    merged = {
+        prefix: merge_buckets(counts_B, min_cell, shares_B=shares.get(prefix))
+        for prefix, counts_B in histograms.items()
+    }
     return {
         f"{prefix}.{bucket}": int(counts_B[bucket])
         for prefix, counts_B in merged.items()

@@ -26,6 +26,15 @@ def count_people(task: _Declaring, site: Site, part: Part | None = None) -> int 
     return len({person for people in known for person in people.tolist()}) if len(known) == len(found) else None
 
 
+def _protected_people(task: _Declaring, site: Site, part: Part) -> npt.NDArray[Any] | None:
+    """Return the person of each example, if the owner's ``data.min_cell`` counts people."""
+    if not site.access.id_column or site.access.min_cell <= 1:
+        return None
+    of_complete_cases = getattr(task, "_evaluated_people", None) if part == "evaluation" else None  # an analysis
+    people = of_complete_cases(site) if of_complete_cases else task.person_ids(site, part)
+    return None if people is None else np.asarray(people)
+
+
 def owners(task: _Declaring, site: Site, part: Part, protects: str, num_examples: int) -> npt.NDArray[Any] | None:
     """Return the source row of each example, if the site's policy demands them for record-level privacy.
 

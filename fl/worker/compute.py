@@ -11,15 +11,15 @@ import numpy as np
 from fl import seeding
 from fl.analyses import Analysis
 from fl.config import load, to_dict
-from fl.data import data_warnings
+from fl.data import _people, data_warnings
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.policy import analysis_checks, minimums, request_checks
 from fl.protocol import operations
 from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT, Train, operation_of
-from fl.protocol.port import EVALUATION, NOT_FINITE, Request
+from fl.protocol.port import _OUTPUT_CONTROL, EVALUATION, NOT_FINITE, Request
 from fl.queries import Readiness
-from fl.queries.suppression import check_centre, suppress_evaluation, suppress_sums
+from fl.queries.suppression import _counting_people, _People, check_centre, suppress_evaluation, suppress_sums
 from fl.secagg._flags import MAX_CLIP
 from fl.secagg.errors import PolicyError
 from fl.tasks import holdout_marks
@@ -27,7 +27,7 @@ from fl.tasks._data import loaders
 from fl.tasks.personalisation.description import save_description
 from fl.tasks.personalisation.site import evaluate, initial_arrays, personalise, train
 from fl.tasks.trainer import _lightning
-from fl.tasks.trainer.class_counts import count_classes
+from fl.tasks.trainer.class_counts import _classes_and_people, count_classes
 from fl.tasks.trainer.hooks import TrainingHook
 from fl.tasks.trainer.loop import EvaluationResult
 from fl.tasks.trainer.parameters import _buffer_names, whole_model
@@ -109,6 +109,8 @@ def _check_data(job: Job, with_counts: bool) -> Result:
     report = check.answer(job.task, site, job.policy.data)
     if request_checks.hides_records(job):  # only whether the data fits, because the reason could name a row
         report |= {key: [DATA_MISMATCH] * bool(report[key]) for key in ("unreadable", "refused")}
+    if min_cell := analysis_checks._output_control(job):
+        report[_OUTPUT_CONTROL] = min_cell
     refusal = analysis_checks.obstacle(job, may_read=not (report["refused"] or request_checks.hides_records(job)))
     if refusal:  # not among ``unreadable``, because statistics remain possible
         report["refused"] = [refusal, *report["refused"]]
@@ -119,7 +121,9 @@ def _count_classes(job: Job) -> Result:
     check_centre(job.site)
     num_examples, sums = count_classes(job.task, job.site)
     minimums.check(job, "training", num_examples)
-    sums = suppress_sums(sums, job.site.access.min_cell, is_masked=job.is_masked)
+    identified = _classes_and_people(job.task, job.site, "training")
+    people = _People(classes=_people.count(*identified).tolist()) if identified else None
+    sums = suppress_sums(sums, job.site.access.min_cell, is_masked=job.is_masked, people=people)
     if not job.is_masked:
         return Result(num_examples=num_examples, sums=sums, rows=num_examples)
     means = dict.fromkeys(pooled.CLASS_SUMS, 0.0) | {name: value / num_examples for name, value in sums.items()}
@@ -145,9 +149,10 @@ def _allowed_evaluation(job: Job) -> tuple[EvaluationResult, str]:
         training, withheld = dataclasses.replace(training, metrics=None), SUMS_WITHHELD
     check_centre(job.site, training.metrics or ())
     is_personalised = isinstance(job.operation, operations.EvaluatePersonalised)
-    evaluated = evaluate(
-        job.task, {} if is_personalised else job.model, job.site, training, personalised=is_personalised
-    )
+    with _counting_people(job.task, job.site) as people:
+        evaluated = evaluate(
+            job.task, {} if is_personalised else job.model, job.site, training, personalised=is_personalised
+        )
     try:
         minimums.check(job, "evaluation", evaluated.num_examples)
     except PolicyError as err:
@@ -157,7 +162,8 @@ def _allowed_evaluation(job: Job) -> tuple[EvaluationResult, str]:
     if withheld:
         data_warnings.warn(withheld, public=withheld)
         return evaluated, withheld
-    return suppress_evaluation(evaluated, training.metrics or (), job.site.access.min_cell, is_masked=job.is_masked), ""
+    names, min_cell = training.metrics or (), job.site.access.min_cell
+    return suppress_evaluation(evaluated, names, min_cell, is_masked=job.is_masked, people=people), ""
 
 
 def _train(job: Job, operation: Train) -> Result:

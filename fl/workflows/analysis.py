@@ -13,7 +13,7 @@ import hashlib
 import inspect
 import json
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,14 +21,17 @@ from fl import analyses
 from fl.aggregation import data_checks
 from fl.aggregation.aggregator import Sum
 from fl.aggregation.exchange import Exchange
+from fl.analyses import _cells
 from fl.analyses.base import check_run_file
-from fl.analyses.query import AnalysisQuery
+from fl.analyses.query import AnalysisQuery, _fields
 from fl.arrays import Arrays
 from fl.data.holdout import holdout_of
 from fl.errors import FLError, RunError, TooFewSitesError
 from fl.journal import checkpoint, events, spool
+from fl.protocol.port import _OUTPUT_CONTROL, Reply
 from fl.runfile import RunConfig, options
-from fl.system._formatting import one_line
+from fl.system._formatting import join_names, one_line
+from fl.system.files import write_atomic
 from fl.tasks import registry
 from fl.workflows.analytics import Analytics, Participation
 from fl.workflows.fixed_cohort import FixedCohortRunner
@@ -60,6 +63,7 @@ class FitAnalysis(Workflow[_Progress]):
     options: analyses.FitOptions
     fit: str
     model: Arrays | None = None
+    _counts_people: bool = dataclasses.field(default=False, init=False)
 
     def start(self) -> _Progress:  # noqa: D102
         with _analysis_errors(self.analysis):
@@ -94,13 +98,18 @@ class FitAnalysis(Workflow[_Progress]):
                 hint="fl data describe RUN.toml counts the missing values of each column",
             )
         with _analysis_errors(self.analysis):
-            decoded = query.total(self.analysis.fields(state.pending), total.vector_P, len(total.survivors))
+            fields = _fields(self.analysis, state.pending, state.number, self._counts_people)
+            decoded = query.total(fields, total.vector_P, len(total.survivors))
+            if _cells.CELLS in decoded.values:
+                _cells.check(self.analysis._cells(), decoded[_cells.CELLS], self.options.min_cell)
             pending = _advance(state.generator, decoded, query.step)
         return _Progress(state.generator, pending, state.number + 1, (first, expected))
 
     def _query(self, state: _Progress) -> AnalysisQuery:
         assert isinstance(state.pending, analyses.Step)
-        return AnalysisQuery.of(self.analysis, state.pending, fit=self.fit, number=state.number)
+        return AnalysisQuery.of(
+            self.analysis, state.pending, fit=self.fit, number=state.number, cells=self._counts_people
+        )
 
 
 def _advance(
@@ -164,7 +173,7 @@ def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials
         found = task.private_estimates(total.vector_P, total.noise, fit_options).to_dict()
         found |= {"rows": int(total.vector_P[0]), "rows_dropped": None, "sums": 1}
     else:
-        result = runner.fit(workflow)
+        result = _fit_with_output_control(exchange, runner, workflow)
         found, total = result.value, result.basis
     answers = Participation(sites=total.survivors, without=total.excluded)
     if workflow.model is not None:
@@ -174,6 +183,37 @@ def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials
                 exchange.await_sites("the evaluation", among=answers.sites, needed=len(answers.sites))
         found |= analytics.evaluate_fit(path, answers, len(task.source().classes))
     return analytics.write("analysis", {"analysis": task.kind, "confidence": section.confidence, **found}, answers)
+
+
+def _fit_with_output_control(exchange: Exchange, runner: FixedCohortRunner, workflow: FitAnalysis) -> Result:
+    """Fit with the output control that the sites ask for. It is stored with the sums, for a run that replays them."""
+    # The name sorts before those of the sums, so that a backup has it whenever it has one of them.
+    path, asked = exchange.journal.directory / spool.SUMS / "control.json", workflow.options
+
+    def apply(min_cell: int, counts_people: bool) -> None:
+        workflow.options, workflow._counts_people = dataclasses.replace(asked, min_cell=min_cell), counts_people
+
+    def prepare(checks: Sequence[Reply]) -> None:
+        minimums = {it.site: value for it in checks if isinstance(value := it.report.get(_OUTPUT_CONTROL), int)}
+        min_cell = max([asked.min_cell, *minimums.values()])
+        if min_cell > asked.min_cell:
+            sites = join_names([site for site, value in minimums.items() if value == min_cell])
+            exchange.warn(f"analysis.min_cell is raised from {asked.min_cell} to {min_cell} by the policy of {sites}")
+        outdated = [check.site for check in checks if _OUTPUT_CONTROL not in check.capabilities]
+        if minimums and outdated:
+            exchange.warn(
+                "output control counts rows instead of people, and does not check recoded columns; "
+                f"upgrade {join_names(outdated)} to fedfleet 0.3.0"
+            )
+        apply(min_cell, bool(minimums) and not outdated)
+        if minimums or path.exists():
+            path.parent.mkdir(mode=0o700, exist_ok=True)
+            stored = {"min_cell": min_cell, "counts_people": workflow._counts_people}
+            write_atomic(path, json.dumps(stored).encode(), mode=0o600)
+
+    if path.exists():
+        apply(**json.loads(path.read_bytes()))
+    return runner.fit(workflow, prepare=prepare)
 
 
 def _store_model(exchange: Exchange, model: Arrays, kind: str) -> Path:

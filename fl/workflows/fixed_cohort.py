@@ -8,7 +8,7 @@ a site was lost during it, but not if a site refused it. A masked sum that lacks
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from fl.aggregation.aggregator import Aggregator, Sum
@@ -19,7 +19,7 @@ from fl.config import share_or_count
 from fl.errors import TooFewSitesError
 from fl.journal import expected_sites
 from fl.protocol.operations import CheckData
-from fl.protocol.port import Failure
+from fl.protocol.port import Failure, Reply
 from fl.secagg.parameters import MIN_SITES
 from fl.system.text import counted
 from fl.workflows._retry import CohortPolicy
@@ -42,9 +42,12 @@ class FixedCohortRunner(Runner):
     def __init__(self, aggregator: Aggregator, name: str, quorum: int | float) -> None:
         super().__init__(aggregator, name)
         self._quorum, self._needed = quorum, 0
+        self._checks: dict[str, Reply] = {}
 
-    def fit(self, workflow: Workflow[State]) -> Result:
+    def fit(self, workflow: Workflow[State], *, prepare: Callable[[Sequence[Reply]], None] | None = None) -> Result:
         """Run a workflow to its result, at the sites of its first sum if that is journaled.
+
+        Otherwise ``prepare`` first receives the data checks of the cohort.
 
         Raises:
             TooFewSitesError: If too few sites can take part, or a site of the cohort refuses a sum or stays away.
@@ -52,6 +55,8 @@ class FixedCohortRunner(Runner):
         step = workflow.next(workflow.start())
         first = self._replay(1, step) if isinstance(step, Step) else None
         sites, excluded = (first.survivors, first.excluded) if first else self._find_cohort()
+        if prepare and not first:
+            prepare([self._checks[site] for site in sites])
         self._aggregator.needs_all = True
         try:
             return self.run(workflow, sites, excluded)
@@ -71,6 +76,7 @@ class FixedCohortRunner(Runner):
 
         def check(sites: Sequence[str]) -> Sequence[str]:
             for reply in self._aggregator.ask(CheckData(with_counts=False), sites, excluded):
+                self._checks[reply.site] = reply
                 if problems := reply.report.get("refused"):
                     failure = Failure(code="task_failed", reason="; ".join(map(str, problems)))
                     self._aggregator.exclude(reply, failure, excluded)

@@ -66,9 +66,10 @@ def fine_grid(pieces_B: I64, bulk: float) -> I64:
     return np.concatenate([keys[:1], keys[1:][keys[1:] > keys[:-1]]])
 
 
-def count_fine(values_N: F64, grid_G: I64) -> I64:
+def count_fine(values_N: F64, grid_G: I64, *, weights_N: I64 | None = None) -> I64:
     """Return a column's part of the second sum."""
-    return np.bincount(np.searchsorted(grid_G, _keys(values_N), side="right") - 1, minlength=len(grid_G))
+    buckets_N = np.searchsorted(grid_G, _keys(values_N), side="right") - 1
+    return np.bincount(buckets_N, None if weights_N is None else weights_N[~np.isnan(values_N)], len(grid_G))
 
 
 def choose_edges(counts_G: I64, grid_G: I64, bins: int, min_rows: int) -> F64:

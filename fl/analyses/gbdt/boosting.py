@@ -11,7 +11,7 @@ same time would otherwise repeat each other's splits. It also regularises the mo
 (Geurts et al. 2006), and makes the sums smaller.
 
 Shape letters: C columns, K cells of a histogram, L leaves, M nodes of the deepest level, O open nodes, S statistics
-(gradient, Hessian, count).
+(gradient, Hessian, count, and the shares of people if they are counted).
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from fl.analyses.gbdt.histograms import UNIT, HistogramRequest
 from fl.analyses.gbdt.trees import Bools, Forest
 from fl.analyses.steps import Fit
 from fl.arrays import F64, I64
+from fl.data._people import PERSON
 from fl.errors import RunError
 from fl.system.text import counted
 
@@ -63,6 +64,7 @@ class Booster:
     learning_rate: float
     l2: float
     min_leaf: int
+    min_people: int = 0
     gain_C: F64 = dataclasses.field(init=False)
     null_loss: float = dataclasses.field(init=False)
     loss: float = dataclasses.field(init=False)
@@ -91,7 +93,9 @@ class Booster:
                 rows=self.rows,
             )
             histograms, totals_SM, loss = request.read((yield request.to_step()))
-            finder = SplitFinder(request.edges, forest.categorical, l2=self.l2, min_leaf=self.min_leaf)
+            finder = SplitFinder(
+                request.edges, forest.categorical, l2=self.l2, min_leaf=self.min_leaf, min_people=self.min_people
+            )
             if number == 0:
                 self.null_loss = loss / self.rows
             splits = iter(finder.find(histograms))
@@ -134,7 +138,7 @@ class Booster:
 
     def _set_leaves(self, tree: _GrowingTree, totals_SM: I64, found: dict[int, Split]) -> float:
         """Set a tree's leaf values, and return the second-order change of the summed loss."""
-        sums_SL = np.zeros((3, 2 * totals_SM.shape[1]), np.int64)
+        sums_SL = np.zeros((len(totals_SM), 2 * totals_SM.shape[1]), np.int64)
         sums_SL[:, ::2] = totals_SM
         for node, split in found.items():
             sums_SL[:, 2 * node], sums_SL[:, 2 * node + 1] = split.left, split.right
@@ -147,8 +151,9 @@ class Booster:
 
     def _check_progress(self, finished: int) -> None:
         if finished and not self.gain_C.any():
+            size = counted(self.min_leaf, "row") + (f" and {self.min_people} people" if self.min_people else "")
             raise RunError(
-                f"no split was found that reduces the loss and leaves {counted(self.min_leaf, 'row')} on each side",
+                f"no split was found that reduces the loss and leaves {size} on each side",
                 hint="lower task.min_leaf; fl data describe RUN.toml shows constant and empty columns",
             )
         # A step on the way may overshoot, but the finished model must not be worse than a constant.
@@ -178,8 +183,10 @@ class SplitFinder:
     The gain is that of Chen and Guestrin (2016, equation 7).
     """
 
-    def __init__(self, edges: Sequence[F64], categorical_C: Bools, *, l2: float, min_leaf: int) -> None:
-        self._l2, self._min_leaf = l2, min_leaf
+    def __init__(
+        self, edges: Sequence[F64], categorical_C: Bools, *, l2: float, min_leaf: int, min_people: int = 0
+    ) -> None:
+        self._l2, self._min_leaf, self._min_people = l2, min_leaf, min_people
         widths_C = np.array([len(part) + 1 for part in edges])
         self._column_K = np.repeat(np.arange(len(edges)), widths_C)
         self._missing_K = (np.cumsum(widths_C) - 1)[self._column_K]
@@ -200,7 +207,7 @@ class SplitFinder:
         below_SOK = running_SOK - (running_SOK - known_SOK)[:, :, self._first_K]
         chosen_SOK = np.where(self._is_category_K, known_SOK, below_SOK)
         # The model names no category for a few rows, not even together with missing values.
-        is_rare_OK = self._is_category_K & ~self._is_missing_K & (known_SOK[2] < self._min_leaf)
+        is_rare_OK = self._is_category_K & ~self._is_missing_K & ~self._is_large(known_SOK)
         right_OK, left_OK = (
             np.where(is_rare_OK, -np.inf, self._gain(left, total_SO1 - left))
             for left in (chosen_SOK, chosen_SOK + missing_SOK)
@@ -227,8 +234,14 @@ class SplitFinder:
             )
         return splits
 
+    def _is_large(self, sums_SOK: I64) -> Bools:
+        is_large_OK: Bools = sums_SOK[2] >= self._min_leaf
+        if self._min_people:
+            is_large_OK &= sums_SOK[3] >= self._min_people * PERSON
+        return is_large_OK
+
     def _gain(self, left_SOK: I64, right_SOK: I64) -> F64:
-        is_allowed_OK = np.minimum(left_SOK[2], right_SOK[2]) >= self._min_leaf
+        is_allowed_OK = self._is_large(left_SOK) & self._is_large(right_SOK)
         return np.where(is_allowed_OK, self._score(left_SOK) + self._score(right_SOK), -np.inf)
 
     def _score(self, sums_SOK: I64) -> F64:

@@ -6,7 +6,7 @@ model, are then the same for every division of the rows among sites.
 A histogram has one cell for each bin of each column, and after a column's bins one cell for its missing values.
 
 Shape letters: N rows, C columns, T trees that are growing, K cells of a histogram, M nodes of the deepest level,
-S statistics (gradient, Hessian, count).
+S statistics (gradient, Hessian, count, and the shares of people if they are counted).
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from fl.analyses._cells import SHARES
 from fl.analyses.codec import Field, Integers, pack_float64
 from fl.analyses.gbdt.binning import LAST_EDGE
 from fl.analyses.gbdt.trees import Bools, Forest, invalid_tensor, read_float64, read_integers
@@ -91,16 +92,26 @@ class HistogramRequest:
 
     def fields(self, *, is_binary: bool) -> dict[str, Field]:
         """Return the fields: the open nodes' histograms, then the totals of all nodes of the oldest growing tree."""
-        return sum_fields(int(self.is_open.sum()) * self.cells + self.is_open.shape[1], self.rows, is_binary=is_binary)
+        return sum_fields(self._size(), self.rows, is_binary=is_binary)
+
+    def _size(self) -> int:
+        return int(self.is_open.sum() * self.cells + self.is_open.shape[1])
 
     def answer(self, values_NC: F64, target_N: F64, *, is_binary: bool) -> dict[str, npt.ArrayLike]:
         """Compute a site's part of ``fields``."""
-        forest, cells = self.forest, self.cells
+        forest = self.forest
         score_N, leaf_TN = forest.apply(values_NC, last=len(self.levels))
         if is_binary:
             loss_N, weights = _log_loss(forest.base + score_N, target_N)
         else:
             loss_N, weights = _squared_error(score_N, (target_N - forest.base) / forest.scale)
+        return self._histograms(values_NC, leaf_TN, weights) | {"loss": np.rint(loss_N / UNIT).sum()}
+
+    def _histograms(
+        self, values_NC: F64, leaf_TN: I64, weights: Mapping[str, npt.NDArray[Any]]
+    ) -> dict[str, npt.ArrayLike]:
+        """Return the sum of each weight in each cell, and the ``counts`` of rows."""
+        forest, cells = self.forest, self.cells
         node_TN = leaf_TN >> forest.depth - np.array(self.levels)[:, None]
         cell_CN, start = np.empty(values_NC.shape[::-1], np.int64), 0
         for column, edges in enumerate(self.edges):
@@ -121,14 +132,15 @@ class HistogramRequest:
             index_CN += (np.cumsum(is_open_M) - 1)[node_N[selected]] * cells
             add(index_CN, selected, int(is_open_M.sum()) * cells)
         add(node_TN[:1], slice(None), self.is_open.shape[1])
-        return {name: np.concatenate(sums) for name, sums in parts.items()} | {"loss": np.rint(loss_N / UNIT).sum()}
+        return {name: np.concatenate(sums) for name, sums in parts.items()}
 
     def read(self, total: Total) -> tuple[I64, I64, float]:
         """Return the histograms ``(S, open nodes, K)``, the oldest tree's totals ``(S, M)`` and the summed loss."""
         gradients, counts = total["gradients"], total["counts"]
-        sums = np.stack([gradients, total.values.get("hessians", counts << FRACTION_BITS), counts])
+        shares = [total[SHARES]] if SHARES in total.values else []
+        sums = np.stack([gradients, total.values.get("hessians", counts << FRACTION_BITS), counts, *shares])
         nodes = self.is_open.shape[1]
-        return sums[:, :-nodes].reshape(3, -1, self.cells), sums[:, -nodes:], float(total["loss"][0]) * UNIT
+        return sums[:, :-nodes].reshape(len(sums), -1, self.cells), sums[:, -nodes:], float(total["loss"][0]) * UNIT
 
 
 def sum_fields(cells: int, rows: int, *, is_binary: bool) -> dict[str, Field]:

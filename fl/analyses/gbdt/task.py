@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl import seeding
+from fl.analyses._cells import ALL, CELLS, SHARES, Cell, of_columns
 from fl.analyses.base import Analysis, Scope
 from fl.analyses.codec import Field, Integers, Moments, pack_float64
 from fl.analyses.estimates import Estimates
@@ -26,6 +27,7 @@ from fl.analyses.rows import Rows, TableSource
 from fl.analyses.steps import Fit, FitOptions, Step, Total
 from fl.arrays import F64, I64, Arrays
 from fl.config._bounds import NonNegative, PositiveInt, PositiveShare, Range, check_bounds
+from fl.data import _people
 from fl.errors import ConfigError, RunError, TaskError
 from fl.queries.base import HEAD
 from fl.system.text import counted
@@ -131,6 +133,24 @@ class BoostedTrees(Analysis):
             return {"counts": np.concatenate([binning.count_fine(rows[name], grid_G) for name, grid_G in grids])}
         return self._request(step).answer(rows.matrix(self.columns), rows[self.target], is_binary=bool(self.classes))
 
+    def _cells(self) -> list[Cell]:
+        return [ALL, *of_columns(self.source(), [self.target])]
+
+    def _share_field(self, step: Step) -> Field | None:
+        if step.name == histograms.STEP:
+            request = self._request(step)
+            return Integers(request._size(), request.rows.bit_length() + _people.SHARE_BITS)
+        return Integers(sum(map(len, self._grids(step))), 50) if step.name == FINE else None
+
+    def _shares(self, step: Step, rows: Rows) -> npt.ArrayLike:
+        shares_N = _people.shares(rows._person_keys())
+        if step.name == FINE:
+            grids = zip(self._numeric(), self._grids(step), strict=True)
+            return np.concatenate([binning.count_fine(rows[name], grid, weights_N=shares_N) for name, grid in grids])
+        request, values_NC = self._request(step), rows.matrix(self.columns)
+        leaf_TN = request.forest.apply(values_NC, last=len(request.levels))[1]
+        return request._histograms(values_NC, leaf_TN, {SHARES: shares_N})[SHARES]
+
     def workflow(self, options: FitOptions) -> Fit[Estimates]:  # noqa: D102
         min_leaf = max(self.min_leaf, options.min_cell)
         first = yield Step(COARSE)
@@ -149,6 +169,7 @@ class BoostedTrees(Analysis):
             learning_rate=self.learning_rate,
             l2=self.l2,
             min_leaf=min_leaf,
+            min_people=options.min_cell if CELLS in first.values and options.min_cell > 1 else 0,
         )
         yield from booster.grow()
         return self._estimates(booster, first)
@@ -185,7 +206,10 @@ class BoostedTrees(Analysis):
         if numeric := self._numeric():
             pieces, bulk = zip(*map(binning.plan_grid, coarse.reshape(len(numeric), -1)), strict=True)
             step = Step(FINE, arrays={"pieces": np.array(pieces, np.float32), "bulk": pack_float64(bulk)})
-            counts = (yield step)["counts"]
+            total = yield step
+            counts = total["counts"]
+            if min_rows > 1 and SHARES in total.values and (total[SHARES] != counts * _people.PERSON).any():
+                counts, min_rows = total[SHARES], min_rows * _people.PERSON
             for name, grid_G in zip(numeric, self._grids(step), strict=True):
                 counts_G, counts = np.split(counts, [len(grid_G)])
                 edges[name] = binning.choose_edges(counts_G, grid_G, self.bins, min_rows)
@@ -212,10 +236,9 @@ class BoostedTrees(Analysis):
                 f"the sites have {counted(rows, 'row')}, and gbdt supports {MAX_ROWS:,}", hint="use fewer sites"
             )
         if rows < 2 * min_leaf:
-            key = "task.min_leaf" if min_leaf == self.min_leaf else "analysis.min_cell"
             raise RunError(
                 f"the sites have fewer than {counted(2 * min_leaf, 'row')}, too few for two leaves of {min_leaf:,}",
-                hint=f"add sites, or lower {key}",
+                hint="add sites" + ", or lower task.min_leaf" * (min_leaf == self.min_leaf),
             )
 
     def _log_odds(self, first: Total, min_cell: int) -> float:
@@ -229,7 +252,7 @@ class BoostedTrees(Analysis):
         if fewest < min_cell:
             raise RunError(
                 f"fewer than {counted(min_cell, 'row')} have the class {self.classes[rarer]} in column {self.target}",
-                hint="add sites, or lower analysis.min_cell",
+                hint="add sites",
             )
         return math.log(events / (first.rows - events))
 

@@ -283,7 +283,7 @@ def check_cell(count: float, min_cell: int, what: str, fix: str) -> None:
     if 0 < count < min_cell:
         raise RunError(
             f"{what} occurs in fewer than {counted(min_cell, 'row')}, and estimates could disclose them",
-            hint=f"{fix}, or lower analysis.min_cell",
+            hint=fix,
         )
 
 

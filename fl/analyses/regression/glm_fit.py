@@ -129,7 +129,7 @@ def _read_problem(task: GLMOptions, total: Total, min_cell: int) -> _Problem:
     if rows < min_cell:
         raise RunError(
             f"fewer than {counted(min_cell, 'row is', 'rows are')} complete, and estimates could disclose them",
-            hint="add rows, or lower analysis.min_cell",
+            hint="add rows",
         )
     if task.family == "gaussian":
         check_binary(task.target, rows, mean, deviation, min_cell)

@@ -18,6 +18,7 @@ import numpy as np
 from fl.analyses.distributions import normal_isf
 from fl.analyses.survival.time_grid import TimeGrid
 from fl.arrays import F64, I64
+from fl.data._people import PERSON
 
 HALF = 0.5 + 1e-12
 """The median is the first time with a survival of at most one half, which a product may miss by rounding."""
@@ -45,19 +46,27 @@ def count_at_risk(leaving: I64) -> I64:
     return np.cumsum(leaving[..., ::-1], axis=-1)[..., ::-1]
 
 
-def estimate_curve(events_T: I64, censored_T: I64, grid: TimeGrid, confidence: float, min_cell: int) -> Curve:
-    """Return a group's curve. Its events and its rows must each number 0 or at least ``min_cell``."""
+def estimate_curve(
+    events_T: I64, censored_T: I64, grid: TimeGrid, confidence: float, min_cell: int, *, shares: I64 | None = None
+) -> Curve:
+    """Return a group's curve. Its events and its rows must each number 0 or at least ``min_cell``.
+
+    With the ``shares`` of people among its rows and among its events, shape ``(2, T)``, the minimum counts people.
+    """
     at_risk_T, min_cell = count_at_risk(events_T + censored_T), max(min_cell, 1)
     if not at_risk_T[0]:
         return Curve([], dict.fromkeys(("median", "median_lower", "median_upper")))
     survival_T, lower_T, upper_T = _product_limit(events_T, at_risk_T, confidence)
     counts_T = events_T if min_cell > 1 else events_T + censored_T
+    remaining_T = at_risk_T
+    if shares is not None and min_cell > 1:
+        remaining_T, counts_T, min_cell = count_at_risk(shares[0]), shares[1], min_cell * PERSON
     cut = int(np.argmax(survival_T <= HALF)) + 1  # a period ends at the median, if that leaves no small count
     if any(0 < part.sum() < min_cell for part in (counts_T[:cut], counts_T[cut:])):
         cut = 0
     ends = {*_period_ends(counts_T[:cut], min_cell), *(cut + end for end in _period_ends(counts_T[cut:], min_cell))}
     # The curve ends with the last event, or later while enough rows are at risk: the longest follow-up is one row's.
-    ends_R = np.array(sorted(ends | {max([*ends, int(np.flatnonzero(at_risk_T >= min_cell)[-1])])}))
+    ends_R = np.array(sorted(ends | {max([*ends, int(np.flatnonzero(remaining_T >= min_cell)[-1])])}))
     starts_R = np.concatenate([[0], ends_R[:-1] + 1])
     events_R, censored_R = np.add.reduceat(events_T, starts_R), np.add.reduceat(censored_T, starts_R)
     rows = [

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
+import numpy.typing as npt
 
 from fl.arrays import I64
 from fl.errors import TaskError
@@ -15,6 +16,7 @@ from fl.tasks.site import DataSource, Site
 from fl.tasks.trainer import batches
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose
+from fl.tasks.units import Part, _protected_people
 
 if TYPE_CHECKING:
     from torch.utils.data import Dataset
@@ -60,6 +62,18 @@ def count(task: DataSource, dataset: Dataset[Any], *, ignored: int | None = None
     if targets_N.min(initial=0) < 0 or targets_N.max(initial=0) >= classes:
         raise TaskError(f"classes cannot be counted: a label is outside the model's {classes} classes", public=True)
     return tuple(np.bincount(targets_N, minlength=classes).tolist())
+
+
+def _classes_and_people(task: Any, site: Site, *parts: Part) -> tuple[I64, npt.NDArray[Any]] | None:
+    """Return the class and the person of each example, if the owner's ``data.min_cell`` counts people."""
+    classes, people = [], []
+    for part in parts:
+        people_N = _protected_people(task, site, part)
+        if people_N is None or (classes_N := _targets(loaders.read(task, site, part))).shape != people_N.shape:
+            return None
+        classes.append(classes_N.astype(np.int64))
+        people.append(people_N)
+    return np.concatenate(classes), np.concatenate(people)
 
 
 def balanced(counts: Sequence[int]) -> tuple[float, ...]:
