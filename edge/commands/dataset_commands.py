@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import sys
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -12,8 +14,17 @@ from edge.commands.options import HomeOption, KeyOption, home_of
 from fl import console
 from fl.commands._options import AsJson, PasswordFile
 from fl.commands._output import print_rows
-from fl.config import to_dict
-from fl.errors import ConfigError
+from fl.config import to_dict, unknown
+from fl.config.names import printable
+from fl.errors import ConfigError, FLError
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+    from edge.datasets import Dataset
+    from edge.home import Home
+
+_Accept = Annotated[bool, typer.Option("--accept", help="Allow the proposed codes and categories without asking.")]
 
 app = typer.Typer(help="Declare, list, check and remove this site's datasets.", no_args_is_help=True)
 
@@ -49,16 +60,20 @@ def add(
     key: KeyOption = None,
     password_file: PasswordFile = None,
     as_json: AsJson = False,
+    *,
+    accept: _Accept = False,
 ) -> None:
     """Declare a dataset.
 
     Applies without a restart. Once a site declares a dataset, it no longer offers data_dir. The path is stored with its
-    symbolic links resolved, and is never sent to the centre.
+    symbolic links resolved, and is never sent to the centre. Under a version 3 policy, it also proposes the codes and
+    categories that runs may use without an approval.
     """
     from edge import owner_files
     from edge.datasets import dataset_edits
     from edge.reports import dataset_check
     from fl.data.column_mapping import SiteTask
+    from fl.policy import reloading
 
     task = to_dict(SiteTask.from_file(mapping)) if mapping else {"rename": {}}
     if mapping and task == {"rename": {}}:
@@ -76,20 +91,80 @@ def add(
         "population": population,
         "task": {setting: value for setting, value in task.items() if value} or None,
     }
+    state, signer, proposes = home_of(home), owner_files.read_key(key, password_file), accept
+    with contextlib.nullcontext() if accept else contextlib.suppress(FLError):  # only a proposal needs a valid policy
+        proposes |= reloading.current(state.policy).controls_selections
     dataset, notes = dataset_edits.add(
-        home_of(home),
+        state,
         name,
         path,
         {setting: value for setting, value in table.items() if value is not None},
-        key=owner_files.read_key(key, password_file),
+        key=signer,
         has_other_people=other_people,
     )
     if as_json:
-        console.print_json(dataset_check.describe(name, dataset) | {"warnings": notes})
+        more = {"proposal": _propose(state, dataset, signer, accept=accept, as_json=True)} if proposes else {}
+        console.print_json(dataset_check.describe(name, dataset) | {"warnings": notes} | more)
         return
     console.say(f"added the dataset {name}; check it with fl site dataset check {name}")
     for note in notes:
         console.warn(note)
+    if proposes:
+        _propose(state, dataset, signer, accept=accept, as_json=False)
+
+
+@app.command("propose")
+def _propose_command(
+    name: Annotated[str, typer.Argument(help="The dataset.")],
+    accept: _Accept = False,
+    home: HomeOption = None,
+    key: KeyOption = None,
+    password_file: PasswordFile = None,
+    as_json: AsJson = False,
+) -> None:
+    """Propose the codes and categories that runs may use without an approval.
+
+    Withholds those that set apart fewer than data.min_cell people. Accepting keeps your own entries, and does not
+    change how the data is read. Nothing leaves the site.
+    """
+    from edge import datasets, owner_files
+
+    state = home_of(home)
+    state.site()
+    if not (declared := datasets.load(state)):
+        raise ConfigError("this site declares no dataset", hint="fl site dataset add NAME PATH")
+    if name not in declared:
+        raise unknown("dataset", name, declared)
+    facts = _propose(state, declared[name], owner_files.read_key(key, password_file), accept=accept, as_json=as_json)
+    if as_json:
+        console.print_json(facts)
+
+
+def _propose(
+    home: Home, dataset: Dataset, key: Ed25519PrivateKey | None, *, accept: bool, as_json: bool
+) -> dict[str, Any]:
+    """Show a dataset's proposal, store it if the owner accepts, and return it for JSON output."""
+    from edge.datasets import dataset_edits
+    from edge.reports import _proposal
+    from fl.policy import reloading
+
+    policy = reloading.current(home.policy)
+    found = _proposal.propose(dataset, policy)
+    if not policy.controls_selections:
+        console.warn("allow applies only under a version 3 policy: fl site policy upgrade --version 3")
+    if not as_json:
+        console.say(f"proposed, with numbers of {found.unit}:" if found.proposed else "nothing new to propose")
+        for line in [*(f"  {it}" for it in found.proposed), *(f"withheld {it}" for it in found.withheld)]:
+            console.say(printable(line))
+        if found.proposed and not accept and sys.stdin and sys.stdin.isatty() and sys.stdout.isatty():
+            with contextlib.suppress(typer.Abort):
+                accept = typer.confirm("Let runs use the proposed selections without an approval?")
+    if accept and found.proposed:
+        dataset_edits._set_allowed(home, dataset, found.allow, key)
+    if found.proposed and not as_json:
+        later = f"to allow the proposed selections: fl site dataset propose {dataset.name} --accept"
+        console.say("allowed the proposed selections; all others need your approval" if accept else later)
+    return dataclasses.asdict(found) | {"accepted": accept}
 
 
 @app.command("list")

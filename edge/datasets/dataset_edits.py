@@ -7,6 +7,7 @@ removed dataset, so that adding the same data again cannot start a new budget by
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -19,8 +20,9 @@ from edge import datasets, owner_files
 from edge.datasets import Dataset
 from edge.datasets.dataset_paths import overlap, path_problem, real_path
 from edge.home import Home, SiteFile
-from fl.config import read_toml, unknown
+from fl.config import load, read_toml, unknown
 from fl.config.toml import read_text
+from fl.data._declarations import Declarations
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError
 from fl.privacy.ledger import ledger_paths
@@ -32,7 +34,7 @@ HEADER = """\
 # The datasets that this site offers. Changes apply without a restart.
 # Check them with: fl site dataset check         All keys: docs/reference/site.md
 """
-_ANY_HEADER = re.compile(r"""\s*\[\s*["']?datasets["']?\s*\.\s*["']?(?P<name>[\w-]+)""")
+_ANY_HEADER = re.compile(r"""\s*\[\s*["']?datasets["']?\s*\.\s*["']?(?P<name>[\w-]+)["']?(?P<allow>\.allow\b)?""")
 
 
 def add(
@@ -106,6 +108,18 @@ def remove(home: Home, name: str, *, key: Ed25519PrivateKey | None = None) -> li
     return list(remaining)
 
 
+def _set_allowed(home: Home, dataset: Dataset, allow: Mapping[str, Any], key: Ed25519PrivateKey | None) -> Dataset:
+    """Replace a dataset's ``allow`` table, unless the dataset has changed since it was read."""
+    with _editing(home, key):
+        before, name = datasets.load(home), dataset.name
+        if before.get(name) != dataset:
+            raise ConfigError(f"the dataset {name} has just changed", hint=f"fl site dataset propose {name}")
+        dataset = dataclasses.replace(dataset, allow=load(Declarations, allow, table="allow"))
+        text = _without(read_text(home.datasets), name, only_allow=True)
+        _write(home, f"{text}\n{tomli_w.dumps({'datasets': {name: {'allow': allow}}})}", {**before, name: dataset}, key)
+    return dataset
+
+
 @contextlib.contextmanager
 def _editing(home: Home, key: Ed25519PrivateKey | None) -> Iterator[SiteFile]:
     site = home.site()
@@ -130,14 +144,14 @@ def _write(home: Home, text: str, expected: Mapping[str, Dataset], key: Ed25519P
     owner_files.replace(home.datasets, text, key, datasets.SIGNING_CONTEXT)
 
 
-def _without(text: str, name: str) -> str:
+def _without(text: str, name: str, *, only_allow: bool = False) -> str:
     """Return the text without a dataset's tables. Comments after its last key stay, because they precede the next."""
     kept: list[str] = []
     trailing: list[str] = []
     is_removing = False
     for line in text.splitlines(keepends=True):
         if header := _ANY_HEADER.match(line):
-            is_removing = header["name"] == name
+            is_removing = header["name"] == name and bool(header["allow"] or not only_allow)
             kept, trailing = kept + ([] if is_removing else trailing), []
         if not is_removing:
             kept.append(line)

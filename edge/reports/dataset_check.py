@@ -53,7 +53,11 @@ def describe(name: str, dataset: Dataset, policy: Policy | None = None) -> dict[
         "projects": dataset.projects,
         "population": dataset.population,
         "task": to_dict(dataset.task),
-    }
+    } | ({"allow": allowed} if (allowed := _allowed(dataset)) else {})
+
+
+def _allowed(dataset: Dataset) -> dict[str, Any]:
+    return {key: value for key, value in to_dict(dataset.allow).items() if value}
 
 
 def check(home: Home, name: str | None = None) -> list[Finding]:
@@ -97,6 +101,10 @@ def _check_one(
         yield "path", "failed", f"no such file or directory: {path}"
         return
     yield "path", "ok", str(path)
+    if policy.controls_selections and dataset.name:
+        listed = "; ".join(f"{key}: {', '.join(value)}" for key, value in _allowed(dataset).items())
+        advice = f"every selection needs an approval; see fl site dataset propose {name}"
+        yield "allow", "ok" if listed else "warning", listed or advice
     with data_warnings.collect() as warnings:
         try:
             yield from _check_content(name, dataset, path, policy, people)

@@ -59,6 +59,9 @@ class DatasetConfig:
     header: tuple[str, ...] | None = None
     """The names of all columns, in order, if the table has no header row."""
 
+    allow: Mapping[str, Any] | None = None
+    """The selections that need no approval, as in ``datasets.toml``: ``{categories: {dx: [lung, renal]}}``."""
+
     def __post_init__(self) -> None:
         from edge import datasets  # not at the top, because it imports NumPy
 

@@ -32,20 +32,24 @@ _MOST_SENTINELS = 6
 
 def check_numbers(path: Path, column: str, values_N: F64, factor: float) -> None:
     """Warn of missing-value codes such as -999: typical codes that are far from all other values of the column."""
+    if found := _find_codes(values_N, factor):
+        _warn_of_codes(path, column, [_code_text(code / factor) for code in found], int(np.isin(values_N, found).sum()))
 
-    def in_file_unit(value: float) -> str:
-        return f"{value / factor:.10g}" if value / factor % 1 < 1e-6 else f"{value / factor:.7g}"
 
-    codes, low, high = _strip_extremes(values_N, lambda value: bool(_SENTINEL.fullmatch(in_file_unit(value))))
+def _code_text(value: float) -> str:
+    return f"{value:.10g}" if value % 1 < 1e-6 else f"{value:.7g}"
+
+
+def _find_codes(values_N: F64, factor: float) -> list[float]:
+    codes, low, high = _strip_extremes(values_N, lambda value: bool(_SENTINEL.fullmatch(_code_text(value / factor))))
     found = []
     for code in codes:
-        digits = sum(map(str.isdigit, in_file_unit(code).split(".")[0]))
+        digits = sum(map(str.isdigit, _code_text(code / factor).split(".")[0]))
         if _is_sentinel(values_N, code, digits, low, high):
             found.append(code)
     if low == 0 and _is_zero_isolated(values_N, high):
         found.append(0.0)
-    if found:
-        _warn_of_codes(path, column, [in_file_unit(code) for code in found], int(np.isin(values_N, found).sum()))
+    return found
 
 
 def check_days(path: Path, column: str, day_N: F64) -> None:
