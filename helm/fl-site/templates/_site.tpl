@@ -103,7 +103,7 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- range .Values.data }}{{ $_ := set $mounts .name (include "site.mountPath" .) }}{{ end -}}
 {{- $tables := dict -}}
 {{- range .Values.datasets -}}
-{{- $table := pick . "description" "columns" "projects" "population" -}}
+{{- $table := pick . "description" "columns" "projects" "population" "allow" -}}
 {{- $_ := set $table "path" (printf "%s/%s" (get $mounts .volume) (default "" .subPath) | clean) -}}
 {{- with .idColumn }}{{ $_ := set $table "id_column" . }}{{ end -}}
 {{- with include "site.columnMapping" . | fromJson }}{{ $_ := set $table "task" . }}{{ end -}}
