@@ -76,7 +76,7 @@ def link_policy(home: Home) -> None:
     if MOUNTED_POLICY.exists():
         link(home.policy, MOUNTED_POLICY)
         if _history.is_required(home.policy):
-            with writing(initial):  # it may allow more than the owner's, so it must not stand in for a lost ConfigMap
+            with writing(initial):  # it may allow more than the owner's, so it must not replace a lost ConfigMap
                 initial.unlink(missing_ok=True)
     elif initial.exists():
         link(home.policy, initial)
