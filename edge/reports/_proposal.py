@@ -1,6 +1,6 @@
 """Finds the codes and categories that an owner can allow on a dataset. The findings never leave the site.
 
-A selection is proposed only if every group that it forms has at least ``data.min_cell`` people. One rare level therefore
+A selection is proposed only if every group that it forms has at least ``data.min_cell`` people. One rare level
 withholds its whole column, because a list of the other levels would set that level apart too.
 
 Shape letters: N rows.
@@ -82,12 +82,15 @@ def _read(proposal: Proposal, dataset: Dataset, path: Path, policy: Policy) -> N
         renamed = {dataset.task.of(name)[0]: name for name in dataset.task.rename}
         names = tuple(renamed.get(it, it) for it in dataset.task.header or dataset_check._header(files[0]) if it)
     if not names or (access.columns is None and any(words.number(name) is not None for name in names)):
-        raise TaskError(f"the columns of {files[0].name} are unknown", hint="declare columns, or task.header")
+        raise TaskError(
+            f"the columns of {files[0].name} are unknown",
+            hint="list its columns, and task.header if it has no header row, in datasets.toml",
+        )
     columns = [name for name in names if name != person and not access.is_id(name, dataset.task)]
     keys = [person] if person else []
     opened = [tables.Reader(columns=[*columns, *keys], verbatim=keys).open(file, dataset.task) for file in files]
     people_N = _levels(opened, person)[1] if person else np.arange(sum(table.num_rows for table in opened))
-    patterns_N, skipped = np.zeros(len(people_N), np.int64), []
+    patterns_N, skipped, rare = np.zeros(len(people_N), np.int64), [], []
     for column in sorted(columns, key=lambda name: name not in dataset.allow.skip_missing):
         gaps_N = _read_column(proposal, column, *_levels(opened, column), people_N)
         # Two sets of columns must not differ by a few complete cases, so every combination of gaps is a group.
@@ -98,8 +101,10 @@ def _read(proposal: Proposal, dataset: Dataset, path: Path, policy: Policy) -> N
             patterns_N = refined_N
             skipped.append(column)
         else:
-            why = f"set apart fewer than {proposal.min_cell} {proposal.unit}"
-            proposal.withheld.append(f"skip_missing of {column}: its gaps, alone or with other columns', {why}")
+            rare.append(column)
+    if rare:
+        why = f"set apart fewer than {proposal.min_cell} {proposal.unit}"
+        proposal.withheld.append(f"skip_missing of {', '.join(rare)}: missing values, alone or combined, {why}")
     if skipped:
         proposal.allow["skip_missing"] += skipped
         proposal.proposed.append(f"skip_missing: {', '.join(skipped)}")
@@ -122,7 +127,8 @@ def _read_column(proposal: Proposal, column: str, levels: list[str], index_N: I6
         proposal.offer("categories", column, {values[i]: counts[i] for i in kept})
     elif not is_numeric:
         proposal.withheld.append(f"categories.{column}: it has more than {MAX_LEVELS} values")
-    return np.where(np.isin(index_N, [0, *codes]), index_N + 1, 0)
+    gaps = [i for i, text in enumerate(levels) if words.is_missing(text)]  # "none" is missing unless a run lists it
+    return np.where(np.isin(index_N, [*gaps, *codes]), index_N + 1, 0)
 
 
 def _read_folders(proposal: Proposal, path: Path, person: str | None) -> None:
