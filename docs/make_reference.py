@@ -265,6 +265,7 @@ def _policy() -> str:
 
 def _datasets() -> str:
     _, (key, kind, _, bounds, text), *others = _key_rows(Dataset)  # the name is no key, and a declared path is required
+    others += [(f"`allow.{row[0][1:]}", *row[1:]) for row in _key_rows(type(Dataset().allow))]
     return _table(("key", "type", "default", "range", "description"), [(key, kind, "required", bounds, text), *others])
 
 
