@@ -116,7 +116,7 @@ def _read(proposal: Proposal, dataset: Dataset, path: Path, policy: Policy) -> N
 def _read_column(proposal: Proposal, column: str, levels: list[str], index_N: I64, people_N: I64) -> I64:
     """Propose a column's codes and categories; return 0 for each row with a value, or else its kind of gap."""
     numbers = [words.number(text) for text in levels]
-    values = [text if x is None else int(x) if x.is_integer() else x for text, x in zip(levels, numbers, strict=True)]
+    values = [text if x is None else int(x) if x % 1 == 0 else x for text, x in zip(levels, numbers, strict=True)]
     counts, is_numeric = _count(index_N, people_N), sum(x is not None for x in numbers) > MAX_NUMERIC_LEVELS
     codes = [numbers.index(code) for code in checks._find_codes(np.array(numbers, np.float64)[index_N], 1.0)]
     others = len(np.unique(people_N[~np.isin(index_N, [0, *codes])]))
