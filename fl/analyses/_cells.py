@@ -22,6 +22,7 @@ from fl.arrays import F64
 from fl.data import tables
 from fl.data.column_mapping import mapped_values
 from fl.errors import RunError
+from fl.system.text import counted
 
 CELLS, SHARES = "people in cells", "shares of people"
 """The fields that a sum has if its query counts people; see ``fl.data._people``."""
@@ -48,8 +49,9 @@ def check(cells: Sequence[Cell], people: Iterable[int], min_cell: int) -> None:
     """Refuse a cell with fewer than ``min_cell`` people, but not none. The error does not give the count."""
     for cell, count in zip(cells, people, strict=True):
         if 0 < count < min_cell:
+            minimum = counted(min_cell, "person", "people")
             raise RunError(
-                f"{cell.what} occurs in fewer than {min_cell} people, and estimates could disclose them", hint=cell.fix
+                f"{cell.what} occurs in fewer than {minimum}, and estimates could disclose them", hint=cell.fix
             )
 
 

@@ -201,7 +201,7 @@ def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) ->
     found: dict[str, float] = {BAD: int((~is_finite).sum())} if not is_finite.all() else {}
     scores_NC, targets_N = scores_NC[is_finite], targets_N[is_finite].astype(np.int64)
     num_classes = scores_NC.shape[1]
-    cells = {"finite": is_finite.astype(np.int64), "actual": targets_N}
+    cells: dict[str, I64] = {"finite": np.asarray(is_finite, np.int64), "actual": targets_N}
     if (observed := _observed.get()) is not None:
         cells["predicted"] = scores_NC.argmax(1)
         observed.append(cells)

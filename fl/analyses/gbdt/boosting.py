@@ -151,7 +151,8 @@ class Booster:
 
     def _check_progress(self, finished: int) -> None:
         if finished and not self.gain_C.any():
-            size = counted(self.min_leaf, "row") + (f" and {self.min_people} people" if self.min_people else "")
+            size = counted(self.min_leaf, "row")
+            size += f" and {counted(self.min_people, 'person', 'people')}" if self.min_people else ""
             raise RunError(
                 f"no split was found that reduces the loss and leaves {size} on each side",
                 hint="lower task.min_leaf; fl data describe RUN.toml shows constant and empty columns",
