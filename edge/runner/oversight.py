@@ -11,7 +11,7 @@ from edge import egress
 from edge.admission import Admission, admit
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
-from edge.runner import _reply_texts, clientapp, site_state
+from edge.runner import _logged_study, _reply_texts, clientapp, site_state
 from edge.runner.app_state import AppState
 from edge.runner.app_state_store import Store
 from edge.runner.clientapp import App
@@ -165,6 +165,7 @@ class Oversight:
         if admission and is_own_code and self._home.secagg.is_dir():
             run = request.study.run or str(request.run_id)
             note_unprotected(self._home.secagg, admission.access.budget, run, "a Flower app's own code")
+        is_approved = admission and admission.approval and admission.approval.is_approved
         egress.record(
             self._home,
             request,
@@ -176,4 +177,7 @@ class Oversight:
             is_from_app=self.is_from_app,
             texts=_reply_texts.read(answered),
             figures=_reply_texts.read_figures(answered),
+            study_id=_logged_study.study_id(request, admission, self._refusal),
+            approval="" if admission is None else "owner" if is_approved else "policy",
+            selections=_logged_study.selections(request),
         )
