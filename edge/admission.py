@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from edge import approvals, datasets
+from edge.approvals.gate import Approval
 from edge.datasets import Dataset
 from edge.egress import ledger_guard
 from edge.home import Home, SiteFile
@@ -20,11 +21,13 @@ from edge.request import SiteRequest
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, RefusedError
+from fl.policy import _selections
 from fl.policy._request import is_fit_request
 from fl.policy.analyses import CUSTOM, DISCLOSES
 from fl.policy.loader import Policy
 from fl.policy.site_checks import app_gap
 from fl.protocol.operations import CheckData, operation_of
+from fl.protocol.protection import MinimumProtection
 from fl.tasks import registry
 from fl.tasks.columns import columns_of
 
@@ -38,6 +41,7 @@ class Admission:
 
     dataset: Dataset
     access: DataAccess
+    approval: Approval | None = dataclasses.field(default=None, kw_only=True, repr=False, compare=False)
 
     @property
     def mount(self) -> Path | None:
@@ -75,7 +79,7 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
         if gap:
             approvals.keep_for_review(home, request, dataset.name, gap)
             raise RefusedError(gap)
-        return Admission(dataset, access)  # the pipeline refuses columns and analyses that are not allowed
+        return Admission(dataset, access)  # the pipeline refuses columns, selections and analyses that are not allowed
 
     gaps = [gap] if gap else []
     if not dataset.allows(study.project):
@@ -86,12 +90,15 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
     if kind and kind != CUSTOM and kind not in policy.analysis_limits.allowed:
         gap = f"{kind} is not in analyses.allow; the centre would receive {DISCLOSES[kind]}"
         (gaps if _may_fit(request) else idle_gaps).append(gap)
-    approval = approvals.decide(home, policy, request, dataset, gaps, idle_gaps=idle_gaps)
+    undeclared = _undeclared(policy, request, dataset)
+    approval = approvals.decide(home, policy, request, dataset, gaps, idle_gaps=idle_gaps, undeclared=undeclared)
     if approval.is_approved:
-        access = dataclasses.replace(access, approved_analysis=kind)
+        access = dataclasses.replace(
+            access, approved_analysis=kind, approved_selections=policy.controls_selections or None
+        )
     if access.columns is not None and approval.columns:
         access = dataclasses.replace(access, columns=(*access.columns, *approval.columns))
-    return Admission(dataset, access)
+    return Admission(dataset, access, approval=approval)
 
 
 def code_gap(policy: Policy, request: SiteRequest, *, is_signed: bool = False) -> str:
@@ -103,6 +110,20 @@ def code_gap(policy: Policy, request: SiteRequest, *, is_signed: bool = False) -
         is_signed: Whether one of ``apps.trusted_keys`` has signed the app.
     """
     return app_gap(policy, request.app_digest, is_builtin=request.is_builtin, is_signed=is_signed)
+
+
+def _undeclared(policy: Policy, request: SiteRequest, dataset: Dataset) -> tuple[_selections.Selection, ...]:
+    """Return the selections that wait for the owner. The gate refuses a request without the declared protection."""
+    if not (policy.controls_selections and request.job):
+        return ()
+    try:
+        is_private = MinimumProtection.decode(request.study.protection).epsilon is not None
+        found = _selections.selections_of(request.job.task, request.split)
+        return _selections.undeclared(found, policy, dataset.access(policy), dataset.task, is_private=is_private)
+    except ConfigError as err:
+        raise RefusedError(f"the request is invalid: {err.message}") from err
+    except (TypeError, ValueError, RecursionError, OverflowError) as err:
+        raise RefusedError("the request's settings are malformed") from err
 
 
 def _analysis_kind(request: SiteRequest) -> str | None:

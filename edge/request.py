@@ -32,5 +32,9 @@ class SiteRequest:
     """Whether only installed fedfleet code runs: the bundle contains no code, and the job names a built-in task."""
     run_config: Mapping[str, bool | int | float | str] = dataclasses.field(default_factory=dict, hash=False)
     """The app's run config, with the centre's overrides."""
+    split: str = "hash"
+    """The job's split method, with its holdout."""
+    min_cell: int | None = None
+    """The run file's ``analysis.min_cell``, if the centre states it."""
     job: Job | None = None
     """The request and the run file's ``[task]`` and ``[training]`` tables, if the app is a run file's."""

@@ -16,6 +16,8 @@ from edge.approvals.store import Entry, Standing, StoreFullError
 from fl.config import to_dict
 from fl.errors import ConfigError, FLError, NotNowError, RefusedError, StorageError
 from fl.flower import signing
+from fl.policy import _selections
+from fl.policy._request import is_fit_request
 from fl.protocol.approval import PENDING, probe_interval_s
 from fl.protocol.protection import MinimumProtection
 from fl.tasks.columns import columns_of
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
     from fl.policy.loader import Policy
 
 MAX_NAME_CHARS, MAX_GAP_CHARS, MAX_CACHED_SIGNERS = 200, 2000, 64
+
+_MAX_GAPS = 100
 
 _signers: dict[tuple[str, str | None], list[str]] = {}
 """The keys that signed a bundle, by its digest and task."""
@@ -42,6 +46,8 @@ class Approval:
     """Whether the owner approved the study; otherwise the policy covers it."""
     columns: tuple[str, ...] | None = ()
     """The columns that the owner approved; ``None`` if the study's code chooses them."""
+    until_s: float | None = None
+    """The Unix time at which the owner's approval expires."""
 
 
 def decide(
@@ -53,6 +59,7 @@ def decide(
     *,
     idle_gaps: Sequence[str] = (),
     now_s: float | None = None,
+    undeclared: Sequence[_selections.Selection] = (),
 ) -> Approval:
     """Return the permission for a request, and store its study for the owner.
 
@@ -64,6 +71,7 @@ def decide(
         gaps: Why the policy does not cover it; empty if it does.
         idle_gaps: Gaps that concern only other requests of the study. A stored study keeps them, but gains none.
         now_s: The current Unix time.
+        undeclared: The selections that need an approval.
 
     Raises:
         NotNowError: While the study is pending, or after its approval has expired.
@@ -71,18 +79,24 @@ def decide(
         StorageError: If a pending study cannot be stored.
     """
     now_s = time.time() if now_s is None else now_s
+    gaps = [*gaps, *(f"{it.description}, which is not declared" for it in undeclared[:_MAX_GAPS])]
     scope, needs_approval = scope_of(request, dataset.name), bool(gaps) or policy.approvals.every_study
-    entry = _register(home, request, scope, "pending" if needs_approval else "allowed", gaps, now_s, idle_gaps)
+    if policy.controls_selections and request.job:
+        scope = _bound(scope, request, dataset)
+    standing: Standing = "pending" if needs_approval else "allowed"
+    needs_holdout = any(it.key == _selections.HOLDOUT for it in undeclared)
+    entry = _register(home, request, scope, standing, gaps, now_s, idle_gaps, needs_holdout=needs_holdout)
     state = entry.state(now_s)
     if entry.decision and state in ("rejected", "revoked"):
         reason = f": {entry.decision.reason}" if entry.decision.reason else ""
         raise RefusedError(f"the owner {state} study {entry.id}{reason}", code="study_refused")
-    if state == "approved":
-        return Approval(id=entry.id, is_approved=True, columns=entry.scope.columns)
+    if entry.decision and state == "approved":
+        return Approval(id=entry.id, is_approved=True, columns=entry.scope.columns, until_s=entry.decision.until_s)
     if needs_approval:
         again = ", whose approval has expired" if entry.decision else ""
+        why = f": {_selections.explain(undeclared)}" if undeclared else ""
         retry_s = now_s + probe_interval_s(now_s - entry.first_s)  # for a centre that does not back off itself
-        raise NotNowError(f"{PENDING} of study {entry.id}{again}", until_s=retry_s, code="approval_pending")
+        raise NotNowError(f"{PENDING} of study {entry.id}{again}{why}", until_s=retry_s, code="approval_pending")
     return Approval(id=entry.id, is_approved=False)
 
 
@@ -154,6 +168,18 @@ def scope_of(request: SiteRequest, dataset: str) -> Scope:
     return scope
 
 
+def _bound(scope: Scope, request: SiteRequest, dataset: Dataset) -> Scope:
+    """Add what else decides disclosure. A fit whose centre states no output control may have none."""
+    assert request.job
+    selections = _selections.selections_of(request.job.task, request.split)
+    return dataclasses.replace(
+        scope,
+        mapping=to_dict(dataset.task),
+        holdout=next((it.value for it in selections if it.key == _selections.HOLDOUT), None),
+        min_cell=request.min_cell or (1 if is_fit_request(request.job.request) else None),
+    )
+
+
 def _register(
     home: Home,
     request: SiteRequest,
@@ -162,8 +188,17 @@ def _register(
     gaps: Sequence[str],
     now_s: float,
     idle_gaps: Sequence[str] = (),
+    *,
+    needs_holdout: bool = False,
 ) -> Entry:
     """Return the stored study that a request belongs to, after adding or updating it."""
+
+    def applies(entry: Entry) -> bool:
+        state = entry.state(now_s)
+        if entry.scope.mapping == scope.mapping or state in ("rejected", "revoked"):
+            return True
+        # An approval under another policy version stays valid, but has never allowed an unlisted holdout.
+        return state == "approved" and None in (entry.scope.mapping, scope.mapping) and not needs_holdout
 
     def precedence(entry: Entry) -> tuple[bool, ...]:
         state, is_same = entry.state(now_s), entry.scope.digest == scope.digest
@@ -171,7 +206,7 @@ def _register(
         return is_same and (is_blocked or state == "approved"), is_blocked, state == "approved", is_same
 
     gaps = tuple(gap[:MAX_GAP_CHARS] for gap in gaps)
-    known = max(store.matching(home, scope), key=precedence, default=None)
+    known = max(filter(applies, store.matching(home, scope)), key=precedence, default=None)
     if known is None:
         entry = Entry(
             scope=scope,

@@ -11,6 +11,10 @@ from typing import Any, Literal
 
 from fl.config._fields import field_values
 from fl.config._task_specs import spec_of
+from fl.data.holdout import Holdout
+
+_DEFAULT_MIN_CELL = 5
+"""The output control that an approval binds if its request, such as a description, stated none."""
 
 ID_LENGTH = 12
 """Hexadecimal digits of a study's id. The id is only a name: requests are compared with the whole scope."""
@@ -33,11 +37,17 @@ class Scope:
     """The columns that the task names; ``None`` if its code chooses them."""
     protection: str
     """The encoded ``MinimumProtection``; empty for a Flower app."""
+    mapping: Mapping[str, Any] | None = None
+    """The owner's column mapping. This and the following fields are bound only under a version 3 policy."""
+    holdout: Mapping[str, Any] | None = None
+    """The ``[holdout]`` table without its fold; ``None`` if it selects nothing."""
+    min_cell: int | None = None
+    """The lowest ``analysis.min_cell``; ``None`` if the request is not part of a fit."""
 
     @functools.cached_property
     def text(self) -> str:
         """The scope as canonical JSON."""
-        return _canonical(field_values(self))
+        return _canonical({k: v for k, v in field_values(self).items() if v is not None or k == "columns"})
 
     @functools.cached_property
     def digest(self) -> str:
@@ -46,20 +56,25 @@ class Scope:
 
     @functools.cached_property
     def family(self) -> str:
-        """A digest that is equal for scopes that differ only in the values of their classes and categories."""
+        """A digest that is equal for scopes that differ only in their classes, categories and version 3 fields."""
         settings = dict(self.settings)
         for key, *column in self._value_lists():
             settings[key] = {**settings[key], column[0]: []} if column else []
-        return hashlib.sha256(_canonical(field_values(self) | {"settings": settings}).encode()).hexdigest()
+        return dataclasses.replace(self, settings=settings, mapping=None, holdout=None, min_cell=None).digest
 
     def includes(self, other: Scope) -> bool:
         """Return whether ``other`` is this scope, possibly after ``[data]`` has dropped some classes or categories."""
         own, others = self._value_lists(), other._value_lists()
         return (
             self.family == other.family
+            and (self.mapping is None or other.mapping is None or self._binds(other))
             and own.keys() == others.keys()
             and all(set(map(_canonical, others[key])) <= set(map(_canonical, own[key])) for key in own)
         )
+
+    def _binds(self, other: Scope) -> bool:
+        is_lower = other.min_cell is not None and other.min_cell < (self.min_cell or _DEFAULT_MIN_CELL)
+        return not is_lower and Holdout(**self.holdout or {}).covers(Holdout(**other.holdout or {}))
 
     def _value_lists(self) -> dict[tuple[str, ...], list[Any]]:
         """Return the non-empty lists that global standardisation may shorten, by their path in the settings."""

@@ -21,7 +21,7 @@ from edge.spool import datagrams, studies
 from edge.status.usage import Usage
 from fl import disclosure
 from fl.errors import InputError, NotNowError, RefusedError
-from fl.flower.records import Job
+from fl.flower.records import Job, _read_min_cell, read_split, request_content
 from fl.flower.wire import messages
 from fl.flower.wire.task import Task
 from fl.policy import reloading, site_checks
@@ -88,7 +88,9 @@ class Oversight:
             raise self._study_error
         return usage.gpu_left_s()
 
-    def admit(self, app: App, context: bytes, job: Job | None) -> tuple[bytes, Path | None]:
+    def admit(
+        self, app: App, context: bytes, job: Job | None, *, configs: Mapping[str, bytes] | None = None
+    ) -> tuple[bytes, Path | None]:
         """Admit the task.
 
         Returns:
@@ -100,6 +102,11 @@ class Oversight:
         """
         run_config, current = messages.configs_of(context)
         self._request = clientapp.describe(self._request, app, run_config, job)
+        if job and configs and (record := messages.config_record(self._task.message_id, configs, "request")):
+            content = request_content(record)
+            self._request = dataclasses.replace(
+                self._request, split=read_split(content), min_cell=_read_min_cell(content)
+            )
         policy = reloading.current(self._home.policy)
         self._admission = admit(self._home, self._site, policy, self._request)
         self._hides_rows = policy.is_strict

@@ -238,7 +238,7 @@ class Runner:
             context = source.context(task, app.bundle)
             with contextlib.closing(task_file.Writer(self._received)) as writer:
                 configs = source.receive(task, writer, self._received)
-                context, mount = oversight.admit(app, context, clientapp.job_of(task, configs))
+                context, mount = oversight.admit(app, context, clientapp.job_of(task, configs), configs=configs)
                 is_for_app = task.kind not in (PROBE_MESSAGE_TYPE, REQUIREMENTS_MESSAGE_TYPE)
                 state = oversight.app_state(self._states, configs) if is_for_app else None
                 site_state, step = oversight.site_state(configs), oversight.run_step(configs)

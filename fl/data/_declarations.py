@@ -29,7 +29,13 @@ class Declarations:
     skip_missing: tuple[str, ...] = ()
     """The columns in which a missing value may exclude a row, as in an analysis of complete cases."""
 
+    settings: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
+    """The values that a run may give to other selecting keys of `[task]`, such as `{ step = [30], until = [360] }`."""
+
     def __post_init__(self) -> None:
+        for key, allowed in self.settings.items():
+            if not isinstance(allowed, (list, tuple)):
+                raise ConfigError(f"allow.settings.{key} is {allowed!r}, must be a list of the allowed values")
         try:
             check_settings(None, self.missing_values, self.value_map)
         except ConfigError as err:

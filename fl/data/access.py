@@ -47,6 +47,9 @@ class DataAccess:
     declarations: Declarations | None = None
     """The selections that need no approval; set only under a version 3 policy."""
 
+    approved_selections: bool | None = None
+    """Whether the owner has approved this request's selections; set only under a version 3 policy."""
+
     # ``fl.policy.data.DataPolicy.restrict`` sets the following fields under a version 2 policy.
     is_strict: bool = False
     """Whether only the owner may identify people, and a private task must declare the source row of each example."""

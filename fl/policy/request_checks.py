@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from fl.analyses import Analysis
 from fl.data.holdout import Holdout, holdout_of, parse_split
 from fl.errors import ConfigError, TaskError
-from fl.policy import analysis_checks, minimums
+from fl.policy import _selections, analysis_checks, minimums
 from fl.policy._request import Counts, DecodedRequest
 from fl.policy.data import check_access
 from fl.protocol import operations
@@ -83,6 +83,7 @@ def authorise(job: DecodedRequest) -> Rule:
     if not isinstance(job.operation, operations.Ping):
         check_access(job.task, job.site)
         _check_holdout(job)
+        _check_selections(job)
     if analysis_checks.is_fit(job):
         analysis_checks.check_options(job)
         if job.private:
@@ -164,6 +165,20 @@ def _authorise_unmasked(job: DecodedRequest, rule: Rule) -> None:
         )
 
 
+def _check_selections(job: DecodedRequest) -> None:
+    """Refuse selections that the owner has neither declared nor approved. No data is read."""
+    site, reads_rows = job.site, not isinstance(job.operation, operations.Initialise | operations.FetchBase)
+    if not (job.policy.controls_selections and reads_rows) or site.access.approved_selections:
+        return
+    found = _selections.of_task(job.task, site.split)
+    if found := _selections.undeclared(found, job.policy, site.access, site.task, is_private=bool(job.private)):
+        raise PolicyError(
+            _selections.explain(found),
+            hint="the owner can declare it in the dataset's allow table (a holdout in data.holdouts), "
+            "or enable approvals and approve the study",
+        )
+
+
 def _check_holdout(job: DecodedRequest) -> None:
     """Refuse a split that the site does not know or its owner does not allow. No data is read.
 
@@ -185,7 +200,7 @@ def _check_holdout(job: DecodedRequest) -> None:
         job.site.access.check_columns(filter(None, [holdout.column]), (), job.site.task)
     except TaskError as err:
         raise PolicyError(f"holdout.column: {err.message}", hint="use another column, or ask the owner") from err
-    if not _allows_holdout(job, holdout):
+    if not (job.policy.controls_selections or _allows_holdout(job, holdout)):
         raise PolicyError(
             f"the site's policy does not list this [holdout]; its owner can add {holdout.describe()} to data.holdouts",
             code="holdout_not_allowed",

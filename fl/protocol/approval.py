@@ -12,6 +12,9 @@ PENDING = "waiting for the owner's approval"
 DECIDED = "the owner has decided on the study"
 """The reason with which a journal records the end of such a wait."""
 
+_UNDECLARED = "undeclared selection of rows"
+"""Starts the part of a reason that names the run file's keys."""
+
 PROBE_MESSAGE_TYPE = "query.fedfleet_approval"
 """The type of the message that asks whether a Flower app may run. The site's runner answers it, not the app."""
 

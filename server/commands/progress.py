@@ -10,7 +10,7 @@ from fl import console
 from fl.journal import events
 from fl.journal.state import Record, RoundState, RunState
 from fl.metrics import main_metric
-from fl.protocol.approval import DECIDED, is_pending
+from fl.protocol.approval import _UNDECLARED, DECIDED, is_pending
 from fl.report import formatting
 from fl.report.summary import RunSummary
 
@@ -45,7 +45,9 @@ def line(record: Record) -> str | None:
         case events.ReplyFailed() as event:
             return f"round {event.round}: {event.site} failed: {event.reason}"
         case events.SiteWaits() as event if event.attempt == 0 and is_pending(event.reason):
-            return f"waiting for approval by {event.site}" if event.until_s > record.time.timestamp() else None
+            why = "".join(event.reason.partition(_UNDECLARED)[1:])
+            line = f"waiting for approval by {event.site}{why and ': '}{why}"
+            return line if event.until_s > record.time.timestamp() else None
         case events.SiteWaits() as event if event.reason == DECIDED:
             return f"{event.site}: {DECIDED}"
         case events.SiteWaits() as event:

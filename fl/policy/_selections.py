@@ -1,0 +1,214 @@
+"""Finds the settings with which a request selects or recodes rows, for a version 3 policy.
+
+No data is read, because a refusal that depended on the data would confirm a person's values. Every key of a built-in
+task is in ``SELECTING`` or ``NEUTRAL``, and a test fails for a new key that is in neither.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+from fl.analyses import Analysis
+from fl.config import to_dict
+from fl.config._task_specs import TASKS
+from fl.data._declarations import Declarations
+from fl.data.access import DataAccess
+from fl.data.column_mapping import SiteTask, as_values
+from fl.data.holdout import Holdout, holdout_of
+from fl.data.tables.words import as_text
+from fl.errors import FLError
+from fl.policy.loader import Policy
+from fl.protocol.approval import _UNDECLARED
+from fl.tasks import registry
+from fl.tasks.base import Task
+
+MAX_NAMED, MAX_SHOWN_CHARS = 6, 300
+HOLDOUT, COMPLETE_CASES = "holdout", "task.columns"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Selection:
+    """One setting that selects or recodes rows. ``column`` is empty if it concerns no single column."""
+
+    key: str
+    column: str
+    value: Any = dataclasses.field(hash=False)
+
+    @property
+    def description(self) -> str:
+        """One line for the owner. It contains only the request's own values."""
+        if self.key in (COMPLETE_CASES, "task.missing_target"):
+            return f"{self.key} drops the rows without {self.column}"
+        value = json.dumps(self.value, sort_keys=True, default=str)
+        shown = value if len(value) <= MAX_SHOWN_CHARS else f"{value[:MAX_SHOWN_CHARS]}..."
+        return f"{self.key}{f' of {self.column}' if self.column else ''} = {shown}"
+
+
+def _is_listed(it: Selection, allow: Declarations) -> bool:
+    return it.value in to_dict(allow)["settings"].get(it.key.removeprefix("task."), ())
+
+
+def _has_levels(it: Selection, allow: Declarations) -> bool:
+    levels = [*allow.categories.get(it.column, ()), *allow.value_map.get(it.column, ())]
+    return _texts(it.value) <= _texts(levels if it.column else allow.classes)
+
+
+def _has_codes(it: Selection, allow: Declarations) -> bool:
+    # As a text, a declared number would match only one of its spellings, and so fewer rows.
+    return all(code in as_values(allow.missing_values.get(it.column, ())) for code in as_values(it.value))
+
+
+def _has_map(it: Selection, allow: Declarations) -> bool:
+    def pairs(entries: Mapping[str, Any]) -> set[tuple[str, str]]:
+        return {(str(new), repr(old)) for new, sources in entries.items() for old in as_values(sources)}
+
+    return isinstance(it.value, Mapping) and pairs(it.value) == pairs(allow.value_map.get(it.column, {}))
+
+
+def _may_skip(it: Selection, allow: Declarations) -> bool:
+    return it.column in allow.skip_missing
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Rule:
+    """How a key of ``[task]`` selects. By default, each value needs an approval or an entry in ``allow.settings``.
+
+    Attributes:
+        is_declared: Whether the owner's declarations cover a selection.
+        concerns: ``columns`` for a table by column, ``target``, or empty.
+        harmless: The values that select nothing.
+        is_noised: Whether differential privacy covers its effect. The number of rows is released without noise.
+    """
+
+    is_declared: Callable[[Selection, Declarations], bool] = _is_listed
+    concerns: str = ""
+    harmless: tuple[object, ...] = ()
+    is_noised: bool = False
+
+
+SELECTING: Mapping[str, Rule] = {
+    "missing_values": Rule(_has_codes, "columns", is_noised=True),
+    "value_map": Rule(_has_map, "columns", is_noised=True),
+    "categories": Rule(_has_levels, "columns", is_noised=True),
+    "split_categories": Rule(_has_levels, "columns", is_noised=True),
+    "classes": Rule(_has_levels, "target", is_noised=True),
+    "missing_target": Rule(_may_skip, "target", ("refuse",), is_noised=True),
+    "columns": Rule(_may_skip, is_noised=True),  # only in an analysis, which drops incomplete rows
+    "dates": Rule(concerns="columns", is_noised=True),  # day 0 moves the edges of histograms
+    "step": Rule(is_noised=True),
+    "until": Rule(is_noised=True),
+    "offset": Rule(),  # its exponential can give one row nearly all the weight
+    "censored": Rule(harmless=("refuse",), is_noised=True),
+    "year_cutoff": Rule(is_noised=True),
+    "decimal": Rule(is_noised=True),
+    "separator": Rule(harmless=(",", ";", "\t", "|")),
+    "header": Rule(),
+    "totals_row": Rule(harmless=("keep",)),
+    "group": Rule(harmless=("folder",)),  # decides the test set
+    "exclude": Rule(),
+    "frames": Rule(harmless=("first",)),
+    "label_file": Rule(),
+    "file_column": Rule(),
+}
+
+NEUTRAL = {
+    "name a whole column or a path, which the dataset limits": "target time event by exposure yes_no text prompt "
+    "label_column path centre base",
+    "transform all rows alike": "scale shares target_mean target_std missing centred size channels window ground "
+    "prompt_template chat max_tokens",
+    "describe the model": "network hidden normalisation width fine_tune rank alpha lora_factors target_modules dtype "
+    "family site_effects ridge robust stratified trees depth learning_rate bins bins_per_sum min_leaf l2 growth",
+}
+"""The other keys of the built-in tasks, by the reason why they select nobody."""
+
+
+def selections_of(table: Mapping[str, Any], split: str = "hash") -> tuple[Selection, ...]:
+    """Return the selections of a ``[task]`` table and a split, without importing custom code.
+
+    A custom task may extend a built-in one, so its options count like the built-in ones of the same name.
+
+    Raises:
+        ConfigError: If the split is invalid.
+    """
+    options = dict(table)
+    if (name := str(options.pop("name", ""))) not in registry.BUILT_IN:
+        columns = [str(column) for key in ("columns", "target") for column in as_values(options.get(key, ()))]
+        return (*_of_options(options, columns), *_of_split(split, uses_all_rows=True))
+    try:
+        task = registry.create(name, options)
+    except (FLError, TypeError, ValueError):
+        return ()  # the task refuses the table, with the reason
+    return of_task(task, split)
+
+
+def of_task(task: Task, split: str) -> tuple[Selection, ...]:
+    """Return the selections of a task. Options count only if it is an analysis, is built in, or extends such a task."""
+    found = list(_of_split(split, uses_all_rows=isinstance(task, Analysis)))
+    bases = {f"{base.__module__}:{base.__name__}" for base in type(task).__mro__}
+    if isinstance(task, Analysis) or any(spec.path in bases for spec in TASKS.values()):
+        options = to_dict(task)
+        columns = [name for name in task.used_columns() or () if name != options.get("group")]
+        found += _of_options(options, columns)
+        if isinstance(task, Analysis):
+            found += [Selection(COMPLETE_CASES, it, "skip") for it in columns if it not in task.optional_columns()]
+    return tuple(found)
+
+
+def undeclared(
+    selections: Iterable[Selection], policy: Policy, access: DataAccess, mapping: SiteTask, *, is_private: bool
+) -> tuple[Selection, ...]:
+    """Return the selections that need an approval. Noise exempts some, but only within the owner's own budget."""
+    is_bounded = is_private and policy.privacy.epsilon is not None
+
+    def is_covered(it: Selection) -> bool:
+        if it.key == HOLDOUT:
+            listed = policy.data.holdouts or ()
+            return is_bounded or listed == "any" or any(entry.covers(Holdout(**it.value)) for entry in listed)
+        if it.key == "task.group" and access.is_id(str(it.value), mapping):
+            return True
+        rule = SELECTING[it.key.removeprefix("task.")]
+        names_folders = rule.concerns == "target" and not it.column
+        is_exempt = is_bounded and rule.is_noised and not names_folders
+        return is_exempt or rule.is_declared(it, access.declarations or Declarations())
+
+    return tuple(it for it in selections if not is_covered(it))
+
+
+def explain(selections: Iterable[Selection]) -> str:
+    """Tell the researcher which keys need an approval."""
+    keys: dict[str, list[str]] = {}
+    for it in selections:
+        key = "dropping incomplete rows" if it.key == COMPLETE_CASES else it.key
+        keys.setdefault(key, []).extend(filter(None, [it.column[:40]]))
+    named = (
+        f"{key} ({', '.join(columns[:MAX_NAMED])}{', ...' * (len(columns) > MAX_NAMED)})" if columns else key
+        for key, columns in keys.items()
+    )
+    return f"{_UNDECLARED} by {', '.join(named)}"
+
+
+def _of_options(options: Mapping[str, Any], columns: Iterable[str]) -> Iterator[Selection]:
+    for name, rule in SELECTING.items():
+        key, value = f"task.{name}", options.get(name)
+        if key == COMPLETE_CASES or value in (None, [], {}, *rule.harmless):
+            continue
+        if rule.concerns != "columns":
+            yield Selection(key, str(options.get("target", "")) if rule.concerns else "", value)
+            continue
+        tables = as_values(value)
+        if not all(isinstance(table, Mapping) for table in tables):  # one list for all columns
+            tables = [dict.fromkeys(columns or [""], value)]
+        yield from (Selection(key, column, own) for table in tables for column, own in table.items() if own != [])
+
+
+def _of_split(split: str, *, uses_all_rows: bool) -> Iterator[Selection]:
+    holdout = holdout_of(split)
+    if not (holdout.is_default or (uses_all_rows and holdout.is_empty)):
+        yield Selection(HOLDOUT, holdout.column or "", {k: v for k, v in holdout.to_dict().items() if k != "fold"})
+
+
+def _texts(values: Any) -> set[str]:
+    return {str(as_text(it) if isinstance(it, str | int | float) else it) for it in as_values(values)}
