@@ -63,7 +63,8 @@ class Federation:
             home = worker.secure.directory if secure else path / f"home-{name}"
             home.mkdir(exist_ok=True)
             (home / "policy.toml").write_text(first if name == "a" else POLICY.format(2, 20))
-            self.sites.workers[name] = dataclasses.replace(worker, home=home)
+            site = dataclasses.replace(worker.site, access=DataAccess(approved_selections=True))
+            self.sites.workers[name] = dataclasses.replace(worker, home=home, site=site)
 
     def fit(self):
         serve(self.run, self.config, self.sites, self.credentials)
