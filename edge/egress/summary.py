@@ -94,8 +94,6 @@ class Totals:
         if _is_silent_step(entry):
             self.steps += 1
             return
-        if not (request := entry.get("request", "")).startswith(_STEPS):
-            self.requests.add(request)
         for selection in entry.get("selections", ()):
             self.selections.add(_shortened(str(selection)))
         for figure in entry.get("figures", ()):
@@ -106,6 +104,8 @@ class Totals:
             self.refusals += 1
             return
         self.texts.add(_shortened(entry.get("refusal", "")))  # custom code's, which does not count as a refusal
+        if not (request := entry.get("request", "")).startswith(_STEPS):
+            self.requests.add(request)
         self.approvals.add(_APPROVALS.get(entry.get("approval", ""), ""))
         is_verified = bool(entry.get("verified")) and "damaged" not in entry
         protection = entry.get("protection") if is_verified else None

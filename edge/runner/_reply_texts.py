@@ -29,7 +29,13 @@ NOT_FROM_RECORDS = (
     *("device", "precision", "micro_batch_size", "out_of_memory", "peak_memory_bytes", "wall_s", "cpu_s", "energy_j"),
 )
 """The keys of ``Reply.report`` that describe the run file, the policy or the machine. Any other key is logged."""
-_LABELS = {records.NUM_EXAMPLES: "examples", "missing": "missing values", "samples_per_s": "examples per second"}
+_LABELS = {
+    records.NUM_EXAMPLES: "number of examples",
+    "rows": "number of rows",
+    "people": "number of people",
+    "missing": "numbers of missing values",
+    "samples_per_s": "examples per second",
+}
 _MAX_RECORD_BYTES = 64 << 20
 _ANY_REQUEST = Request(phase="evaluate", round=0, attempt=0, seed=0)
 
@@ -45,7 +51,7 @@ def read_figures(path: Path) -> list[str]:
     # An app's own record may have the same name, and any content.
     with path.open("rb") as file, contextlib.suppress(ValueError, TypeError, AttributeError, RecursionError):
         objects = _Objects(file)
-        record: Mapping[str, Any] = messages.config_record(reply_id, objects, "reply") or {}
+        record = dict[str, Any](messages.config_record(reply_id, objects, "reply") or {})
         separate = (messages._metric_record(reply_id, objects, name) for name in ("metrics", "sums"))
         metrics, sums = json.loads(record[records.BRIEF]) if records.BRIEF in record else separate
         found += [item for item in metrics.items() if item != (records.NUM_EXAMPLES, 0)]

@@ -30,7 +30,8 @@ def test_requests_that_differ_only_in_a_selection_are_told_apart(make_site, tmp_
 
     site.policy.write_text("version = 2\n")
     whole, selected = ask(), ask(missing_values={"age": [20]})
-    assert (whole["approval"], selected["approval"], "rows = 200" in whole["figures"]) == ("policy", "policy", True)
+    assert (whole["approval"], selected["approval"]) == ("policy", "policy")
+    assert "number of rows = 200" in whole["figures"]
     assert whole["study"] != selected["study"]
     (added,) = set(selected["selections"]) - set(whole.get("selections", ()))
     assert ("age" in added, "20" in added) == (True, True)

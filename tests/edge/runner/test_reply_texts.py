@@ -63,6 +63,6 @@ def test_only_a_version_2_policy_removes_row_numbers_and_the_log_has_what_was_se
     for brief in ("True", "False"):
         site.ask(app_of(FIGURES.replace("BRIEF", brief)))
         assert set(entries(Home(site.home))[-1]["figures"]) == {
-            *("examples = 9", "loss = 0.5", "metric sums = {'tp': 3.0}", "data checksum = content:9f"),
-            *("people = 7", "missing values = {'age': 5}", "new = 1"),
+            *("number of examples = 9", "loss = 0.5", "metric sums = {'tp': 3.0}", "data checksum = content:9f"),
+            *("number of people = 7", "numbers of missing values = {'age': 5}", "new = 1"),
         }
