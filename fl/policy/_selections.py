@@ -16,7 +16,7 @@ from fl.config import to_dict
 from fl.config._task_specs import TASKS
 from fl.data._declarations import Declarations
 from fl.data.access import DataAccess
-from fl.data.column_mapping import SiteTask, as_values
+from fl.data.column_mapping import SiteTask, as_values, mapped_values
 from fl.data.holdout import Holdout, holdout_of
 from fl.data.tables.words import as_text
 from fl.errors import FLError
@@ -52,8 +52,9 @@ def _is_listed(it: Selection, allow: Declarations) -> bool:
 
 
 def _has_levels(it: Selection, allow: Declarations) -> bool:
-    levels = [*allow.categories.get(it.column, ()), *allow.value_map.get(it.column, ())]
-    return _texts(it.value) <= _texts(levels if it.column else allow.classes)
+    levels = [*allow.categories.get(it.column, ()), *allow.value_map.get(it.column, ())] if it.column else allow.classes
+    texts = [value for value in as_values(it.value) if isinstance(value, str)]  # see ``_has_codes``
+    return _texts(it.value) <= _texts(levels) and all(text in levels for text in texts)
 
 
 def _has_codes(it: Selection, allow: Declarations) -> bool:
@@ -62,8 +63,8 @@ def _has_codes(it: Selection, allow: Declarations) -> bool:
 
 
 def _has_map(it: Selection, allow: Declarations) -> bool:
-    def pairs(entries: Mapping[str, Any]) -> set[tuple[str, str]]:
-        return {(str(new), repr(old)) for new, sources in entries.items() for old in as_values(sources)}
+    def pairs(entries: Mapping[str, Any]) -> set[tuple[str, bool, str]]:
+        return {(new, isinstance(old, str), str(as_text(old))) for old, new in mapped_values({"": entries}, "")}
 
     return isinstance(it.value, Mapping) and pairs(it.value) == pairs(allow.value_map.get(it.column, {}))
 
@@ -107,7 +108,7 @@ SELECTING: Mapping[str, Rule] = {
     "separator": Rule(harmless=(",", ";", "\t", "|")),
     "header": Rule(),
     "totals_row": Rule(harmless=("keep",)),
-    "group": Rule(harmless=("folder",)),  # decides the test set
+    "group": Rule(),  # decides the test set
     "exclude": Rule(),
     "frames": Rule(harmless=("first",)),
     "label_file": Rule(),

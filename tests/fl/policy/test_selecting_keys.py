@@ -1,0 +1,42 @@
+"""A new key fails here until someone has decided whether it selects or recodes rows."""
+
+import dataclasses
+import typing
+
+from fl.policy._selections import NEUTRAL, SELECTING
+from fl.runfile import RunConfig
+from fl.tasks import registry
+
+# These keys compare no value with records, or act through [task], as those of [data] do. All of [holdout] selects.
+NEUTRAL_TABLES = {
+    "run": "name rounds seed initial_model send_frozen dataset purpose site_state",
+    "training": "epochs batch_size learning_rate momentum weight_decay optimiser device precision cpu_threads"
+    " proximal_mu max_batches schedule warmup_rounds final_learning_rate decay_factor "
+    "decay_rounds max_gradient_norm class_weights metrics personalisation",
+    "personalisation": "method local_layers ditto_lambda epochs learning_rate",
+    "round": "cohort min_online over_selection quorum linger_s deadline_s deadline_min_s deadline_max_s "
+    "deadline_factor attempts wait_s rejoin_s open_for_s work count_late encoding sites",
+    "evaluation": "sites_every cohort centre_every metrics best_by directions split",
+    "secagg": "profile suite clip clip_grows l2_clip weight_cap metrics max_dropout_fraction stage_deadline_s",
+    "privacy": "epsilon delta protects mode clip max_dropouts spare_rounds metric_limits rounds_each question_epsilon",
+    "journal": "keep_updates keep_models keep_best",
+    "data": "scale categories classes min_count cohort",
+    "analysis": "confidence min_cell quorum",
+    "measure": "question models metrics cohort quorum model_options wait_for_sites counts count_sites selected_sites",
+}
+
+
+def keys_of(classes):
+    return {field.name for cls in filter(dataclasses.is_dataclass, classes) for field in dataclasses.fields(cls)}
+
+
+def test_every_key_of_a_built_in_task_is_classified_once():
+    classified = [*SELECTING, *" ".join(NEUTRAL.values()).split()]
+    assert sorted(classified) == sorted(keys_of(map(registry._import, registry.BUILT_IN.values())))
+
+
+def test_every_other_key_of_a_run_file_is_classified():
+    tables = {name: keys_of((hint, *typing.get_args(hint))) for name, hint in typing.get_type_hints(RunConfig).items()}
+    del tables["holdout"]
+    expected = {name: set(keys.split()) for name, keys in NEUTRAL_TABLES.items()}
+    assert {name: keys for name, keys in tables.items() if keys} == expected
