@@ -7,6 +7,7 @@ import datetime
 from collections.abc import Mapping
 from typing import Any
 
+from edge.approvals.scope import _DEFAULT_MIN_CELL
 from edge.approvals.store import Entry
 from fl.config.time_windows import find_zone
 from fl.policy.analyses import DISCLOSES
@@ -44,6 +45,9 @@ class StudySummary:
     decided: str | None
     until: str | None
     reason: str
+    holdout: Mapping[str, Any] | None = None
+    mapping: Mapping[str, Any] | None = None
+    min_cell: int | None = None
 
     @property
     def needs_decision(self) -> bool:
@@ -76,6 +80,9 @@ def study_summary(entry: Entry, policy: Policy, now_s: float) -> StudySummary:
         discloses=DISCLOSES[entry.name] if not is_app and entry.name in ANALYSES else None,
         app=scope.app,
         settings=scope.settings,
+        holdout=scope.holdout,
+        mapping=scope.mapping,
+        min_cell=None if scope.mapping is None else scope.min_cell or _DEFAULT_MIN_CELL,
         not_covered=list(entry.gaps),
         first_requested=timestamp(entry.first_s),
         last_requested=timestamp(entry.last_s),

@@ -22,7 +22,9 @@ MAX_REASON_CHARS = 160
 """The centre keeps 256 characters of a refusal, which also names the site and the study."""
 
 
-def approve(home: Home, policy: Policy, entry: Entry, until: str, key: Identity | None = None) -> None:
+def approve(
+    home: Home, policy: Policy, entry: Entry, until: str, key: Identity | None = None, *, accept_risk: bool = False
+) -> None:
     """Approve a study.
 
     Args:
@@ -31,9 +33,11 @@ def approve(home: Home, policy: Policy, entry: Entry, until: str, key: Identity 
         entry: The study.
         until: The last valid day, or a date and time, in ISO 8601; by default in the policy's time zone.
         key: The private key of the policy, if the site has pinned one.
+        accept_risk: Approve despite a warning of the review, which a version 3 policy otherwise refuses.
 
     Raises:
-        ConfigError: If approvals are off, the date or the key is invalid, or the code cannot be reviewed.
+        ConfigError: If approvals are off, the date or the key is invalid, the code cannot be reviewed, or a warning
+            was not accepted.
         StorageError: If the decision cannot be logged or written.
     """
     _check_enabled(policy, entry)
@@ -47,6 +51,14 @@ def approve(home: Home, policy: Policy, entry: Entry, until: str, key: Identity 
             f"this site accepts only approvals that are signed by the key in {home.path / PINNED}",
             hint="pass the private key that signs the policy: --key FILE",
         )
+    if policy.controls_selections and not accept_risk:
+        from edge.approvals import _people  # imports the tasks
+
+        if warning := _people.count(home, policy, entry).warning:
+            raise ConfigError(
+                f"study {entry.id} {warning}",
+                hint=f"see fl site study show {entry.id}; to approve it anyway, add --accept-risk",
+            )
     _record(home, entry, decision.signed(entry.scope, key) if key else decision, end.isoformat(timespec="seconds"))
 
 

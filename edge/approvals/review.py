@@ -122,6 +122,13 @@ def describe(facts: StudySummary | Mapping[str, Any]) -> Iterator[str]:
         yield f"  discloses   {facts.discloses}"
     if facts.app:
         yield f"  digest      {facts.app}"
+    if facts.min_cell and (facts.discloses or not is_builtin):
+        yield f"  output      analysis.min_cell = {facts.min_cell} or more"
+    elif facts.discloses:
+        yield "  output      any analysis.min_cell; only a version 3 policy binds it"
+    for name, table in (("holdout", facts.holdout), ("mapping", facts.mapping)):
+        if shown := {key: value for key, value in (table or {}).items() if value not in ({}, [])}:
+            yield f"  {name:<11} {json.dumps(shown, ensure_ascii=False)}"
     for number, (key, value) in enumerate(facts.settings.items()):
         yield f"  {'' if number else 'settings':<11} {key} = {json.dumps(value, ensure_ascii=False)}"
 

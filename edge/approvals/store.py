@@ -5,6 +5,7 @@
     studies/FAMILY/DIGEST.json    a study; written by the runner, with the last request as its modification time
     code/DIGEST.fab               the bundle of custom code; written by the runner
     decisions/DIGEST.json         the owner's latest decision; written by fl site study
+    decisions/DIGEST.approved     marks a study that was approved before it was rejected
 
 Every file is written atomically and has one writer, so nothing is locked. Undecided studies are limited in number and
 size. When a limit is reached, new studies are turned away. Recent ones are never replaced, so that the centre cannot
@@ -193,6 +194,8 @@ def write_decision(home: Home, scope: Scope, decision: Decision) -> None:
     Raises:
         StorageError: If the disk is full; the previous decision then stays in force.
     """
+    if decision.verdict == "rejected" and _was_approved(home, scope):
+        _write(_decision_path(home, scope).with_suffix(".approved"), b"")
     _write(_decision_path(home, scope), json.dumps(dataclasses.asdict(decision), indent=1).encode())
 
 
@@ -232,6 +235,12 @@ def pinned_key(home: Home) -> bytes | None:
 def bundle_path(home: Home, digest: str) -> Path:
     """Return the path of a stored bundle."""
     return home.approvals / "code" / f"{digest}.fab"
+
+
+def _was_approved(home: Home, scope: Scope) -> bool:
+    """Whether a study was ever approved, even with an earlier key."""
+    path, decision = _decision_path(home, scope), read_decision(home, scope)
+    return (path.with_suffix(".approved") if decision and decision.verdict == "rejected" else path).exists()
 
 
 def _study_path(home: Home, scope: Scope) -> Path:

@@ -68,22 +68,25 @@ def show(
     home: HomeOption = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show a study, with its custom code and what has changed."""
-    from edge.approvals import review, store
+    """Show a study, with the people it sets apart and its custom code."""
+    from edge.approvals import _people, review, store
     from edge.approvals._summary import study_summary
 
     site, policy = _open(home)
     entry = store.find(site, study)
     facts = study_summary(entry, policy, time.time())
     code = review.code(site, entry, policy) if entry.scope.app else None
+    people = _people.count(site, policy, entry)
     if as_json:
-        _print_json({**dataclasses.asdict(facts), "code": code})
+        _print_json({**dataclasses.asdict(facts), "code": code, "people": people, "warning": people.warning})
         return
     _print_lines(review.describe(facts))
+    _print_lines(people.describe())
     if code:
         _print_lines(review.describe_code(code, changes_only=diff))
     if facts.needs_decision:
-        console.say(f"to approve: fl site study approve {entry.id} --until DATE")
+        option = " --accept-risk" if people.warning and policy.controls_selections else ""
+        console.say(f"to approve: fl site study approve {entry.id} --until DATE{option}")
     elif facts.state == "refused" and entry.scope.app not in ("", *(policy.apps.allow or ())):
         console.say(f'to allow this code, add "{entry.scope.app}" to apps.allow in {site.policy}')
 
@@ -98,6 +101,10 @@ def approve(
     password_file: PasswordFile = None,
     home: HomeOption = None,
     as_json: AsJson = False,
+    *,
+    accept_risk: Annotated[
+        bool, typer.Option("--accept-risk", help="Approve although few people are set apart, or cannot be counted.")
+    ] = False,
 ) -> None:
     """Approve a study until a date."""
     from edge.approvals import decisions, store
@@ -108,7 +115,9 @@ def approve(
     site, policy = _open(home)
     entry = store.find(site, study)
     password = password_file.read_bytes().rstrip(b"\n") if password_file else None
-    decisions.approve(site, policy, entry, until, read_identity(key, "owner", password) if key else None)
+    decisions.approve(
+        site, policy, entry, until, read_identity(key, "owner", password) if key else None, accept_risk=accept_risk
+    )
     _print_decision(site, policy, entry, as_json=as_json)
 
 

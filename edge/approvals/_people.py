@@ -1,0 +1,174 @@
+"""Counts the people whom a study sets apart. The counts are only shown to the owner, and never stored or sent."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from edge import datasets
+from edge.approvals import _rows, store
+from edge.approvals._rows import USED, Reading
+from edge.approvals.scope import Scope
+from edge.home import Home
+from fl.config import load
+from fl.data import data_warnings
+from fl.data._declarations import Declarations
+from fl.data.column_mapping import SiteTask
+from fl.data.holdout import Holdout, holdout_of
+from fl.errors import FLError, TaskError
+from fl.policy._selections import COMPLETE_CASES, HOLDOUT, Selection, selections_of
+from fl.policy.loader import Policy
+from fl.tasks.site import Site
+
+MAX_LINES, MAX_GROUPS = 12, 4
+_FAILURES = (FLError, OSError, ValueError, TypeError)
+"""Stored settings are untrusted, and need not be valid."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Count:
+    """The groups that one selection or comparison sets apart, the smallest first, or why they are unknown."""
+
+    what: str
+    groups: dict[str, int]
+    warning: bool
+    not_counted: str = ""
+
+    def describe(self) -> str:
+        groups = ", ".join(f"{name}: {size:,}" for name, size in list(self.groups.items())[:MAX_GROUPS])
+        found = f"not counted: {self.not_counted}" if self.not_counted else groups
+        return f"{self.what} -> {found}{', ...' * (len(self.groups) > MAX_GROUPS)}"
+
+
+@dataclasses.dataclass(kw_only=True)
+class People:
+    """The counts of a study."""
+
+    min_cell: int
+    unit: str = "people"
+    counts: list[Count] = dataclasses.field(default_factory=list)
+
+    @property
+    def warning(self) -> str:
+        """Why the study needs a closer look; empty if it does not."""
+        marked = [it for it in self.counts if it.warning]
+        if any(it.groups for it in marked):
+            return f"sets apart fewer than {self.min_cell} {self.unit}, whose records its results can reveal"
+        return "may set apart single people, because not everything could be counted" if marked else ""
+
+    def add(self, what: str, sizes: Iterable[tuple[str, int]], *, is_required: bool = True) -> None:
+        """Evaluate ``sizes``, and keep the smallest size above 0 of each name."""
+        groups: dict[str, int] = {}
+        try:
+            for size, name in sorted((size, name) for name, size in sizes if size):
+                groups.setdefault(name, size)
+        except _FAILURES as err:
+            self.counts.append(Count(what, {}, is_required, err.message if isinstance(err, FLError) else repr(err)))
+        else:
+            self.counts.append(Count(what, groups, any(size < self.min_cell for size in groups.values())))
+
+    def describe(self) -> Iterator[str]:
+        """Yield the lines of the review, with the warnings first. They contain untrusted text."""
+        found = [it for it in self.counts if it.groups or it.not_counted]
+        found[1:] = sorted(found[1:], key=lambda it: (not it.warning, not it.groups))
+        yield from ("", f"{self.unit.capitalize()} used and set apart (these counts stay at this site):")
+        yield from (f"{'!' if it.warning else ' '} {it.describe()}" for it in found[:MAX_LINES])
+        if rest := found[MAX_LINES:]:
+            yield f"  {len(rest)} more, {sum(it.warning for it in rest)} with a warning: see --json"
+        if len(found) < len(self.counts):
+            yield f"  other selections and comparisons ({len(self.counts) - len(found)}) -> nobody"
+        if self.warning:
+            yield f"warning: this study {self.warning}"
+
+
+def count(home: Home, policy: Policy, entry: store.Entry) -> People:
+    """Count a study on today's data: by itself, and against the declarations and the studies that were answered."""
+    people, scope = People(min_cell=policy.data.min_cell), entry.scope
+    readings: list[Reading] = []
+
+    def dataset_of(it: Scope) -> datasets.Dataset:
+        return datasets.resolve(home, home.site(), it.dataset)
+
+    def site_of(it: Scope) -> Site:
+        if it.kind != "built-in task":
+            raise TaskError("custom code chooses its own rows")
+        dataset = dataset_of(it)
+        access = dataset.access(policy)
+        columns = None if access.columns is None else (*access.columns, *(it.columns or ()))
+        return Site(
+            home.site().id,
+            dataset.path,
+            task=dataset.task if it.mapping is None else load(SiteTask, it.mapping),
+            split=load(Holdout, it.holdout or {}).as_split(),
+            access=dataclasses.replace(access, columns=columns, id_column=access.id_column or policy.privacy.group),
+        )
+
+    def itself(task: Mapping[str, Any]) -> Iterator[tuple[str, int]]:
+        readings.append(own := _rows.read(task, site_of(scope)))
+        people.unit = "rows" if own.people_N is None else "people"
+        yield from (("used", len(own.who(own.sets[USED]))), ("dropped", len(own.who(~own.sets[USED]))))
+        for sibling in readings[:-1]:
+            yield from _rows.differences(own, sibling, with_split=False)
+
+    def against(other: Scope) -> Iterator[tuple[str, int]]:
+        for task in _tasks(other):
+            theirs = _rows.read(task, site_of(other))
+            for own in readings:
+                yield from _rows.differences(own, theirs, with_split=bool(scope.holdout or other.holdout))
+
+    with data_warnings.collect():  # fl site dataset check shows them
+        for task in _tasks(scope):
+            people.add("the study", itself(task), is_required=policy.controls_selections)
+            if people.counts[-1].not_counted:
+                return people
+            site, own = site_of(scope), readings[-1]
+            for it in (selections := selections_of(task, site.split)):
+                people.add(it.description, _set_apart(it, selections, task, site, own))
+            people.add("against the declared baseline", _baseline(task, site, own, dataset_of(scope).allow))
+        population = dataset_of(scope).population
+        unrelated = {name for name, it in datasets.load(home).items() if it.population != population}
+        for other in store.entries(home):
+            was_approved = store._was_approved(home, other.scope)
+            is_related = other.scope.digest != scope.digest and other.scope.dataset not in unrelated
+            if is_related and (was_approved or other.standing == "allowed"):
+                what = f"against study {other.id} on {other.scope.dataset or 'data_dir'}"
+                people.add(what, against(other.scope), is_required=was_approved and not other.scope.app)
+    return people
+
+
+def _tasks(scope: Scope) -> list[Mapping[str, Any]]:
+    """Return the ``[task]`` tables of a study."""
+    return [scope.settings]
+
+
+def _set_apart(
+    it: Selection, selections: Iterable[Selection], task: Mapping[str, Any], site: Site, own: Reading
+) -> Iterator[tuple[str, int]]:
+    """Yield the groups that a selection forms. By default they follow from reading the rows again without it."""
+    key = it.key.removeprefix("task.")
+    if it.key == HOLDOUT:
+        groups = {name: rows_N for name, rows_N in own.sets.items() if name != USED}
+    elif it.key in (COMPLETE_CASES, "task.missing_target") and it.column in own.gaps:
+        gaps_N = own.gaps[it.column]
+        groups = {"dropped": gaps_N, "dropped only for this": gaps_N & (sum(own.gaps.values()) == 1)}
+    else:
+        levels = own.levels.get(it.column if it.column or key == "classes" else it.key, {})
+        groups = {name: rows_N & (own.sets[USED] | (name == "unlisted")) for name, rows_N in levels.items()}
+        if key not in ("categories", "classes") and it.key not in own.levels:
+            rest = {other.column: other.value for other in selections if other.key == it.key and other != it}
+            without = _rows.read({k: v for k, v in task.items() if k != key} | ({key: rest} if rest else {}), site)
+            if own.values.keys() != without.values.keys():
+                raise TaskError("it adds a term that can give one person most of the weight")
+            yield from ((f"change in {name}", n) for name, n in _rows.differences(own, without, with_split=False))
+    yield from ((name, len(own.who(rows_N))) for name, rows_N in groups.items())
+
+
+def _baseline(task: Mapping[str, Any], site: Site, own: Reading, allow: Declarations) -> Iterator[tuple[str, int]]:
+    """Compare with the same task under the owner's codes and maps, and the default test set."""
+    declared = {key: value for key, value in task.items() if key not in ("missing_values", "value_map")}
+    for key, columns in (("missing_values", own.levels), ("value_map", task.get("value_map") or ())):
+        if table := {column: value for column, value in getattr(allow, key).items() if column in columns}:
+            declared[key] = table
+    at = site if holdout_of(site.split).entry else dataclasses.replace(site, split="hash")
+    yield from _rows.differences(own, _rows.read(declared, at, may_skip=allow.skip_missing), with_split=at != site)

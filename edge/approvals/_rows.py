@@ -1,0 +1,165 @@
+"""Reads which rows a built-in task would use, with the task's own reader, and compares two such readings.
+
+Shape letters: N rows.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from fl.analyses import Analysis
+from fl.analyses.kaplan_meier import KaplanMeier
+from fl.arrays import F64, I64
+from fl.data import identities, tables
+from fl.data.holdout import holdout_of
+from fl.data.tables import words
+from fl.data.tables.concatenated import ConcatenatedTable
+from fl.errors import TaskError
+from fl.tasks import registry
+from fl.tasks.builtin.images import Images
+from fl.tasks.builtin.tabular_data import TabularData
+from fl.tasks.builtin.tabular_split import of_group, split_rows
+from fl.tasks.builtin.text import Text
+from fl.tasks.site import Site
+
+Mask = npt.NDArray[np.bool_]
+USED = "rows used"
+
+
+@dataclasses.dataclass
+class Reading:
+    """A task's view of a dataset. ``rows_N`` identifies rows within ``source``, and ``people_N`` across sources."""
+
+    source: object
+    rows_N: npt.NDArray[Any]
+    people_N: npt.NDArray[Any] | None
+    sets: dict[str, Mask] = dataclasses.field(default_factory=dict)
+    values: dict[str, F64] = dataclasses.field(default_factory=dict)
+    levels: dict[str, dict[str, Mask]] = dataclasses.field(default_factory=dict)
+    gaps: dict[str, Mask] = dataclasses.field(default_factory=dict)
+    """By column, the rows that are dropped for lack of a value."""
+
+    def who(self, chosen: Mask | I64) -> npt.NDArray[Any]:
+        return np.unique((self.rows_N if self.people_N is None else self.people_N)[chosen])
+
+    def add_levels(self, column: str, names: Sequence[object], index_N: npt.NDArray[Any]) -> None:
+        self.levels[column] = {f"level {name}": index_N == i for i, name in enumerate(names)}
+        self.levels[column]["unlisted"] = index_N == len(names)
+
+
+def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] | None = None) -> Reading:
+    """Read a dataset as a ``[task]`` table would. With ``may_skip``, only gaps in those columns drop rows.
+
+    Raises:
+        FLError: If the task is custom or invalid, or the data is unreadable.
+    """
+    options = dict(settings)
+    if (name := options.pop("name", "")) not in registry.BUILT_IN:
+        raise TaskError("custom code chooses its own rows")
+    task = registry.create(name, options)
+    source = task.source() if isinstance(task, Analysis) else task
+    if site.data_dir is None or not isinstance(source, TabularData | Images | Text):
+        raise TaskError("the task reads no table or images of this site")
+    if isinstance(source, Images):
+        listing = source._listing(site.data_dir, site)
+        names = source._patients(listing, site)
+        people_N = None if names is None else identities.of_keys([words.normalise(it) for it in names]).hashes_N
+        found = Reading(site.data_dir, np.array([str(it) for it in listing.files]), people_N)
+        found.add_levels("", source.classes, np.asarray(listing.labels))
+    elif isinstance(source, Text):
+        table = source._rows(site, "training")[0]
+        found = _of_table(table, site)
+        if source.classes and source.target:
+            found.add_levels(source.target, source.classes, table.choices(source.target, source.classes))
+    else:
+        table = dataclasses.replace(source, missing_target=None).read_table(site)[0]
+        vars(table)["reject"] = lambda _error: None  # the rows that would fail the request are counted as missing
+        found = _of_table(table, site)
+        _read_columns(found, source, table, task.optional_columns() if isinstance(task, Analysis) else source.columns)
+    used_N = found.sets[USED] = np.ones(len(found.rows_N), np.bool_)
+    for column in found.gaps.keys() & set(found.gaps if may_skip is None else may_skip):
+        used_N &= ~found.gaps[column]
+    if isinstance(task, KaplanMeier):
+        grid = task.grid()
+        index_N = np.minimum(grid.indices(np.nan_to_num(found.values[task.time])), grid.shape[2])
+        found.values[f"{task.time} on the grid"] = index_N.astype(np.float64)
+        found.levels["task.until"] = {"followed longer": index_N == grid.shape[2], "others": index_N < grid.shape[2]}
+        found.levels["task.step"] = {f"interval {i}": index_N == i for i in np.unique(index_N)}
+    holdout = holdout_of(site.split)
+    for fold in range(holdout.folds or 1):
+        at = dataclasses.replace(site, split=dataclasses.replace(holdout, fold=holdout.folds and fold).as_split())
+        if isinstance(source, TabularData):
+            parts = split_rows(source, table, np.arange(table.num_rows), at)
+        else:
+            choose = source._chosen if isinstance(source, Images) else source._rows
+            parts = {"training": choose(at, "training")[1], "evaluation": choose(at, "evaluation")[1]}
+        for part, rows in parts.items():
+            label = ("training set" if part == "training" else "test set") + f" {fold}" * bool(holdout.folds)
+            found.sets[label] = used_N & np.isin(np.arange(len(used_N)), rows)
+    return found
+
+
+def _of_table(table: tables.Table, site: Site) -> Reading:
+    parts = [table.first, table.second] if isinstance(table, ConcatenatedTable) else [table]
+    rows_N = np.array([part.row(i) * 2 + k for k, part in enumerate(parts) for i in range(part.num_rows)], np.int64)
+    person = next((name for name in parts[0]._columns if site.access.is_id(name, site.task)), None)
+    return Reading(parts[0].path, rows_N, of_group(table, person, np.arange(len(rows_N))).hashes_N if person else None)
+
+
+def _read_columns(found: Reading, task: TabularData, table: tables.Table, optional: Collection[str]) -> None:
+    for column in (*task.columns, task.target):
+        listed = task.classes if column == task.target else task.categories.get(column, ())
+        if column == task.target and listed:
+            values_N = table.choices(column, (False, True) if listed == (0, 1) else listed)
+        else:
+            values_N = task.read_column(table, column)
+        is_missing_N = np.isnan(values_N)
+        if listed or column in task.yes_no:
+            found.add_levels(column, listed or ("no", "yes"), values_N)
+        else:
+            found.values[column] = values_N
+            recoded = {f"value {it}": values_N == words.number(it) for it in (task.value_map or {}).get(column, ())}
+            found.levels[column] = recoded | {"other values": ~np.any([is_missing_N, *recoded.values()], axis=0)}
+        if column not in optional:
+            found.gaps[column] = is_missing_N
+
+
+def differences(one: Reading, other: Reading, *, with_split: bool) -> Iterator[tuple[str, int]]:
+    """Yield the number of people by which each set, column and level differs from each of its counterparts."""
+    has_ids = one.people_N is not None and other.people_N is not None
+    if one.source == other.source:
+        keys_N, other_keys_N = one.rows_N, other.rows_N
+    elif has_ids:
+        keys_N, other_keys_N = _visits(one), _visits(other)
+    else:
+        yield "number of rows (no common id_column)", abs(int(one.sets[USED].sum()) - int(other.sets[USED].sum()))
+        return
+    for name in one.sets if with_split else [USED]:
+        for theirs_N in other.sets.values() if with_split else [other.sets[USED]]:
+            added = one.who(one.sets[name] & ~np.isin(keys_N, other_keys_N[theirs_N]))
+            removed = other.who(theirs_N & ~np.isin(other_keys_N, keys_N[one.sets[name]]))
+            yield name, len({*added.tolist(), *removed.tolist()})
+    _, own, theirs = np.intersect1d(keys_N, other_keys_N, return_indices=True)
+    is_used = one.sets[USED][own] & other.sets[USED][theirs]
+    own, theirs = own[is_used], theirs[is_used]
+    for column in sorted(one.values.keys() & other.values.keys()):
+        is_same = np.isclose(one.values[column][own], other.values[column][theirs], 0, 0, equal_nan=True)
+        yield f"values of {column}", len(one.who(own[~is_same]))
+    for column in sorted(one.levels.keys() & other.levels.keys() - {"task.step"}):
+        counterparts = [level_N[theirs] for level_N in other.levels[column].values()]
+        for level_N in one.levels[column].values():
+            nearest = min(len(one.who(own[level_N[own] != it])) for it in counterparts)
+            yield f"values of {column or 'the class'}", nearest if level_N[own].any() else 0
+
+
+def _visits(reading: Reading) -> npt.NDArray[Any]:
+    """Identify each row by its person and its position among that person's rows."""
+    assert reading.people_N is not None
+    order_N = np.argsort(reading.people_N, kind="stable")
+    position_N = np.argsort(order_N) - np.searchsorted(reading.people_N[order_N], reading.people_N)
+    return np.asarray(reading.people_N + position_N.astype(np.uint64))
