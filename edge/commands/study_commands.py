@@ -81,7 +81,8 @@ def show(
         _print_json({**dataclasses.asdict(facts), "code": code, "people": people, "warning": people.warning})
         return
     _print_lines(review.describe(facts))
-    _print_lines(people.describe())
+    if people.warning or people.counts[0].groups:
+        _print_lines(people.describe())
     if code:
         _print_lines(review.describe_code(code, changes_only=diff))
     if facts.needs_decision:
