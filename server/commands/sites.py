@@ -136,13 +136,14 @@ def list_sites(home: HomeOption = None, as_json: AsJson = False) -> None:
             age(record.seen_s),
             _days_left(record),
             record.release,
+            _policy(row),
             console.human_bytes(record.up_bytes),
             console.human_bytes(record.down_bytes),
             printable("; ".join((row.words, *row.notes))),
         )
         for record, row in pairs
     ]
-    columns = ["site", "state", "seen", "certificate", "release", "up", "down", "condition"]
+    columns = ["site", "state", "seen", "certificate", "release", "policy", "up", "down", "condition"]
     print_rows([_facts(record, row) for record, row in pairs], columns, rows, as_json=as_json)
 
 
@@ -176,6 +177,7 @@ def show(site: Site, home: HomeOption = None, as_json: AsJson = False) -> None:
             ("node", str(record.node_id) if record.node_id else "not registered"),
             ("seen", age(record.seen_s)),
             ("release", record.release),
+            ("policy", _policy(row)),
             *([("datasets", ", ".join(datasets))] if datasets else []),
             ("sent", f"{console.human_bytes(record.up_bytes)} in {record.calls} calls"),
             ("received", console.human_bytes(record.down_bytes)),
@@ -185,6 +187,10 @@ def show(site: Site, home: HomeOption = None, as_json: AsJson = False) -> None:
     if found.errors:
         console.print_table(["error", "count", "last", "reason", "action"], map(_error_row, found.errors), prose=True)
     console.print_table(["time", "event", ""], [(iso(at_s), what, detail) for at_s, what, detail in events])
+
+
+def _policy(row: SiteRow) -> str:
+    return {None: "unknown", 1: "unversioned"}.get(row.policy_version, f"version {row.policy_version}")
 
 
 def _error_row(error: SiteError) -> tuple[str, ...]:
@@ -283,10 +289,10 @@ def _output_token(token: JoinToken, out: Path | None, as_json: bool) -> None:
     console.say(f"CA fingerprint {token.fingerprint}")
     console.say(f"roster signing key {fingerprint(token.roster_authority)}")
     if out is None:
-        console.say("send it as you would a password; at the site: fl site join - --policy safe")
+        console.say("send it as you would a password; at the site: fl site join - --policy strict")
         console.out.print(line, markup=False, soft_wrap=True)
     else:
-        command = f"fl site join @{out.name} --policy safe"
+        command = f"fl site join @{out.name} --policy strict"
         console.say(f"wrote {out}; send it as you would a password; at the site: {command}")
 
 
@@ -308,4 +314,5 @@ def _facts(record: SiteRecord, row: SiteRow) -> dict[str, object]:
     for key in ("created_s", "seen_s", "certificate_expires_s"):
         value = facts.pop(key)
         facts[key.removesuffix("_s")] = None if value is None else iso(value)
+    facts["policy_version"] = row.policy_version
     return facts | {key: getattr(row, key) for key in ("condition", "level", "label", "words", "notes", "advice")}

@@ -81,6 +81,9 @@ def _show(found: Status, *, as_json: bool, clears: bool) -> None:
         console.print_table(["place", "queued run", "project", "reason"], queued[:MAX_ROWS], prose=True)
         if (more := found.queued - MAX_ROWS) > 0:
             console.out.print(f"and {more} more: fl run list --state queued", markup=False)
+    if sites := found.without_policy:
+        rest = f" and {len(sites) - MAX_ROWS} more: fl site list" if len(sites) > MAX_ROWS else ""
+        console.say(f"no versioned policy at {', '.join(sites[:MAX_ROWS])}{rest}")
 
 
 def _reason(entry: Queued) -> str:

@@ -7,6 +7,7 @@ it is resolved; problems cannot be acknowledged.
 from __future__ import annotations
 
 import dataclasses
+import os
 import re
 from collections import Counter as Count
 from collections.abc import Iterator, Mapping, Sequence
@@ -114,6 +115,8 @@ class Status:
     """Number of queued runs."""
     queue: tuple[Queued, ...] = ()
     """The first queued runs in start order, each with its reason."""
+    without_policy: tuple[str, ...] = ()
+    """The active sites whose policy is missing or has no version. They do not affect the level; empty for ``fl up``."""
 
     @property
     def level(self) -> Level:
@@ -166,7 +169,7 @@ def status(
         visible: Projects whose runs and releases may be seen.
         most: Maximum number of sites, and of runs, to list.
         weights: Each project's fair-share weight, which decides the order of the queue.
-        home: The centre's state directory, if its disk space is to be checked.
+        home: The centre's state directory, if its disk space and the sites' policies are to be checked.
     """
     conditions, levels = fleet.count_unhealthy(session, now_s)
     rows = fleet.worst(session, now_s, most=most, visible=visible)
@@ -179,6 +182,7 @@ def status(
     of_releases = sorted(_of_releases(session, now_s, visible), key=_severity_key)[:most]
     found = sorted([*_of_centre(session, now_s, home), *map(_of_site, rows), *of_runs, *of_releases], key=_severity_key)
     total = sum(levels.values())
+    is_deployed = home is not None and str(home.root) == os.path.abspath(home.path)  # not part of fl up
     return Status(
         sentence=_sentence(now_s, found, conditions, total, len(active), queued),
         troubles=tuple(found),
@@ -188,6 +192,7 @@ def status(
         runs=active,
         queued=queued,
         queue=queue(session, now_s, visible=visible, weights=weights, limit=most) if queued else (),
+        without_policy=fleet._without_policy(session, now_s) if is_deployed else (),
     )
 
 

@@ -305,7 +305,7 @@ def test_a_centre_does_what_its_pages_say(session):
         enrol,
         before={"fl site add berlin --out berlin.token": start, "fl site list": work},
         without=["fl site join @berlin.token --home /var/lib/fedfleet"],  # needs an expired certificate
-        waiting={"fl site join @berlin.token --policy safe": "waiting for an operator's approval"},
+        waiting={"fl site join @berlin.token --policy strict": "waiting for an operator's approval"},
     )
 
 
@@ -532,7 +532,7 @@ def test_monitoring_sign_in_and_enrolment_work_as_the_pages_say(postgres, collec
     session.names["/srv/data"] = "data"
     session.follow(
         "docs/how-to/run-a-site.md",
-        waiting={"fl site join @token.txt --policy safe --home /var/lib/fedfleet": "--fingerprint"},
+        waiting={"fl site join @token.txt --policy strict --home /var/lib/fedfleet": "--fingerprint"},
         before={
             "fl site dataset add default /srv/data --home /var/lib/fedfleet": approve,
             "fl site status": lambda: session.prepare(f"until {status} | grep 'waits for *nothing'; do sleep 1; done"),

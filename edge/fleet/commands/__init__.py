@@ -59,6 +59,7 @@ def plan(
     session = open_session(file, home, names, labels)
     plans = _plans(session, parallel)
     print_result([site_plan.to_dict() for site_plan in plans], lambda: _print_plans(plans, diff=diff), as_json=as_json)
+    _warn_of_missing_policies(session)
     if rejected := [site_plan for site_plan in plans if site_plan.kind == "failed"]:
         first = rejected[0]
         raise SitesError(f"apply would fail at {len(rejected)} of {len(plans)} sites: {first.site}: {first.error}")
@@ -108,6 +109,7 @@ def apply(
             site.must_rejoin = rejoin and name in (names or ())
         if not as_json:
             _print_initial_policies(session)
+        _warn_of_missing_policies(session)
         _run_rollout(session, state, file, "begin", as_json=as_json, without_centre=without_centre)
 
 
@@ -302,8 +304,25 @@ def _run_rollout(
         )
 
 
+def _warn_of_missing_policies(session: Session) -> None:
+    """Name the sites that get no versioned policy. A policy file takes precedence over the chart's preset."""
+    import yaml
+
+    names = [
+        name
+        for name, one in session.wanted.items()
+        if not one.has_versioned_policy
+        and (one.policy is not None or not (yaml.safe_load(one.values).get("policy") or {}).get("initial"))
+    ]
+    if names:
+        console.warn(
+            f"the fleet file gives no versioned policy to {', '.join(names)}; a site without a policy runs any code. "
+            "Set policy to a file from: fl site policy template strict"
+        )
+
+
 def _print_initial_policies(session: Session) -> None:
-    """Summarise each version 2 policy that the rollout gives to sites without a policy."""
+    """Summarise each versioned policy that the rollout gives to sites without a policy."""
     desired = session.wanted.values()
     for path, text in {one.site.policy: one.policy or "" for one in desired if one.has_versioned_policy}.items():
         from edge.reports.policy_report import protection_rows

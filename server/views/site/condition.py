@@ -309,6 +309,8 @@ def _notes(facts: Facts, now_s: float) -> dict[str, str]:
     site, report, notes = facts.site, facts.report, dict[str, str]()
     if site.state not in ("active", "quarantined"):
         return notes
+    if report.lost_policy_version:
+        notes[f"lost its version {report.lost_policy_version} policy"] = "at the site: fl site policy check"
     for crash in _recent_crashes(report, now_s):
         notes[_describe_crash(crash, now_s)] = AT_THE_SITE
     if facts.certificate:

@@ -47,6 +47,9 @@ HISTORY = 50
 BATCH_SIZE = 500
 """Batch size for loading sites."""
 
+_NO_POLICY = "policy:none"
+"""The search text that finds the sites without a versioned policy."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SiteRow:
@@ -85,6 +88,8 @@ class SiteRow:
     """Start and end of the training windows in the next days; ``None`` if unrestricted."""
     label: str = ""
     """Short text for a badge, such as ``offline`` or ``starting``."""
+    policy_version: int | None = None
+    """The version of the owner's policy: 1 if it is missing or has no version, ``None`` before the first contact."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -299,7 +304,15 @@ def status_key(row: SiteRow) -> str:
 def search_text(row: SiteRow) -> str:
     """Return the value of ``Site.said``: the text that searches match."""
     labels = (f"{key}={value}" for key, value in row.labels.items())
-    return " ".join((row.id, row.words, *row.notes, *labels)).casefold()
+    policy = [_NO_POLICY] if row.policy_version == 1 and row.state == "active" else []
+    return " ".join((row.id, row.words, *row.notes, *labels, *policy)).casefold()
+
+
+def _without_policy(session: Session, now_s: float) -> tuple[str, ...]:
+    """Return the ids of the active sites whose policy is missing or has no version."""
+    stale = rows_of(session, now_s, session.scalars(select(Site).where(Site.holds_until_s <= now_s)).all())
+    cached = session.scalars(select(Site.id).where(Site.holds_until_s > now_s, Site.said.endswith(f" {_NO_POLICY}")))
+    return tuple(sorted([*cached, *(row.id for row in stale if search_text(row).endswith(f" {_NO_POLICY}"))]))
 
 
 def _where(session: Session, text: str, labels: Mapping[str, str]) -> Iterator[ColumnElement[bool]]:
@@ -441,6 +454,7 @@ def row_of(facts: condition.Facts, now_s: float, sums: tuple[int, int] = (0, 0),
     """Convert a site's facts to a row."""
     site = facts.site
     found: Mapping[str, Any] = facts.report.facts if isinstance(facts.report.facts, Mapping) else {}
+    version = 1 if facts.report.lost_policy_version else facts.report.policy_version
     return from_row(
         SiteRow,
         condition.of(facts, now_s, visible=visible),
@@ -454,6 +468,7 @@ def row_of(facts: condition.Facts, now_s: float, sums: tuple[int, int] = (0, 0),
         up_bytes=sums[0],
         down_bytes=sums[1],
         hours=facts.report.hours,
+        policy_version=None if site.seen_s is None else version,
     )
 
 

@@ -112,6 +112,7 @@ def test_a_version_2_policy_without_a_volume_is_a_warning_about_the_egress_log(f
 def test_the_example_policy_is_the_safe_policy_with_stricter_limits():
     path = Path(__file__).parents[3] / "examples/fleet/policy.toml"
     expected = tomllib.loads(SAFE_POLICY)
+    expected["version"], expected["approvals"]["enabled"] = 3, True
     expected["data"]["min_rows"] = 50
     expected["secagg"] = {"required": True, "min_sites": 3}
     assert Policy.from_file(path) == Policy.from_tables(expected)
@@ -125,3 +126,13 @@ def test_apply_summarises_the_initial_policy(tmp_path, monkeypatch, capsys):
     output = " ".join("".join(capsys.readouterr()).split())
     assert "a site that has no policy yet gets" in output
     assert "custom code none" in output
+
+
+@pytest.mark.parametrize("words", [["plan"], ["apply", "--without-centre"]])
+def test_sites_without_a_policy_are_named(tmp_path, monkeypatch, capsys, words):
+    (tmp_path / "policy.toml").write_text(SAFE_POLICY)
+    sites = {"a": {"policy": "policy.toml"}, "b": {}, "c": {"values": {"policy": {"initial": "safe"}}}}
+    session = made.fake_fleet(tmp_path, sites)
+    monkeypatch.setattr(commands, "open_session", lambda *_: session)
+    cli.run(["fleet", *words, "fleet.yaml"])
+    assert "no versioned policy to b;" in " ".join(capsys.readouterr().err.split())

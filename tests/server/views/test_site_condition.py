@@ -51,6 +51,8 @@ def cases(now_s):
     recently = {"waiting_since_s": now_s}
     return {
         "ready": Case("ready", "good", "idle"),
+        "strict": Case("ready", "good", "idle", "", {"policy_version": 3}),
+        "lost": Case("ready", "warn", "lost its version 2 policy", "", {"policy_version": 2, "lost_policy_version": 2}),
         "training": Case("training", "good", "training round 5 of digits"),
         "uploading": Case("training", "good", "uploading a reply", "", {"waits_for": UPLOAD}, recently),
         "overdue": Case("waiting", "warn", f"waiting for {UPLOAD}", "", {"waits_for": UPLOAD}),
@@ -151,6 +153,14 @@ def test_no_page_or_status_offers_the_fingerprint_that_the_owner_must_give(contr
         assert "fl site approve approve --fingerprint FINGERPRINT" in text, path
         assert "K7.Q" not in text
         assert "--release" not in text
+
+
+def test_the_centre_shows_policy_versions_and_names_the_sites_without_one(control_plane):
+    client, expected = control_plane.client(), {"strict": 3, "ready": 1, "lost": 1, "approved": None}
+    assert {name: client.get(f"/api/v1/sites/{name}").json()["row"]["policy_version"] for name in expected} == expected
+    assert expected.keys() & client.get("/api/v1/status").json()["without_policy"] == {"ready", "lost"}
+    assert "No versioned policy at" in text_of(client, "/")
+    assert "version 3" in command(control_plane, "site", "show", "strict")
 
 
 def test_every_condition_has_a_case():
