@@ -43,7 +43,7 @@ def check(
     app given with --app.
     """
     from edge.egress import ledger_guard
-    from edge.reports import dataset_check, policy_report, privacy
+    from edge.reports import _remaining_risks, dataset_check, policy_report, privacy
     from edge.status.usage import Usage
     from fl.config import time_windows
     from fl.policy import policy_upgrade, signatures, site_checks
@@ -68,12 +68,14 @@ def check(
     gaps += [policy_report.Gap("ledger", alert) for alert in ledger_guard.alerts(state)]
     spending = privacy.statement(state, found)
     added = [] if found.controls_selections else policy_upgrade._added_by_version_3(found)
+    risks = _remaining_risks.remaining_risks(found)
     if not as_json:
         rows = policy_report.protection_rows(found, offered, spending)
         if added:
             rows += [("" if index else "version 3 adds", text) for index, text in enumerate(added)]
             rows.append(("", "to get it: fl site policy upgrade --version 3"))
         rows += policy_report.resource_rows(found, Usage(state.usage, found), now)
+        rows += risks.items()
         console.print_table(("", ""), rows, prose=True)
         for gap in gaps:
             console.warn(gap.message)
@@ -91,6 +93,7 @@ def check(
                 "datasets": [dataset_check.describe(name, dataset, found) for name, dataset in offered.items()],
                 "privacy": spending,
                 "version_3_adds": added,
+                "remaining_risks": risks,
                 "warnings": [dataclasses.asdict(gap) for gap in gaps],
             }
         )

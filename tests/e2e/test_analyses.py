@@ -11,9 +11,12 @@ import pandas as pd
 import pytest
 import tomli_w
 
+from edge.approvals import pending
 from edge.home import Home
+from fl import cli
 from fl.journal import events
 from fl.journal.event_log import load_state, read
+from fl.policy.templates import _PRESETS
 from fl.privacy.ledger import Ledger, ledger_path
 from fl.runfile import RunConfig
 from fl.workflows.analytics import RESULT
@@ -172,3 +175,34 @@ def test_a_custom_analysis_is_submitted_with_its_module(centre, pooled, tmp_path
         centre, start(centre, tmp_path, {"task": {"name": "count:Count", "columns": ["age"]}, "analysis": {}})
     )
     assert found["tables"] == {"count": [{"ill": pooled.ill.sum()}]}
+
+
+def test_under_the_strict_preset_runs_that_aim_at_a_patient_wait_and_others_complete(centre, tmp_path):
+    """Keep this test last: a site remembers that it has had a version 3 policy."""
+    home, rows = Home(centre.folder / SITES[0]), table(0).assign(id=range(300), dx="lung")
+    rows.loc[0, ["age", "dx"]] = [97, "fabry"]
+    rows.loc[1:6, ["id", "dx"]] = [1, "wilson"]
+    (data := tmp_path / "icu").mkdir()
+    rows.to_csv(data / "table.csv", index=False)
+    home.policy.write_text(_PRESETS["strict"] + '[analyses]\nallow = ["glm"]\n')
+    options = ["--columns", "age,dose,ill,dx", "--id-column", "id", "--accept", "--home", str(home.path)]
+    assert cli.run(["site", "dataset", "add", "default", str(data), *options]) == 0
+
+    fit = {"name": "glm", "family": "gaussian", "target": "dose", "columns": ["age"]}
+    found = finish(centre, start(centre, tmp_path, {"task": fit, "analysis": {"min_cell": 1}}))
+    assert "analysis.min_cell is raised from 1 to 5 by the policy of site-1" in found["warnings"]
+
+    coded = {"name": "tabular", "target": "age", "columns": ["dose"], "missing_values": {"age": [97]}}
+    fit["columns"] = ["dx"]
+    for tables in (
+        {"task": coded, "measure": {"question": "readiness"}},
+        {"task": coded | {"missing_target": "skip"}, "measure": {"question": "statistics"}},
+        {"task": fit | {"categories": {"dx": ["lung", "fabry", "wilson"]}}, "analysis": {"min_cell": 1}},
+        {"task": fit | {"categories": {"dx": ["lung", "wilson"]}, "value_map": {"dx": {"lung": ["fabry"]}}}},
+        {"task": fit | {"value_map": {"dx": {"0": ["lung", "wilson"], "2": ["fabry"]}}}},
+    ):
+        before = len(pending(home))
+        journal = start(centre, tmp_path, tables)
+        centre.wait(lambda before=before: len(pending(home)) > before, "the pending study")
+        assert not (journal / RESULT).exists()
+        assert cli.run(["run", "stop", journal.name, "--home", str(centre.home.path)]) == 0

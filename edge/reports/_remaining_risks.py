@@ -1,0 +1,29 @@
+"""What others can still learn under a policy. A test keeps ``docs/remaining-risks.md`` identical to these texts."""
+
+from __future__ import annotations
+
+from fl.policy.loader import Policy
+
+MEMBER, OPERATOR, CENTRE, BOUND = "a project member", "an operator", "a malicious centre", "the limit"
+
+_RESULTS = "reads exact results and models; two results from before and after a patient was added reveal that patient"
+_ANY_SELECTION = "can also read one patient's record from two ordinary runs that select rows differently"
+_ALLOWED_SELECTIONS = (
+    "can also combine allowed or approved selections, repeat a run on grown data, learn from an error or warning that "
+    "some row has an unexpected or extreme value, and choose a model or training settings in which one row dominates"
+)
+_CRAFTED = "can also ignore output control, and isolate a row with a crafted model, even with secure aggregation"
+_ANY_CODE = "can also run code that copies every record"
+_UNBOUNDED = "an owner's review does not stop every sequence of queries; only differential privacy bounds that"
+_NOISED = "learns what the privacy budget allows, and what is outside its guarantee, such as numbers of rows"
+
+
+def remaining_risks(policy: Policy) -> dict[str, str]:
+    """Return what each party can still learn. Each can also do what those before it can."""
+    if policy.allows_any_code:
+        return {MEMBER: _RESULTS, OPERATOR: _ANY_CODE, CENTRE: _ANY_CODE}
+    if policy.is_strict and policy.privacy.required and policy.privacy.epsilon is not None:
+        return dict.fromkeys((MEMBER, OPERATOR, CENTRE), _NOISED)
+    is_controlled = policy.controls_selections and policy.data.holdouts != "any"
+    operator = _ALLOWED_SELECTIONS if is_controlled else _ANY_SELECTION
+    return {MEMBER: _RESULTS, OPERATOR: operator, CENTRE: _CRAFTED, BOUND: _UNBOUNDED}
