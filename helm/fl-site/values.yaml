@@ -98,10 +98,12 @@ identity:
 # The site owner's policy. The chart only mounts the file, and changes apply without a restart.
 policy:
   # ConfigMap with `policy.toml` and, if signed, `policy.toml.sig` and `datasets.toml.sig`. It may be missing: then
-  # the initial policy applies, or everything is allowed if the site has none.
+  # the initial policy applies, or everything is allowed if the site has none. A site that loses it after a version 3
+  # policy refuses all work.
   existingConfigMap: "fl-site-policy"
-  # `safe`: a site that enrols for the first time gets the version 2 policy of `fl site policy template`, and keeps it
-  # in its identity Secret. It has no effect on an enrolled site, so an upgrade never changes a policy.
+  # `strict` (version 3) or `safe` (version 2): a site that enrols for the first time gets this preset of `fl site
+  # policy template`, and keeps it in its identity Secret. It has no effect on an enrolled site, so an upgrade never
+  # changes a policy.
   initial: ""
   # The owner's public key, 64 hexadecimal digits; if set, only a policy and datasets signed with it are accepted, and
   # `initial` is ignored.
