@@ -1,5 +1,6 @@
 """No record content leaves a site: a marker in every field and file name must not appear in the centre's files."""
 
+import contextlib
 import logging
 
 import numpy as np
@@ -7,6 +8,7 @@ import pytest
 
 from fl.report import write
 from simulations import Scenario, simulate
+from simulations.engine import sequential
 from tests.support.marked_records import HEAD, MARKER, OWN_TASK, ROW
 
 SITES = ("east", "north", "south", "west")
@@ -76,6 +78,8 @@ def centre_has(directory):
 @pytest.mark.parametrize("secagg", [pytest.param({}, id="in clear"), pytest.param({"secagg": {}}, id="secure")])
 @pytest.mark.parametrize("case", CASES)
 def test_an_invalid_record_stays_at_the_site(tmp_path, monkeypatch, caplog, case, secagg):
+    # The simulator shows its user what a deployed site redacts. Without that, its sites reply as deployed ones do.
+    monkeypatch.setattr(sequential, "unredacted", lambda site: contextlib.nullcontext([]))
     task, write_data, content = CASES[case]
     (tmp_path / "own.py").write_text(OWN_TASK)
     monkeypatch.syspath_prepend(str(tmp_path))
