@@ -17,6 +17,7 @@ datasets:
     idColumn: patient
     projects: [cardio]
     population: adults
+    allow: {skip_missing: [age]}
     rename: {glucose: {column: glu, factor: 18.02}}
     valueMap: {sex: {male: M, female: [F, 2]}}
     missingValues: [-999]

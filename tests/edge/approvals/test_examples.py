@@ -49,7 +49,8 @@ class Reviewer:
         except NotNowError:
             (entry,) = store.pending(self.home)
             self.approved.append(entry.gaps)
-            decisions.approve(self.home, self.policy, entry, "2099-12-31")
+            is_uncounted = entry.scope.kind == "custom task" or entry.name == "text"  # this site has no texts
+            decisions.approve(self.home, self.policy, entry, "2099-12-31", accept_risk=is_uncounted)
             admit(self.home, self.home.site(), self.policy, request)
 
 

@@ -51,7 +51,7 @@ def run(directory, policy, sizes, *, is_masked=False, **tables):
 # ---- the file ----
 
 
-@pytest.mark.parametrize("version", ["3", "0", '"2"', "true", "2.0"])
+@pytest.mark.parametrize("version", ["4", "0", '"2"', "true", "2.0"])
 def test_a_policy_of_an_unknown_version_allows_nothing(tmp_path, version):
     reply = PolicySite(tmp_path, f"version = {version}\n").ask(Train())
     assert (reply.failure.code, reply.arrays, reply.release.protection) == ("task_failed", None, "none")
