@@ -122,7 +122,7 @@ def _propose_command(
     password_file: PasswordFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Propose the codes and categories that runs may use without an approval.
+    """Propose the codes and categories that need no approval.
 
     Withholds those that set apart fewer than data.min_cell people. Accepting keeps your own entries, and does not
     change how the data is read. Nothing leaves the site.

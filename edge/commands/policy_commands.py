@@ -112,7 +112,7 @@ def upgrade(
     *,
     version: Annotated[int, typer.Option(min=2, max=3, help="The version to write.")] = 2,
 ) -> None:
-    """Convert a policy to version 2 or 3, and show what becomes stricter.
+    """Convert a policy to version 2 or 3, and show what changes.
 
     Keeps all comments and restrictions, and saves the old file as policy.toml.v1 or .v2. Creates a policy if the site
     has none. The change applies without a restart.

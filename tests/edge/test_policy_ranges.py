@@ -50,7 +50,7 @@ def test_a_number_is_accepted_up_to_the_end_of_its_range(tmp_path, key, inside, 
     assert key.endswith(caught.value.key)
 
 
-@pytest.mark.parametrize("version", ["0", "3", "true", "2.0"])
+@pytest.mark.parametrize("version", ["0", "4", "true", "2.0"])
 def test_no_table_is_read_from_a_policy_of_an_unknown_version(tmp_path, version):
     (tmp_path / "policy.toml").write_text(f"version = {version}\n")
     with raises_error(ConfigError, "invalid_value", key="version"):

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from edge.runner.pods.spec import MANAGED_BY
-from fl.policy.templates import SAFE_POLICY
+from fl.policy.templates import _STRICT_POLICY
 from fl.privacy import ledger
 from tests.support import proxies
 from tests.support.cluster.held_run import HeldRun, app_digest
@@ -274,7 +274,7 @@ def test_the_egress_log_and_the_policy_survive_an_upgrade_and_a_restart(hospital
     kube.delete("ConfigMap", "fl-site-policy", namespace)
     kube.delete("Pod", hospitals.ready_pod("berlin"), namespace)
     assert egress_log(hospitals) == log
-    assert policy_of(hospitals, "berlin") == SAFE_POLICY
+    assert policy_of(hospitals, "berlin") == _STRICT_POLICY
 
     assert "run completed: 2 of 2 rounds" in hospitals.run("fl run start secure.toml")
     assert len(egress_log(hospitals)) > len(log)

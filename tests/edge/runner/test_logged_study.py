@@ -39,7 +39,9 @@ def test_requests_that_differ_only_in_a_selection_are_told_apart(make_site, tmp_
     site.policy.write_text("version = 3\n[approvals]\nenabled = true\n")
     held = ask(missing_values={"age": [20]})
     assert (held["outcome"], "approval" in held, added in held["selections"]) == ("refused", False, True)
-    decisions.approve(home, Policy.from_file(home.policy), store.find(home, held["study"]), "2999-01-01")
+    decisions.approve(
+        home, Policy.from_file(home.policy), store.find(home, held["study"]), "2999-01-01", accept_risk=True
+    )
     sent, (decision,) = ask(missing_values={"age": [20]}), entries(home, "decision")
     assert (sent["approval"], sent["study"], decision["study"]) == ("owner", held["study"], held["study"])
     assert 'missing_values = {"age": [20]}' in decision["settings"]

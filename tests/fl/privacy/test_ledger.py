@@ -187,15 +187,19 @@ def test_after_a_crash_at_any_step_every_sent_answer_is_charged(path, tmp_path):
 
 
 def test_concurrent_runs_cannot_overspend(path):
+    names = ("one", "two", "three")
+    for name in names:  # a run that starts late would be refused as a whole, and would not compete
+        Ledger(path, epsilon=5.0).charge(payment(1, name, answers=40))
+
     def run(name):
         try:
-            for number in range(1, 41):
+            for number in range(2, 41):
                 Ledger(path, epsilon=5.0).charge(payment(number, name, answers=40))
         except BudgetSpentError:
             pass
 
     with ThreadPoolExecutor(3) as pool:  # a file lock, so threads wait for it as processes do
-        list(pool.map(run, ("one", "two", "three")))
+        list(pool.map(run, names))
     book = Ledger(path).read()
     assert 4.0 < epsilon_of(book.rho, 1e-5) <= 5.0
 
