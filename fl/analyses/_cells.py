@@ -37,6 +37,8 @@ class Cell:
     what: str
     fix: str
     select: Callable[[Rows], npt.NDArray[np.bool_]]
+    is_recoded: bool = False
+    """Whether it is a value of a recoded column, which only a version 3 policy protects."""
 
     def people(self, rows: Rows) -> int:
         return len(np.unique(rows._person_keys()[self.select(rows)]))
@@ -45,10 +47,10 @@ class Cell:
 ALL = Cell("a complete row", "add sites", lambda rows: np.ones(len(rows), np.bool_))
 
 
-def check(cells: Sequence[Cell], people: Iterable[int], min_cell: int) -> None:
+def check(cells: Sequence[Cell], people: Iterable[int], min_cell: int, *, checks_recoded: bool) -> None:
     """Refuse a cell with fewer than ``min_cell`` people, but not none. The error does not give the count."""
     for cell, count in zip(cells, people, strict=True):
-        if 0 < count < min_cell:
+        if 0 < count < min_cell and (checks_recoded or not cell.is_recoded):
             minimum = counted(min_cell, "person", "people")
             raise RunError(
                 f"{cell.what} occurs in fewer than {minimum}, and estimates could disclose them", hint=cell.fix
@@ -64,10 +66,10 @@ def of_columns(source: TableSource, columns: Iterable[str]) -> Iterator[Cell]:
         if levels:
             continue
         if numbers := recoded(source.value_map, column):
-            for number in numbers:
-                yield where(column, partial(np.equal, number), f"the value {number:g} of {column}", _MERGE)
+            cells = [where(column, partial(np.equal, it), f"the value {it:g} of {column}", _MERGE) for it in numbers]
             is_other = partial(np.isin, test_elements=numbers, invert=True)
-            yield where(column, is_other, f"a value of {column} that is not recoded", _MERGE)
+            cells.append(where(column, is_other, f"a value of {column} that is not recoded", _MERGE))
+            yield from (dataclasses.replace(cell, is_recoded=True) for cell in cells)
         for parity in (0, 1):
             yield where(column, partial(_binary, parity), f"one of the two values of {column}", "remove the column")
 

@@ -111,21 +111,31 @@ def check_rows(job: DecodedRequest, rows: int, people: int | None) -> None:
             "merge categories with task.value_map, or leave the column out"
         )
     is_unchecked = job.policy.controls_selections and is_fit(job) and not getattr(job.query, "cells", None)
-    if is_unchecked and (column := next(_small_cells(job, data.min_cell), None)):
+    if is_unchecked and data.min_cell > 1 and (problem := next(_unprotected_cells(job, data.min_cell), None)):
         raise PolicyError(
-            f"a value of column {column} is rarer than the site's policy allows (data.min_cell = {data.min_cell}) "
+            f"{problem} than the site's policy allows (data.min_cell = {data.min_cell}) "
             "unless the centre counts people over all sites; upgrade the centre and every site to fedfleet 0.3.0"
         )
 
 
+def _unprotected_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
+    """Describe the site's cells that a centre which counts rows could publish for too few people."""
+    yield from (f"a value of column {column} is rarer" for column in _small_cells(job, min_cell))
+    task = _analysis(job)
+    rows = task.read(job.site)
+    yield from (f"{cell.what} is rarer" for cell in task._cells() if 0 < cell.people(rows) < min_cell)
+    merges_cells = type(task)._shares is not Analysis._shares
+    if merges_cells and _cells.ALL.people(rows) < len(rows):
+        yield "a period or leaf can have fewer people"
+
+
 def _output_control(job: DecodedRequest) -> int | None:
     """Return the smallest cell that the centre may publish, or ``None`` if it need not count people for this site."""
-    if not (isinstance(task := job.task, Analysis) and job.policy.is_strict):
+    if not (isinstance(job.task, Analysis) and job.policy.is_strict):
         return None
     if job.policy.controls_selections:
         return job.policy.data.min_cell
-    is_recoded = any(_cells.recoded(task.value_map, column) for column in task.value_map or ())
-    return 1 if is_recoded or job.site.access.id_column else None
+    return 1 if job.site.access.id_column else None
 
 
 def obstacle(job: DecodedRequest, *, may_read: bool) -> str:
@@ -169,7 +179,7 @@ def _small_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
         values, cells_N = np.unique(values_N, return_inverse=True)
         if name not in listed and np.count_nonzero(~np.isnan(values)) > 2:
             numbers = [*_cells.recoded(source.value_map, name), *_cells.recoded(job.site.task.value_map, name)]
-            if not numbers:
+            if not (numbers and job.policy.controls_selections):
                 continue
             cells_N = np.where(np.isin(values_N, numbers), cells_N, len(values))  # other numbers are one cell
         if any(0 < people < min_cell for people in _people.count(cells_N, people_N)):

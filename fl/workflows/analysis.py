@@ -64,6 +64,7 @@ class FitAnalysis(Workflow[_Progress]):
     fit: str
     model: Arrays | None = None
     _counts_people: bool = dataclasses.field(default=False, init=False)
+    _checks_recoded: bool = dataclasses.field(default=False, init=False)
 
     def start(self) -> _Progress:  # noqa: D102
         with _analysis_errors(self.analysis):
@@ -101,7 +102,8 @@ class FitAnalysis(Workflow[_Progress]):
             fields = _fields(self.analysis, state.pending, state.number, self._counts_people)
             decoded = query.total(fields, total.vector_P, len(total.survivors))
             if _cells.CELLS in decoded.values:
-                _cells.check(self.analysis._cells(), decoded[_cells.CELLS], self.options.min_cell)
+                cells, people = self.analysis._cells(), decoded[_cells.CELLS]
+                _cells.check(cells, people, self.options.min_cell, checks_recoded=self._checks_recoded)
             pending = _advance(state.generator, decoded, query.step)
         return _Progress(state.generator, pending, state.number + 1, (first, expected))
 
@@ -190,8 +192,9 @@ def _fit_with_output_control(exchange: Exchange, runner: FixedCohortRunner, work
     # The name sorts before those of the sums, so that a backup has it whenever it has one of them.
     path, asked = exchange.journal.directory / spool.SUMS / "control.json", workflow.options
 
-    def apply(min_cell: int, counts_people: bool) -> None:
+    def apply(min_cell: int, counts_people: bool, checks_recoded: bool) -> None:
         workflow.options, workflow._counts_people = dataclasses.replace(asked, min_cell=min_cell), counts_people
+        workflow._checks_recoded = checks_recoded
 
     def prepare(checks: Sequence[Reply]) -> None:
         minimums = {it.site: value for it in checks if isinstance(value := it.report.get(_OUTPUT_CONTROL), int)}
@@ -205,10 +208,11 @@ def _fit_with_output_control(exchange: Exchange, runner: FixedCohortRunner, work
                 "output control counts rows instead of people, and does not check recoded columns; "
                 f"upgrade {join_names(outdated)} to fedfleet 0.3.0"
             )
-        apply(min_cell, bool(minimums) and not outdated)
+        checks_recoded = any(value > 1 for value in minimums.values())  # a version 2 policy reports 1
+        apply(min_cell, bool(minimums) and not outdated, checks_recoded)
         if minimums or path.exists():
             path.parent.mkdir(mode=0o700, exist_ok=True)
-            stored = {"min_cell": min_cell, "counts_people": workflow._counts_people}
+            stored = {"min_cell": min_cell, "counts_people": workflow._counts_people, "checks_recoded": checks_recoded}
             write_atomic(path, json.dumps(stored).encode(), mode=0o600)
 
     if path.exists():

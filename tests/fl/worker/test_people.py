@@ -78,7 +78,6 @@ class Federation:
         GLM | {"columns": ["rare"]},
         GLM | {"family": "binomial", "target": "rare", "classes": [0, 1]},
         GLM | {"family": "poisson", "target": "rare"},
-        RECODED,
         COX | LEVELS | {"columns": ["dx"]},
         COX | {"event": "rare"},
         CURVE | LEVELS | {"by": "dx"},
@@ -98,9 +97,18 @@ def test_five_patients_are_enough_in_a_masked_sum(tmp_path):
     assert intercept + wilson == pytest.approx(140)
 
 
+def test_the_centre_checks_a_recoded_column_for_a_version_3_site(tmp_path):
+    with pytest.raises(RunError, match="value 2 of dx occurs in fewer than 5 people"):
+        Federation(tmp_path, RECODED, first=POLICY.format(3, 5)).fit()
+
+
+def test_version_2_still_fits_a_recoded_column(tmp_path):
+    assert Federation(tmp_path, RECODED, first=V2 + "min_cell = 5").fit()["rows"] == 126
+
+
 def test_a_site_checks_a_recoded_column(tmp_path):
     with pytest.raises(RunError, match=r"column dx is rarer .*analyses.min_cell = 5"):
-        Federation(tmp_path, RECODED, first=V2 + "min_cell = 5").fit()
+        Federation(tmp_path, RECODED, first=POLICY.format(3, 5) + "min_cell = 5").fit()
 
 
 @pytest.mark.parametrize(("ids", "first_time"), [("WWWWWW", 60), ("VVWXYZ", 10)])
@@ -136,7 +144,13 @@ def test_the_minimum_of_a_version_3_site_applies_also_after_a_crash(tmp_path, mo
 
 
 @pytest.mark.parametrize("version", [2, 3])
-def test_with_an_older_site_the_centre_warns_and_a_version_3_site_checks_itself(tmp_path, monkeypatch, version):
+@pytest.mark.parametrize(
+    ("task", "reason"),
+    [(GLM | {"columns": ["rare"]}, "column rare is rarer"), (CURVE, "period or leaf"), (TREES, "period or leaf")],
+)
+def test_with_an_older_site_the_centre_warns_and_a_version_3_site_checks_itself(
+    tmp_path, monkeypatch, version, task, reason
+):
     real = Worker.answer
 
     def older(worker, request, *args, **options):
@@ -146,11 +160,11 @@ def test_with_an_older_site_the_centre_warns_and_a_version_3_site_checks_itself(
         return dataclasses.replace(reply, capabilities=reply.capabilities - lacking)
 
     monkeypatch.setattr(Worker, "answer", older)
-    federation = Federation(tmp_path, GLM | {"columns": ["rare"]}, first=POLICY.format(version, 5))
+    federation = Federation(tmp_path, task, first=POLICY.format(version, 5))
     if version == 2:
         assert "upgrade c to" in str(federation.fit()["warnings"])
     else:
-        with pytest.raises(RunError, match="column rare is rarer"):
+        with pytest.raises(RunError, match=reason):
             federation.fit()
 
 
