@@ -59,7 +59,8 @@ def approve(
                 f"study {entry.id} {warning}",
                 hint=f"see fl site study show {entry.id}; to approve it anyway, add --accept-risk",
             )
-    _record(home, entry, decision.signed(entry.scope, key) if key else decision, end.isoformat(timespec="seconds"))
+    decision = decision.signed(entry.scope, key) if key else decision
+    _record(home, entry, decision, end.isoformat(timespec="seconds"), accepted_risk=accept_risk)
 
 
 def reject(home: Home, policy: Policy, entry: Entry, reason: str) -> None:
@@ -96,7 +97,7 @@ def _check_enabled(policy: Policy, entry: Entry) -> None:
         allow = f", or add {entry.scope.app} to apps.allow" if entry.scope.app else ""
         raise ConfigError(
             "approvals are off in this site's policy, so the decision would have no effect",
-            hint=f"set approvals.enabled = true in a policy of version 2{allow}",
+            hint=f"set approvals.enabled = true in a policy of version 2 or 3{allow}",
         )
 
 
@@ -123,7 +124,7 @@ def _expiry(until: str, zone: datetime.tzinfo) -> datetime.datetime:
     return end
 
 
-def _record(home: Home, entry: Entry, decision: Decision, until: str = "") -> None:
+def _record(home: Home, entry: Entry, decision: Decision, until: str = "", *, accepted_risk: bool = False) -> None:
     scope = entry.scope
     own_keys = ("project", "purpose", "dataset", "kind", "app", "settings", "columns", "protection")
     bound = [(key, value) for key, value in json.loads(scope.text).items() if value and key not in own_keys]
@@ -137,6 +138,7 @@ def _record(home: Home, entry: Entry, decision: Decision, until: str = "") -> No
         reason=decision.reason,
         until=until,
         study_id=entry.id,
+        accepted_risk=accepted_risk,
         protection=scope.protection and MinimumProtection.decode(scope.protection).describe(),
         settings=[
             f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in (*scope.settings.items(), *bound)

@@ -142,6 +142,7 @@ def record_decision(
     study_id: str = "",
     protection: str = "",
     settings: Iterable[str] = (),
+    accepted_risk: bool = False,
 ) -> None:
     """Log the owner's decision on a study. Call this before the decision takes effect.
 
@@ -157,6 +158,7 @@ def record_decision(
         study_id: The study's ID.
         protection: The weakest protection that the decision covers, in words.
         settings: Everything else that it is bound to, each as ``key = value``.
+        accepted_risk: Whether the owner approved with ``--accept-risk``.
 
     Raises:
         StorageError: If the entry cannot be written.
@@ -171,6 +173,7 @@ def record_decision(
         "required_protection": _text(protection, MAX_PURPOSE_CHARS),
         **_describe_lists(settings=settings),
         "until": _text(until),
+        **({"accepted_risk": True} if accepted_risk else {}),
         **describe_owner(reason),
     }
     with open_log(home.egress) as log:

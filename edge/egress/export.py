@@ -21,7 +21,7 @@ CSV_COLUMNS = (
     *("seq", "time", "event", "outcome", "project", "submitter", "run", "run_id", "round", "purpose", "request", "app"),
     *("builtin", "dataset", "columns", "more_columns", "rows", "bytes", "protection", "verified", "claimed_protection"),
     *("epsilon", "epsilon_total", "refusal", "error", "user", "reason", "until", "details", "damaged", "check"),
-    *("study", "approval", "selections", "figures", "settings", "required_protection"),
+    *("study", "approval", "selections", "figures", "settings", "required_protection", "accepted_risk"),
 )
 TABLE_COLUMNS = ("time (UTC)", "project", "run", "request", "dataset", "rows", "size", "protection", "ε", "details")
 MAX_DETAILS_CHARS = 160
@@ -143,7 +143,8 @@ def describe(entry: Entry) -> str:
         case "decision":
             until = f" until {entry['until']}" if entry.get("until") else ""
             study = f"study {entry['study']} " if entry.get("study") else ""
-            return f"{study}{entry.get('outcome', '')} by {user}{until}" + (f": {reason}" if reason else "")
+            risk = ", accepting the risk that it sets apart few people" if entry.get("accepted_risk") else ""
+            return f"{study}{entry.get('outcome', '')} by {user}{until}{risk}" + (f": {reason}" if reason else "")
         case "serving":
             return _describe_serving(entry)
         case "acceptance":

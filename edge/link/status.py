@@ -272,6 +272,7 @@ class Status:
             hours=self._hours(),
             facts=self.facts,
             policy_version=policy.version,
+            has_policy_file=self.home.policy.exists(),
             lost_policy_version=_lost_version(self.home.policy),
             datasets=self._datasets(),
             has_approvals=policy.approvals.enabled,

@@ -8,7 +8,7 @@ import re
 
 from edge.admission import Admission
 from edge.approvals.gate import scope_of
-from edge.approvals.scope import ID_LENGTH
+from edge.approvals.scope import ID_LENGTH, Scope
 from edge.request import SiteRequest
 from fl.errors import FLError
 from fl.policy._selections import selections_of
@@ -16,19 +16,28 @@ from fl.protocol.approval import PENDING
 from fl.tasks import registry
 
 _HELD = re.compile(rf"(?:{re.escape(PENDING)} of|the owner \w+) study ([0-9a-f]{{{ID_LENGTH}}})")
+_MAX_RUNS = 64
+_first_scopes: dict[str | int, Scope] = {}
+"""The scope with which each recent run began, at a site that stores no studies because its approvals are off."""
 
 
 def study_id(request: SiteRequest, admission: Admission | None, refusal: str) -> str:
     """Return the ID of the study that admitted or held the request; empty if there is none."""
     if admission is None:
         return found[1] if (found := _HELD.match(refusal)) else ""
-    with contextlib.suppress(FLError):
-        return (
-            admission.approval.id
-            if admission.approval
-            else scope_of(request, admission.dataset.name).digest[:ID_LENGTH]
-        )
-    return ""
+    if admission.approval:
+        return admission.approval.id
+    try:
+        scope = scope_of(request, admission.dataset.name)
+    except FLError:
+        return ""
+    run = request.study.run or request.run_id
+    if (first := _first_scopes.get(run)) and first.includes(scope):  # [data] may drop classes and categories
+        return first.digest[:ID_LENGTH]
+    if len(_first_scopes) >= _MAX_RUNS:
+        del _first_scopes[next(iter(_first_scopes))]
+    _first_scopes[run] = scope
+    return scope.digest[:ID_LENGTH]
 
 
 def selections(request: SiteRequest) -> list[str]:

@@ -144,6 +144,8 @@ class SiteReport:
     """Free and total space of the state directory's file system; ``None`` from a site that does not report it."""
     lost_policy_version: int = dataclasses.field(default=0, kw_only=True)
     """The version that the policy has had, if the file is now missing or has no version; otherwise 0."""
+    has_policy_file: bool | None = dataclasses.field(default=None, kw_only=True)
+    """Whether ``policy.toml`` exists; ``None`` from a site that does not report it."""
 
     def to_json(self) -> str:
         """Serialise the report."""
@@ -192,6 +194,8 @@ def from_json(text: str) -> SiteReport:
         values["ledger_marks"] = {str(budget): str(mark) for budget, mark in values.get("ledger_marks", {}).items()}
         values["has_approvals"] = bool(values.get("has_approvals"))
         values["checks_requirements"] = bool(values.get("checks_requirements"))
+        if values.get("has_policy_file") is not None:
+            values["has_policy_file"] = bool(values["has_policy_file"])
         values["lost_policy_version"] = int(values.get("lost_policy_version", 0))
         values["policy_version"] = int(values.get("policy_version", 1))
         if values.get("transfer_ends_s") is not None:

@@ -190,7 +190,9 @@ def show(site: Site, home: HomeOption = None, as_json: AsJson = False) -> None:
 
 
 def _policy(row: SiteRow) -> str:
-    return {None: "unknown", 1: "unversioned"}.get(row.policy_version, f"version {row.policy_version}")
+    if row.policy_version == 1:
+        return {True: "unversioned", False: "missing", None: "missing or unversioned"}[row.has_policy_file]
+    return "unknown" if row.policy_version is None else f"version {row.policy_version}"
 
 
 def _error_row(error: SiteError) -> tuple[str, ...]:
@@ -314,5 +316,5 @@ def _facts(record: SiteRecord, row: SiteRow) -> dict[str, object]:
     for key in ("created_s", "seen_s", "certificate_expires_s"):
         value = facts.pop(key)
         facts[key.removesuffix("_s")] = None if value is None else iso(value)
-    facts["policy_version"] = row.policy_version
+    facts |= {"policy_version": row.policy_version, "has_policy_file": row.has_policy_file}
     return facts | {key: getattr(row, key) for key in ("condition", "level", "label", "words", "notes", "advice")}

@@ -90,6 +90,8 @@ class SiteRow:
     """Short text for a badge, such as ``offline`` or ``starting``."""
     policy_version: int | None = None
     """The version of the owner's policy: 1 if it is missing or has no version, ``None`` before the first contact."""
+    has_policy_file: bool | None = None
+    """Whether the site has a policy file; ``None`` if it has not reported that, as before 0.3.0."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -469,6 +471,7 @@ def row_of(facts: condition.Facts, now_s: float, sums: tuple[int, int] = (0, 0),
         down_bytes=sums[1],
         hours=facts.report.hours,
         policy_version=None if site.seen_s is None else version,
+        has_policy_file=facts.report.has_policy_file,
     )
 
 

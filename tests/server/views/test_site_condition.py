@@ -51,6 +51,8 @@ def cases(now_s):
     recently = {"waiting_since_s": now_s}
     return {
         "ready": Case("ready", "good", "idle"),
+        "open": Case("ready", "good", "idle", "", {"has_policy_file": False}),
+        "early": Case("ready", "good", "idle", "", {"has_policy_file": True}),
         "strict": Case("ready", "good", "idle", "", {"policy_version": 3}),
         "lost": Case("ready", "warn", "lost its version 2 policy", "", {"policy_version": 2, "lost_policy_version": 2}),
         "training": Case("training", "good", "training round 5 of digits"),
@@ -161,6 +163,10 @@ def test_the_centre_shows_policy_versions_and_names_the_sites_without_one(contro
     assert expected.keys() & client.get("/api/v1/status").json()["without_policy"] == {"ready", "lost"}
     assert "No versioned policy at" in text_of(client, "/")
     assert "version 3" in command(control_plane, "site", "show", "strict")
+    for name, words in {"open": ["missing"], "early": ["unversioned"], "ready": ["missing", "unversioned"]}.items():
+        shown = command(control_plane, "site", "show", name)
+        assert [word for word in ("missing", "unversioned") if word in shown] == words
+        assert ("no policy file" in text_of(client, f"/sites/{name}")) == (name == "open")
 
 
 def test_every_condition_has_a_case():
