@@ -20,7 +20,7 @@ import numpy as np
 
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.tasks._data import code
+from fl.tasks._data import code, structure
 from fl.tasks.trainer.determinism import deterministic
 
 if TYPE_CHECKING:
@@ -150,8 +150,34 @@ def adapt(task: Any, data: Any) -> Any:
         data = Batched(dataset=_Stream(data), rows=range(len(source)), source=source)
     if collate is None or not hasattr(data, "__len__"):
         return data
+    if data is source and (problem := _why_not_collating(task, data)):
+        warning = f"the task's collate method is not used for batches, because it {problem}; correct or rename it"
+        data_warnings.warn(warning, public=warning)
+        return data
     data = _batched(data)
     return data if data.collate else dataclasses.replace(data, collate=collate)
+
+
+def _why_not_collating(task: Any, data: Any) -> str:
+    """Recognise a ``collate`` with another purpose in a task that works without it, as before 0.3.0."""
+    import torch
+
+    if isinstance(data, Batched) or hasattr(getattr(task.with_options, "__self__", task), "_held_data"):
+        return ""
+    with deterministic(0, torch.device("cpu"), cpu_threads=1):
+        try:
+            examples = [copy.copy(data[place]) for place in range(min(len(data), 2))]
+            stacked = torch.utils.data.default_collate(examples)
+        except Exception:  # the examples need a collate function, or training reports the error
+            return ""
+        if not isinstance(stacked, (list, tuple)) or not all(map(torch.is_tensor, stacked)):
+            return ""
+        try:
+            targets = structure.split(task.collate(examples))[1]
+        except Exception as err:  # a user's method may raise anything
+            return f"raises {type(err).__name__} for a list of examples"
+    needs_targets = getattr(task.loss, "__module__", "") == "fl.tasks.base"
+    return "returns no targets" if needs_targets and not structure.has_targets(targets) else ""
 
 
 def collate_of(task: Any) -> Callable[[list[Any]], Any] | None:

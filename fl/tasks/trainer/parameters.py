@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, get_args
 import numpy as np
 
 from fl.arrays import F32, ArrayFile, Arrays, FileArrays, Layout
+from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks.base import Task, assigns_roles
 from fl.tasks.frozen import LOCAL, BaseMismatchError, FrozenBase, Role, base_of, check_complete, local_names
@@ -124,16 +125,16 @@ def whole_model(task: Task, entry: str) -> dict[str, F32] | None:
 
 
 def _check_unsent_buffers(task: Task, model: nn.Module) -> None:
-    """Refuse a random buffer that is not sent, such as a permutation, because each site would draw its own."""
+    """Warn of a random buffer that is not sent. It is harmless only if the model overwrites or ignores its values."""
     unsent = {name: it for name, it in model.named_buffers() if it.numel() > 1 and not it.is_floating_point()}
     again = dict(build(task).named_buffers()) if unsent else {}
     for name, buffer in unsent.items():
         if not buffer.to_dense().equal(again[name].to_dense()):
-            raise TaskError(
-                f"the integer buffer {name} is random and is not sent, so it would differ between sites and rounds",
-                hint="draw it with generator=torch.Generator().manual_seed(0)",
-                public=True,
+            warning = (
+                f"the integer buffer {name} is random and differs between sites and rounds, so a model that depends "
+                "on it is wrong; draw it with generator=torch.Generator().manual_seed(0)"
             )
+            data_warnings.warn(warning, public=warning)
 
 
 def _buffer_names(task: Task, seed: int) -> list[str]:

@@ -259,6 +259,13 @@ def test_only_a_sampler_with_state_is_warned_of():
     assert "Curriculum keeps state" in counting.warnings[0]
 
 
+@pytest.mark.parametrize("collate", [lambda self, reports: reports[0]["loss"], lambda self, rows: rows[0][0]])
+def test_a_collate_method_with_another_purpose_is_ignored_with_a_warning(collate):
+    with data_warnings.collect() as found:
+        np.testing.assert_equal(trained(task_of(PAIRS, collate=collate)).update, trained(task_of(PAIRS)).update)
+    assert "collate method is not used" in found[0].public
+
+
 def test_a_helper_named_collate_does_not_form_batches():
     task = task_of(PAIRS, collate=lambda self, x: TensorDataset(x, Y), train_data=lambda self, site: self.collate(X))
     np.testing.assert_equal(trained(task).update, trained(task_of(PAIRS)).update)

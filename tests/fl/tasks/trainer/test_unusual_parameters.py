@@ -10,7 +10,6 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
 from fl.data import data_warnings
-from fl.errors import TaskError
 from fl.protocol.operations import Initialise
 from fl.tasks import Site, Task, TrainingConfig
 from fl.tasks.site import use_site
@@ -96,13 +95,14 @@ def test_extra_state_that_is_not_a_tensor_is_not_sent():
     assert list(initialise(task_of(lambda: versioned(5, 2)), protects="record").arrays) == ["weight"]
 
 
-def test_a_random_integer_buffer_is_refused():
+def test_a_random_integer_buffer_gives_a_warning():
     def model():
         (made := nn.Embedding(5, 2)).register_buffer("order", torch.randperm(20))
         return made
 
-    with pytest.raises(TaskError, match="order is random"):
-        loop.initial_arrays(task_of(model), 0)
+    reply = initialise(task_of(model))
+    assert list(reply.arrays) == ["weight"]
+    assert "order is random" in reply.warnings[0]
 
 
 def test_a_site_refuses_to_initialise_a_private_run_whose_gradients_it_cannot_compute():
