@@ -23,7 +23,7 @@ from fl.data._declarations import Declarations
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, InputError, RefusedError
-from fl.policy import reloading, signatures
+from fl.policy import _selections, reloading, signatures
 from fl.policy.loader import Policy
 from fl.protocol.study import DEFAULT_DATASET, check_dataset_name
 from fl.system import state_directory
@@ -89,6 +89,7 @@ class Dataset:
             names.PROJECT.check(project, key="projects")
         if self.population:
             check_dataset_name(self.population, "population")
+        _selections.check_settings(self.allow)
 
     def allows(self, project: str) -> bool:
         """Return whether a project may use the dataset. A centre that names no project passes only without a list."""

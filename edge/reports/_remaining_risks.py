@@ -10,7 +10,8 @@ _RESULTS = "reads exact results and models; two results from before and after a 
 _ANY_SELECTION = "can also read one patient's record from two ordinary runs that select rows differently"
 _ALLOWED_SELECTIONS = (
     "can also combine allowed or approved selections, repeat a run on grown data, learn from an error or warning that "
-    "some row has an unexpected or extreme value, and choose a model or training settings in which one row dominates"
+    "some row has an unexpected or extreme value, and isolate a row with a chosen initial model, feature scale or "
+    "training settings"
 )
 _CRAFTED = "can also ignore output control, and isolate a row with a crafted model, even with secure aggregation"
 _ANY_CODE = "can also run code that copies every record"

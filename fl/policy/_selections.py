@@ -19,7 +19,7 @@ from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask, as_values, mapped_values
 from fl.data.holdout import Holdout, holdout_of
 from fl.data.tables.words import as_text
-from fl.errors import FLError
+from fl.errors import ConfigError, FLError
 from fl.policy.loader import Policy
 from fl.protocol.approval import _UNDECLARED
 from fl.tasks import registry
@@ -118,12 +118,22 @@ SELECTING: Mapping[str, Rule] = {
 NEUTRAL = {
     "name a whole column or a path, which the dataset limits": "target time event by exposure yes_no text prompt "
     "label_column path centre base",
-    "transform all rows alike": "scale shares target_mean target_std missing centred size channels window ground "
-    "prompt_template chat max_tokens",
+    "transform all rows alike": "missing centred size channels window ground prompt_template chat max_tokens",
+    "look like what [data] computes; see docs/remaining-risks.md": "scale shares target_mean target_std",
     "describe the model": "network hidden normalisation width fine_tune rank alpha lora_factors target_modules dtype "
     "family site_effects ridge robust stratified trees depth learning_rate bins bins_per_sum min_leaf l2 growth",
 }
-"""The other keys of the built-in tasks, by the reason why they select nobody."""
+"""The other keys of the built-in tasks, by the reason why they need no approval."""
+
+
+def check_settings(allow: Declarations) -> None:
+    """Raise ``ConfigError`` for an entry of ``allow.settings`` that would allow nothing."""
+    known = sorted(key for key, rule in SELECTING.items() if rule.is_declared is _is_listed)
+    if unknown := sorted(allow.settings.keys() - known):
+        raise ConfigError(
+            f"allow.settings has the unknown key {unknown[0]!r}",
+            hint=f"its keys are {', '.join(known)}; codes, maps and categories go directly in allow",
+        )
 
 
 def selections_of(table: Mapping[str, Any], split: str = "hash") -> tuple[Selection, ...]:
@@ -166,8 +176,7 @@ def undeclared(
 
     def is_covered(it: Selection) -> bool:
         if it.key == HOLDOUT:
-            listed = policy.data.holdouts or ()
-            return is_bounded or listed == "any" or any(entry.covers(Holdout(**it.value)) for entry in listed)
+            return is_bounded or policy.data._lists(Holdout(**it.value))
         if it.key == "task.group" and access.is_id(str(it.value), mapping):
             return True
         rule = SELECTING[it.key.removeprefix("task.")]

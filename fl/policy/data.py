@@ -86,6 +86,9 @@ class DataPolicy:
         """Whether the table sets a minimum count or requires secure aggregation."""
         return bool(self.min_rows > 1 or self.min_people or self.secagg_only)
 
+    def _lists(self, holdout: Holdout) -> bool:
+        return self.holdouts == "any" or any(listed.covers(holdout) for listed in self.holdouts or ())
+
     def restrict(
         self, site: Site, *, protects: str | None = None, id_column: str | None = None, is_masked: bool = False
     ) -> Site:

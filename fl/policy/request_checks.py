@@ -215,4 +215,4 @@ def _allows_holdout(job: DecodedRequest, holdout: Holdout) -> bool:
         return True  # all rows, which statistics cover too
     if data.holdouts is None:
         return not (policy.is_strict or data.has_limits or policy.secagg.required)
-    return data.holdouts == "any" or any(listed.covers(holdout) for listed in data.holdouts)
+    return data._lists(holdout)

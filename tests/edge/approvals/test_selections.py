@@ -4,10 +4,11 @@ import dataclasses
 
 import pytest
 
+from edge import datasets
 from edge.admission import admit
 from edge.approvals import store
 from fl.data.holdout import Holdout
-from fl.errors import NotNowError, RefusedError
+from fl.errors import ConfigError, NotNowError, RefusedError
 from fl.policy.loader import Policy
 from fl.protocol.operations import CheckData, Ping, RunQuery
 from fl.tasks.base import Site
@@ -75,6 +76,12 @@ def change_mapping(home):
 def test_only_declared_values_pass(home, key, declared, other):
     assert not ask(home, TABLE | {key: declared}).approval.is_approved
     assert f"task.{key}" in wait(home, TABLE | {key: other})
+
+
+@pytest.mark.parametrize("key", ["stpe", "missing_values", "ridge"])
+def test_a_setting_that_would_allow_nothing_is_an_error(key):
+    with pytest.raises(ConfigError, match=f"unknown key '{key}'"):
+        datasets.from_table("icu", {"path": "/icu", "allow": {"settings": {key: [30]}}})
 
 
 def test_dropping_incomplete_rows_is_a_selection(home):

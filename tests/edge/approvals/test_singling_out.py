@@ -1,81 +1,136 @@
 """Without an approval, no selection singles out a planted patient. Admission, workers and the engine are real.
 
-Exact totals depend on everyone, so the property compares datasets. The patient has a twin in every common category.
-Exchanging their outcomes must change no result, and so no difference of two. Replacing the patient's unique values
-must change no wait, error or number of rows. A fit on the unique age itself depends on it, and is not generated.
+A pair is a random run file, and the same file with one more selection. Exact totals depend on everyone, so the property
+compares datasets. The patient has a twin in every common column. Exchanging their outcomes must change neither result,
+and so not their difference. Replacing the patient's unique values must change no wait, error or number of rows. The
+two runs must not differ by a few rows. The risks in ``docs/remaining-risks.md`` are not generated.
 """
 
 import dataclasses
+import functools
 import json
 import random
+import shutil
 import tempfile
 from pathlib import Path
 
 import pandas as pd
 import pytest
+from safetensors.numpy import load_file
 
 from edge.admission import admit
 from fl import cli
-from fl.errors import FLError, NotNowError
+from fl.errors import ConfigError, FLError, NotNowError
 from fl.policy._selections import HOLDOUT, SELECTING
 from fl.policy.loader import Policy
 from fl.policy.templates import _PRESETS
-from fl.runfile import RunConfig
+from fl.runfile import RunConfig, options
+from fl.tasks import registry
 from tests.support.approvals import a_home, a_request
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import WorkingSites, serve
 
 COLUMNS = ["id", "age", "dx", "sex", "chol", "lab", "seen", "crp", "days", "died"]
-TABLE = {"name": "tabular", "target": "age", "columns": ["crp", "days", "chol"], "missing_target": "skip"}
-GLM = {"name": "glm", "family": "gaussian", "target": "crp", "columns": ["died"]}
-CURVE = {"name": "kaplan_meier", "time": "days", "event": "died", "step": 30, "until": 360}
-DATED = TABLE | {"columns": ["crp", "seen"], "dates": {"seen": "2020-01-01"}}
-IMAGES = {"name": "images", "classes": ["a", "b"]}
-BY_DX, BY_SEX, COMMON = GLM | {"columns": ["dx"]}, GLM | {"columns": ["sex"]}, ["lung", "renal"]
-PATIENT, OTHER = {"age": 97, "dx": "fabry"}, {"age": 95, "dx": "pompe"}
+COMMON, TWIN, MIN_CELL = ["lung", "renal"], 30, 5
+PATIENT = {"age": 97, "dx": "fabry", "crp": 187.25, "days": 413}
+OTHER = {"age": 95, "dx": "pompe", "crp": 171.5, "days": 401}
+ANALYSES = {
+    "glm": {"family": "gaussian", "target": "crp", "columns": ["chol"]},
+    "cox": {"time": "days", "event": "died", "columns": ["chol"]},
+    "gbdt": {"target": "crp", "columns": ["chol"], "trees": 1, "depth": 2, "bins": 8, "min_leaf": 1},
+    "kaplan_meier": {"time": "days", "event": "died", "step": 30, "until": 360},
+}
+DESCRIBE = {"measure": {"question": "statistics"}}
+RUNS = {name: {"task": {"name": name, **task}, "analysis": {"min_cell": 1}} for name, task in ANALYSES.items()} | {
+    "description": DESCRIBE | {"task": {"name": "tabular", "target": "age", "columns": ["crp", "days", "chol"]}},
+    "images": DESCRIBE | {"task": {"name": "images", "classes": ["a", "b"]}},
+    "training": {
+        "task": {
+            "name": "tabular",
+            "target": "crp",
+            "columns": ["chol"],
+            "hidden": [2],
+            "missing": "mean",
+            "target_std": 20,
+        },
+        "run": {"rounds": 1},
+        "training": {"epochs": 1, "batch_size": 100},  # one batch, so that the order of rows has no effect
+    },
+}
+TABLE_RUNS = [kind for kind in RUNS if kind != "images"]
+READER_KEYS = ("dates", "censored", "year_cutoff", "decimal", "separator", "header", "totals_row")
+"""All tasks pass these to the same reader, so two kinds of run are drawn for each."""
 
 
-def tasks(rng, age, dx):
-    """For each selecting key, tasks that aim at a guess of the patient, and some that use declared values."""
-    sexes = rng.sample(["f", "m", "x"], 3)
+def changes(rng, task, guess):
+    """For each selecting key, return the changes that aim at a guess of the patient, and those that are allowed."""
+
+    def using(column, **keys):
+        if task["name"] == "kaplan_meier":
+            return {"by": column, **keys}
+        columns = list(dict.fromkeys([*task.get("columns", ()), column]))
+        return {"columns": columns} | {key: task.get(key, {}) | value for key, value in keys.items()}
+
+    age, dx, outcome = guess["age"], guess["dx"], task.get("target", "days")
+    sexes, levels = rng.sample(["f", "m", "x"], 3), rng.sample([*COMMON, dx], 3)
+    codes, by_sex = [guess.get(outcome, age), rng.randint(500, 900)], using("sex", categories={"sex": sexes})
+    skip = {"missing_target": "skip"} if task["name"] == "tabular" else {}
     return {
-        "missing_values": [
-            TABLE | {"missing_values": {"age": [age, rng.randint(100, 200)]}},
-            TABLE | {"missing_values": [age]},
-            TABLE | {"target": "chol", "columns": ["crp", "age"], "missing_values": {"chol": [-999]}},
-        ],
-        "value_map": [BY_DX | {"value_map": {"dx": {"0": COMMON, str(rng.randint(1, 9)): [dx]}}}],
-        "categories": [
-            BY_DX | {"categories": {"dx": [*COMMON, dx]}},
-            BY_SEX | {"categories": {"sex": sexes}},
-            BY_SEX | {"categories": {"sex": sexes[:2]}},
-            CURVE | {"by": "sex", "categories": {"sex": sexes}},
-        ],
-        "split_categories": [
-            TABLE | {"columns": ["sex"], "categories": {"sex": sexes}, "split_categories": [{"sex": [*sexes, dx]}]}
-        ],
-        "classes": [TABLE | {"target": "dx", "classes": [*COMMON, dx]}, TABLE | {"target": "sex", "classes": sexes}],
-        "missing_target": [TABLE, TABLE | {"target": "lab"}],
-        "columns": [GLM, BY_DX, GLM | {"columns": ["died", "lab"]}],
-        "dates": [DATED | {"dates": {"seen": f"19{age}-01-01"}}],
-        "step": [CURVE | {"step": rng.choice([2, 5, 10])}],
-        "until": [CURVE | {"until": 30 * rng.randint(13, 20)}],
-        "offset": [GLM | {"offset": "age"}],
-        "censored": [TABLE | {"censored": rng.choice(["limit", "half", "missing"])}],
-        "year_cutoff": [TABLE | {"year_cutoff": 1900 + age}],
-        "decimal": [TABLE | {"decimal": rng.choice(".,")}],
-        "separator": [TABLE | {"separator": it} for it in (str(age)[1], rng.choice(",;|"))],
-        "header": [TABLE | {"header": rng.sample(COLUMNS, len(COLUMNS))}],
-        "totals_row": [TABLE | {"totals_row": it} for it in ("skip", "keep")],
-        "group": [TABLE | {"group": it} for it in ("dx", "id")],
-        "exclude": [IMAGES | {"exclude": [f"*{dx}*"]}],
-        "frames": [IMAGES | {"frames": "middle"}],
-        "label_file": [IMAGES | {"label_file": f"{dx}.csv"}],
-        "file_column": [IMAGES | {"label_file": "t.csv", "file_column": "dx"}],
-        HOLDOUT: [
-            GLM | {HOLDOUT: it} for it in ({"column": "age", "values": [age]}, {"fraction": rng.randint(21, 40) / 100})
-        ],
+        "missing_values": (
+            [skip | {"missing_values": it} for it in (codes, {outcome: codes})],
+            [{"missing_values": {"chol": [-999]}}],
+        ),
+        "value_map": ([using("dx", value_map={"dx": {"0": COMMON, str(rng.randint(1, 9)): [dx]}})], []),
+        "categories": (
+            [using("dx", categories={"dx": it}) for it in (levels, COMMON)],
+            [by_sex, using("sex", categories={"sex": sexes[:2]})],
+        ),
+        "split_categories": ([by_sex | {"split_categories": [{"sex": [*sexes, dx]}]}], []),
+        "classes": ([{"target": "dx", "classes": levels}], [{"target": "died", "classes": rng.sample([0, 1], 2)}]),
+        "missing_target": ([{"missing_target": "skip", "target": "lab"}], [{"missing_target": "skip"}]),
+        "columns": ([using("lab")] if task["name"] in ("glm", "cox") else [], [using("died"), using("dx")]),
+        "dates": ([using("seen", dates={"seen": f"19{age}-01-01"})], []),
+        "step": ([{"step": rng.choice([2, 5, 10])}], []),
+        "until": ([{"until": 30 * rng.randint(13, 20)}], []),
+        "offset": ([{"offset": "age"}], []),
+        "censored": ([{"censored": rng.choice(["limit", "half", "missing"])}], []),
+        "year_cutoff": ([{"year_cutoff": 1900 + age}], []),
+        "decimal": ([{"decimal": rng.choice(".,")}], []),
+        "separator": ([{"separator": str(age)[1]}], [{"separator": rng.choice(",;|")}]),
+        "header": ([{"header": rng.sample(COLUMNS, len(COLUMNS))}], []),
+        "totals_row": ([{"totals_row": "skip"}], [{"totals_row": "keep"}]),
+        "group": ([{"group": rng.choice(["dx", "age"])}], [{"group": "id"}]),
+        "exclude": ([{"exclude": [f"*{dx}*"]}], []),
+        "frames": ([{"frames": "middle"}], []),
+        "label_file": ([{"label_file": f"{dx}.csv"}], []),
+        "file_column": ([{"label_file": "t.csv", "file_column": "dx"}], []),
+        HOLDOUT: (
+            [{HOLDOUT: it} for it in ({"column": "age", "values": [age]}, {"fraction": rng.randint(21, 40) / 100})],
+            [],
+        ),
     }
+
+
+def changed(run, candidates):
+    """Yield the run file with each change that is valid for its task."""
+    for change in candidates:
+        new = run | (change if HOLDOUT in change else {"task": run["task"] | change})
+        try:
+            registry.create(new["task"]["name"], options(RunConfig.from_dict(new).task))
+        except ConfigError:
+            continue
+        yield new
+
+
+def pairs(kind, key):
+    """Return a run file with up to two allowed selections, together with each change of ``key`` to it."""
+    rng, first = random.Random(f"{kind} {len(key) % 2}"), RUNS[kind]  # keys share first files, which are cached
+    for other in rng.sample(["missing_values", "categories", "missing_target", "group"], rng.randint(1, 2)):
+        first = next(changed(first, changes(rng, first["task"], PATIENT)[other][1]), first)
+    rng.seed(f"{kind} {key}")
+    aimed, allowed = changes(rng, first["task"], PATIENT)[key]
+    missed, _ = changes(rng, first["task"], OTHER)[key]
+    return ((first, second) for second in changed(first, [*aimed, *missed[:1], *allowed]))
 
 
 def plant(path, preset, patient, *, is_exchanged=False):
@@ -88,12 +143,12 @@ def plant(path, preset, patient, *, is_exchanged=False):
     for n, row in enumerate(rows):
         row += [n % 7 if n else None, "2021-03-04", rng.randint(40, 160) / 4, rng.randint(1, 350), int(n % 5 < 3)]
     table = pd.DataFrame(rows, columns=COLUMNS)
-    table.loc[0, [*patient, "crp", "days"]] = [*patient.values(), 187.25, 413]
+    table.loc[0, [*patient, "chol"]] = [*patient.values(), table.chol[TWIN]]
     if is_exchanged:
-        table.loc[[0, 30], ["crp", "days"]] = table.loc[[30, 0], ["crp", "days"]].to_numpy()
+        table.loc[[0, TWIN], ["crp", "days"]] = table.loc[[TWIN, 0], ["crp", "days"]].to_numpy()
     (path / "data").mkdir()
     table.to_csv(path / "data" / "t.csv", index=False)
-    home = a_home(path / "home", _PRESETS[preset] + '[analyses]\nallow = ["glm", "kaplan_meier"]\n')
+    home = a_home(path / "home", _PRESETS[preset] + f"[analyses]\nallow = {list(ANALYSES)}\n")
     words = ["site", "dataset", "add", "default", str(path / "data"), "--id-column", "id", "--home", str(home.path)]
     assert cli.run([*words, "--columns", ",".join(COLUMNS[1:]), *["--accept"] * (preset == "strict")]) == 0
     if preset == "strict":
@@ -118,23 +173,28 @@ class AdmittingSite(WorkingSites):
         super().ask(sites, request, model, payloads)
 
 
-def observe(home, task):
-    """Return the run's outcome, and its result without rounding noise."""
-    tables = {"task": dict(task)}
-    if HOLDOUT in task:
-        tables[HOLDOUT] = tables["task"].pop(HOLDOUT)
-    is_fit = task["name"] in ("glm", "kaplan_meier")
-    tables |= {"analysis": {"min_cell": 1}} if is_fit else {"measure": {"question": "statistics"}}
-    config = RunConfig.from_dict(tables | {"round": {"min_online": 1, "attempts": 1, "wait_s": 0.01}})
+@functools.cache
+def observe(home, run_json):
+    """Return the run's outcome, its result without rounding noise, and its model's parameters."""
+    config = RunConfig.from_dict(json.loads(run_json) | {"round": {"min_online": 1, "attempts": 1, "wait_s": 0.01}})
+    shutil.rmtree(home.approvals, ignore_errors=True)  # a site stores only 100 studies
     site, run = AdmittingSite(config, home), Path(tempfile.mkdtemp(dir=home.path.parent)) / "run"
     try:
         serve(run, config, site)
     except NotNowError:
-        return "waits", None
+        return "waits", None, []
     except FLError as err:
-        return err.message, None
+        return err.message, None, []
+    model = [
+        x for path in sorted(run.rglob("*.safetensors")) for _, it in sorted(load_file(path).items()) for x in it.flat
+    ]
+    if not (config.measure or config.analysis):
+        assert model
+        return max(reply.num_examples for reply in site.seen), None, model
+    if config.task["name"] in ("glm", "cox"):
+        model = []  # the bits of the coefficients, which the tables show
     found = json.loads(json.dumps(answer(run)), parse_float=lambda text: float(f"{float(text):.6g}"))
-    return found["rows"], {key: found.get(key) for key in ("columns", "tables", "summary", "warnings")}
+    return found["rows"], {key: found.get(key) for key in ("columns", "tables", "summary", "warnings")}, model
 
 
 @pytest.fixture(scope="module")
@@ -146,28 +206,39 @@ def sites(tmp_path_factory):
     }
 
 
-def search(homes, key):
-    """Return the generated tasks that reveal the patient, and all outcomes."""
-    rng, revealing, outcomes = random.Random(key), [], []
-    for guess in (PATIENT, OTHER):
-        for task in tasks(rng, **guess)[key]:
-            real, exchanged, replaced = (observe(home, task) for home in homes)
-            outcomes.append(real[0])
-            if real != exchanged or real[0] != replaced[0]:
-                revealing.append((task, real, exchanged, replaced[0]))
-    return revealing, outcomes
+def reveals(homes, pair):
+    """Return the evidence if a result, the difference of the two, a refusal or a wait singles out the patient."""
+    rows = []
+    for run in pair:
+        real, exchanged, replaced = (observe(home, json.dumps(run, sort_keys=True)) for home in homes)
+        if real != (*exchanged[:2], pytest.approx(exchanged[2], abs=1e-6, nan_ok=True)) or real[0] != replaced[0]:
+            return run, real, exchanged, replaced[0]
+        rows.append(real[0])
+    is_close = all(isinstance(it, int) for it in rows) and 0 < abs(rows[0] - rows[1]) < MIN_CELL
+    return (pair, rows) if is_close else None
 
 
 @pytest.mark.parametrize("key", [*SELECTING, HOLDOUT])
 def test_no_key_reveals_the_patient_under_strict(sites, key):
-    revealing, outcomes = search(sites["strict"], key)
-    assert revealing == []
+    homes, outcomes = sites["strict"], []
+    for kind in random.Random(key).sample(TABLE_RUNS, 2) if key in READER_KEYS else RUNS:
+        for pair in pairs(kind, key):
+            assert not (evidence := reveals(homes, pair)), str(evidence)
+            first, second = (observe(homes[0], json.dumps(run, sort_keys=True))[0] for run in pair)
+            assert isinstance(first, int) or kind == "images", first
+            outcomes.append(second)
+            if kind not in ("training", "gbdt") and isinstance(second, int):  # those two hold out a test set
+                assert second in (90, 79)  # everyone, or those without the declared code
     assert "waits" in outcomes
-    rows = {it for it in outcomes if isinstance(it, int)}
-    assert rows <= {90, 79}  # everyone, or those without the declared code
-    assert rows or key not in ("missing_values", "categories", "classes", "missing_target", "columns", "group")
+    if key in ("missing_values", "categories", "classes", "missing_target", "columns", "group"):
+        assert any(isinstance(it, int) for it in outcomes)
 
 
-@pytest.mark.parametrize("key", ["missing_values", "value_map", "categories", "missing_target", "columns"])
+@pytest.mark.parametrize("key", ["value_map", "categories", "missing_target", "columns"])
 def test_the_same_search_finds_the_patient_under_safe(sites, key):
-    assert search(sites["safe"], key)[0]
+    assert any(reveals(sites["safe"], pair) for kind in RUNS for pair in pairs(kind, key))
+
+
+@pytest.mark.parametrize("kind", TABLE_RUNS)
+def test_it_finds_the_patient_with_each_kind_of_run_under_safe(sites, kind):
+    assert any(reveals(sites["safe"], pair) for pair in pairs(kind, "missing_values"))
