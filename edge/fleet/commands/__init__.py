@@ -306,13 +306,13 @@ def _run_rollout(
 
 def _warn_of_missing_policies(session: Session) -> None:
     """Name the sites that get no versioned policy. A policy file takes precedence over the chart's preset."""
-    import yaml
+    from fl.config.yaml import parse_generated
 
     names = [
         name
         for name, one in session.wanted.items()
         if not one.has_versioned_policy
-        and (one.policy is not None or not (yaml.safe_load(one.values).get("policy") or {}).get("initial"))
+        and (one.policy is not None or not (parse_generated(one.values).get("policy") or {}).get("initial"))
     ]
     if names:
         console.warn(
