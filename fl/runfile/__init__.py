@@ -20,6 +20,7 @@ from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.privacy.section import PrivacySection
 from fl.runfile import _tables, _written, analysis_rules, privacy_defaults, privacy_rules
+from fl.runfile._labels import LabelsSection
 from fl.runfile.sections import (
     AnalysisSection,
     DataSection,
@@ -103,6 +104,9 @@ class RunConfig(_written.RemembersKeys):
     """Settings of the tasks that are fitted from sums, such as ``glm``. A custom analysis needs the table, even
     if it is empty, so that the centre runs its workflow instead of training rounds."""
 
+    labels: LabelsSection | None = None
+    """The names and units in the tables and figures of an analysis. They stay at the centre."""
+
     measure: MeasureSection | None = None
     """Run a federated analytics query instead of training."""
 
@@ -116,8 +120,11 @@ class RunConfig(_written.RemembersKeys):
                 raise ConfigError(f"{table}.name is missing", hint=f'[{table}]\nname = "…"')
         if self.measure:
             object.__setattr__(self, "analysis", None)
+            object.__setattr__(self, "labels", None)
         elif self.task["name"] in registry.ANALYSES and not self.analysis:
             object.__setattr__(self, "analysis", AnalysisSection())
+        if self.labels and not self.analysis:
+            raise ConfigError("[labels] is set, but the task is not an analysis", hint="leave it out", key="labels")
         if self.analysis:
             analysis_rules.check(field_values(self))
             if not self.holdout and not analysis_spec(self.task["name"]).holds_out:
