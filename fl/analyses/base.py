@@ -98,6 +98,10 @@ class Analysis(TableOptions, SelfEvaluating):
             TaskError: With ``public=True``, naming the column but no value.
         """
 
+    def _parts(self) -> Mapping[str, Analysis]:
+        """Return the analyses of a study by name. Any other analysis is its own only part, without a name."""
+        return {"": self}
+
     def _cells(self) -> Sequence[Cell]:
         """Return the sets of rows that must each have ``min_cell`` people, or none."""
         return ()

@@ -70,6 +70,7 @@ class AnalysisSpec(TaskSpec):
         is_logistic: A target without other classes is read as 0 or 1.
         has_intervals: Its estimates have confidence intervals, unless they are penalised.
         statistic: The heading of the test statistic of coefficients that have no ratio.
+        has_parts: It runs the analyses of ``task.analyses``, and a policy judges those instead.
     """
 
     discloses: str
@@ -81,6 +82,7 @@ class AnalysisSpec(TaskSpec):
     is_logistic: bool = False
     has_intervals: bool = True
     statistic: str = "statistic"
+    has_parts: bool = False
 
 
 ANALYSES: Mapping[str, AnalysisSpec] = {
@@ -185,3 +187,12 @@ def spec_of(task: Mapping[str, Any]) -> TaskSpec:
 def analysis_spec(name: str) -> AnalysisSpec:
     """Return the properties of a built-in analysis, or for any other name those of a custom one."""
     return ANALYSES.get(name, ANALYSIS_KINDS[CUSTOM])
+
+
+def tables_of(task: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Return a ``[task]`` table, or a study's analyses as written, over its shared keys. They need not be valid."""
+    parts = task.get("analyses")
+    if not (analysis_spec(str(task.get("name"))).has_parts and isinstance(parts, Mapping)):
+        return [task]
+    shared = {key: value for key, value in task.items() if key not in ("name", "analyses")}
+    return [{**shared, **part} for part in parts.values() if isinstance(part, Mapping)]
