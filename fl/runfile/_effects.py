@@ -294,6 +294,7 @@ ALWAYS = {
     "journal": "keep_updates keep_models",
     "data": "scale",
     "analysis": "min_cell quorum",
+    "labels": "title analyses columns units levels terms",
     "measure": "question models metrics cohort quorum model_options wait_for_sites counts count_sites selected_sites",
     "strategy": "server_learning_rate server_momentum tau second_moment_start beta_1 beta_2 bias_correction "
     "trimmed_fraction control_clip num_malicious_sites num_selected_sites max_iterations smoothing weighted",
@@ -357,6 +358,8 @@ def warnings(
     if config.evaluation.metrics == pooled.defaults(config.task):  # the task's default
         loaded["evaluation"] = dataclasses.replace(config.evaluation, metrics=None)
     found = [*ineffective(Context(loaded, task), written, rules), *task.warnings]
+    if config.labels and ":" not in config.task["name"]:
+        found += config.labels.warnings(config.task)
     evaluation = with_task_directions(config, task).evaluation
     if evaluation.best_by and (guess := _guess_warning(evaluation.best_by, evaluation.directions)):
         found.append(f"evaluation.best_by: {guess}")

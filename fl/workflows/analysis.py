@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fl import analyses
+from fl import __version__, analyses
 from fl.aggregation import data_checks
 from fl.aggregation.aggregator import Sum
 from fl.aggregation.exchange import Exchange
@@ -184,6 +184,9 @@ def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials
             with contextlib.suppress(TooFewSitesError):  # the result then names the sites that its metrics omit
                 exchange.await_sites("the evaluation", among=answers.sites, needed=len(answers.sites))
         found |= analytics.evaluate_fit(path, answers, len(task.source().classes))
+    tables = config.to_dict()  # for the labels and the methods paragraph
+    found |= {key: tables[key] for key in ("task", "labels") if key in tables}
+    found |= {"min_cell": workflow.options.min_cell, "fedfleet": __version__}
     return analytics.write("analysis", {"analysis": task.kind, "confidence": section.confidence, **found}, answers)
 
 

@@ -234,7 +234,8 @@ def _report_outcome(outcome: Outcome, repeats: Path | None, *, as_json: bool) ->
     is_same = repeats is None or load_state(repeats).model_digest == outcome.model_digest
     what = "model"
     if repeats is not None and (measured := load_state(repeats).measured) and measured.question == "analysis":
-        before, now = (json.loads((it / RESULT).read_bytes())["tables"] for it in (repeats, outcome.directory))
+        results = (json.loads((it / RESULT).read_bytes()) for it in (repeats, outcome.directory))
+        before, now = ([part["tables"] for part in it.get("parts", [it])] for it in results)
         is_same, what = is_same and before == now, "result"
     if as_json:
         repeated = {} if repeats is None else {"repeats": str(repeats), "same_model": is_same}
