@@ -5,12 +5,15 @@ standard errors). With site effects, each site profiles out its own intercept an
 means. That gives the slopes and standard errors of a model with site indicators, whose rows of the Hessian would be
 single sites' sums.
 
+With Firth's correction, the step ``firth`` follows each ``likelihood``; see ``regression._firth``.
+
 Shape letters: N rows, B rows of a block, G groups of a block, T terms, P parameters.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Iterator, Mapping
 from typing import ClassVar, NoReturn
 
@@ -53,17 +56,29 @@ class GLM(GLMOptions):
 
     def _cells(self) -> list[Cell]:
         source = self.source()
-        if self.family != "poisson":
+        if self._distribution != "poisson" and not self.trials:
             return [ALL, *of_columns(source, [self.target, *source.columns])]
         events = where(self.target, lambda counts_N: counts_N > 0, f"an event in {self.target}", "add sites")
-        return [ALL, events, *of_columns(source, source.columns)]
+        others = Cell(f"a non-event in {self.target}", "add sites", lambda rows: self._targets(rows) < 1)
+        return [ALL, events, *[others] * bool(self.trials), *of_columns(source, source.columns)]
 
     def check_rows(self, rows: Rows) -> None:  # noqa: D102
         targets_N = rows[self.target]
-        if self.family == "poisson" and ((targets_N < 0) | (targets_N % 1 != 0) | (targets_N > 2**53)).any():
+        counts = (self.target, self.trials) if self.trials else (self.target,) * (self._distribution == "poisson")
+        for column in counts:
+            if ((rows[column] < 0) | (rows[column] % 1 != 0) | (rows[column] > 2**53)).any():
+                key = "trials" if self.trials else "exposure"
+                _refuse(
+                    f"column {column} has a value that is not a count (0, 1, 2, ...)",
+                    f"for a rate, use the count as task.target and its denominator as task.{key}",
+                )
+        for name in filter(None, (self.weights, self.trials)):
+            if (rows[name] <= 0).any():
+                _refuse(f"column {name} has a value that is not above 0", "leave such rows out with task.filter")
+        if self.trials and (targets_N > rows[self.trials]).any():
             _refuse(
-                f"column {self.target} has a value that is not a count (0, 1, 2, ...)",
-                "for a rate, use the count as task.target and its denominator as task.exposure",
+                f"column {self.target} has more events than {self.trials} has trials",
+                "task.trials counts events and non-events together",
             )
         if self.exposure and (rows[self.exposure] <= 0).any():
             _refuse(
@@ -79,10 +94,13 @@ class GLM(GLMOptions):
     def fields(self, step: Step) -> Mapping[str, Field]:  # noqa: D102
         self._check_name(step)
         if step.name == "moments":
-            return self.design.fields() | {"outcome": Moments(2), "counts": Integers(3), "saturated": Reals(1)}
+            fields = self.design.fields() | {"outcome": Moments(2), "counts": Integers(3), "saturated": Reals(1)}
+            return fields | ({"weighted": Moments(7)} if self._is_weighted else {})
         parameters = len(self.design.basis(step)) + (not self.site_effects)
         if step.name == "likelihood":
-            return newton.fields(parameters) | {"pearson": Moments(int(self.family != "binomial"))}
+            return newton.fields(parameters) | {"pearson": Moments(int(not self.classes))}
+        if step.name == "firth":
+            return {"gradient": Reals(parameters)}
         return {"variances": Reals(parameters), "clusters": Integers(1)}
 
     def answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:  # noqa: D102
@@ -90,18 +108,20 @@ class GLM(GLMOptions):
         if step.name == "moments":
             return self.design.answer(rows) | self._describe_outcome(rows)
         local = self._evaluate(step, rows)
-        if step.name == "sandwich":
+        if step.name in ("sandwich", "firth"):
             tensor = (step.arrays or {}).get("bread")
             if tensor is None or tensor.shape != (local.parameters, local.parameters, 4):
                 raise invalid_argument("bread")
+            if step.name == "firth":
+                return {"gradient": local.penalty_gradient(unpack_float64(tensor), self._skews(local))}
             return local.sandwich(unpack_float64(tensor))
-        if (unit := read_vector(step, "unit", 1)[0]) < 1:
+        if (unit := read_vector(step, "unit", 1)[0]) <= 0 or (unit < 1 and not self.weights):
             raise invalid_argument("unit")
         losses_N, residuals_N, weights_N = local.fitted
         gradient_P, hessian_PP = local.derivatives()
         pearson_N = np.where(residuals_N == 0, 0, residuals_N / np.sqrt(weights_N))
         values = newton.answer(losses_N.sum() / unit, gradient_P / unit, hessian_PP / unit)
-        return values | {"pearson": pearson_N[:, None][:, : int(self.family != "binomial")]}
+        return values | {"pearson": pearson_N[:, None][:, : int(not self.classes)]}
 
     def workflow(self, options: FitOptions) -> Fit[Estimates]:  # noqa: D102
         return glm_fit.fit(self, options)
@@ -110,22 +130,22 @@ class GLM(GLMOptions):
         """Return the log-odds, the mean, or the expected count for the row's exposure."""
         margins_N = LinearModel.from_arrays(model).margin(rows.matrix(self.columns)) + self._offsets(rows)
         with np.errstate(over="ignore"):
-            return np.exp(margins_N) if self.family == "poisson" else margins_N
+            return np.exp(margins_N) if self._distribution == "poisson" else margins_N
 
     def mean_metrics(self, predictions_N: F64, rows: Rows) -> Mapping[str, float]:
         """See ``Analysis``; the loss of a Poisson model is its negative log likelihood."""
         means = dict(super().mean_metrics(predictions_N, rows))
-        if self.family == "poisson":
+        if self._distribution == "poisson":
             means["loss"] = evaluation.poisson_loss(predictions_N, rows[self.target])
         return means
 
     def ratio_sums(self, predictions_N: F64, rows: Rows, min_cell: int) -> Mapping[str, tuple[float, float]]:  # noqa: D102
-        if self.family != "poisson":
+        if self._distribution != "poisson":
             return {}
         return {"poisson_deviance": (evaluation.poisson_deviance(predictions_N, rows[self.target]), len(rows))}
 
     def _check_name(self, step: Step) -> None:
-        if step.name not in ("moments", "likelihood", *["sandwich"] * self.robust):
+        if step.name not in ("moments", "likelihood", *["sandwich"] * self.robust, *["firth"] * self.firth):
             raise TaskError("the analysis glm has no such step with these options", public=True)
 
     def _offsets(self, rows: Rows) -> F64:
@@ -133,27 +153,55 @@ class GLM(GLMOptions):
             return np.log(rows[self.exposure])
         return rows[self.offset] if self.offset else np.zeros(len(rows))
 
+    def _targets(self, rows: Rows) -> F64:
+        return rows[self.target] / rows[self.trials] if self.trials else rows[self.target]
+
+    def _priors(self, rows: Rows) -> F64:
+        return _or_ones(rows, self.weights) * _or_ones(rows, self.trials)
+
+    def _skews(self, local: _LocalFit) -> F64 | float:
+        """Return the derivative of each row's log variance by its linear predictor."""
+        means_N = self._targets(local.rows) - local.fitted.residuals_N / self._priors(local.rows)
+        return 1 - 2 * means_N if self.family == "binomial" else 1.0
+
+    def _saturated(self, rows: Rows) -> float:
+        """Return the part of the log likelihood that does not depend on the model."""
+        targets_N, weights_N = rows[self.target], _or_ones(rows, self.weights)
+        poisson = functools.partial(saturated_log_likelihood, weights_N=weights_N)
+        if self.trials:
+            return poisson(targets_N) + poisson(rows[self.trials] - targets_N) - poisson(rows[self.trials])
+        if self.family == "gaussian":
+            return float(np.log(weights_N).sum()) / 2
+        return poisson(targets_N) if self.family == "poisson" else 0
+
     def _describe_outcome(self, rows: Rows) -> dict[str, npt.ArrayLike]:
         """Return what the null model needs; ``glm_fit`` reads it."""
-        targets_N, offsets_N = rows[self.target], self._offsets(rows)
+        targets_N, offsets_N = self._targets(rows), self._offsets(rows)
         if self.family == "gaussian":
             targets_N, offsets_N = targets_N - offsets_N, np.zeros(len(rows))
         has_intercept = self.site_effects and len(rows) > 0
-        return {
-            "outcome": np.stack([targets_N, np.exp(offsets_N) if self.family == "poisson" else offsets_N], axis=1),
+        offsets_N = np.exp(offsets_N) if self._distribution == "poisson" else offsets_N
+        values: dict[str, npt.ArrayLike] = {
+            "outcome": np.stack([targets_N, offsets_N], axis=1),
             "counts": [
                 0 if self.family == "gaussian" else int(np.count_nonzero(targets_N)),
                 has_intercept,
                 has_intercept and not FAMILIES[self.family].is_informative(targets_N),
             ],
-            "saturated": [saturated_log_likelihood(targets_N) if self.family == "poisson" else 0],
+            "saturated": [self._saturated(rows)],
         }
+        if self._is_weighted:
+            priors_N, trials_N = self._priors(rows), _or_ones(rows, self.trials)
+            weighted = [_or_ones(rows, self.weights), priors_N, priors_N * targets_N, priors_N * offsets_N]
+            counts = [trials_N, trials_N * targets_N, (targets_N < 1) & (self.family == "binomial")]
+            values["weighted"] = np.stack([*weighted, *counts], axis=1)
+        return values
 
     def _evaluate(self, step: Step, rows: Rows) -> _LocalFit:
         """Apply a step's coefficients to a site's rows."""
         family, basis = FAMILIES[self.family], self.design.basis(step)
         coefficients_P = read_vector(step, "coefficients", len(basis) + (not self.site_effects))
-        targets_N, margins_N = rows[self.target], self._offsets(rows)
+        targets_N, margins_N = self._targets(rows), self._offsets(rows)
         if self.family == "gaussian":
             centre, scale = read_vector(step, "target", 2)
             if scale <= 0:
@@ -163,9 +211,12 @@ class GLM(GLMOptions):
             zeros_N = np.zeros(len(rows))
             return _LocalFit(rows, basis, Fitted(zeros_N, zeros_N, zeros_N), is_profiled=True)
         margins_N = margins_N + basis.model(coefficients_P).margin(rows.matrix(self.columns))
+        priors_N = self._priors(rows)
         if self.site_effects:
-            margins_N += family.intercept(margins_N, targets_N)
-        return _LocalFit(rows, basis, family.fitted(margins_N, targets_N), is_profiled=self.site_effects)
+            margins_N += family.intercept(margins_N, targets_N, priors_N=priors_N)
+        return _LocalFit(
+            rows, basis, family.fitted(margins_N, targets_N)._times(priors_N), is_profiled=self.site_effects
+        )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -189,6 +240,13 @@ class _LocalFit:
             matrix_BP *= np.sqrt(self.fitted.weights_N[block, None])
             hessian_PP += matrix_BP.T @ matrix_BP
         return gradient_P, hessian_PP
+
+    def penalty_gradient(self, covariance_PP: F64, skews_N: F64 | float) -> F64:
+        """Return the gradient of Firth's penalty, in which each row counts by its leverage."""
+        gradient_P, factors_N = np.zeros(self.parameters), self.fitted.weights_N * skews_N / 2
+        for block, matrix_BP in self._matrices(self._blocks()):
+            gradient_P -= (factors_N[block] * (matrix_BP @ covariance_PP * matrix_BP).sum(axis=1)) @ matrix_BP
+        return gradient_P
 
     def sandwich(self, bread_PP: F64) -> dict[str, npt.ArrayLike]:
         """Return the diagonal of ``bread @ meat @ bread.T``, and the number of clusters that contribute to it."""
@@ -219,6 +277,10 @@ class _LocalFit:
         for block in blocks:
             matrix_BT = self.basis.matrix(self.rows, block)
             yield block, matrix_BT - means_T if self.is_profiled else np.insert(matrix_BT, 0, 1.0, axis=1)
+
+
+def _or_ones(rows: Rows, column: str | None) -> F64:
+    return rows[column] if column else np.ones(len(rows))
 
 
 def _refuse(problem: str, hint: str) -> NoReturn:

@@ -21,9 +21,15 @@ class Fitted(NamedTuple):
     residuals_N: F64
     weights_N: F64
 
+    def _times(self, factors_N: F64 | float) -> Fitted:
+        return Fitted(*(values_N * factors_N for values_N in self))
+
 
 class Family(abc.ABC):
-    """A distribution of the target. ``margins_N`` is the linear predictor, including any offset."""
+    """A distribution of the target. ``margins_N`` is the linear predictor, including any offset.
+
+    ``priors_N`` are the rows' prior weights, which include the binomial trials.
+    """
 
     title: ClassVar[str]
     ratio: ClassVar[str] = ""
@@ -33,7 +39,7 @@ class Family(abc.ABC):
         """Evaluate the model, without cancellation where it fits almost perfectly."""
 
     @abc.abstractmethod
-    def intercept(self, margins_N: F64, targets_N: F64) -> float:
+    def intercept(self, margins_N: F64, targets_N: F64, *, priors_N: F64 | float = 1.0) -> float:
         """Return the constant whose addition to the margins maximises the likelihood, if ``is_informative``."""
 
     def is_informative(self, targets_N: F64) -> bool:
@@ -50,28 +56,33 @@ class Gaussian(Family):
         residuals_N = targets_N - margins_N
         return Fitted(residuals_N**2 / 2, residuals_N, np.ones(len(residuals_N)))
 
-    def intercept(self, margins_N: F64, targets_N: F64) -> float:  # noqa: D102
-        return float((targets_N - margins_N).mean())
+    def intercept(self, margins_N: F64, targets_N: F64, *, priors_N: F64 | float = 1.0) -> float:  # noqa: D102
+        return float((priors_N * (targets_N - margins_N)).mean() / np.mean(priors_N))
 
 
 class Binomial(Family):
-    """Logistic regression of a target of 0 and 1."""
+    """Logistic regression of a target of 0 and 1, or of proportions."""
 
     title, ratio = "Logistic regression", "odds ratio"
 
     def fitted(self, margins_N: F64, targets_N: F64) -> Fitted:  # noqa: D102
+        if (targets_N % 1).any():  # the deviance is that of the events and the non-events as Poisson counts
+            yes = _log_linear(-np.logaddexp(0, -margins_N), targets_N)
+            no = _log_linear(-np.logaddexp(0, margins_N), 1 - targets_N)
+            residuals_N = np.where(margins_N < 0, yes.residuals_N, -no.residuals_N)
+            return Fitted(yes.losses_N + no.losses_N, residuals_N, yes.weights_N * no.weights_N)
         signs_N = 2 * targets_N - 1
         losses_N = np.logaddexp(0, -signs_N * margins_N)
         errors_N = -np.expm1(-losses_N)
         return Fitted(losses_N, signs_N * errors_N, errors_N * np.exp(-losses_N))
 
-    def intercept(self, margins_N: F64, targets_N: F64) -> float:
+    def intercept(self, margins_N: F64, targets_N: F64, *, priors_N: F64 | float = 1.0) -> float:
         """Solve for the intercept by Newton's method, with bisection whenever a step is too long."""
-        log_odds = math.log(targets_N.sum() / (1 - targets_N).sum())
+        log_odds = math.log((priors_N * targets_N).sum() / (priors_N * (1 - targets_N)).sum())
         low, high = log_odds - margins_N.max(), log_odds - margins_N.min()
         value = log_odds - margins_N.mean()
         for iteration in range(200):
-            _, residuals_N, weights_N = self.fitted(margins_N + value, targets_N)
+            _, residuals_N, weights_N = self.fitted(margins_N + value, targets_N)._times(priors_N)
             score, information = residuals_N.sum(), weights_N.sum()
             step = score / information if information else math.inf
             if score == 0 or abs(step) < 1e-9 or high - low <= 1e-15 * abs(value):
@@ -90,25 +101,39 @@ class Poisson(Family):
     title, ratio = "Poisson regression", "rate ratio"
 
     def fitted(self, margins_N: F64, targets_N: F64) -> Fitted:  # noqa: D102
-        means_N, excess_N = np.exp(margins_N), margins_N - np.log(np.maximum(targets_N, 1))
-        losses_N = np.where(targets_N > 0, targets_N * (np.expm1(excess_N) - excess_N), means_N)
-        return Fitted(losses_N, targets_N - means_N, means_N)
+        return _log_linear(margins_N, targets_N)
 
-    def intercept(self, margins_N: F64, targets_N: F64) -> float:  # noqa: D102
+    def intercept(self, margins_N: F64, targets_N: F64, *, priors_N: F64 | float = 1.0) -> float:  # noqa: D102
         largest = margins_N.max()
-        return float(np.log(targets_N.sum() / np.exp(margins_N - largest).sum()) - largest)
+        return float(np.log((priors_N * targets_N).sum() / (priors_N * np.exp(margins_N - largest)).sum()) - largest)
 
     def is_informative(self, targets_N: F64) -> bool:  # noqa: D102
         return bool(targets_N.any())
 
 
-FAMILIES: dict[str, Family] = {"binomial": Binomial(), "gaussian": Gaussian(), "poisson": Poisson()}
+class _QuasiPoisson(Poisson):
+    title = "Quasi-Poisson regression"
 
 
-def saturated_log_likelihood(counts_N: F64) -> float:
+FAMILIES: dict[str, Family] = {
+    "binomial": Binomial(),
+    "gaussian": Gaussian(),
+    "poisson": Poisson(),
+    "quasipoisson": _QuasiPoisson(),
+}
+
+
+def _log_linear(margins_N: F64, targets_N: F64) -> Fitted:
+    means_N, excess_N = np.exp(margins_N), margins_N - np.log(np.where(targets_N > 0, targets_N, 1))
+    losses_N = np.where(targets_N > 0, targets_N * (np.expm1(excess_N) - excess_N), means_N)
+    return Fitted(losses_N, targets_N - means_N, means_N)
+
+
+def saturated_log_likelihood(counts_N: F64, *, weights_N: F64 | float = 1.0) -> float:
     """Return the Poisson log likelihood of means that equal the counts; Stirling's series avoids cancellation."""
     small = [0.0, *(count * math.log(count) - count - math.lgamma(count + 1) for count in range(1, 200))]
     is_small = counts_N < len(small)
     large = counts_N[~is_small]
     stirling = -np.log(2 * math.pi * large) / 2 - 1 / (12 * large) + 1 / (360 * large**3)
-    return float(np.take(small, counts_N[is_small].astype(np.int64)).sum() + stirling.sum())
+    exact, factors_N = np.take(small, counts_N[is_small].astype(np.int64)), np.broadcast_to(weights_N, len(counts_N))
+    return float((factors_N[is_small] * exact).sum() + (factors_N[~is_small] * stirling).sum())

@@ -16,7 +16,7 @@ import numpy as np
 
 from fl.analyses.codec import pack_float64
 from fl.analyses.estimates import Estimates
-from fl.analyses.regression import newton
+from fl.analyses.regression import _firth, newton
 from fl.analyses.regression.design import Basis, check_binary, check_cell, is_constant
 from fl.analyses.regression.glm_families import FAMILIES
 from fl.analyses.regression.glm_options import GLMOptions
@@ -39,7 +39,9 @@ class _Problem:
         events: The sum of a binomial or Poisson target.
         intercepts: The number of site intercepts.
         uninformative: The number of those that are infinite.
-        saturated: The log likelihood of the saturated binomial or Poisson model.
+        saturated: The log likelihood of the saturated binomial or Poisson model, or the Gaussian weights' part.
+        trials: The number of binomial trials; otherwise of rows.
+        weight: The mean of ``task.weights``.
     """
 
     task: GLMOptions
@@ -52,6 +54,8 @@ class _Problem:
     intercepts: int
     uninformative: int
     saturated: float
+    trials: int
+    weight: float
 
     def step(self, name: str, coefficients_P: F64) -> Step:
         arguments = self.basis.arguments() | {"coefficients": coefficients_P.tolist(), "unit": [self.unit]}
@@ -62,9 +66,20 @@ class _Problem:
         return self.task.family == "gaussian"
 
     @property
+    def has_dispersion(self) -> bool:
+        """Whether the dispersion is estimated, so that tests use the t and F distributions."""
+        return self.task.family in ("gaussian", "quasipoisson")
+
+    def dispersion(self, solution: newton.Solution) -> float:
+        """Return the factor that turns the inverse Hessian into the model-based covariance."""
+        if not self.has_dispersion:
+            return 1.0
+        return (2 * solution.loss if self.is_gaussian else _pearson(solution.last.total)) / self.residual_df(solution)
+
+    @property
     def unit(self) -> float:
         """The divisor that keeps the Hessian of large counts within the codec's range."""
-        return max(1.0, self.events / 2**24)
+        return self.weight * max(1.0, self.events / 2**24)
 
     def evaluate(self, coefficients_P: F64) -> Fit[newton.Evaluation | None]:
         found = newton.read((yield self.step("likelihood", coefficients_P)), self.unit)
@@ -73,13 +88,35 @@ class _Problem:
         squares = _pearson(found.total)  # unlike the loss, it stays accurate for a nearly perfect fit
         return dataclasses.replace(found, loss=squares / 2, dispersion=max(squares / self.rows, 1e-30))
 
+    def penalty_gradient(self, coefficients_P: F64, covariance_PP: F64) -> Fit[F64]:
+        step = self.step("firth", coefficients_P)
+        total = yield dataclasses.replace(step, arrays={"bread": pack_float64(covariance_PP)})
+        return total["gradient"]
+
+    def minimise(self, start_P: F64, names: list[str], ridge: F64 | float = 0.0) -> Fit[newton.Solution]:
+        """Apply Newton's method as if the mean weight were 1, which its tolerances assume."""
+
+        def scaled(it: newton.Evaluation, by: float) -> newton.Evaluation:
+            it = dataclasses.replace(it, loss=it.loss * by, dispersion=it.dispersion * (by if self.is_gaussian else 1))
+            return dataclasses.replace(it, gradient_P=it.gradient_P * by, hessian_PP=it.hessian_PP * by)
+
+        def evaluate(coefficients_P: F64) -> Fit[newton.Evaluation | None]:
+            found = yield from self.evaluate(coefficients_P)
+            return None if found is None else scaled(found, 1 / self.weight)
+
+        it = yield from newton.minimise(evaluate, start_P, names, ridge=ridge / self.weight)
+        it = dataclasses.replace(it, loss=it.loss * self.weight, covariance_PP=it.covariance_PP / self.weight)
+        return dataclasses.replace(it, first=scaled(it.first, self.weight), last=scaled(it.last, self.weight))
+
     def residual_df(self, solution: newton.Solution) -> int:
         return self.rows - solution.rank - self.intercepts
 
     def is_perfect(self, solution: newton.Solution) -> bool:
-        """Whether the residuals of a Gaussian fit are only rounding errors."""
+        """Whether the residuals that estimate the dispersion are only rounding errors."""
+        if self.task.family == "quasipoisson":
+            return _pearson(solution.last.total) < 1e-12 * self.unit
         rounding = max(1e-12, 1e-15 * abs(self.mean) / self.scale)
-        return self.is_gaussian and 2 * solution.loss < self.rows * rounding**2
+        return self.is_gaussian and 2 * solution.loss < self.rows * self.weight * rounding**2
 
 
 def fit(task: GLMOptions, options: FitOptions) -> Fit[Estimates]:
@@ -87,13 +124,13 @@ def fit(task: GLMOptions, options: FitOptions) -> Fit[Estimates]:
     problem = _read_problem(task, (yield Step("moments")), options.min_cell)
     basis, family = problem.basis, FAMILIES[task.family]
     solution = yield from _solve(problem)
-    df = problem.residual_df(solution) if problem.is_gaussian and not task.ridge else math.inf
+    df = problem.residual_df(solution) if problem.has_dispersion and not task.ridge else math.inf
     variances_P, clusters = None, None
     if not task.ridge and not problem.is_perfect(solution):
-        variances_P = basis.variances(solution.covariance_PP) * (2 * solution.loss / df if problem.is_gaussian else 1)
+        variances_P = basis.variances(solution.covariance_PP) * problem.dispersion(solution)
         if task.robust:
             variances_P, clusters = yield from _sandwich(problem, solution, variances_P)
-            df = clusters - 1 if problem.is_gaussian and clusters else df
+            df = clusters - 1 if problem.has_dispersion and clusters else df
     coefficients_P = solution.coefficients_P * problem.scale
     if problem.is_gaussian and not task.site_effects:
         coefficients_P[0] += problem.mean
@@ -115,7 +152,7 @@ def fit(task: GLMOptions, options: FitOptions) -> Fit[Estimates]:
         summary=summary,
         ratio=family.ratio,
         notes=notes,
-        model=None if task.site_effects else basis.model(coefficients_P).to_arrays(),
+        model=None if task.site_effects or task.trials else basis.model(coefficients_P).to_arrays(),
     )
 
 
@@ -123,7 +160,7 @@ def _read_problem(task: GLMOptions, total: Total, min_cell: int) -> _Problem:
     """Check that the first sum allows a fit, and apply output control."""
     (mean, offset), deviation = total["outcome"][1].tolist(), float(total["outcome"][2, 0])
     nonzero, intercepts, uninformative = total["counts"].tolist()
-    rows, events, intercept = total.rows, 0, 0.0
+    rows = total.rows
     if not math.isfinite(deviation):
         raise OverflowError(task.target)
     if rows < min_cell:
@@ -131,21 +168,36 @@ def _read_problem(task: GLMOptions, total: Total, min_cell: int) -> _Problem:
             f"fewer than {counted(min_cell, 'row is', 'rows are')} complete, and estimates could disclose them",
             hint="add rows",
         )
+    weight, weighted_mean, trials, mean_events, with_non_events = 1.0, mean, rows, mean, rows - nonzero
+    if task._is_weighted:
+        weight, prior, target, offset, mean_trials, mean_events, share = total["weighted"][1].tolist()
+        weighted_mean, offset = target / prior, offset / prior
+        trials, with_non_events = round(mean_trials * rows), round(share * rows)
+        if rows / (1 + (total["weighted"][2, 0] / weight) ** 2 * (rows - 1) / rows) < min_cell:  # Kish's sample size
+            raise RunError(
+                f"the weights {task.weights} amount to fewer than {counted(min_cell, 'row')}, and estimates could "
+                "disclose them",
+                hint="truncate the largest weights",
+            )
     if task.family == "gaussian":
         check_binary(task.target, rows, mean, deviation, min_cell)
     else:
         check_cell(nonzero, min_cell, f"an event in {task.target}", "add rows")
     if task.family == "binomial":
-        check_cell(rows - nonzero, min_cell, f"{task.target} = {tables.as_text(task.classes[0])}", "add rows")
-    if mean == 0 if task.family == "poisson" else is_constant(mean, deviation):
+        what = f"a non-event in {task.target}" if task.trials else f"{task.target} = {tables.as_text(task.classes[0])}"
+        check_cell(with_non_events, min_cell, what, "add rows")
+    if mean == 0 if task._distribution == "poisson" else is_constant(mean, deviation):
         raise RunError(
             f"the target {task.target} is the same in all rows, so there is nothing to estimate",
             hint="check task.target; fl data describe RUN.toml shows its values",
         )
     if task.family == "binomial":
-        events, intercept = nonzero, math.log(nonzero / (rows - nonzero)) - offset
-    elif task.family == "poisson":
-        events, intercept = round(mean * rows), math.log(mean) - math.log(offset)
+        odds = weighted_mean / (1 - weighted_mean) if task._is_weighted else nonzero / (rows - nonzero)
+        events, intercept = round(mean_events * rows), math.log(odds) - offset
+    elif task._distribution == "poisson":
+        events, intercept = round(mean * rows), math.log(weighted_mean) - math.log(offset)
+    else:
+        events, intercept = 0, (weighted_mean - mean) / deviation
     basis = task.design.standardise(total, min_cell)
     if (parameters := len(basis) + (intercepts or 1)) >= rows and not task.ridge:
         raise RunError(
@@ -163,6 +215,8 @@ def _read_problem(task: GLMOptions, total: Total, min_cell: int) -> _Problem:
         intercepts=intercepts,
         uninformative=uninformative,
         saturated=float(total["saturated"][0]),
+        trials=trials,
+        weight=weight,
     )
 
 
@@ -172,14 +226,12 @@ def _solve(problem: _Problem) -> Fit[newton.Solution]:
     start = [] if task.site_effects else [problem.intercept]
     if start and task.family == "binomial" and task.offset:  # only this null model has no closed form
         null = dataclasses.replace(problem, basis=Basis(basis.design, (), np.zeros(0), np.zeros(0)))
-        start = (yield from newton.minimise(null.evaluate, np.array(start), [""])).coefficients_P.tolist()
-    solution = yield from newton.minimise(
-        problem.evaluate,
-        np.array(start + [0.0] * len(basis)),
-        [""] * len(start) + basis.names,
-        ridge=np.array([0.0] * len(start) + [task.ridge] * len(basis)),
-    )
-    if task.site_effects and (not solution.rank or np.trace(solution.first.hessian_PP) < 1e-9):
+        start = (yield from null.minimise(np.array(start), [""])).coefficients_P.tolist()
+    start_P, ridge_P = np.array(start + [0.0] * len(basis)), np.array([0.0] * len(start) + [task.ridge] * len(basis))
+    if task.firth:
+        return (yield from _firth.minimise(problem.evaluate, problem.penalty_gradient, start_P))
+    solution = yield from problem.minimise(start_P, [""] * len(start) + basis.names, ridge_P)
+    if task.site_effects and (not solution.rank or np.trace(solution.first.hessian_PP) < 1e-9 * problem.weight):
         raise RunError(
             "no term can be estimated with site effects: at each site, the columns or the target do not vary",
             hint="leave task.site_effects out, or use columns that vary within sites",
@@ -193,6 +245,7 @@ def _sandwich(problem: _Problem, solution: newton.Solution, variances_P: F64) ->
     Sites apply the bread themselves. They then send only each variance's ratio to the model-based one, which suits the
     codec whatever the scale of the residuals.
     """
+    variances_P = variances_P * (1 if problem.has_dispersion else problem.weight)
     errors_P = np.sqrt(np.where(solution.is_aliased_P, 1, variances_P))
     bread_PP = problem.basis.contrasts(len(errors_P)) @ solution.covariance_PP / errors_P[:, None]
     step = problem.step("sandwich", solution.coefficients_P)
@@ -216,6 +269,8 @@ def _pearson(total: Total) -> float:
 def _summarise(problem: _Problem, solution: newton.Solution) -> dict[str, Any]:
     rows, squared_scale, loss = problem.rows, problem.scale * problem.scale, max(solution.loss, 0.0)
     summary: dict[str, Any] = {} if problem.is_gaussian else {"events": problem.events}
+    summary |= {"trials": problem.trials} if problem.task.trials else {}
+    summary |= {"sum_of_weights": problem.weight * rows} if problem.task.weights else {}
     summary |= {"deviance": 2 * loss * squared_scale, "null_deviance": 2 * solution.first.loss * squared_scale}
     if problem.is_gaussian and solution.first.loss > 0:
         summary["r_squared"] = 1 - loss / solution.first.loss
@@ -223,19 +278,25 @@ def _summarise(problem: _Problem, solution: newton.Solution) -> dict[str, Any]:
         df = problem.residual_df(solution)
         summary |= {"df_residual": df, "df_null": rows - (problem.intercepts or 1)}
         log_likelihood = problem.saturated - loss
-        if problem.task.family == "poisson":
+        if problem.task._distribution == "poisson" or problem.task.trials:
             summary["dispersion"] = _pearson(solution.last.total) / df
         elif problem.is_gaussian:
             summary["dispersion"] = 2 * loss / df * squared_scale
             log_variance = math.nan if problem.is_perfect(solution) else math.log(2 * loss / rows)
             log_likelihood = -rows / 2 * (math.log(2 * math.pi) + log_variance + 2 * math.log(problem.scale) + 1)
-        summary |= {"log_likelihood": log_likelihood, "aic": 2 * (rows - df - log_likelihood)}
+            log_likelihood += problem.saturated
+        if problem.task.family != "quasipoisson":
+            summary |= {"log_likelihood": log_likelihood, "aic": 2 * (rows - df - log_likelihood)}
     return summary | {"iterations": solution.iterations}
 
 
 def _describe_model(problem: _Problem) -> Iterator[str]:
     task = problem.task
-    if task.family == "binomial":
+    if task.weights:
+        yield f"Rows are weighted by {task.weights}. Counts of rows and events, and test metrics, are not."
+    if task.trials:
+        yield f"{task.target} counts the events among the trials in {task.trials}."
+    elif task.family == "binomial":
         yield _yes_no.describe(task.target, task.value_map, task.missing_values, task.classes)
     if task.exposure:
         yield f"Rates are per unit of {task.exposure}, whose logarithm is the offset."
@@ -248,7 +309,7 @@ def _describe_model(problem: _Problem) -> Iterator[str]:
     if problem.uninformative:
         reason = "no events or only events" if task.family == "binomial" else "no events"
         yield f"{counted(problem.uninformative, 'site has', 'sites have')} {reason}, and thus no effect on the slopes."
-    if task.family == "binomial" and problem.rows < 20 * problem.intercepts:
+    if task.family == "binomial" and problem.trials < 20 * problem.intercepts:
         yield "Sites have fewer than 20 rows on average, so their intercepts bias the slopes away from 0."
 
 
@@ -262,7 +323,7 @@ def _describe_inference(
     if problem.is_perfect(solution):
         yield "The fit is perfect up to rounding, so there are no standard errors. Is the target derived from a column?"
         return
-    distribution = f"t distribution with {counted(df, 'degree')} of freedom" if problem.is_gaussian else ""
+    distribution = f"t distribution with {counted(df, 'degree')} of freedom" if problem.has_dispersion else ""
     yield f"Intervals and p-values are Wald's, from the {distribution or 'normal distribution'}."
     if task.robust:
         clustering = f", clustered by {task.group} within each site" if task.group else ""
@@ -271,9 +332,17 @@ def _describe_inference(
             yield f"With fewer than 50 {'clusters' if task.group else 'rows'}, they tend to be too small."
     elif task.group:
         yield f"Standard errors assume independent rows; task.robust would cluster them by {task.group}."
-    if task.family == "poisson" and not task.robust and summary["dispersion"] > 1.5:
+    if task.weights and not task.robust:
+        meaning = "inverse variances" if problem.has_dispersion else "frequencies"
+        yield f"Standard errors treat the weights as {meaning}; sampling or propensity weights need task.robust."
+    if task.family == "quasipoisson" and not task.robust:
+        yield "Variances are multiplied by the dispersion, which is estimated from the Pearson residuals."
+    if not (problem.has_dispersion or task.robust) and summary.get("dispersion", 0) > 1.5 * problem.weight:
         yield "The counts are overdispersed (dispersion above 1.5), so the intervals are too narrow; set task.robust."
-    rarer = min(problem.events, problem.rows - problem.events) if task.family == "binomial" else problem.events
+    if task.firth:
+        yield "Estimates have Firth's correction. Wald intervals are only rough for a term that separates the outcomes."
+        return
+    rarer = min(problem.events, problem.trials - problem.events) if task.family == "binomial" else problem.events
     if not problem.is_gaussian and rarer < 10 * slopes:
         what = "events" if rarer == problem.events else "non-events"
         yield f"There are fewer than 10 {what} per term, so the estimates may be biased and the intervals unreliable."

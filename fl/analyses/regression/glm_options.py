@@ -20,8 +20,11 @@ class GLMOptions(Analysis):
     target: str
     """The outcome column."""
 
-    family: Literal["binomial", "gaussian", "poisson"] = "binomial"
-    """``binomial`` for logistic regression, ``gaussian`` for linear regression, or ``poisson`` for counts."""
+    family: Literal["binomial", "gaussian", "poisson", "quasipoisson"] = "binomial"
+    """``binomial`` for logistic regression, ``gaussian`` for linear regression, or ``poisson`` for counts.
+
+    ``quasipoisson`` multiplies the Poisson variances by the estimated dispersion.
+    """
 
     classes: tuple[str | int | float | bool, ...] = ()
     """For ``binomial``: the target's two values, the event second. Unset: 0 and 1, or any spelling of no and yes."""
@@ -30,7 +33,7 @@ class GLMOptions(Analysis):
     """A column that is added to the linear predictor with the coefficient 1."""
 
     exposure: str | None = None
-    """For ``poisson``: a positive column, such as person-years, whose logarithm is the offset."""
+    """For counts: a positive column, such as person-years, whose logarithm is the offset."""
 
     site_effects: bool = False
     """Give each site its own intercept. The intercepts stay at the sites, so the fit has no model that predicts."""
@@ -44,9 +47,25 @@ class GLMOptions(Analysis):
     robust: bool = False
     """Use sandwich standard errors (HC0), clustered by ``group`` if that is set. It costs one more sum."""
 
+    weights: str | None = None
+    """A column of positive weights, as in R's ``glm``. Sampling and propensity weights also need ``robust``."""
+
+    trials: str | None = None
+    """For ``binomial``: a column with each row's number of trials. ``target`` then counts the events among them."""
+
+    firth: bool = False
+    """For ``binomial`` and ``poisson``: apply Firth's correction, which gives finite estimates under separation."""
+
     def __post_init__(self) -> None:
         check_bounds(self, "task.")
-        if self.family == "binomial":
+        if self.trials is not None:
+            if self.family != "binomial" or self.classes:
+                other = "task.classes" if self.classes else f"the family {self.family}"
+                raise ConfigError(
+                    f"task.trials cannot be combined with {other}",
+                    hint='it needs family = "binomial", and a count of events as task.target',
+                )
+        elif self.family == "binomial":
             object.__setattr__(self, "classes", tuple(self.classes) or (0, 1))
             if len(self.classes) != 2:
                 raise ConfigError(
@@ -59,24 +78,41 @@ class GLMOptions(Analysis):
             raise ConfigError(
                 "task.robust is set, but estimates with task.ridge have no standard errors", hint="leave one out"
             )
+        self._check_firth()
         self._check_offset()
         super().__post_init__()
         Design.of(self)
 
+    @property
+    def _distribution(self) -> str:
+        """The family whose likelihood gives the estimates."""
+        return self.family.removeprefix("quasi")
+
+    @property
+    def _is_weighted(self) -> bool:
+        return bool(self.weights or self.trials)
+
+    def _check_firth(self) -> None:
+        others = [f"task.{key}" for key in ("ridge", "robust", "site_effects") if getattr(self, key)]
+        others += [] if self.family in ("binomial", "poisson") else [f"the family {self.family}"]
+        if self.firth and others:
+            raise ConfigError(f"task.firth cannot be combined with {others[0]}", hint="leave one out")
+
     def _check_offset(self) -> None:
         if self.exposure is not None and self.offset is not None:
             raise ConfigError("task.offset and task.exposure are both set", hint="combine them in one column")
-        if self.exposure is not None and self.family != "poisson":
+        if self.exposure is not None and self._distribution != "poisson":
             raise ConfigError(
                 f"task.exposure is set, but the family is {self.family}", hint='set family = "poisson", or use offset'
             )
         taken = {"", *self.columns, self.target, self.group, *self.categories, *self.yes_no, *self.dates}
-        for key, column in (("offset", self.offset), ("exposure", self.exposure)):
-            if column is not None and column in taken:
+        for key in ("offset", "exposure", "weights", "trials"):
+            if (column := getattr(self, key)) is not None and column in taken:
                 raise ConfigError(
                     f"task.{key} is {column!r}, must be a numeric column that has no other role",
                     hint="leave it out of task.columns, or add a copy of the column to the tables",
                 )
+            taken.add(column)
 
     @functools.cached_property
     def design(self) -> Design:
@@ -84,7 +120,7 @@ class GLMOptions(Analysis):
         return Design.of(self)
 
     def source(self) -> TableSource:  # noqa: D102
-        more = [column for column in (self.offset, self.exposure) if column]
+        more = [column for column in (self.offset, self.exposure, self.weights, self.trials) if column]
         if not self.columns:
             raise ConfigError("task.columns is empty", hint='name at least one: columns = ["age", "weight"]')
         return self.table(self.target, classes=self.classes, more=more)

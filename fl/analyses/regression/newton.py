@@ -144,7 +144,7 @@ def minimise(
         raise OverflowError
     ridge_P = np.zeros(len(start_P)) + ridge
     largest = float(np.diag(first.hessian_PP).max(initial=0))
-    negligible = max(_ALIASED * largest, _RESOLUTION)
+    negligible = _negligible(first.hessian_PP)
     active_A = _independent(first.hessian_PP + np.diag(ridge_P), negligible)
     block = np.ix_(active_A, active_A)
 
@@ -202,6 +202,10 @@ def minimise(
     )
 
 
+def _negligible(hessian_PP: F64) -> float:
+    return max(_ALIASED * float(np.diag(hessian_PP).max(initial=0)), _RESOLUTION)
+
+
 def _independent(hessian_PP: F64, negligible: float) -> I64:
     """Return the parameters whose Cholesky pivot, given the earlier ones of them, is not negligible."""
     factor_PP, kept = np.zeros_like(hessian_PP), []
@@ -242,10 +246,11 @@ def _diverged(divergence: str, names: Sequence[str], step_P: F64, ridge_P: F64) 
             "the information matrix is numerically singular, so there are no estimates",
             hint="remove nearly collinear columns or raise task.ridge; fl data describe RUN.toml shows extreme values",
         )
+    remedy = "task.ridge or task.firth" if divergence == "separation" else "task.ridge"
     return RunError(
         f"{divergence}: the estimates diverge for {_leading(names, step_P)}, because some outcomes are predicted "
         "perfectly",
-        hint="remove such columns, merge levels with task.value_map, or set task.ridge; an extreme value has the same "
+        hint=f"remove such columns, merge levels with task.value_map, or set {remedy}; an extreme value has the same "
         "effect, and fl data describe RUN.toml shows it",
     )
 
