@@ -18,12 +18,13 @@ from edge.datasets import Dataset
 from edge.egress import ledger_guard
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
+from fl.config._task_specs import tables_of
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, RefusedError
 from fl.policy import _selections
 from fl.policy._request import is_fit_request
-from fl.policy.analyses import CUSTOM, DISCLOSES
+from fl.policy.analyses import _BY_SITE, CUSTOM, DISCLOSES
 from fl.policy.loader import Policy
 from fl.policy.site_checks import app_gap
 from fl.protocol.operations import CheckData, operation_of
@@ -90,6 +91,9 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
     if kind and kind != CUSTOM and kind not in policy.analysis_limits.allowed:
         gap = f"{kind} is not in analyses.allow; the centre would receive {DISCLOSES[kind]}"
         (gaps if _may_fit(request) else idle_gaps).append(gap)
+    is_by_site = kind and request.job and any(table.get("by_site") for table in tables_of(request.job.task))
+    if is_by_site and not policy.analyses.site_estimates:
+        (gaps if _may_fit(request) else idle_gaps).append(_BY_SITE)
     undeclared = _undeclared(policy, request, dataset)
     approval = approvals.decide(home, policy, request, dataset, gaps, idle_gaps=idle_gaps, undeclared=undeclared)
     if approval.is_approved:

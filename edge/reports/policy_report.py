@@ -97,6 +97,8 @@ def gaps(policy: Policy, offered: Mapping[str, Dataset]) -> list[Gap]:
     for kind, spec in ANALYSIS_KINDS.items():
         if spec.needs_opt_in and kind in policy.analysis_limits.allowed:
             found.append(Gap("analyses.allow", f"with {kind} in analyses.allow, the centre receives {spec.discloses}"))
+    if policy.analyses.site_estimates:
+        found.append(Gap("analyses.site_estimates", "with analyses.site_estimates, masks do not hide site estimates"))
     if not policy.is_strict:
         return found
     if policy.analysis_limits.allowed and not (

@@ -106,6 +106,10 @@ class Analysis(TableOptions, SelfEvaluating):
         """Return the sets of rows that must each have ``min_cell`` people, or none."""
         return ()
 
+    def _reveals_site(self) -> bool:
+        """Whether a total contains a single site's own results, which needs the owner's permission."""
+        return False
+
     def _share_field(self, step: Step) -> Field | None:
         """Return the field of ``_shares``, if the centre merges the cells of this step."""
         return None

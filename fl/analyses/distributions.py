@@ -1,4 +1,4 @@
-"""Tail probabilities and quantiles of the normal, t and chi-squared distributions, without SciPy.
+"""Tail probabilities and quantiles of the normal, t, F and chi-squared distributions, without SciPy.
 
 Tails are computed directly instead of as ``1 - cdf``, so a p-value keeps its relative accuracy down to 1e-300.
 """
@@ -74,6 +74,18 @@ def chi_squared_sf(statistic: float, df: float) -> float:
 def chi_squared_isf(p: float, df: float) -> float:
     """Return the value that a chi-squared variable exceeds with probability ``p``."""
     return _invert(lambda statistic: chi_squared_sf(statistic, df), p)
+
+
+def _f_sf(statistic: float, df: float, df_denominator: float) -> float:
+    """Return the probability that an F variable exceeds ``statistic``."""
+    a, b, odds = df_denominator / 2, df / 2, statistic * df / df_denominator
+    if not 0 < odds < math.inf:
+        return chi_squared_sf(statistic * df, df)
+    log_beta = math.lgamma(a) + math.lgamma(b) - math.lgamma(a + b)
+    factor = math.exp(b * math.log(odds) - (a + b) * math.log1p(odds) - log_beta)
+    if (x := 1 / (1 + odds)) < (a + 1) / (a + b + 2):
+        return factor / a / _continued_fraction(1, _beta_terms(a, b, x))
+    return 1 - factor / b / _continued_fraction(1, _beta_terms(b, a, odds * x))
 
 
 def _beta_terms(a: float, b: float, x: float) -> Iterator[tuple[float, float]]:

@@ -40,6 +40,8 @@ class Rows:
     people: int | None = None
     dropped: int = 0
     _persons: I64 | None = None
+    _site: str = ""
+    _min_cell: int = 1
 
     def _person_keys(self) -> I64:
         """Return each row's key in the owner's ``id_column``; without one, each row is a person."""
@@ -113,6 +115,8 @@ class TableSource(Tabular):
             groups=table.keys(self.group)[kept] if self.group else None,
             people=len(np.unique(table.keys(person)[kept])) if person else None,
             dropped=len(selected) - len(kept),
+            _site=site.id,
+            _min_cell=site.access.min_cell,
             _persons=table.keys(person)[kept] if person and site.access.id_column else None,
         )
 

@@ -64,6 +64,8 @@ class FitOptions:
     confidence: float = 0.95
     min_cell: int = 5
     seed: int = 1
+    _sites: tuple[str, ...] = ()
+    """The sites that may take part. It is empty if one runs a release before 0.3.0, which answers fewer fields."""
 
 
 Fit: TypeAlias = Generator[Step, Total, T]

@@ -120,6 +120,7 @@ NEUTRAL = {
     "label_column path centre base",
     "transform all rows alike": "missing centred size channels window ground prompt_template chat max_tokens",
     "look like what [data] computes; see docs/remaining-risks.md": "scale shares target_mean target_std",
+    "combine coefficients, or need analyses.site_estimates": "contrasts by_site",
     "describe the model": "network hidden normalisation width fine_tune rank alpha lora_factors target_modules dtype "
     "family site_effects ridge robust stratified trees depth learning_rate bins bins_per_sum min_leaf l2 growth",
 }

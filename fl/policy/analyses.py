@@ -24,6 +24,7 @@ DISCLOSES: Mapping[str, str] = {kind: spec.discloses for kind, spec in ANALYSIS_
 KINDS = tuple(DISCLOSES)
 DEFAULT_TERMS_PER_ROW = 0.33
 MAX_SUMS = 10_000
+_BY_SITE = "task.by_site shows the centre this site's own estimate and standard error, even with secure aggregation"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,6 +52,10 @@ class AnalysisPolicy:
     min_cell: PositiveInt = 1
     """Refuse a fit if a category, or a value of a binary column or outcome, occurs at this site but for fewer people
     than this; 1 disables the check. `data.min_cell` does not apply to the sums of a fit."""
+
+    site_estimates: bool | None = None
+    """Whether `task.by_site` needs no approval. The centre then reads this site's own estimate of one term, also if
+    the policy requires secure aggregation. Unset: false."""
 
     def __post_init__(self) -> None:
         for kind in self.allow or ():
@@ -89,6 +94,7 @@ class AnalysisPolicy:
             ("analyses", allowed if limits.allowed else "only if approved"),
             *([("", ", ".join(bounds))] if bounds else []),
             ("", cells or "small counts in their sums are not suppressed"),
+            *([("", "the centre may read this site's own estimates")] if self.site_estimates else []),
         ]
 
 

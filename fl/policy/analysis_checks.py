@@ -16,7 +16,7 @@ from fl.analyses import Analysis, _cells
 from fl.data import _people
 from fl.errors import TaskError
 from fl.policy._request import DecodedRequest, is_fit_request
-from fl.policy.analyses import CUSTOM
+from fl.policy.analyses import _BY_SITE, CUSTOM
 from fl.secagg.errors import PolicyError
 from fl.tasks import registry
 
@@ -51,6 +51,8 @@ def check_options(job: DecodedRequest) -> None:
     for kind in kinds_of(task):
         if kind not in (*limits.allowed, job.site.access.approved_analysis):
             raise PolicyError(limits.refusal(kind))
+    if task._reveals_site() and not (policy.site_estimates or job.site.access.approved_analysis):
+        raise PolicyError(f"{_BY_SITE}; its owner can set site_estimates = true under [analyses]")
     scope = task.scope()
     if policy.min_time_step and scope.time_step is not None and scope.time_step < policy.min_time_step:
         raise PolicyError(

@@ -60,5 +60,5 @@ class OwnerPolicy(Policy):
             raise PolicyError(err.message, hint=err.hint, code=err.code, key=err.key) from err
 
 
-SIMULATED = OwnerPolicy(analyses=AnalysisPolicy(allow=KINDS))
+SIMULATED = OwnerPolicy(analyses=AnalysisPolicy(allow=KINDS, site_estimates=True))
 """The policy of a simulated site, which has no owner to opt in."""

@@ -67,12 +67,18 @@ def of_result(job: Job, rule: Rule, exact: Result) -> Release:
         return job.release
     elif job.private:
         protection, rows = "masked+noised" if job.is_masked else "noised", exact.rows or None
+    elif analysis_checks.is_fit(job) and _reveals_site(job):
+        protection, rows = "plain", exact.rows
     else:
         protection, rows = "masked" if job.is_masked else "plain" if exact.rows else "none", exact.rows
     columns, refusal = job.task.used_columns() or (), exact.withheld if protection == "none" else ""
     if (marker := holdout_of(job.site.split).column) and marker not in columns:
         columns = (*columns, marker)
     return dataclasses.replace(job.release, protection=protection, columns=columns, rows=rows, refusal=refusal)
+
+
+def _reveals_site(job: Job) -> bool:
+    return isinstance(job.task, Analysis) and any(part._reveals_site() for part in job.task._parts().values())
 
 
 def of_stored_answer(job: Job) -> Release:
