@@ -107,7 +107,7 @@ def _linear_scores(graph: export_graphs.Graph, analysis: GLM | Cox, model: Linea
             scores = graph.add("Add", scores, graph.add("Log", offsets) if analysis.exposure else offsets)
         if analysis.exposure:
             bounds[-1] = (0, math.inf)
-        if analysis.family == "poisson":
+        if analysis._distribution == "poisson":
             scores = graph.add("Exp", scores)
     return export_graphs.nan_unless_between(graph, scores, bounds)
 

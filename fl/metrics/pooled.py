@@ -103,7 +103,8 @@ def defaults(task: Mapping[str, Any]) -> tuple[str, ...]:
         return ()
     if not _is_regression(task):
         return ("auroc",)
-    return ("poisson_deviance", *REGRESSION_METRICS) if task.get("family") == "poisson" else REGRESSION_METRICS
+    has_counts = task.get("family") in ("poisson", "quasipoisson")
+    return ("poisson_deviance", *REGRESSION_METRICS) if has_counts else REGRESSION_METRICS
 
 
 def check(names: Sequence[str], task: Mapping[str, Any]) -> None:

@@ -102,6 +102,8 @@ SELECTING: Mapping[str, Rule] = {
     "step": Rule(is_noised=True),
     "until": Rule(is_noised=True),
     "offset": Rule(),  # its exponential can give one row nearly all the weight
+    "weights": Rule(harmless=("",)),
+    "trials": Rule(),  # a weight too
     "censored": Rule(harmless=("refuse",), is_noised=True),
     "year_cutoff": Rule(is_noised=True),
     "decimal": Rule(is_noised=True),
@@ -121,7 +123,7 @@ NEUTRAL = {
     "transform all rows alike": "missing centred size channels window ground prompt_template chat max_tokens",
     "look like what [data] computes; see docs/remaining-risks.md": "scale shares target_mean target_std",
     "combine coefficients, or need analyses.site_estimates": "contrasts by_site",
-    "describe the model": "network hidden normalisation width fine_tune rank alpha lora_factors target_modules dtype "
+    "describe the model": "network hidden normalisation width fine_tune rank alpha lora_factors target_modules dtype firth "
     "family site_effects ridge robust stratified trees depth learning_rate bins bins_per_sum min_leaf l2 growth",
 }
 """The other keys of the built-in tasks, by the reason why they need no approval."""

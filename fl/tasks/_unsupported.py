@@ -8,7 +8,7 @@ from fl.errors import ConfigError
 
 _WORKAROUNDS = {
     "weights weight weights_col case_weights freq freq_weights sample_weight trials": (
-        "rows cannot be weighted; for frequency weights, repeat each row in the sites' tables"
+        "glm and cox have task.weights, and glm has task.trials; otherwise, repeat each row in the sites' tables"
     ),
     "entry entry_col entry_time start stop time2 truncation": (
         "all rows are at risk from time 0; for delayed entry, export the rows at risk at a landmark time, and count "

@@ -140,7 +140,7 @@ def _check_supported(config: PipelineConfig, run: RunConfig, gate: Gate | None) 
 def _why_no_model(task: Mapping[str, Any]) -> str:
     if not spec_of(task).has_model:
         return f"the task {task['name']} has no model"
-    return "a fit with task.site_effects has no model" if task.get("site_effects") else ""
+    return next((f"a fit with task.{key} has no model" for key in ("site_effects", "trials") if task.get(key)), "")
 
 
 def _monitored_run(model: TrainedModel | None, alias: str, gate: Gate, warnings: list[str]) -> RunConfig | None:

@@ -93,6 +93,8 @@ def changes(rng, task, guess):
         "step": ([{"step": rng.choice([2, 5, 10])}], []),
         "until": ([{"until": 30 * rng.randint(13, 20)}], []),
         "offset": ([{"offset": "age"}], []),
+        "weights": ([{"weights": "age"}], []),
+        "trials": ([{"family": "binomial", "target": "died", "trials": "age"}], []),
         "censored": ([{"censored": rng.choice(["limit", "half", "missing"])}], []),
         "year_cutoff": ([{"year_cutoff": 1900 + age}], []),
         "decimal": ([{"decimal": rng.choice(".,")}], []),
