@@ -4,7 +4,7 @@ The partial likelihood of a stratified model is a sum over sites, so ``fl.analys
 any other likelihood. A fit asks for the columns' moments, then for the likelihood at each iterate, and last for the
 diagnostics at the estimates.
 
-Shape letters: N rows, T terms of a basis, C clusters.
+Shape letters: N rows, E events, T terms of a basis, C clusters.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Mapping
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -20,15 +20,18 @@ import numpy.typing as npt
 from fl.analyses import distributions
 from fl.analyses._cells import ALL, Cell, of_columns, where
 from fl.analyses.base import Scope
-from fl.analyses.codec import Field, Integers, Reals
+from fl.analyses.codec import Field, Integers, Moments, Reals
 from fl.analyses.estimates import Estimates
 from fl.analyses.regression import newton
-from fl.analyses.regression.design import Basis, Design, check_cell, read_vector
+from fl.analyses.regression.design import Basis, Design, check_cell, is_constant, read_vector
 from fl.analyses.regression.linear import LinearModel
-from fl.analyses.rows import Rows
+from fl.analyses.rows import Rows, TableSource
 from fl.analyses.steps import Fit, FitOptions, Step, Total
+from fl.analyses.survival import _proportional_hazards
+from fl.analyses.survival._intervals import IntervalLikelihood, Intervals
 from fl.analyses.survival.concordance import count_pairs
 from fl.analyses.survival.risk_sets import PartialLikelihood, RiskSets
+from fl.analyses.survival.time_grid import _merge_ties
 from fl.analyses.survival.time_to_event import TimeToEvent
 from fl.arrays import F64, Arrays
 from fl.config._bounds import NonNegative, check_bounds
@@ -41,13 +44,16 @@ MOMENTS, LIKELIHOOD, DIAGNOSTICS = "moments", "likelihood", "diagnostics"
 _PAIRS_UNIT = 2.0**24
 """Pairs are counted in this unit, which keeps them exact, so that those of a very large site fit ``Reals``."""
 
+_MIN_MEAN_WEIGHT = 0.01
+"""Below this, sums of squared weights lose digits in ``Reals``."""
+
 MIN_EVENTS_PER_TERM, MIN_CLUSTERS = 10, 30
 """Below these, the result has a note that its intervals may be unreliable."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Cox(TimeToEvent):
-    """Cox regression with a baseline hazard for each site, and Efron's approximation for tied times.
+    """Cox regression with a baseline hazard for each site.
 
     The estimates are those of the pooled rows with the sites as strata. The model predicts the log hazard ratio against
     a row with the mean of every term.
@@ -64,6 +70,21 @@ class Cox(TimeToEvent):
     stratified: bool = True
     """Whether each site has its own baseline hazard. Only ``true`` is supported."""
 
+    entry: str | None = None
+    """The column with the time after which a row is at risk, on the scale of ``time``. Unset: from the start."""
+
+    strata: tuple[str, ...] | None = None
+    """Columns whose combinations of values each have their own baseline hazard within each site."""
+
+    weights: str | None = None
+    """The column with each row's weight, above 0. Weights that are not whole numbers need ``robust``."""
+
+    ties: Literal["efron", "breslow"] | None = None
+    """The approximation for tied times. Unset: ``efron``, as in R. SAS and Stata use ``breslow``."""
+
+    ph_test: Literal["log", "identity"] | None = None
+    """Test proportional hazards against a trend in this function of time, as R's ``cox.zph``. Unset: no test."""
+
     def __post_init__(self) -> None:
         if not self.stratified:
             raise ConfigError(
@@ -74,17 +95,64 @@ class Cox(TimeToEvent):
         if not self.columns:
             raise ConfigError("task.columns is empty", hint='name the covariates, or use name = "kaplan_meier"')
         check_bounds(self, "task.")
-        if self.ridge and self.robust:
-            raise ConfigError("task.robust is set, but a fit with task.ridge has no standard errors", hint="unset one")
+        if self.ridge and (self.robust or self.ph_test):
+            key = "robust" if self.robust else "ph_test"
+            raise ConfigError(f"task.{key} is set, but a fit with task.ridge has no standard errors", hint="unset one")
+        for key, name in self._roles():
+            if name in (self.time, self.event):
+                raise ConfigError(f"task.{key} names {name}, which is the outcome", hint="name another column")
+            if key != "strata" and name in (*self.categories, *self.dates, *self.yes_no):
+                raise ConfigError(f"task.{key} is {name}, which has another type", hint="name a column of numbers")
         super().__post_init__()
         Design.of(self)
+
+    def _roles(self) -> list[tuple[str, str]]:
+        """Return the key and name of each column besides the outcome and the covariates."""
+        named = [("entry", self.entry), ("weights", self.weights), *(("strata", it) for it in self.strata or ())]
+        return [(key, name) for key, name in named if name is not None]
+
+    def source(self) -> TableSource:
+        """See ``Analysis``."""
+        return self.table_with(*dict.fromkeys(name for _, name in self._roles() if name not in self.columns))
+
+    def check_rows(self, rows: Rows) -> None:
+        """Refuse invalid times and weights."""
+        super().check_rows(rows)
+
+        def refuse(is_bad_N: npt.NDArray[np.bool_], what: str, hint: str) -> None:
+            if is_bad_N.any():
+                raise TaskError(f"column {what}", hint=hint, public=True)
+
+        fix = "correct it, or exclude such rows with task.filter"
+        if self.entry:
+            entry_N, time_N = np.split(_merge_ties(np.concatenate([rows[self.entry], rows[self.time]])), 2)
+            refuse(entry_N < 0, f"{self.entry} has a negative time", fix)
+            refuse(entry_N >= time_N, f"{self.entry} has a time that is not before {self.time}", fix)
+        if self.weights:
+            refuse(rows[self.weights] <= 0, f"{self.weights} has a weight that is not above 0", fix)
+            if not (self.robust or self.ridge):
+                hint = "set task.robust = true, because other standard errors treat a weight as a number of rows"
+                refuse(rows[self.weights] % 1 > 0, f"{self.weights} has a weight that is not a whole number", hint)
+        if self.ph_test == "log":
+            is_at_zero_N = (rows[self.time] == 0) & (rows[self.event] > 0)
+            refuse(is_at_zero_N, f"{self.time} has an event at 0, without a logarithm", 'set task.ph_test = "identity"')
 
     def scope(self) -> Scope:
         """See ``Analysis``."""
         return Scope(terms=Design.of(self).size)
 
     def _cells(self) -> list[Cell]:
-        return [ALL, self._events(), *of_columns(self.source(), self.columns)]
+        cells = [ALL, self._events(), *of_columns(self.source(), self.columns)]
+        cells += of_columns(self.source(), [name for _, name in self._roles()])
+        return [*cells, self._compared_events()] if self._roles() else cells
+
+    def _compared_events(self) -> Cell:
+        """Fine strata or short intervals can leave only a few events that inform the estimates."""
+        return Cell(
+            f"the event {self.event} with another row at risk",
+            "use fewer strata, or add sites",
+            lambda rows: np.isin(np.arange(len(rows)), self._intervals(rows).compared_events()),
+        )
 
     def _events(self) -> Cell:
         return where(self.event, lambda events_N: events_N > 0, f"the event {self.event}", "add sites")
@@ -93,31 +161,62 @@ class Cox(TimeToEvent):
         """See ``Analysis``."""
         design = Design.of(self)
         if step.name == MOMENTS:
-            return design.fields() | {"events": Integers(1)}
+            more = {name: Moments(1) for name, is_set in [("times", self.ph_test), ("weights", self.weights)] if is_set}
+            return design.fields() | {"events": Integers(1), **more}
         if step.name not in (LIKELIHOOD, DIAGNOSTICS):
             raise TaskError(f"the task cox has only the steps {MOMENTS}, {LIKELIHOOD} and {DIAGNOSTICS}", public=True)
         terms = len(design.basis(step))
         if step.name == LIKELIHOOD:
             return newton.fields(terms)
         sandwich = {"scores": Reals(terms * (terms + 1) // 2), "clusters": Integers(1)} if self.robust else {}
-        return {"pairs": Reals(2), **sandwich}
+        return {"pairs": Reals(2), **sandwich, **(_proportional_hazards.fields(terms) if self.ph_test else {})}
 
     def answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
         """See ``Analysis``. A site without events has no risk sets, so only its moments are not 0."""
         design, time_N, event_N = Design.of(self), rows[self.time], rows[self.event]
+        values: dict[str, npt.ArrayLike] = {}
         if step.name == MOMENTS:
-            return design.answer(rows) | {"events": [np.count_nonzero(event_N)]}
+            if self.ph_test:
+                values["times"] = self._transform(time_N[event_N > 0, None])
+            if self.weights:
+                values["weights"] = rows[self.weights][:, None]
+            return design.answer(rows) | {"events": [np.count_nonzero(event_N)]} | values
         basis = design.basis(step)
         coefficients_T = read_vector(step, "coefficients", len(basis))
-        values: dict[str, npt.ArrayLike] = {}
         if step.name == LIKELIHOOD or self.robust:
-            likelihood = PartialLikelihood(RiskSets.of(time_N, event_N), basis.matrix(rows), coefficients_T)
+            likelihood = self._likelihood(rows, basis.matrix(rows), coefficients_T)
             if step.name == LIKELIHOOD:
                 return newton.answer(-likelihood.log_likelihood(), -likelihood.score(), likelihood.information())
             scores_CT = _sum_by_cluster(likelihood.score_residuals(), rows)
             values = {"scores": (scores_CT.T @ scores_CT)[np.triu_indices(len(basis))], "clusters": [len(scores_CT)]}
+        if self.ph_test:
+            sets, (centre, scale) = self._intervals(rows), read_vector(step, "times", 2)
+            tested = IntervalLikelihood(sets, basis.matrix(rows), coefficients_T, is_efron=self.ties != "breslow")
+            values |= _proportional_hazards.answer(tested, (self._transform(time_N[sets.events_E]) - centre) / scale)
         risk_N = basis.model(coefficients_T).margin(rows.matrix(self.columns))
-        return values | {"pairs": np.divide(count_pairs(time_N, event_N, risk_N), _PAIRS_UNIT)}
+        return values | {"pairs": np.divide(self._pairs(rows, risk_N), _PAIRS_UNIT)}
+
+    def _intervals(self, rows: Rows) -> Intervals:
+        strata_N = np.zeros(len(rows), np.int64)
+        for name in self.strata or ():
+            levels_N = np.unique(rows[name], return_inverse=True)[1]
+            strata_N = np.unique(strata_N * len(rows) + levels_N, return_inverse=True)[1]
+        entry_N = rows[self.entry] if self.entry else None
+        weights_N = rows[self.weights] if self.weights else np.ones(len(rows))
+        return Intervals(entry_N, rows[self.time], rows[self.event], strata_N, weights_N)
+
+    def _likelihood(self, rows: Rows, terms_NT: F64, coefficients_T: F64) -> PartialLikelihood | IntervalLikelihood:
+        if self._roles() or self.ties == "breslow":
+            return IntervalLikelihood(self._intervals(rows), terms_NT, coefficients_T, is_efron=self.ties != "breslow")
+        return PartialLikelihood(RiskSets.of(rows[self.time], rows[self.event]), terms_NT, coefficients_T)
+
+    def _pairs(self, rows: Rows, risk_N: F64) -> tuple[float, float]:
+        if self._roles():
+            return self._intervals(rows).count_pairs(risk_N)
+        return count_pairs(rows[self.time], rows[self.event], risk_N)
+
+    def _transform(self, time_E: F64) -> F64:
+        return np.log(time_E) if self.ph_test == "log" else time_E
 
     def workflow(self, options: FitOptions) -> Fit[Estimates]:
         """See ``Analysis``."""
@@ -130,9 +229,18 @@ class Cox(TimeToEvent):
             )
         check_cell(events, options.min_cell, f"the event {self.event}", "add sites")
         basis = Design.of(self).standardise(total, options.min_cell)
+        if self.weights and total["weights"][1, 0] < _MIN_MEAN_WEIGHT:
+            raise RunError(
+                f"the mean of the weights in {self.weights} is below {_MIN_MEAN_WEIGHT}, too small for accurate sums",
+                hint="multiply them by the same number at all sites, so that their mean is near 1",
+            )
+        arguments = basis.arguments()
+        if self.ph_test:
+            _, centre, scale = total["times"][:, 0].tolist()
+            arguments["times"] = [centre, 1.0 if is_constant(centre, scale) else scale]
 
         def step_at(name: str, coefficients_T: F64) -> Step:
-            return Step(name, basis.arguments() | {"coefficients": coefficients_T.tolist()})
+            return Step(name, arguments | {"coefficients": coefficients_T.tolist()})
 
         def evaluate(coefficients_T: F64) -> Fit[newton.Evaluation | None]:
             return newton.read((yield step_at(LIKELIHOOD, coefficients_T)))
@@ -146,7 +254,7 @@ class Cox(TimeToEvent):
         if not solution.rank:
             raise RunError(
                 "no term can be estimated: none varies among the rows of one site that are at risk at an event",
-                hint="use columns that vary within sites, because each site has its own baseline hazard",
+                hint="use columns that vary within sites and strata, because each has its own baseline hazard",
             )
         diagnostics = yield step_at(DIAGNOSTICS, solution.coefficients_P)
         return self._estimates(basis, solution, diagnostics, events, options)
@@ -161,20 +269,34 @@ class Cox(TimeToEvent):
 
     def ratio_sums(self, predictions_N: F64, rows: Rows, min_cell: int) -> Mapping[str, tuple[float, float]]:
         """Return the site's concordant and comparable pairs as ``c_index``, unless it has few events."""
-        if 0 < self._events().people(rows) < min_cell:
+        if 0 < (self._compared_events() if self._roles() else self._events()).people(rows) < min_cell:
             return {}
-        return {"c_index": count_pairs(rows[self.time], rows[self.event], predictions_N)}
+        return {"c_index": self._pairs(rows, predictions_N)}
 
     def _estimates(
         self, basis: Basis, solution: newton.Solution, diagnostics: Total, events: int, options: FitOptions
     ) -> Estimates:
         concordant, comparable = diagnostics["pairs"]
         summary: dict[str, Any] = {"events": events, "log_likelihood": -solution.loss}
+        strata, unit = ", ".join(["site", *(self.strata or ())]), "stratum" if self.strata else "site"
+        ties = (self.ties or "efron").title()
         notes = [
             *self._event_notes(has_censoring=events < diagnostics.rows),
-            "Stratified by site: each site has its own baseline hazard. Tied times use Efron's approximation.",
-            "The C-index compares rows of the same site. It describes the fitted rows, so it is optimistic.",
+            f"Stratified by {strata}: each {unit} has its own baseline hazard. Tied times use {ties}'s approximation.",
+            f"The C-index compares rows of the same {unit}. It describes the fitted rows, so it is optimistic.",
         ]
+        if self.entry:
+            notes.append(f"A row is at risk after {self.entry}, up to and including {self.time}.")
+        if self.weights:
+            notes.append(f"Rows are weighted by {self.weights}. The numbers of rows and events are not.")
+        checks = {}
+        if self.ph_test:
+            labels = [term.column for term in basis.terms]
+            checks["proportional_hazards"] = _proportional_hazards.table(diagnostics, solution, labels)
+            notes.append(
+                f"Proportional hazards are tested against a trend in {'log ' * (self.ph_test == 'log')}time. A small "
+                f"p-value suggests that a hazard ratio changes over time.{' This test is not robust.' * self.robust}"
+            )
         variances_T = None
         if self.ridge:
             notes.append(f"The ridge penalty {self.ridge:g} biases the estimates, so there are no intervals or tests.")
@@ -185,8 +307,8 @@ class Cox(TimeToEvent):
             variances_T = _sandwich(solution, diagnostics) if self.robust else np.diag(solution.covariance_PP)
             notes += self._inference_notes(solution, diagnostics, events)
         return Estimates(
-            title=f"Cox regression of the time to {self.event}, stratified by site",
-            tables={"coefficients": basis.table(solution, variances_T, options.confidence)},
+            title=f"Cox regression of the time to {self.event}, stratified by {strata}",
+            tables={"coefficients": basis.table(solution, variances_T, options.confidence), **checks},
             summary=summary | {"c_index": concordant / comparable if comparable else math.nan},
             ratio="hazard ratio",
             notes=[*notes, *basis.notes(solution)],

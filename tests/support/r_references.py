@@ -1,8 +1,8 @@
 """A generated cohort at uneven sites, and R's results on it.
 
-``python -m tests.support.r_references NAME`` runs ``tests/fl/analyses/references/NAME.R``, which finds the cohort in the
-data frame ``d`` and leaves a list in ``result``, and writes that list to ``NAME.json``. It needs R with jsonlite and the
-script's packages. Tests read only the JSON.
+``python -m tests.support.r_references NAME`` runs ``tests/fl/analyses/references/NAME.R``, which finds the cohort in
+the data frame ``d`` and leaves a list in ``result``, and writes that list to ``NAME.json``. It needs R with jsonlite
+and the script's packages. Tests read only the JSON.
 """
 
 import json
@@ -24,7 +24,7 @@ _RUN = """
 paths <- commandArgs(TRUE)
 d <- read.csv(paths[1], stringsAsFactors = TRUE, colClasses = c(start = "Date", end = "Date"))
 source(paths[2])
-cat(jsonlite::toJSON(result, digits = I(15), auto_unbox = TRUE, pretty = TRUE, na = "null"), file = paths[3], fill = TRUE)
+writeLines(jsonlite::toJSON(result, digits = I(15), auto_unbox = TRUE, pretty = TRUE, na = "null"), paths[3])
 """
 
 

@@ -1,0 +1,102 @@
+"""Entry times, strata, weights, ties and the test of proportional hazards, against ``references/cox.R``."""
+
+import numpy as np
+import pytest
+
+from fl.analyses.cox import Cox
+from fl.analyses.survival._intervals import IntervalLikelihood, Intervals
+from fl.errors import ConfigError, RunError, TaskError
+from tests.support.analyses import divide, fit
+from tests.support.r_references import CATEGORIES, SIZES, cohort, reference, sites
+from tests.support.survival import column
+
+DATA = cohort()
+ALL = {"entry": "entry", "strata": ("sex",), "weights": "weight", "robust": True, "group": "family"}
+MODELS = {
+    "plain": {},
+    "breslow": {"ties": "breslow"},
+    "entry": {"entry": "entry"},
+    "strata": {"strata": ("sex", "ill")},
+    "weights": {"weights": "weight", "robust": True},
+    "copies": {"weights": "copies"},
+    "all_efron": ALL,
+    "all_breslow": ALL | {"ties": "breslow"},
+}
+
+
+def cox(columns=("age", "treated", "stage"), **options):
+    return Cox(time="time", event="died", columns=columns, categories={"stage": CATEGORIES["stage"]}, **options)
+
+
+def assert_agrees(found, name, transform):
+    expected, table = reference("cox")[name], found.tables["coefficients"]
+    assert max(abs(column(table, "coefficient", note="") - expected["estimate"]) / expected["std_error"]) < 1e-6
+    np.testing.assert_allclose(column(table, "std_error", note=""), expected["std_error"], rtol=1e-6)
+    for key in ("log_likelihood", "likelihood_ratio", "c_index"):
+        assert found.summary[key] == pytest.approx(expected[key], rel=1e-6), key
+    tests = found.tables["proportional_hazards"]
+    assert [row["term"] for row in tests] == ["age", "treated", "stage", "GLOBAL"]
+    numbers = [[row[key] for key in ("statistic", "df", "p_value")] for row in tests]
+    np.testing.assert_allclose(numbers, expected["zph"][transform], rtol=1e-6)
+
+
+@pytest.mark.parametrize("transform", ["log", "identity"])
+@pytest.mark.parametrize("name", MODELS)
+def test_each_option_agrees_with_r(name, transform):
+    task = cox(**MODELS[name], ph_test=transform)
+    assert_agrees(fit(task, sites(group=task.group, copies=np.ceil(DATA["weight"])))[0], name, transform)
+
+
+def test_aliased_terms_rounding_errors_and_sites_without_events_change_nothing():
+    rounded = sites(group="family", time=(DATA["age"] + DATA["time"] / 12) - DATA["age"], entry=DATA["entry"] / 12)
+    idle = divide(DATA | {"died": 0 * DATA["died"]}, [0, sum(SIZES)], DATA["family"])
+    task = cox(("age", "sex", "treated", "stage"), **ALL, ph_test="log")
+    assert_agrees(fit(task, rounded + idle)[0], "all_efron", "log")
+
+
+def test_splitting_the_follow_up_into_two_rows_changes_nothing():
+    first, second = DATA | {"entry": 0 * DATA["time"], "died": 0 * DATA["died"]}, DATA | {"entry": DATA["time"] / 2}
+    first["time"] = second["entry"]
+    halves = {name: np.column_stack([first[name], second[name]]).ravel() for name in DATA}
+    assert_agrees(fit(cox(entry="entry", ph_test="log"), divide(halves, 2 * np.array(SIZES)))[0], "plain", "log")
+
+
+def test_a_late_row_with_a_huge_risk_leaves_earlier_risk_sets_exact():
+    entry, time, event, x = np.array([[0, 0, 2.0], [1, 4, 3], [1, 0, 1], [1, 0, 2000]])
+    sets = Intervals(entry, time, event, np.zeros(3, np.int64), np.ones(3))
+    found, share = IntervalLikelihood(sets, x[:, None], np.ones(1), is_efron=True), np.e / (1 + np.e)
+    numbers = [found.log_likelihood(), found.score().item(), found.information().item()]
+    assert numbers == pytest.approx([np.log(share), 1 - share, share * (1 - share)])
+
+
+@pytest.mark.parametrize("transform", ["log", "identity"])
+def test_events_at_a_single_time_give_no_test(transform):
+    found, _ = fit(cox(ph_test=transform), sites(time=7.3 - DATA["died"]))
+    assert {row["p_value"] for row in found.tables["proportional_hazards"]} == {None}
+
+
+def test_output_control_counts_only_events_that_are_compared_with_another_row():
+    task, rows = cox(strata=("pair",)), sites(pair=np.maximum(np.arange(600), 1), died=np.ones(600))[0]
+    assert min(cell.people(rows) for cell in task._cells()) == 1
+    assert task.ratio_sums(rows["age"], rows, 5) == {}
+
+
+@pytest.mark.parametrize(
+    ("options", "columns", "error", "message"),
+    [
+        ({"entry": "time"}, {}, ConfigError, "task.entry"),
+        ({"strata": ("died",)}, {}, ConfigError, "task.strata"),
+        ({"weights": "stage"}, {}, ConfigError, "task.weights"),
+        ({"ph_test": "log", "ridge": 1}, {}, ConfigError, "task.ph_test"),
+        ({"entry": "entry"}, {"entry": DATA["time"] - 1e-12}, TaskError, "not before"),
+        ({"entry": "entry"}, {"entry": DATA["entry"] - 1}, TaskError, "negative"),
+        ({"weights": "ill"}, {}, TaskError, "not above 0"),
+        ({"weights": "weight"}, {}, TaskError, "whole number"),
+        ({"ph_test": "log"}, {"time": DATA["time"] - 1}, TaskError, "logarithm"),
+        (MODELS["weights"], {"weight": DATA["weight"] / 1e6}, RunError, "too small"),
+        ({"entry": "entry"}, {"treated": DATA["died"]}, RunError, "monotone"),
+    ],
+)
+def test_invalid_options_and_rows_are_refused(options, columns, error, message):
+    with pytest.raises(error, match=message):
+        fit(cox(**options), sites(**columns))
