@@ -104,6 +104,7 @@ SELECTING: Mapping[str, Rule] = {
     "offset": Rule(),  # its exponential can give one row nearly all the weight
     "weights": Rule(harmless=("",)),
     "trials": Rule(),  # a weight too
+    "strata": Rule(),  # a row that is alone in its stratum drops out of the fit
     "censored": Rule(harmless=("refuse",), is_noised=True),
     "year_cutoff": Rule(is_noised=True),
     "decimal": Rule(is_noised=True),
@@ -123,6 +124,7 @@ NEUTRAL = {
     "transform all rows alike": "missing centred size channels window ground prompt_template chat max_tokens",
     "look like what [data] computes; see docs/remaining-risks.md": "scale shares target_mean target_std",
     "combine coefficients, or need analyses.site_estimates": "contrasts by_site",
+    "choose a method for all event times": "ties ph_test",
     "describe the model": "network hidden normalisation width fine_tune rank alpha lora_factors target_modules dtype firth "
     "family site_effects ridge robust stratified trees depth learning_rate bins bins_per_sum min_leaf l2 growth",
 }

@@ -10,15 +10,11 @@ _WORKAROUNDS = {
     "weights weight weights_col case_weights freq freq_weights sample_weight trials": (
         "glm and cox have task.weights, and glm has task.trials; otherwise, repeat each row in the sites' tables"
     ),
-    "entry entry_col entry_time start stop time2 truncation": (
-        "all rows are at risk from time 0; for delayed entry, export the rows at risk at a landmark time, and count "
-        "task.time from there"
-    ),
-    "ties": "cox always uses Efron's approximation for tied times, as R does by default; leave the key out",
+    "entry entry_col entry_time start stop time2 truncation": "cox and kaplan_meier have task.entry and task.time",
     "formula terms interaction interactions splines transform": (
         "list the terms in task.columns; a product or other derived term must be a column of each site's table"
     ),
-    "strata stratify": "only sites can be strata; adjust for the column in task.columns, or fit each stratum alone",
+    "strata stratify": "cox has task.strata and kaplan_meier has task.by; otherwise adjust for the column",
     "subset filter where": "export only these rows, or list a category's other values in task.missing_values",
     "cluster cluster_col": "in glm and cox, task.group with task.robust gives clustered standard errors",
     "link": "glm always uses the canonical link of task.family; leave the key out",

@@ -95,6 +95,8 @@ def changes(rng, task, guess):
         "offset": ([{"offset": "age"}], []),
         "weights": ([{"weights": "age"}], []),
         "trials": ([{"family": "binomial", "target": "died", "trials": "age"}], []),
+        "entry": ([{"entry": "age"}], []),
+        "strata": ([{"strata": ["age"]}], []),
         "censored": ([{"censored": rng.choice(["limit", "half", "missing"])}], []),
         "year_cutoff": ([{"year_cutoff": 1900 + age}], []),
         "decimal": ([{"decimal": rng.choice(".,")}], []),

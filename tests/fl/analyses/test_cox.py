@@ -194,9 +194,8 @@ def test_times_that_differ_by_rounding_errors_are_tied():
 @pytest.mark.parametrize(
     ("key", "hint"),
     [
-        ("weights", "repeat each row"),
-        ("entry", "landmark"),
-        ("ties", "Efron"),
+        ("start", "task.entry"),
+        ("stratify", "task.strata"),
         ("formula", "a column of each site's table"),
         ("frailty", "known: "),
         ("evnet", "did you mean task.event?"),
