@@ -11,6 +11,7 @@ import dataclasses
 import hashlib
 import json
 import math
+import re
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -27,7 +28,7 @@ from fl.errors import RunError, TooFewSitesError
 from fl.metrics import pooled
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Operation, RunQuery
-from fl.protocol.port import ANALYSES, Failure, Reply, Request
+from fl.protocol.port import _OUTPUT_CONTROL, ANALYSES, Failure, Reply, Request
 from fl.protocol.private_sum import BUDGET_SPENT
 from fl.queries import Query
 from fl.queries.noised import Noised
@@ -44,6 +45,8 @@ OLD_SITE = "runs an older release of fedfleet, which may not support this query"
 LINGER_S = 20.0
 """How long to wait for stragglers once half of the sites have replied, if a user is waiting for the result."""
 OLD_SITE_FOR_ANALYSES = "runs an older release of fedfleet, which has no analyses; upgrade it and its task image"
+_NEW_SETTING = re.compile(r"unknown keys? task\.|unknown task |task\.family is ")
+"""How a site of 0.2.0 refuses a later key, kind or family. It does so in the data check, before it reads any data."""
 REFUSALS = ("refused", "task_failed", "app_not_loaded", "app_invalid", "malformed", BUDGET_SPENT)
 """The failure codes that a site would repeat, unlike those of a lost site, message or process."""
 FIRST_DROPOUT_FRACTION = 0.05
@@ -339,6 +342,9 @@ class Aggregator:
                 failure = dataclasses.replace(failure, reason=OLD_SITE_FOR_ANALYSES)
             elif not reply.capabilities and failure.code == "task_failed":
                 failure = dataclasses.replace(failure, reason=f"{OLD_SITE}: {failure.reason}")
+            elif _OUTPUT_CONTROL not in reply.capabilities and _NEW_SETTING.match(failure.reason):
+                reason = f"runs an older release of fedfleet ({failure.reason}); upgrade it and its task image"
+                failure = dataclasses.replace(failure, reason=reason)
             self.exclude(reply, failure, excluded)
 
         window = self.exchange.window(timeout_s)

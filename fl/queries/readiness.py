@@ -37,12 +37,14 @@ class Readiness:
                 policy.check_people(survey.people)
                 suppression.check_size(survey, site.access.min_cell)
         except PolicyError as err:
-            too_few = [err.message]
+            too_few = ["after task.filter, " * bool(survey._excluded) + err.message]
         report: dict[str, Any] = {
             "columns": [to_dict(column) for column in survey.columns],
             "unreadable": [*survey.unreadable, *too_few],
             "refused": [*survey.refused, *too_few],
         }
+        if survey._excluded:
+            report["criteria"] = len(survey._excluded)
         if site.access.min_cell > 1:
             report["min_cell"] = site.access.min_cell
         if self.with_numbers and not too_few and not (survey.unreadable and site.access.min_cell > 1):

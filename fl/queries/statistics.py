@@ -38,18 +38,21 @@ class Description:
         people: Number of people, if the run file identifies them.
         counts: Each column's name, kind and counts, as plain data.
         distributions: The numeric columns that have values, by name.
+        exclusions: The rows that each criterion of ``task.filter`` excluded, as plain data.
     """
 
     rows: int
     people: int | None
     counts: list[dict[str, Any]] = dataclasses.field(default_factory=list)
     distributions: dict[str, Distribution] = dataclasses.field(default_factory=dict)
+    exclusions: list[dict[str, Any]] = dataclasses.field(default_factory=list, kw_only=True)
 
     def as_dict(self, omitted: str = "the histogram cannot resolve the quantiles") -> dict[str, Any]:
         """As plain data; a column without quantiles gives ``omitted`` as the reason."""
         facts = {name: distribution.facts(omitted) for name, distribution in self.distributions.items()}
         columns = [counts | facts.get(counts["name"], {}) for counts in self.counts]
-        return {"rows": self.rows, "people": self.people, "columns": columns}
+        exclusions = {"exclusions": self.exclusions} if self.exclusions else {}
+        return {"rows": self.rows, "people": self.people, "columns": columns, **exclusions}
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -58,6 +61,8 @@ class Statistics(Query):
 
     columns: tuple[Column, ...]
     version: int = 2
+    criteria: tuple[str, ...] | None = None
+    """The criteria of ``task.filter``, whose counts end the answer. Sites before 0.3.0 refuse this key."""
 
     kind: ClassVar[str] = "statistics"
     grids: ClassVar[tuple[Grid, ...]] = (LogGrid(),)
@@ -66,7 +71,7 @@ class Statistics(Query):
     @property
     def size(self) -> int:
         """Rows, people, and the numbers of each column."""
-        return HEAD + sum(map(self._size, self.columns))
+        return HEAD + sum(map(self._size, self.columns)) + COUNT_DIGITS * len(self.criteria or ())
 
     @property
     def subjects(self) -> tuple[str, ...]:
@@ -92,6 +97,10 @@ class Statistics(Query):
             parts.append(
                 np.array(numbers + [digit for count in counts for digit in digits_of(count, COUNT_DIGITS)], np.int64)
             )
+        if self.criteria:
+            if len(self.criteria) != len(survey._excluded):
+                raise TaskError("the query's criteria do not match task.filter", public=True)
+            parts += [digit_array(rows * (people >= min_cell), COUNT_DIGITS) for rows, people in survey._excluded]
         return np.concatenate(parts)
 
     def read(self, sum_P: I64) -> dict[str, Any]:
@@ -117,6 +126,9 @@ class Statistics(Query):
                 facts |= {} if column.kind == "yes_no" else {"other": counts[-1]}
             elif count > 0:
                 description.distributions[column.name] = self._decode_numeric(column, count, numbers)
+        for criterion in self.criteria or ():
+            digits, rest = np.split(rest, [COUNT_DIGITS])
+            description.exclusions.append({"criterion": criterion, "excluded": number_of(digits)})
         return description
 
     def refinement(self, description: Description) -> Refinement | None:
@@ -127,7 +139,7 @@ class Statistics(Query):
         windows = tuple(
             Window(column=name, linear=linear, log=log) for name, linear, log in requested_grids if linear or log
         )
-        return Refinement(columns=self.columns, windows=windows) if windows else None
+        return Refinement(columns=self.columns, windows=windows, criteria=self.criteria) if windows else None
 
     def _size(self, column: Column) -> int:
         return COUNT_DIGITS + (self._numeric_size() if _is_numeric(column) else COUNT_DIGITS * (len(column.values) + 1))
@@ -188,6 +200,7 @@ class Refinement(Query):
     columns: tuple[Column, ...]
     """The columns of the first pass."""
     windows: tuple[Window, ...]
+    criteria: tuple[str, ...] | None = None
     version: int = 2
 
     kind: ClassVar[str] = "refinement"
@@ -214,7 +227,7 @@ class Refinement(Query):
     @property
     def follows(self) -> Query:
         """The first pass."""
-        return Statistics(columns=self.columns)
+        return Statistics(columns=self.columns, criteria=self.criteria)
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""

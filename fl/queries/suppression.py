@@ -232,6 +232,8 @@ def mark(description: Mapping[str, Any], min_cells: Mapping[str, int]) -> dict[s
         if "values" in column:
             marked["values"] = {value: count or None for value, count in column["values"].items()}
         columns.append(marked)
+    if lines := description.get("exclusions"):
+        description = {**description, "exclusions": [{**it, "excluded": it["excluded"] or None} for it in lines]}
     suppressed = {"min_cell": max(min_cells.values()), "sites": sorted(min_cells)}
     return {**description, "columns": columns, "suppressed": suppressed}
 

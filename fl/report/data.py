@@ -69,6 +69,15 @@ def count_text(count: int | None) -> str:
     return SUPPRESSED if count is None else f"{count:,}"
 
 
+def _exclusions(found: Mapping[str, Any]) -> list[str]:
+    """Describe what each criterion of ``task.filter`` excluded. Sites that suppress leave out their small counts."""
+    bound = "at least " * ("suppressed" in found)
+    return [
+        f"rows excluded by the criterion {it['criterion']}: {bound * bool(it['excluded'])}{count_text(it['excluded'])}"
+        for it in found.get("exclusions", ())
+    ]
+
+
 def suppression(found: Mapping[str, Any]) -> str:
     """Explain the suppressed counts of a result; empty if no site suppresses."""
     if not (suppressed := found.get("suppressed")):

@@ -130,6 +130,11 @@ class RunConfig(_written.RemembersKeys):
             if not self.holdout and not analysis_spec(self.task["name"]).holds_out:
                 # Stored, so that queries use the same rows.
                 object.__setattr__(self, "holdout", Holdout(fraction=0.0))
+        if self.privacy and self.task["name"] in registry.BUILT_IN and self.task.get("filter"):
+            raise ConfigError(
+                "task.filter does not support [privacy], because the number of rows is released without noise",
+                hint="leave one out, or ask the owners for a dataset of these rows",
+            )
         if self.evaluation.metrics is None and not self.privacy and (defaults := pooled.defaults(self.task)):
             object.__setattr__(self, "evaluation", dataclasses.replace(self.evaluation, metrics=defaults))
         asked, training = self.evaluation.metrics, self.training

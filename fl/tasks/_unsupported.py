@@ -15,7 +15,7 @@ _WORKAROUNDS = {
         "list the terms in task.columns; a product or other derived term must be a column of each site's table"
     ),
     "strata stratify": "cox has task.strata and kaplan_meier has task.by; otherwise adjust for the column",
-    "subset filter where": "export only these rows, or list a category's other values in task.missing_values",
+    "subset where": 'select rows with task.filter, such as filter = "age >= 18"',
     "cluster cluster_col": "in glm and cox, task.group with task.robust gives clustered standard errors",
     "link": "glm always uses the canonical link of task.family; leave the key out",
     "reference ref": "the reference is the first value in task.categories",

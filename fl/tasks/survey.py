@@ -57,6 +57,8 @@ class Survey:
     """Redacted errors of the columns that cannot be read; they may leave the site."""
     refused: tuple[str, ...] = ()
     """Redacted errors that would exclude the site from a run."""
+    _excluded: tuple[tuple[int, int], ...] = ()
+    """The rows and people that each criterion of ``task.filter`` excluded."""
 
 
 def survey(task: DataSource, site: Site) -> Survey:

@@ -42,6 +42,7 @@ from fl.system._formatting import join_names
 from fl.system.files import write_atomic
 from fl.system.text import counted
 from fl.tasks import comparison
+from fl.tasks.builtin import _filter
 from fl.tasks.frozen import IncompleteModelError, local_names
 from fl.tasks.survey import Column
 from fl.workflows import complete_model, standardisation
@@ -344,6 +345,9 @@ class Analytics:
             noised = NoisedStatistics(columns=self.agree_on_columns(answers), scale=scale)
             return self.run(SingleQuery(Step(noised)), answers).value
         query = Statistics(columns=self.agree_on_columns(answers))
+        if any(report.get("criteria") for report in answers.ready.values()):  # not a custom option of the same name
+            criteria = tuple(map(str, _filter.criteria(self._config.task.get("filter"))))
+            query = dataclasses.replace(query, criteria=criteria or None)
         if answers.legacy_sites():
             moments = MomentsV1(columns=query.columns, omitted="quantiles need fedfleet 0.2.0 at every site")
             return self.run(SingleQuery(Step(moments)), answers).value

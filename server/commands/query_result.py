@@ -122,6 +122,8 @@ def print_notes(found: Mapping[str, Any]) -> None:
     """Print the privacy cost, omitted statistics, excluded sites and warnings of a result."""
     if privacy := result.privacy_note(found):
         console.say(privacy)
+    for line in data._exclusions(found):
+        console.say(line)
     if suppression := data.suppression(found):
         console.say(suppression)
     for column in found.get("columns", ()):

@@ -24,7 +24,7 @@ from fl.system.files import _convert_paths
 from fl.system.text import counted
 from fl.tasks import shards
 from fl.tasks.base import Site, weighted_cross_entropy
-from fl.tasks.builtin import tabular_summary, tabular_survey
+from fl.tasks.builtin import _filter, tabular_summary, tabular_survey
 from fl.tasks.builtin.tabular_data import MAX_SCALED_TARGET, TabularData
 from fl.tasks.builtin.tabular_split import _check_split_categories, split_rows
 
@@ -70,6 +70,12 @@ class Tabular(TabularData):
 
     def model(self) -> nn.Module:
         """Build an MLP with ReLU activations and one output per class, or a single output for regression."""
+        if self._criteria():
+            raise TaskError(
+                "task.filter applies to analyses and fl data describe, not to a network",
+                hint='leave it out, or use the task "glm" or "gbdt"',
+                public=True,
+            )
         require("torch")
         from torch import nn
 
@@ -260,7 +266,8 @@ class Tabular(TabularData):
         table, site_rows = self.read_table(site)
         if site.access.invalid_rows == "skip":
             site_rows = site_rows[~self.find_blank_rows(table, site)[site_rows]]
-        return table, split_rows(self, table, site_rows, site)
+        parts, meets = split_rows(self, table, site_rows, site), self._meets(table)
+        return table, {part: _filter.narrow(rows, meets)[0] for part, rows in parts.items()}
 
     def _keys(self, site: Site, part: shards.Part, column: str | None) -> I64 | None:
         if column is None:

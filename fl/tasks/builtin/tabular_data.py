@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import math
+import types
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, ClassVar, Literal
@@ -16,12 +17,15 @@ from fl.arrays import F64, I64
 from fl.config import check_range, to_dict, unknown
 from fl.config._bounds import Finite, Positive, check_bounds
 from fl.data import tables
+from fl.data._expressions import Expression, condition
+from fl.data._grammar import Node
 from fl.data.holdout import holdout_of
 from fl.data.tables import _yes_no, holdout_rows
 from fl.data.tables.features import read_feature
 from fl.errors import ConfigError, TaskError
 from fl.tasks import shards
 from fl.tasks.base import Site, Task
+from fl.tasks.builtin import _filter
 
 MAX_SCALED_TARGET = 20
 """Targets larger than this, in units of ``target_std``, make a network diverge at usual learning rates."""
@@ -87,6 +91,18 @@ class TableOptions(Task):
     year_cutoff: int | None = None
     """The earliest year that a two-digit year, as in ``04-MAR-24``, can mean; unset: 1950."""
 
+    filter: str | tuple[str, ...] | None = None
+    """For analyses and ``fl data describe``: the criteria that a row must meet, such as ``["age >= 18", "!smoker"]``.
+
+    They may name columns outside ``columns``. The result counts the rows that each criterion excluded.
+    """
+
+    def _criteria(self) -> list[Node]:
+        return _filter.criteria(_filter.built_in_option(self, "filter"))
+
+    def _filter_columns(self) -> list[str]:
+        return list(dict.fromkeys(name for criterion in self._criteria() for name in criterion.columns))
+
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class TabularData(TableOptions):
@@ -137,9 +153,10 @@ class TabularData(TableOptions):
             check_range("task.hidden", width, at_least=1)
         check_bounds(self, "task.")
         self._reader()
+        self._conditions()
 
     def used_columns(self) -> tuple[str, ...]:
-        """Return the features, the target and ``task.group``."""
+        """Return the features, the target, the columns of ``task.filter``, and ``task.group``."""
         return tuple(self._named())
 
     def check_access(self, site: Site) -> None:
@@ -178,10 +195,10 @@ class TabularData(TableOptions):
     def _reader(self, site: Site | None = None) -> tables.Reader:
         site = site or Site("centre")
         site.access.check_group(self.group, site.task)
-        site.access.check_columns([*self.columns, self.target], (), site.task)
+        site.access.check_columns([*self.columns, self.target, *self._only_filtered()], (), site.task)
         keys = [name] if (name := site.id_column(self.group)) else []
         return tables.Reader(
-            columns=[*self.columns, self.target, *keys],
+            columns=[*self.columns, self.target, *self._only_filtered(), *keys],
             target=self.target,
             verbatim=keys,
             keys=keys,
@@ -201,11 +218,35 @@ class TabularData(TableOptions):
         )
 
     def _named(self) -> list[str]:
-        return [*self.columns, self.target, *([self.group] if self.group else [])]
+        return [*self.columns, self.target, *self._only_filtered(), *([self.group] if self.group else [])]
+
+    def _only_filtered(self) -> list[str]:
+        return [name for name in self._filter_columns() if name not in (*self.columns, self.target)]
+
+    def _types(self) -> types.SimpleNamespace:
+        """Return the types of the columns in an expression, with that of the target."""
+        is_binary = self.classes == (0, 1)
+        classes = {self.target: self.classes} if self.classes and not is_binary else {}
+        yes_no = (*self.yes_no, *[self.target] * is_binary)
+        return types.SimpleNamespace(categories={**self.categories, **classes}, dates=self.dates, yes_no=yes_no)
+
+    def _conditions(self) -> list[Expression]:
+        return [condition(criterion, self._types(), _filter.KEY) for criterion in self._criteria()]
+
+    def _read_operand(self, table: tables.Table, column: str) -> F64:
+        if column == self.target and self.classes:
+            return table.choices(column, (False, True) if self.classes == (0, 1) else self.classes, warns=False)
+        return self.read_column(table, column)
+
+    def _meets(self, table: tables.Table) -> list[_filter.Mask]:
+        """Return the rows that meet each criterion. As in R, a row does not if a missing value leaves it undecided."""
+        values = {name: self._read_operand(table, name) for name in self._filter_columns()}
+        return [test.evaluate(values) == 1 for test in self._conditions()]
 
     def _numbers(self) -> list[str]:
         others = {*self.categories, *self.dates, *self.yes_no}
-        return [*(name for name in self.columns if name not in others), *([] if self.classes else [self.target])]
+        names = (*self.columns, *self._only_filtered())
+        return [*(name for name in names if name not in others), *([] if self.classes else [self.target])]
 
     def check_missing(self, table: tables.Table, column: str, values: F64) -> None:
         """Reject missing values, unless ``task.missing`` imputes them."""
@@ -277,6 +318,8 @@ def _check_options(task: TabularData) -> None:
         raise ConfigError(
             f"task.group is {task.group}, which is also a feature or the target", hint="leave it out of task.columns"
         )
+    if task.group in task._filter_columns():
+        raise ConfigError(f"task.filter names {task.group}, which is task.group", hint="filter by another column")
     _check_kinds(task)
     if len(task.separator) != 1:
         raise ConfigError(f"task.separator is {task.separator!r}, must be one character")
@@ -285,7 +328,7 @@ def _check_options(task: TabularData) -> None:
 def _check_kinds(task: TabularData) -> None:
     named = [*task.categories, *task.dates, *task.yes_no]
     for column in named:
-        if column not in task.columns:
+        if column not in task.columns and column not in task._only_filtered():
             key = next(k for k in ("categories", "dates", "yes_no") if column in getattr(task, k))
             raise ConfigError(
                 f"task.{key} names {column}, which is not in task.columns",

@@ -14,6 +14,7 @@ from fl.data import tables
 from fl.data.holdout import holdout_of
 from fl.errors import TaskError
 from fl.tasks.base import Site
+from fl.tasks.builtin import _filter
 from fl.tasks.builtin.tabular_data import TabularData
 from fl.tasks.builtin.tabular_split import split_rows
 from fl.tasks.survey import Column, Survey
@@ -50,7 +51,8 @@ def survey(task: TabularData, site: Site) -> Survey:
         if values is not None:
             readable[column.name] = values
     key = site.id_column(task.group)
-    groups = attempt(lambda: table.keys(key)[site_rows]) if key else None
+    keys_N = attempt(lambda: table.keys(key)) if key else None
+    meets = attempt(lambda: task._meets(table))
     unreadable = tuple(refused)
     for name in task.columns:
         if name in readable:
@@ -62,7 +64,8 @@ def survey(task: TabularData, site: Site) -> Survey:
         if parts is None:
             return Survey(columns=columns, unreadable=tuple(refused), refused=tuple(refused))
         site_rows = parts["training" if len(parts["training"]) else "evaluation"]
-        groups = table.keys(key)[site_rows] if key else None
+    site_rows, excluded = _filter.narrow(site_rows, meets or (), keys_N)
+    groups = None if keys_N is None else keys_N[site_rows]
     return Survey(
         rows=len(site_rows),
         groups=groups,
@@ -71,6 +74,7 @@ def survey(task: TabularData, site: Site) -> Survey:
         values={name: values[site_rows] for name, values in readable.items()},
         unreadable=unreadable,
         refused=tuple(refused),
+        _excluded=excluded,
     )
 
 
