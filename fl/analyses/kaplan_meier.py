@@ -1,12 +1,12 @@
 """The built-in task ``kaplan_meier``: survival curves and log-rank tests from one sum.
 
-Shape letters: N rows, G groups, T grid times.
+Shape letters: N rows, G groups, T grid times, K named times.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, ClassVar
 
 import numpy as np
@@ -19,8 +19,8 @@ from fl.analyses.estimates import Estimates
 from fl.analyses.rows import Rows, TableSource
 from fl.analyses.steps import Fit, FitOptions, Step
 from fl.analyses.survival import log_rank, private_survival
-from fl.analyses.survival.survival_curve import count_at_risk, estimate_curve
-from fl.analyses.survival.time_grid import TimeGrid
+from fl.analyses.survival.survival_curve import Curve, count_at_risk, estimate_curve
+from fl.analyses.survival.time_grid import TimeGrid, _merge_ties
 from fl.analyses.survival.time_to_event import TimeToEvent
 from fl.arrays import F64, I64, Arrays
 from fl.config._bounds import PositiveInt, check_bounds
@@ -35,6 +35,8 @@ from fl.tasks.training import TrainingConfig
 
 COUNTS = "counts"
 """The name of the only step."""
+
+_MAX_TIMES = 50
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -59,6 +61,12 @@ class KaplanMeier(TimeToEvent):
     until: float
     """The last time of the grid, a multiple of ``step``. Longer follow-up is censored at this time."""
 
+    entry: str | None = None
+    """The column with the time after which a row is at risk, for delayed entry. It is rounded down to the grid."""
+
+    times: tuple[float, ...] | None = None
+    """Multiples of ``step`` at which to report survival and the number at risk, such as ``[0, 365, 730]``."""
+
     def __post_init__(self) -> None:
         if self.columns:
             raise ConfigError(
@@ -75,12 +83,48 @@ class KaplanMeier(TimeToEvent):
         for key in ("categories", "dates", "yes_no"):
             if unused := [name for name in getattr(self, key) if name not in (self.by, self.time, self.event)]:
                 raise ConfigError(f"task.{key} names {unused[0]}, which is not task.by", hint="leave it out")
+        if self.entry in (self.time, self.event, *self.categories, *self.dates, *self.yes_no):
+            raise ConfigError(
+                f"task.entry is {self.entry}, which has another role or type",
+                hint="name a column of numbers in the unit of task.time",
+            )
         super().__post_init__()
-        self.grid()
+        grid = self.grid()
+        if len(self.times or ()) > _MAX_TIMES:
+            raise ConfigError(f"task.times has more than {_MAX_TIMES} values", hint="name fewer")
+        for time in self.times or ():
+            if not 0 <= time <= self.until or grid.indices(np.array(time)) != grid._round(np.array(time), np.floor):
+                raise ConfigError(
+                    f"task.times has {time:.15g}, which is not a multiple of task.step from 0 to task.until",
+                    hint=f"name multiples of {self.step:.15g} up to {self.until:.15g}, or change those keys",
+                )
 
     def source(self) -> TableSource:
         """See ``Analysis``."""
-        return self.table_with() if self.by is None else self.table_with(self.by)
+        return self.table_with(*filter(None, [self.by, self.entry]))
+
+    def check_rows(self, rows: Rows) -> None:
+        """Also refuse a row that is never at risk."""
+        super().check_rows(rows)
+        if self.entry:
+            entry_N, time_N = np.split(_merge_ties(np.concatenate([rows[self.entry], rows[self.time]])), 2)
+            if ((entry_N < 0) | (entry_N >= time_N)).any():
+                raise TaskError(
+                    f"column {self.entry} has a time that is negative, or not before {self.time}",
+                    hint="correct it, or exclude such rows with task.filter",
+                    public=True,
+                )
+
+    def _named(self) -> list[int]:
+        """Return the grid indices of ``times`` in order."""
+        return sorted(set(self.grid().indices(np.array(self.times or (), np.float64)).tolist()))
+
+    def _entries(self, rows: Rows) -> I64:
+        """Return the first grid index at which each row is at risk; T if it enters too late."""
+        if not self.entry:
+            return np.zeros(len(rows), np.int64)
+        grid, entry_N = self.grid(), rows[self.entry]
+        return np.minimum(grid._round(entry_N, np.floor) + (entry_N > 0), grid.indices(rows[self.time]))
 
     def group_names(self) -> tuple[str, ...]:
         """Return the name of each curve."""
@@ -109,15 +153,31 @@ class KaplanMeier(TimeToEvent):
             raise TaskError(f"the task {self.kind} has only the step {COUNTS}, without arguments", public=True)
         groups = len(self.group_names())
         pairs = groups * (groups - 1) // 2
-        return {"counts": Integers(self.grid().size), "excess": Reals(groups), "covariances": Reals(pairs)}
+        fields = {"counts": Integers(self.grid().size), "excess": Reals(groups), "covariances": Reals(pairs)}
+        if self.entry:
+            fields["entries"] = Integers(groups * (self.grid().shape[2] + 1))
+        if self.times:
+            fields["at_risk"] = Integers(len(self._named()) * 2 * groups)
+        return fields
 
     def answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
         """See ``fields``."""
         grid, (time_N, event_N, group_N) = self.grid(), self.outcomes(rows.values)
         is_event_N = (event_N == 1) & (grid.indices(time_N) < grid.shape[2])
-        excess_G, covariances = log_rank.sums_of_rows(time_N, is_event_N, group_N, grid.groups)
+        entry_N = rows[self.entry] if self.entry else None
+        excess_G, covariances = log_rank.sums_of_rows(time_N, is_event_N, group_N, grid.groups, entry_N=entry_N)
         counts = np.bincount(grid.cells(time_N, event_N, group_N), minlength=grid.size)
-        return {"counts": counts, "excess": excess_G, "covariances": covariances}
+        found: dict[str, Any] = {"counts": counts, "excess": excess_G, "covariances": covariances}
+        first_N, index_N, slots = self._entries(rows), group_N.astype(np.int64), grid.shape[2] + 1
+        if self.entry:
+            found["entries"] = np.bincount(index_N * slots + first_N, minlength=grid.groups * slots)
+        if self.times:
+            last_N, people_N = grid._round(time_N, np.floor), rows._person_keys()
+            found["at_risk"] = [
+                (np.bincount(index_N[it], minlength=grid.groups), _people.count(index_N[it], people_N[it], grid.groups))
+                for it in ((first_N <= index) & (index <= last_N) for index in self._named())
+            ]
+        return found
 
     def _share_field(self, step: Step) -> Field | None:
         return Integers(self.grid().size, 50) if step.name == COUNTS else None
@@ -129,7 +189,7 @@ class KaplanMeier(TimeToEvent):
         event_N, cells_N = np.divmod(grid.cells(*self.outcomes(rows.values)), size)
         return [
             np.bincount(cells_N[chosen], _people.shares(people_N[chosen], cells_N[chosen] // times), size)
-            for chosen in (event_N >= 0, event_N == 1)
+            for chosen in (self._entries(rows) < times, event_N == 1)
         ]
 
     def workflow(self, options: FitOptions) -> Fit[Estimates]:
@@ -138,9 +198,14 @@ class KaplanMeier(TimeToEvent):
         grid, names = self.grid(), self.group_names()
         if total["counts"].min() < 0 or total["counts"].sum() != total.rows:
             raise RunError("the counts do not add up to the number of rows", hint="check each site's release and log")
-        censored_GT, events_GT = total["counts"].reshape(grid.shape)
-        at_risk_GT = count_at_risk(censored_GT + events_GT)
-        rows_G, events_G = at_risk_GT[:, 0], events_GT.sum(axis=1)
+        censored_GT, events_GT = total["counts"].reshape(grid.shape).copy()
+        waiting_GT = np.zeros_like(events_GT)
+        if self.entry:
+            later_GT = count_at_risk(total["entries"].reshape(len(names), -1))[:, 1:]
+            censored_GT[:, -1] -= later_GT[:, -1]  # these rows enter after the curve ends
+            waiting_GT = later_GT - later_GT[:, -1:]
+        at_risk_GT = count_at_risk(censored_GT + events_GT) - waiting_GT
+        rows_G, events_G = (censored_GT + events_GT).sum(axis=1), events_GT.sum(axis=1)
         self._check_totals(rows_G, events_G, options.min_cell)
         shares = [None] * len(names)
         if SHARES in total.values:
@@ -148,8 +213,17 @@ class KaplanMeier(TimeToEvent):
             people_G, affected_G = total[SHARES].reshape(grid.shape).sum(axis=2) // _people.PERSON
             self._check_totals(people_G, affected_G, options.min_cell, ("people", "people who have an event"))
         curves = [
-            estimate_curve(events_T, censored_T, grid, options.confidence, options.min_cell, shares=own)
-            for events_T, censored_T, own in zip(events_GT, censored_GT, shares, strict=True)
+            estimate_curve(
+                events_T,
+                censored_T,
+                grid,
+                options.confidence,
+                options.min_cell,
+                shares=own,
+                waiting_T=waiting_T,
+                named=self._named(),
+            )
+            for events_T, censored_T, own, waiting_T in zip(events_GT, censored_GT, shares, waiting_GT, strict=True)
         ]
         found = {
             "survival": [
@@ -167,7 +241,14 @@ class KaplanMeier(TimeToEvent):
         notes = [self._grid_note(), *self._event_notes(has_censoring=bool(censored_GT.any()))]
         if censored_GT[:, -1].any() and not censored_GT[:, :-1].any():
             notes.append(f"No row is censored before {self.until:.15g}.")
-        notes += self._group_notes(rows_G, events_G)
+        notes += [*self._group_notes(rows_G, events_G), *self._entry_notes(at_risk_GT, events_GT)]
+        if self.times:
+            found["survival_at"] = list(self._at_named_times(curves, total["at_risk"], options.min_cell))
+            if any(row["note"] for row in found["survival_at"]):
+                notes.append(
+                    f"Figures at a named time are suppressed if fewer than {options.min_cell} people are at risk, or "
+                    "have an event since the previous time or afterwards (analysis.min_cell)."
+                )
         if any(curve.is_merged for curve in curves):
             notes += _output_control_notes(options.min_cell)
         notes += [
@@ -194,7 +275,33 @@ class KaplanMeier(TimeToEvent):
                 )
         if self.group:
             notes.append(f"Bands and tests treat rows as independent, also those with the same {self.group}.")
-        return Estimates(title=self._title(), tables=found, summary={"events": events_G.sum()}, notes=notes)
+        summary = {"events": events_G.sum()} | ({"late_entries": True} if self.entry else {})
+        return Estimates(title=self._title(), tables=found, summary=summary, notes=notes)
+
+    def _at_named_times(self, curves: list[Curve], at_risk: I64, min_cell: int) -> Iterator[dict[str, Any]]:
+        by_group = at_risk.reshape(-1, 2, len(curves)).T
+        for name, curve, (rows_K, people_K) in zip(self.group_names(), curves, by_group, strict=True):
+            for index, rows, people in zip(self._named(), rows_K, people_K, strict=True):
+                exact = curve._named.get(index, {})
+                is_shown = not rows or (people >= min_cell and bool(exact or not index))
+                yield {
+                    "group": name,
+                    "time": self.grid().time(index),
+                    "at_risk": rows if is_shown else None,
+                    **{key: exact.get(key) for key in ("survival", "lower", "upper")},
+                    "note": "suppressed" if rows and not (is_shown and exact) else "",
+                }
+
+    def _entry_notes(self, at_risk_GT: I64, events_GT: I64) -> Iterator[str]:
+        if self.entry:
+            yield (
+                f"Rows are at risk after {self.entry}, which is rounded down to a multiple of {self.step:.15g}. Rows "
+                f"that enter at {self.until:.15g} or later are in no curve."
+            )
+            for name, at_risk_T, events_T in zip(self.group_names(), at_risk_GT, events_GT, strict=True):
+                observed = np.flatnonzero(at_risk_T)
+                if len(observed) and (at_risk_T == events_T)[observed[0] : observed[-1]].any():
+                    yield f"The curve{self._in_group(name)} is unreliable: no row is left at risk before others enter."
 
     def survey(self, site: Site) -> Survey:
         """See ``Task``. Under differential privacy no row is refused, because the refusal would reveal that row."""
@@ -204,6 +311,8 @@ class KaplanMeier(TimeToEvent):
 
     def private_query(self) -> Noised:
         """Return the histogram of all cells."""
+        if self.entry or self.times:
+            raise ConfigError("task.entry and task.times do not support [privacy]", hint="leave them out", public=True)
         return NoisedSurvival(cells=self.grid().size)
 
     def private_estimates(self, sum_P: I64, noise: float, options: FitOptions) -> Estimates:

@@ -114,6 +114,13 @@ ANALYSES: Mapping[str, AnalysisSpec] = {
         discloses="the numbers of events and censorings in every group and interval, which are often 1",
         why_not_private="",
     ),
+    "table_one": AnalysisSpec(
+        path="fl.analyses._table_one:TableOne",
+        metrics=(),
+        discloses="counts, means and histograms of each column in every group, in which a count is often 1",
+        private_hint="leave the table out, or use fl data describe with the task tabular",
+        has_intervals=False,
+    ),
     "gbdt": AnalysisSpec(
         path="fl.analyses.gbdt.task:BoostedTrees",
         outcome="classes_or_number",

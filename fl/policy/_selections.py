@@ -101,6 +101,7 @@ SELECTING: Mapping[str, Rule] = {
     "dates": Rule(concerns="columns", is_noised=True),  # day 0 moves the edges of histograms
     "step": Rule(is_noised=True),
     "until": Rule(is_noised=True),
+    "times": Rule(),  # moves the ends of a curve's periods
     "offset": Rule(),  # its exponential can give one row nearly all the weight
     "weights": Rule(harmless=("",)),
     "trials": Rule(),  # a weight too
@@ -121,6 +122,7 @@ SELECTING: Mapping[str, Rule] = {
 NEUTRAL = {
     "name a whole column or a path, which the dataset limits": "target time event by exposure yes_no text prompt "
     "label_column path centre base",
+    "drop incomplete rows, which the rule of columns covers": "complete_cases",
     "transform all rows alike": "missing centred size channels window ground prompt_template chat max_tokens",
     "look like what [data] computes; see docs/remaining-risks.md": "scale shares target_mean target_std",
     "combine coefficients, or need analyses.site_estimates": "contrasts by_site",

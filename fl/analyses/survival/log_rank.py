@@ -30,14 +30,20 @@ def sums_of_counts(events_GT: npt.NDArray[Any], at_risk_GT: npt.NDArray[Any]) ->
     return (events_GT - shares_GT * events_T).sum(axis=1), covariance_GG[np.triu_indices(len(events_GT), 1)]
 
 
-def sums_of_rows(time_N: F64, is_event_N: npt.NDArray[np.bool_], group_N: F64, groups: int) -> tuple[F64, F64]:
+def sums_of_rows(
+    time_N: F64, is_event_N: npt.NDArray[np.bool_], group_N: F64, groups: int, *, entry_N: F64 | None = None
+) -> tuple[F64, F64]:
     """As ``sums_of_counts``, from the exact times of one stratum."""
-    time_N = _merge_ties(time_N)
+    if entry_N is None:
+        time_N = _merge_ties(time_N)
+    else:
+        time_N, entry_N = np.split(_merge_ties(np.concatenate([time_N, entry_N])), 2)
     times_T = np.unique(time_N[is_event_N])
     events_GT, at_risk_GT = np.zeros((2, groups, len(times_T)), np.int32)
     for group in range(groups):
         own = np.sort(time_N[group_N == group])
-        at_risk_GT[group] = len(own) - np.searchsorted(own, times_T)
+        entered = len(own) if entry_N is None else np.searchsorted(np.sort(entry_N[group_N == group]), times_T)
+        at_risk_GT[group] = entered - np.searchsorted(own, times_T)
         places = np.searchsorted(times_T, time_N[(group_N == group) & is_event_N])
         events_GT[group] = np.bincount(places, minlength=len(times_T))
     return sums_of_counts(events_GT, at_risk_GT)

@@ -10,7 +10,9 @@ Shape letters: T grid times, R published rows.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -39,6 +41,8 @@ class Curve:
     medians: dict[str, float | None]
     is_merged: bool = False
     median_from: float | None = None
+    _named: dict[int, dict[str, float]] = dataclasses.field(default_factory=dict, kw_only=True)
+    """Survival and its band at the named grid indices that output control allows."""
 
 
 def count_at_risk(leaving: I64) -> I64:
@@ -47,26 +51,39 @@ def count_at_risk(leaving: I64) -> I64:
 
 
 def estimate_curve(
-    events_T: I64, censored_T: I64, grid: TimeGrid, confidence: float, min_cell: int, *, shares: I64 | None = None
+    events_T: I64,
+    censored_T: I64,
+    grid: TimeGrid,
+    confidence: float,
+    min_cell: int,
+    *,
+    shares: I64 | None = None,
+    waiting_T: I64 | int = 0,
+    named: Sequence[int] = (),
 ) -> Curve:
     """Return a group's curve. Its events and its rows must each number 0 or at least ``min_cell``.
 
     With the ``shares`` of people among its rows and among its events, shape ``(2, T)``, the minimum counts people.
+    ``waiting_T`` counts the rows that have yet to enter. Periods end at the ``named`` grid indices where possible.
     """
-    at_risk_T, min_cell = count_at_risk(events_T + censored_T), max(min_cell, 1)
-    if not at_risk_T[0]:
+    remaining_T, min_cell = count_at_risk(events_T + censored_T), max(min_cell, 1)
+    at_risk_T = remaining_T - waiting_T
+    if not remaining_T[0]:
         return Curve([], dict.fromkeys(("median", "median_lower", "median_upper")))
     survival_T, lower_T, upper_T = _product_limit(events_T, at_risk_T, confidence)
     counts_T = events_T if min_cell > 1 else events_T + censored_T
-    remaining_T = at_risk_T
     if shares is not None and min_cell > 1:
         remaining_T, counts_T, min_cell = count_at_risk(shares[0]), shares[1], min_cell * PERSON
-    cut = int(np.argmax(survival_T <= HALF)) + 1  # a period ends at the median, if that leaves no small count
-    if any(0 < part.sum() < min_cell for part in (counts_T[:cut], counts_T[cut:])):
-        cut = 0
-    ends = {*_period_ends(counts_T[:cut], min_cell), *(cut + end for end in _period_ends(counts_T[cut:], min_cell))}
+    cuts, median = [0, len(counts_T)], int(np.argmax(survival_T <= HALF))
+    for index in (*named, median):  # a period ends there, if that leaves no small count
+        tried = sorted({*cuts, index + 1})
+        if not any(0 < part.sum() < min_cell for part in np.split(counts_T, tried)):
+            cuts = tried
+    ends = {low + end for low, high in itertools.pairwise(cuts) for end in _period_ends(counts_T[low:high], min_cell)}
     # The curve ends with the last event, or later while enough rows are at risk: the longest follow-up is one row's.
-    ends_R = np.array(sorted(ends | {max([*ends, int(np.flatnonzero(remaining_T >= min_cell)[-1])])}))
+    ends.add(last := max([*ends, int(np.flatnonzero(remaining_T >= min_cell)[-1])]))
+    allowed = [index for index in named if index + 1 in cuts and index <= last]
+    ends_R = np.array(sorted({*ends, *filter(None, allowed)}))
     starts_R = np.concatenate([[0], ends_R[:-1] + 1])
     events_R, censored_R = np.add.reduceat(events_T, starts_R), np.add.reduceat(censored_T, starts_R)
     rows = [
@@ -95,8 +112,10 @@ def estimate_curve(
         "median_lower": crossing(np.where(survival_T == 0, 0.0, lower_T), rounds_down=True),
         "median_upper": crossing(upper_T),
     }
-    is_merged = np.flatnonzero(events_T + censored_T).tolist() != ends_R.tolist()
-    return Curve(rows, medians, is_merged, None if cut else crossing(survival_T, rounds_down=True))
+    is_merged = np.flatnonzero(events_T + censored_T).tolist() != sorted(ends)
+    median_from = None if median + 1 in cuts else crossing(survival_T, rounds_down=True)
+    exact = {it: {"survival": survival_T[it], "lower": lower_T[it], "upper": upper_T[it]} for it in allowed}
+    return Curve(rows, medians, is_merged, median_from, _named=exact)
 
 
 def _product_limit(events_T: I64, at_risk_T: I64, confidence: float) -> tuple[F64, F64, F64]:

@@ -84,12 +84,15 @@ class TimeGrid:
 
     def indices(self, time_N: F64) -> I64:
         """Round times from 0 up to the grid. A time after ``until`` gets the index T."""
+        return self._round(time_N, np.ceil)
+
+    def _round(self, time_N: F64, direction: np.ufunc) -> I64:
         with np.errstate(over="ignore"):
             steps_N = np.minimum(time_N / self.step, self.shape[2])
             nearest_N = np.rint(steps_N)
             is_float32 = time_N == (nearest_N * self.step).astype(np.float32)  # as Parquet and Stata files may store it
         is_on_grid = (np.abs(steps_N - nearest_N) <= _TIED * np.maximum(nearest_N, 0.001)) | is_float32
-        indices_N: I64 = np.where(is_on_grid, nearest_N, np.ceil(steps_N)).astype(np.int64)
+        indices_N: I64 = np.where(is_on_grid, nearest_N, direction(steps_N)).astype(np.int64)
         return indices_N
 
     def cells(self, time_N: F64, event_N: F64, group_N: F64) -> I64:

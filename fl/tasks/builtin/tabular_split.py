@@ -86,6 +86,8 @@ def _of_values(
         labels_N = task.read_targets(table)[rows]
         if _has_copied_rows(task, table, rows, hashes_N):
             data_warnings.warn(f"{table.path}: {DUPLICATE_ROWS_WARNING}", public=DUPLICATE_ROWS_WARNING)
+    elif not task._has_target:
+        labels_N = np.zeros(len(rows), np.int64)
     else:
         task.read_targets(table)  # refuses an empty target
         hashes_N = identities.combine(hashes_N, identities.hash_columns([table.numbers(task.target)[rows]], len(rows)))

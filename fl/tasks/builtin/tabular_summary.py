@@ -53,7 +53,7 @@ def summarise(task: TabularData, site: Site) -> DataSummary:
     if targets is not None and task.classes:
         counts = np.bincount(targets[targets >= 0], minlength=len(task.classes)).tolist()
         classes = {str(tables.as_text(name)): count for name, count in zip(task.classes, counts, strict=True)}
-    elif targets is not None:
+    elif targets is not None and task._has_target:
         numbers = table.numbers(task.target)[site_rows]
         columns.append(_number(task.target, numbers))
         notes += _target_scale_notes(task, numbers)

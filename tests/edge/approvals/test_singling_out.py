@@ -92,6 +92,7 @@ def changes(rng, task, guess):
         "dates": ([using("seen", dates={"seen": f"19{age}-01-01"})], []),
         "step": ([{"step": rng.choice([2, 5, 10])}], []),
         "until": ([{"until": 30 * rng.randint(13, 20)}], []),
+        "times": ([{"times": [30 * rng.randint(1, 12)]}], []),
         "offset": ([{"offset": "age"}], []),
         "weights": ([{"weights": "age"}], []),
         "trials": ([{"family": "binomial", "target": "died", "trials": "age"}], []),
