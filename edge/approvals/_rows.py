@@ -13,9 +13,10 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.analyses import Analysis
+from fl.analyses.cox import Cox
 from fl.analyses.kaplan_meier import KaplanMeier
 from fl.arrays import F64, I64
-from fl.data import identities, tables
+from fl.data import _people, identities, tables
 from fl.data.holdout import holdout_of
 from fl.data.tables import words
 from fl.data.tables.concatenated import ConcatenatedTable
@@ -90,6 +91,15 @@ def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] |
         found.values[f"{task.time} on the grid"] = index_N.astype(np.float64)
         found.levels["task.until"] = {"followed longer": index_N == grid.shape[2], "others": index_N < grid.shape[2]}
         found.levels["task.step"] = {f"interval {i}": index_N == i for i in np.unique(index_N)}
+    if isinstance(task, Cox) and task.strata and used_N.any():
+        parts_N = [found.values[name] for name in task.strata if name in found.values]
+        parts_N += [1.0 * it for name in task.strata for it in found.levels.get(name, {}).values()]
+        if parts_N:  # the strata that a formula derives are reviewed with the formula
+            strata_N = np.unique(identities.hash_columns(parts_N, len(used_N)), return_inverse=True)[1]
+            people_N = found.rows_N if found.people_N is None else found.people_N
+            sizes = _people.count(strata_N[used_N], np.unique(people_N[used_N], return_inverse=True)[1])
+            smallest = np.where(sizes > 0, sizes, np.inf).argmin()
+            found.levels["task.strata"] = {"smallest stratum": strata_N == smallest}
     holdout = holdout_of(site.split)
     for fold in range(holdout.folds or 1):
         at = dataclasses.replace(site, split=dataclasses.replace(holdout, fold=holdout.folds and fold).as_split())

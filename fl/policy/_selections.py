@@ -105,6 +105,7 @@ SELECTING: Mapping[str, Rule] = {
     "offset": Rule(),  # its exponential can give one row nearly all the weight
     "weights": Rule(harmless=("",)),
     "trials": Rule(),  # a weight too
+    "entry": Rule(),  # decides which rows are in each risk set
     "strata": Rule(),  # a row that is alone in its stratum drops out of the fit
     "censored": Rule(harmless=("refuse",), is_noised=True),
     "year_cutoff": Rule(is_noised=True),
