@@ -128,7 +128,8 @@ NEUTRAL = {
     "look like what [data] computes; see docs/remaining-risks.md": "scale shares target_mean target_std",
     "combine coefficients, or need analyses.site_estimates": "contrasts by_site",
     "choose a method for all event times": "ties ph_test",
-    "describe the model": "network hidden normalisation width fine_tune rank alpha lora_factors target_modules dtype firth "
+    "describe the model": "network hidden normalisation width fine_tune rank alpha lora_factors target_modules dtype "
+    "firth "
     "family site_effects ridge robust stratified trees depth learning_rate bins bins_per_sum min_leaf l2 growth",
 }
 """The other keys of the built-in tasks, by the reason why they need no approval."""
