@@ -93,7 +93,7 @@ def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] |
         found.levels["task.step"] = {f"interval {i}": index_N == i for i in np.unique(index_N)}
     if isinstance(task, Cox) and task.strata and used_N.any():
         parts_N = [found.values[name] for name in task.strata if name in found.values]
-        parts_N += [1.0 * it for name in task.strata for it in found.levels.get(name, {}).values()]
+        parts_N += [it.astype(np.float64) for name in task.strata for it in found.levels.get(name, {}).values()]
         if parts_N:  # the strata that a formula derives are reviewed with the formula
             strata_N = np.unique(identities.hash_columns(parts_N, len(used_N)), return_inverse=True)[1]
             people_N = found.rows_N if found.people_N is None else found.people_N
