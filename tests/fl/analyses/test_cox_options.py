@@ -1,13 +1,22 @@
 """Entry times, strata, weights, ties and the test of proportional hazards, against ``references/cox.R``."""
 
+import json
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
+import tomli_w
 
+from edge.approvals import _rows
+from fl import predict
 from fl.analyses.cox import Cox
 from fl.analyses.survival._intervals import IntervalLikelihood, Intervals
 from fl.errors import ConfigError, RunError, TaskError
+from fl.tasks.site import Site
+from fl.workflows import export
+from simulations import Scenario, simulate
 from tests.support.analyses import divide, fit
-from tests.support.r_references import CATEGORIES, SIZES, cohort, reference, sites
+from tests.support.r_references import CATEGORIES, SIZES, cohort, reference, sites, write_csv
 from tests.support.survival import column
 
 DATA = cohort()
@@ -100,3 +109,24 @@ def test_output_control_counts_only_events_that_are_compared_with_another_row():
 def test_invalid_options_and_rows_are_refused(options, columns, error, message):
     with pytest.raises(error, match=message):
         fit(cox(**options), sites(**columns))
+
+
+def test_a_secure_run_on_files_agrees_with_r_and_exports_only_the_covariates(tmp_path):
+    pytest.importorskip("onnx")
+    write_csv(tmp_path / "all.csv")
+    task = {"name": "cox", "path": "all.csv", "time": "time", "event": "died", "columns": ["age", "treated", "stage"]}
+    task |= MODELS["all_breslow"] | {"categories": CATEGORIES, "ph_test": "log"}
+    (tmp_path / "run.toml").write_text(tomli_w.dumps({"task": task, "population": {"column": "site"}, "secagg": {}}))
+    simulate(Scenario.from_file(tmp_path / "run.toml"), tmp_path / "out")
+    assert_agrees(SimpleNamespace(**json.loads((tmp_path / "out/measured.json").read_text())), "all_breslow", "log")
+    export.export(export.from_journal(tmp_path / "out"), tmp_path / "model.onnx", export.ExportOptions())
+    found = predict.load(tmp_path / "model.onnx").predict({"age": [60, 60], "treated": [0, 1], "stage": ["I", "I"]})
+    assert np.diff(found["log_hazard_ratio"]) == pytest.approx([reference("cox")["all_breslow"]["estimate"][1]])
+
+
+def test_the_owner_sees_the_smallest_combination_of_strata(tmp_path):
+    write_csv(tmp_path / "all.csv", site=1)
+    task = {"name": "cox", "time": "time", "event": "died", "columns": ["age"], "strata": ["sex", "stage"]}
+    found = _rows.read(task | {"categories": CATEGORIES}, Site("a", tmp_path))
+    sizes = np.unique((DATA["sex"] + 2 * DATA["stage"])[DATA["site"] == 1], return_counts=True)[1]
+    assert found.levels["task.strata"]["smallest stratum"].sum() == sizes.min()
