@@ -288,7 +288,10 @@ class Cox(TimeToEvent):
         if self.entry:
             notes.append(f"A row is at risk after {self.entry}, up to and including {self.time}.")
         if self.weights:
-            notes.append(f"Rows are weighted by {self.weights}. The numbers of rows and events are not.")
+            notes.append(
+                f"Rows are weighted by {self.weights}. The numbers of rows and events are not. Tests that are not "
+                "robust treat a weight as a number of rows, so they are invalid for sampling or propensity weights."
+            )
         checks = {}
         if self.ph_test:
             labels = [term.column for term in basis.terms]
