@@ -147,6 +147,9 @@ class TabularData(TableOptions):
     scales_target: ClassVar[bool] = True
     """Whether ``target_mean`` and ``target_std`` apply."""
 
+    _has_target: ClassVar[bool] = True
+    """If not, ``target`` is one of ``columns``, and only serves to partition a table."""
+
     def __post_init__(self) -> None:
         _check_options(self)
         for width in self.hidden:
@@ -310,7 +313,7 @@ def _check_options(task: TabularData) -> None:
     for key, values in (("columns", list(task.columns)), ("classes", [str(name) for name in names])):
         if twice := next((value for value in values if values.count(value) > 1), None):
             raise ConfigError(f"task.{key} names {twice} twice")
-    if task.target in task.columns:
+    if task._has_target and task.target in task.columns:
         raise ConfigError(f"task.columns names {task.target}, which is the target")
     if len(names) == 1:
         raise ConfigError(f"task.classes names only {names[0]}", hint="name two, or none to predict a number")

@@ -25,7 +25,7 @@ NO_YES = ("no", "yes")
 
 def columns_of(task: TabularData) -> tuple[Column, ...]:
     """Return the columns that a task names, the target last."""
-    return (*(_column(task, name) for name in task.columns), _target(task))
+    return (*(_column(task, name) for name in task.columns), *[_target(task)] * task._has_target)
 
 
 def survey(task: TabularData, site: Site) -> Survey:
@@ -94,7 +94,7 @@ def _target(task: TabularData) -> Column:
 
 def _read(task: TabularData, table: tables.Table, column: Column) -> F64:
     """Read a column in its own unit. Unlike a run, accept missing targets and unknown classes."""
-    if column.name != task.target:
+    if column.name != task.target or not task._has_target:
         return task.read_column(table, column.name)
     return table.choices(task.target, task.classes, warns=False) if task.classes else table.numbers(task.target)
 
