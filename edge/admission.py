@@ -98,7 +98,9 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
     approval = approvals.decide(home, policy, request, dataset, gaps, idle_gaps=idle_gaps, undeclared=undeclared)
     if approval.is_approved:
         access = dataclasses.replace(
-            access, approved_analysis=kind, approved_selections=policy.controls_selections or None
+            access,
+            approved_analysis=kind,
+            approved_selections=policy.controls_selections or _has_expressions(request) or None,
         )
     if access.columns is not None and approval.columns:
         access = dataclasses.replace(access, columns=(*access.columns, *approval.columns))
@@ -116,9 +118,15 @@ def code_gap(policy: Policy, request: SiteRequest, *, is_signed: bool = False) -
     return app_gap(policy, request.app_digest, is_builtin=request.is_builtin, is_signed=is_signed)
 
 
+def _has_expressions(request: SiteRequest) -> bool:
+    """Whether a request may have a filter or derived terms. A study's subgroups have both."""
+    task = request.job.task if request.job and isinstance(request.job.task, dict) else {}
+    return any(table.get(key) for table in tables_of(task) for key in ("filter", "formula", "subgroups"))
+
+
 def _undeclared(policy: Policy, request: SiteRequest, dataset: Dataset) -> tuple[_selections.Selection, ...]:
     """Return the selections that wait for the owner. The gate refuses a request without the declared protection."""
-    if not (policy.controls_selections and request.job):
+    if not (request.job and (policy.controls_selections or (request.is_builtin and _has_expressions(request)))):
         return ()
     try:
         is_private = MinimumProtection.decode(request.study.protection).epsilon is not None

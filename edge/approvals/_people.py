@@ -17,7 +17,7 @@ from fl.data._declarations import Declarations
 from fl.data.column_mapping import SiteTask
 from fl.data.holdout import Holdout, holdout_of
 from fl.errors import FLError, TaskError
-from fl.policy._selections import COMPLETE_CASES, HOLDOUT, Selection, selections_of
+from fl.policy._selections import COMPLETE_CASES, EXPRESSIONS, HOLDOUT, Selection, selections_of
 from fl.policy.loader import Policy
 from fl.tasks.site import Site
 
@@ -149,6 +149,11 @@ def _set_apart(
     key = it.key.removeprefix("task.")
     if it.key == HOLDOUT:
         groups = {name: rows_N for name, rows_N in own.sets.items() if name != USED}
+    elif it.key in EXPRESSIONS:
+        groups = own.apart[it.value]
+        levels = own.levels.get(it.key, {})  # two cut points that lie close together enclose few people
+        for rows_N in (rows_N for name, rows_N in levels.items() if name.startswith(it.value)):
+            yield from (("between two levels", len(own.who(rows_N ^ other_N))) for other_N in levels.values())
     elif it.key in (COMPLETE_CASES, "task.missing_target") and it.column in own.gaps:
         gaps_N = own.gaps[it.column]
         groups = {"dropped": gaps_N, "dropped only for this": gaps_N & (sum(own.gaps.values()) == 1)}

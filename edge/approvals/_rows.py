@@ -12,15 +12,19 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from edge.approvals import _terms
 from fl.analyses import Analysis
 from fl.analyses.cox import Cox
 from fl.analyses.kaplan_meier import KaplanMeier
 from fl.arrays import F64, I64
 from fl.data import _people, identities, tables
+from fl.data._expressions import Compiler
+from fl.data._grammar import parse
 from fl.data.holdout import holdout_of
 from fl.data.tables import words
 from fl.data.tables.concatenated import ConcatenatedTable
 from fl.errors import TaskError
+from fl.policy._selections import expressions
 from fl.tasks import registry
 from fl.tasks.builtin.images import Images
 from fl.tasks.builtin.tabular_data import TabularData
@@ -44,6 +48,8 @@ class Reading:
     levels: dict[str, dict[str, Mask]] = dataclasses.field(default_factory=dict)
     gaps: dict[str, Mask] = dataclasses.field(default_factory=dict)
     """By column, the rows that are dropped for lack of a value."""
+    apart: dict[str, dict[str, Mask]] = dataclasses.field(default_factory=dict)
+    """The groups that each criterion and derived term forms, by its text."""
 
     def who(self, chosen: Mask | I64) -> npt.NDArray[Any]:
         return np.unique((self.rows_N if self.people_N is None else self.people_N)[chosen])
@@ -85,6 +91,8 @@ def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] |
     used_N = found.sets[USED] = np.ones(len(found.rows_N), np.bool_)
     for column in found.gaps.keys() & set(found.gaps if may_skip is None else may_skip):
         used_N &= ~found.gaps[column]
+    if isinstance(source, TabularData):
+        _read_expressions(found, source, table, expressions("task.formula", options.get("formula") or ()))
     if isinstance(task, KaplanMeier):
         grid = task.grid()
         index_N = np.minimum(grid.indices(np.nan_to_num(found.values[task.time])), grid.shape[2])
@@ -122,7 +130,8 @@ def _of_table(table: tables.Table, site: Site) -> Reading:
 
 
 def _read_columns(found: Reading, task: TabularData, table: tables.Table, optional: Collection[str]) -> None:
-    for column in (*task.columns, task.target):
+    optional = {*optional, *task._only_filtered()}
+    for column in (*task.columns, task.target, *task._only_filtered()):
         listed = task.classes if column == task.target else task.categories.get(column, ())
         if column == task.target and listed:
             values_N = table.choices(column, (False, True) if listed == (0, 1) else listed)
@@ -137,6 +146,24 @@ def _read_columns(found: Reading, task: TabularData, table: tables.Table, option
             found.levels[column] = recoded | {"other values": ~np.any([is_missing_N, *recoded.values()], axis=0)}
         if column not in optional:
             found.gaps[column] = is_missing_N
+
+
+def _read_expressions(found: Reading, task: TabularData, table: tables.Table, terms: Sequence[str]) -> None:
+    """Apply the filter to the rows used, and find the groups that its criteria and the derived terms form."""
+    meets, used_N = task._meets(table), found.sets[USED]
+    complete_N, failures_N = used_N.copy(), np.sum(np.logical_not(meets), axis=0)
+    for index, (criterion, meets_N) in enumerate(zip(task._criteria(), meets, strict=True)):
+        used_N &= meets_N
+        groups = {"excluded": ~meets_N & np.all(meets[:index], axis=0), "remaining": used_N.copy()}
+        groups["excluded only for this"] = ~meets_N & complete_N & (failures_N == 1)
+        found.apart.setdefault(str(criterion), groups)
+    found.gaps = {column: gaps_N & (failures_N == 0) for column, gaps_N in found.gaps.items()}
+    columns = {name: task._read_operand(table, name) for name in (*task.columns, task.target) if terms}
+    for term in terms:
+        kinds = _terms.groups(parse(term, "task.formula"), Compiler(task._types()), columns, used_N)
+        found.apart[term] = found.apart.get(term, {}) | kinds["levels"] | kinds["extremes"]
+        if levels := {f"{term} {name}": rows_N for name, rows_N in kinds["levels"].items()}:
+            found.levels.setdefault("task.formula", {}).update(levels)
 
 
 def differences(one: Reading, other: Reading, *, with_split: bool) -> Iterator[tuple[str, int]]:

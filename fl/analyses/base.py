@@ -26,6 +26,7 @@ from fl.queries.evaluation import SelfEvaluating
 from fl.system.files import _convert_paths
 from fl.system.text import counted
 from fl.tasks.base import Site, Task
+from fl.tasks.builtin import _filter
 from fl.tasks.builtin.tabular_data import TableOptions
 from fl.tasks.shards import Part
 from fl.tasks.summary import DataSummary, format_error
@@ -170,6 +171,7 @@ class Analysis(TableOptions, SelfEvaluating):
             yes_no: Further Boolean columns.
         """
         options = {field.name: getattr(self, field.name) for field in dataclasses.fields(TableOptions)}
+        options["filter"] = _filter.built_in_option(self, "filter")
         options |= {"columns": (*self.columns, *more, *yes_no), "yes_no": (*self.yes_no, *yes_no)}
         return TableSource(**options, target=target, classes=tuple(classes), hidden=(), missing="mean")
 
@@ -208,6 +210,8 @@ class Analysis(TableOptions, SelfEvaluating):
         except TaskError as err:
             return dataclasses.replace(summary, refused=(format_error(err),))
         notes = summary.notes
+        for criterion, (rows, _), (more, _) in zip(self._criteria(), fitted._excluded, tested._excluded, strict=False):
+            notes += (f"the criterion {criterion} excludes {counted(rows + more, 'row')}",)
         if dropped := fitted.dropped + tested.dropped:
             notes += (f"{counted(dropped, 'row has', 'rows have')} a missing value, and will be left out",)
         return dataclasses.replace(summary, training=len(fitted), evaluation=len(tested), notes=notes)

@@ -18,6 +18,7 @@ from fl.arrays import F64, I64
 from fl.data import identities, tables
 from fl.errors import TaskError
 from fl.tasks.base import Site
+from fl.tasks.builtin import _filter
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.builtin.tabular_split import split_rows
 from fl.tasks.shards import Part
@@ -40,6 +41,7 @@ class Rows:
     people: int | None = None
     dropped: int = 0
     _persons: I64 | None = None
+    _excluded: _filter.Excluded = ()
     _site: str = ""
     _min_cell: int = 1
 
@@ -85,6 +87,7 @@ class TableSource(Tabular):
             return table.numbers(self.target)
         listed = (False, True) if self.classes == (0, 1) else self.classes  # also matches yes and no
         values_N = table.choices(self.target, listed, warns=False)
+        values_N = np.where((values_N < len(listed)) | np.all(self._meets(table), axis=0), values_N, np.nan)
         return _only_listed(table, self.target, values_N, len(listed), f"task.classes = {list(self.classes)}")
 
     def labels(self, source: Path | None) -> I64:
@@ -96,25 +99,32 @@ class TableSource(Tabular):
         deciles = np.quantile(known_N, np.linspace(0.1, 0.9, 9)) if len(known_N) else np.zeros(0)
         return np.where(np.isnan(values_N), 0, np.searchsorted(deciles, values_N)).astype(np.int64)
 
+    def _required(self, optional: Sequence[str]) -> list[str]:
+        return [name for name in (self.target, *self.columns) if name not in optional]
+
     def read_rows(self, site: Site, part: Part, optional: Sequence[str]) -> Rows:
-        """Return one part of a site's rows, without those that lack a value in a column that is not ``optional``.
+        """Return the rows of one part that meet the filter, and have a value in each column but the ``optional``.
 
         Raises:
             TaskError: If the table is unreadable, or such a column has a category that the run file does not list.
         """
         table, site_rows = self.read_table(site)
         values = {name: self.read_column(table, name) for name in self.columns}
-        for name in sorted(self.categories.keys() - set(optional)):
-            values[name] = _only_listed(table, name, values[name], len(self.categories[name]), "task.categories")
+        meets = self._meets(table)
+        for name in sorted(self.categories.keys() & values.keys() - set(optional)):
+            included_N = np.where(np.all(meets, axis=0), values[name], np.nan)
+            values[name] = _only_listed(table, name, included_N, len(self.categories[name]), "task.categories")
         values[self.target] = self.read_outcome(table)
         selected = split_rows(self, table, site_rows, site)[part]
-        is_complete = ~np.any([np.isnan(values[name][selected]) for name in values if name not in optional], axis=0)
-        kept, person = selected[is_complete], site.people_column(self.group)
+        people_N = table.keys(person) if (person := site.people_column(self.group)) else None
+        selected, unmet = _filter.narrow(selected, meets, people_N)
+        kept, missing = _filter.narrow(selected, (~np.isnan(values[it]) for it in self._required(optional)), people_N)
         return Rows(
             values={name: values_N[kept] for name, values_N in values.items()},
             groups=table.keys(self.group)[kept] if self.group else None,
             people=len(np.unique(table.keys(person)[kept])) if person else None,
             dropped=len(selected) - len(kept),
+            _excluded=unmet + missing,
             _site=site.id,
             _min_cell=site.access.min_cell,
             _persons=table.keys(person)[kept] if person and site.access.id_column else None,

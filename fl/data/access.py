@@ -48,7 +48,7 @@ class DataAccess:
     """The selections that need no approval; set only under a version 3 policy."""
 
     approved_selections: bool | None = None
-    """Whether the owner has approved this request's selections; set only under a version 3 policy."""
+    """Whether the owner has approved this request's selections; before version 3, set only for filters and formulas."""
 
     # ``fl.policy.data.DataPolicy.restrict`` sets the following fields under a version 2 policy.
     is_strict: bool = False

@@ -1,4 +1,4 @@
-"""Finds the settings with which a request selects or recodes rows, for a version 3 policy.
+"""Finds the settings with which a request selects or recodes rows, for the owner's check.
 
 No data is read, because a refusal that depended on the data would confirm a person's values. Every key of a built-in
 task is in ``SELECTING`` or ``NEUTRAL``, and a test fails for a new key that is in neither.
@@ -15,6 +15,7 @@ from fl.analyses import Analysis
 from fl.config import to_dict
 from fl.config._task_specs import TASKS
 from fl.data._declarations import Declarations
+from fl.data._grammar import Node, parse
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask, as_values, mapped_values
 from fl.data.holdout import Holdout, holdout_of
@@ -24,9 +25,12 @@ from fl.policy.loader import Policy
 from fl.protocol.approval import _UNDECLARED
 from fl.tasks import registry
 from fl.tasks.base import Task
+from fl.tasks.builtin._filter import built_in_option
 
 MAX_NAMED, MAX_SHOWN_CHARS = 6, 300
 HOLDOUT, COMPLETE_CASES = "holdout", "task.columns"
+EXPRESSIONS = ("task.filter", "task.formula")
+"""Each criterion and derived term is a selection. A restrictive policy before version 3 checks them too."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -42,13 +46,45 @@ class Selection:
         """One line for the owner. It contains only the request's own values."""
         if self.key in (COMPLETE_CASES, "task.missing_target"):
             return f"{self.key} drops the rows without {self.column}"
+        if self.key in EXPRESSIONS:
+            return f"{self.key} has {self.value[:MAX_SHOWN_CHARS]}{'...' * (len(self.value) > MAX_SHOWN_CHARS)}"
         value = json.dumps(self.value, sort_keys=True, default=str)
         shown = value if len(value) <= MAX_SHOWN_CHARS else f"{value[:MAX_SHOWN_CHARS]}..."
         return f"{self.key}{f' of {self.column}' if self.column else ''} = {shown}"
 
 
 def _is_listed(it: Selection, allow: Declarations) -> bool:
-    return it.value in to_dict(allow)["settings"].get(it.key.removeprefix("task."), ())
+    listed = to_dict(allow)["settings"].get(it.key.removeprefix("task."), ())
+    return it.value in (expressions(it.key, listed) if it.key in EXPRESSIONS else listed)
+
+
+def expressions(key: str, setting: Any) -> list[str]:
+    """Return the canonical texts of a filter's criteria, or of a formula's derived terms."""
+    found: list[str] = []
+    for text in as_values(setting):
+        try:
+            tree = parse(str(text), key)
+        except ConfigError:  # a custom task's own notation
+            found.append(json.dumps(text, default=str))
+        else:
+            found += map(str, _derived(tree) if key == "task.formula" else [tree])
+    return list(dict.fromkeys(found))
+
+
+def _derived(node: Node) -> Iterator[Node]:
+    """Yield the terms that the plain keys could not express."""
+    if node.op == "~":
+        yield from (*_computed(node.args[0]), *_derived(node.args[1]))
+    elif node.op in ("+", "-", "("):
+        yield from (term for arg in node.args for term in _derived(arg))
+    else:
+        yield from _computed(node)
+
+
+def _computed(node: Node) -> Iterator[Node]:
+    is_plain = node.function == "Surv" and all(arg.op == "name" for arg in node.args)
+    if node.args and not is_plain:
+        yield node if node.op not in ("+", "-", "(") else Node("call", (node,), "I")
 
 
 def _has_levels(it: Selection, allow: Declarations) -> bool:
@@ -98,6 +134,8 @@ SELECTING: Mapping[str, Rule] = {
     "classes": Rule(_has_levels, "target", is_noised=True),
     "missing_target": Rule(_may_skip, "target", ("refuse",), is_noised=True),
     "columns": Rule(_may_skip, is_noised=True),  # only in an analysis, which drops incomplete rows
+    "filter": Rule(),
+    "formula": Rule(harmless=("",)),
     "dates": Rule(concerns="columns", is_noised=True),  # day 0 moves the edges of histograms
     "step": Rule(is_noised=True),
     "until": Rule(is_noised=True),
@@ -169,12 +207,19 @@ def of_task(task: Task, split: str) -> tuple[Selection, ...]:
     found = list(_of_split(split, uses_all_rows=isinstance(task, Analysis)))
     bases = {f"{base.__module__}:{base.__name__}" for base in type(task).__mro__}
     if isinstance(task, Analysis) or any(spec.path in bases for spec in TASKS.values()):
-        options = to_dict(task)
+        options = to_dict(task) | {key: built_in_option(task, key) for key in ("filter", "formula")}
         columns = [name for name in task.used_columns() or () if name != options.get("group")]
         found += _of_options(options, columns)
         if isinstance(task, Analysis):
-            found += [Selection(COMPLETE_CASES, it, "skip") for it in columns if it not in task.optional_columns()]
+            exempt = (*task.optional_columns(), *task.source()._only_filtered())
+            found += [Selection(COMPLETE_CASES, it, "skip") for it in columns if it not in exempt]
     return tuple(found)
+
+
+def is_checked(policy: Policy, access: DataAccess) -> bool:
+    """Whether the owner restricts the data, so that at least filters and derived terms need permission."""
+    has_limits = policy.data.has_limits or policy.data.questions_per_day is not None or policy.analyses.min_cell > 1
+    return policy.is_strict or has_limits or bool(policy.protection_key) or access.restricts_columns
 
 
 def undeclared(
@@ -184,6 +229,8 @@ def undeclared(
     is_bounded = is_private and policy.privacy.epsilon is not None
 
     def is_covered(it: Selection) -> bool:
+        if not policy.controls_selections:
+            return it.key not in EXPRESSIONS or not is_checked(policy, access)
         if it.key == HOLDOUT:
             return is_bounded or policy.data._lists(Holdout(**it.value))
         if it.key == "task.group" and access.is_id(str(it.value), mapping):
@@ -213,6 +260,9 @@ def _of_options(options: Mapping[str, Any], columns: Iterable[str]) -> Iterator[
     for name, rule in SELECTING.items():
         key, value = f"task.{name}", options.get(name)
         if key == COMPLETE_CASES or value in (None, [], {}, *rule.harmless):
+            continue
+        if key in EXPRESSIONS:
+            yield from (Selection(key, "", text) for text in expressions(key, value))
             continue
         if rule.concerns != "columns":
             yield Selection(key, str(options.get("target", "")) if rule.concerns else "", value)

@@ -93,6 +93,8 @@ def check_rows(job: DecodedRequest, rows: int, people: int | None) -> None:
     """
     data, task = job.policy.data, _analysis(job)
     if not rows and data.min_rows == 1:  # with a higher minimum, the refusal must not show that there are none
+        if task._criteria():
+            raise PolicyError("the site has no complete row that meets task.filter; widen it, or leave the site out")
         raise PolicyError("the site has no row without a missing value; leave out the column that it does not record")
     try:
         data.check_rows(rows)

@@ -19,6 +19,8 @@ from fl.policy.data import check_access
 from fl.protocol import operations
 from fl.protocol.operations import Operation
 from fl.secagg.errors import PolicyError
+from fl.tasks.builtin._filter import built_in_option
+from fl.tasks.builtin.tabular_data import TableOptions
 from fl.tasks.units import Part, count_people
 
 NO_KEYS = "this site has no keys for secure aggregation"
@@ -168,14 +170,22 @@ def _authorise_unmasked(job: DecodedRequest, rule: Rule) -> None:
 def _check_selections(job: DecodedRequest) -> None:
     """Refuse selections that the owner has neither declared nor approved. No data is read."""
     site, reads_rows = job.site, not isinstance(job.operation, operations.Initialise | operations.FetchBase)
-    if not (job.policy.controls_selections and reads_rows) or site.access.approved_selections:
+    if job.private and built_in_option(job.task, "filter"):
+        raise ConfigError("task.filter does not support differential privacy", public=True)
+    is_checked = job.policy.controls_selections or isinstance(job.task, TableOptions)
+    if (
+        not (is_checked and _selections.is_checked(job.policy, site.access) and reads_rows)
+        or site.access.approved_selections
+    ):
         return
     found = _selections.of_task(job.task, site.split)
     if found := _selections.undeclared(found, job.policy, site.access, site.task, is_private=bool(job.private)):
         raise PolicyError(
             _selections.explain(found),
             hint="the owner can declare it in the dataset's allow table (a holdout in data.holdouts), "
-            "or enable approvals and approve the study",
+            "or enable approvals and approve the study"
+            if job.policy.controls_selections
+            else "the owner can enable approvals and approve the study, or declare it under a version 3 policy",
         )
 
 

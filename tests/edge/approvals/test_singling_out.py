@@ -90,6 +90,8 @@ def changes(rng, task, guess):
         "missing_target": ([{"missing_target": "skip", "target": "lab"}], [{"missing_target": "skip"}]),
         "columns": ([using("lab")] if task["name"] in ("glm", "cox") else [], [using("died"), using("dx")]),
         "dates": ([using("seen", dates={"seen": f"19{age}-01-01"})], []),
+        "filter": ([{"filter": it} for it in (f"age != {age}", ["chol > 0", "!is.na(lab)"])], [{"filter": []}]),
+        "formula": ([{"formula": f"crp ~ chol + I(age == {age})", "target": "", "columns": []}], []),
         "step": ([{"step": rng.choice([2, 5, 10])}], []),
         "until": ([{"until": 30 * rng.randint(13, 20)}], []),
         "times": ([{"times": [30 * rng.randint(1, 12)]}], []),
