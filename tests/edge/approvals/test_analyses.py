@@ -26,6 +26,18 @@ def approve_all(home):
         decisions.approve(home, Policy.from_file(home.policy), entry, "2099-12-31")
 
 
+@pytest.mark.parametrize("is_study", [False, True])
+def test_estimates_by_site_wait_for_the_owner_although_their_kind_is_allowed(tmp_path, is_study):
+    home = a_home(tmp_path, POLICY + '[analyses]\nallow = ["glm"]')
+    task = TREES | {"name": "glm", "site_effects": True, "by_site": "age"}
+    task = {"name": "study", "analyses": {"model": task}} if is_study else task
+    with pytest.raises(NotNowError):
+        approved_kind(home, CHECK, task)
+    assert ["site's own estimate" in gap for entry in store.pending(home) for gap in entry.gaps] == [True]
+    approve_all(home)
+    assert approved_kind(home, FIT, task)
+
+
 def test_the_owner_sees_what_an_unlisted_kind_discloses_and_approves_only_that_study(tmp_path):
     home = a_home(tmp_path, POLICY + '[analyses]\nallow = ["glm"]')
     assert approved_kind(home, FIT, TREES | {"name": "glm"}) is None
