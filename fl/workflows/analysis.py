@@ -195,8 +195,9 @@ def _fit_with_output_control(exchange: Exchange, runner: FixedCohortRunner, work
     # The name sorts before those of the sums, so that a backup has it whenever it has one of them.
     path, asked = exchange.journal.directory / spool.SUMS / "control.json", workflow.options
 
-    def apply(min_cell: int, counts_people: bool, checks_recoded: bool) -> None:
-        workflow.options, workflow._counts_people = dataclasses.replace(asked, min_cell=min_cell), counts_people
+    def apply(min_cell: int, counts_people: bool, checks_recoded: bool, sites: Sequence[str] = ()) -> None:
+        workflow.options = dataclasses.replace(asked, min_cell=min_cell, _sites=tuple(sites))
+        workflow._counts_people = counts_people
         workflow._checks_recoded = checks_recoded
 
     def prepare(checks: Sequence[Reply]) -> None:
@@ -212,11 +213,12 @@ def _fit_with_output_control(exchange: Exchange, runner: FixedCohortRunner, work
                 f"upgrade {join_names(outdated)} to fedfleet 0.3.0"
             )
         checks_recoded = any(value > 1 for value in minimums.values())  # a version 2 policy reports 1
-        apply(min_cell, bool(minimums) and not outdated, checks_recoded)
-        if minimums or path.exists():
+        current = [] if outdated else sorted(check.site for check in checks)
+        apply(min_cell, bool(minimums) and not outdated, checks_recoded, current)
+        if minimums or current or path.exists():
             path.parent.mkdir(mode=0o700, exist_ok=True)
             stored = {"min_cell": min_cell, "counts_people": workflow._counts_people, "checks_recoded": checks_recoded}
-            write_atomic(path, json.dumps(stored).encode(), mode=0o600)
+            write_atomic(path, json.dumps(stored | {"sites": current}).encode(), mode=0o600)
 
     if path.exists():
         apply(**json.loads(path.read_bytes()))
