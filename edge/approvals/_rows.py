@@ -99,6 +99,9 @@ def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] |
         found.values[f"{task.time} on the grid"] = index_N.astype(np.float64)
         found.levels["task.until"] = {"followed longer": index_N == grid.shape[2], "others": index_N < grid.shape[2]}
         found.levels["task.step"] = {f"interval {i}": index_N == i for i in np.unique(index_N)}
+        if task.times:
+            period_N = np.searchsorted(task._named(), index_N)
+            found.levels["task.times"] = {f"period {i}": period_N == i for i in np.unique(period_N)}
     if isinstance(task, Cox) and task.strata and used_N.any():
         parts_N = [found.values[name] for name in task.strata if name in found.values]
         parts_N += [it.astype(np.float64) for name in task.strata for it in found.levels.get(name, {}).values()]

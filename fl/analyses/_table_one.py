@@ -50,6 +50,9 @@ class _Source(TableSource):
     def _named(self) -> list[str]:
         return list(dict.fromkeys(super()._named()))
 
+    def _required(self, optional: Sequence[str]) -> list[str]:
+        return list(dict.fromkeys(super()._required(optional)))
+
     def _numbers(self) -> list[str]:
         return [name for name in dict.fromkeys(super()._numbers()) if self.feature(name)[0] == "number"]
 
@@ -95,7 +98,7 @@ class TableOne(Analysis):
 
     def check_rows(self, rows: Rows) -> None:
         """Refuse a category that is not listed."""
-        for name in self.columns:
+        for name in rows.values:
             if name in self.categories and (rows[name] == len(self.categories[name])).any():
                 hint = "list it, or map it with task.value_map or task.missing_values"
                 raise TaskError(f"column {name} has a value that task.categories does not list", hint=hint, public=True)
@@ -164,7 +167,7 @@ class TableOne(Analysis):
             moments[:, index], cells = total[f"moments {name}"], total[f"cells {name}"].reshape(len(groups), -1)
             if not np.isfinite(moments).all():
                 raise RunError(f"column {name} is out of range", hint="fl data describe RUN.toml shows extreme values")
-            is_small_G = _is_small(cells, min_cell).any(axis=1)
+            is_small_G = np.asarray(_is_small(cells, min_cell).any(axis=1))
             is_small_G[0] = is_small_G.any()  # or a group's mean would follow by subtraction
             people_CG[index] = np.where(is_small_G, 0, cells[:, 0])
         moments[1:, people_CG == 0] = np.nan
@@ -195,6 +198,8 @@ class TableOne(Analysis):
     def _notes(self, lines: Sequence[Mapping[str, Any]], min_cell: int) -> Iterator[str]:
         if self.complete_cases:
             yield f"Only rows with a value in each of {', '.join(self._required())} are described."
+        if not (self._required() or self.group):
+            yield "A row in which all these columns are empty is counted only if a column identifies it (task.group)."
         if any(line["percent"] and line["missing"] != 0 for line in lines):
             yield "Percentages are of all rows of a group, including those with a missing value."
         if steps := dict.fromkeys(f"{it['resolution']:g} ({it['column']})" for it in lines if it["resolution"]):
@@ -286,7 +291,7 @@ def _figures(is_suppressed: bool, /, **found: float) -> dict[str, Any]:
 
 
 def _difference(groups: Sequence[tuple[F64, F64]]) -> float:
-    """Return the mean standardised difference (Yang and Dalton, 2012) of all pairs of means with covariances, or NaN."""
+    """Return the mean standardised difference (Yang and Dalton, 2012) over pairs of means and covariances, or NaN."""
     distances = []
     for (mean, covariance), (other, other_covariance) in itertools.combinations(groups, 2):
         gap, pooled = mean - other, (covariance + other_covariance) / 2

@@ -80,8 +80,9 @@ class KaplanMeier(TimeToEvent):
                 f"task.by is {self.by}, which is not in task.categories or task.yes_no",
                 hint=f'list its values, as in categories = {{ "{self.by}" = ["a", "b"] }}, or yes_no = ["{self.by}"]',
             )
+        used = (self.by, self.time, self.event, *self._filter_columns())
         for key in ("categories", "dates", "yes_no"):
-            if unused := [name for name in getattr(self, key) if name not in (self.by, self.time, self.event)]:
+            if unused := [name for name in getattr(self, key) if name not in used]:
                 raise ConfigError(f"task.{key} names {unused[0]}, which is not task.by", hint="leave it out")
         if self.entry in (self.time, self.event, *self.categories, *self.dates, *self.yes_no):
             raise ConfigError(

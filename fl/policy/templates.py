@@ -65,7 +65,7 @@ min_cell = 5                                     # smaller counts are suppressed
 # model_dirs = ["/models"]                       # base models that the text task may load
 
 # [analyses]                                     # none is allowed; what each reveals: docs/analyses-disclosure.md
-# allow = ["glm", "cox", "kaplan_meier"]         # also "gbdt" and "custom"
+# allow = ["glm", "cox", "kaplan_meier"]         # also "table_one", "gbdt" and "custom"
 
 [privacy]
 # required = true                                # refuse all work without differential privacy

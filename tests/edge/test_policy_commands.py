@@ -52,7 +52,7 @@ def test_the_safe_policy_has_no_gap_once_a_dataset_lists_its_columns(owner):
 
 
 def test_the_check_and_the_upgrade_state_which_analyses_are_allowed(owner):
-    assert "analyses glm, cox, kaplan_meier, custom" in owner.run("policy", "check")
+    assert "analyses glm, cox, kaplan_meier, table_one, custom" in owner.run("policy", "check")
     assert "are refused unless analyses.allow lists them" in owner.run("policy", "upgrade")
     assert "analyses none" in owner.run("policy", "check")
     table = '[analyses]\nallow = ["cox", "gbdt"]\nmax_depth = 4\n'

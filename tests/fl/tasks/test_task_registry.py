@@ -55,7 +55,17 @@ def test_a_built_in_task_takes_its_options():
 
 
 def test_each_built_in_task_says_in_one_line_what_it_is():
-    assert set(available()) == {"cox", "digits", "gbdt", "glm", "images", "kaplan_meier", "tabular", "text"}
+    assert set(available()) == {
+        "cox",
+        "digits",
+        "gbdt",
+        "glm",
+        "images",
+        "kaplan_meier",
+        "table_one",
+        "tabular",
+        "text",
+    }
     assert all(line.endswith(".") and "\n" not in line for line in available().values())
 
 
@@ -68,7 +78,7 @@ def test_a_misspelt_task_names_the_right_one():
 def test_the_hint_for_an_unknown_task_lists_built_in_tasks_and_the_custom_syntax():
     with pytest.raises(ConfigError) as caught:
         create("protein", {})
-    known = "cox, digits, gbdt, glm, images, kaplan_meier, tabular, text"
+    known = "cox, digits, gbdt, glm, images, kaplan_meier, table_one, tabular, text"
     assert caught.value.hint == f"known: {known}; a custom task is written as my_module:MyTask"
 
 
