@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from fl.analyses import _cells
+from fl.analyses import _cells, _exclusions
 from fl.analyses.base import Analysis
 from fl.analyses.codec import BITS, Field, Integers
 from fl.analyses.row_cache import RowCache
@@ -107,6 +107,8 @@ class AnalysisQuery(Query):
             values = dict(task.answer(step, rows))
             if _cells.CELLS in fields:
                 values[_cells.CELLS] = [cell.people(rows) for cell in task._cells()]
+            if _exclusions.FIELD in fields:
+                values[_exclusions.FIELD] = np.ravel(rows._excluded)
             if _cells.SHARES in fields:
                 values[_cells.SHARES] = task._shares(step, rows)
         try:
@@ -144,6 +146,8 @@ def _fields(analysis: Analysis, step: Step, number: int, counts_people: bool) ->
         fields[_cells.CELLS] = Integers(len(analysis._cells()))
     if counts_people and (field := analysis._share_field(step)):
         fields[_cells.SHARES] = field
+    if number == 1 and (reasons := _exclusions.reasons(analysis)):
+        fields[_exclusions.FIELD] = Integers(2 * len(reasons))
     return fields
 
 

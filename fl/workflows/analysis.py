@@ -21,7 +21,7 @@ from fl import __version__, analyses
 from fl.aggregation import data_checks
 from fl.aggregation.aggregator import Sum
 from fl.aggregation.exchange import Exchange
-from fl.analyses import _cells
+from fl.analyses import _cells, _exclusions
 from fl.analyses.base import check_run_file
 from fl.analyses.query import AnalysisQuery, _fields
 from fl.arrays import Arrays
@@ -65,6 +65,7 @@ class FitAnalysis(Workflow[_Progress]):
     model: Arrays | None = None
     _counts_people: bool = dataclasses.field(default=False, init=False)
     _checks_recoded: bool = dataclasses.field(default=False, init=False)
+    _tables: dict[str, Any] = dataclasses.field(default_factory=dict, init=False)
 
     def start(self) -> _Progress:  # noqa: D102
         with _analysis_errors(self.analysis):
@@ -78,6 +79,7 @@ class FitAnalysis(Workflow[_Progress]):
             if isinstance(state.pending, analyses.Step):
                 return Step(self._query(state), arrays=state.pending.arrays)
             found, self.model = json.loads(json.dumps(state.pending.to_dict())), state.pending.model
+        found["tables"] |= self._tables
         assert state.first
         first, identity = state.first
         counts = {"rows": identity["rows"], "rows_dropped": identity["dropped"], "sums": state.number - 1}
@@ -104,6 +106,8 @@ class FitAnalysis(Workflow[_Progress]):
             if _cells.CELLS in decoded.values:
                 cells, people = self.analysis._cells(), decoded[_cells.CELLS]
                 _cells.check(cells, people, self.options.min_cell, checks_recoded=self._checks_recoded)
+            if _exclusions.FIELD in decoded.values:
+                self._tables["exclusions"] = _exclusions.table(self.analysis, decoded, self.options.min_cell)
             pending = _advance(state.generator, decoded, query.step)
         return _Progress(state.generator, pending, state.number + 1, (first, expected))
 

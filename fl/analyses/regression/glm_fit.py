@@ -303,7 +303,8 @@ def _describe_model(problem: _Problem) -> Iterator[str]:
     if task.offset:
         yield f"The offset is {task.offset}."
     for column, day in task.dates.items():
-        yield f"{column} counts days since {day}."
+        if column in task.columns:
+            yield f"{column} counts days since {day}."
     if task.site_effects:
         yield "Each site has its own intercept, also in the null model. The intercepts stay at the sites."
     if problem.uninformative:

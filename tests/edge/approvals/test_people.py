@@ -101,3 +101,21 @@ def test_images_are_counted_by_class(home, tmp_path):
 def test_custom_code_is_not_counted(home):
     entry = submit(home, {"name": "mine:Task"}, bundle=task_bundle({"mine.py": b"raise SystemExit"}))
     assert "not counted: custom code" in warnings(home, entry)
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ({"filter": "age < 97"}, "task.filter has age < 97 -> excluded: 1"),
+        ({"filter": ["age > 52", "ill == 1"]}, ""),
+        ({"formula": "crp ~ I(age > 53) + ill"}, ""),
+        ({"formula": "crp ~ I(ill + 1e-6 * (age == 97))"}, "level 1 of age == 97: 1"),
+        ({"formula": "crp ~ exp(age)"}, "dominating exp(age): 1"),
+        ({"formula": "age ~ I(crp > 30) + I(crp > 31)"}, "between two levels: 1"),
+        ({"formula": "age ~ I(crp > 30) * I(crp < 32)"}, "of the combination: 2"),
+        ({"formula": "age ~ ns(crp, knots = 59, Boundary.knots = c(0, 60))"}, "between knots: 1"),
+    ],
+)
+def test_criteria_and_derived_terms_are_counted(home, keys, expected):
+    found = warnings(home, submit(home, (GLM if "filter" in keys else {"name": "glm", "family": "gaussian"}) | keys))
+    assert expected in found if expected else not found

@@ -27,7 +27,7 @@ allow.categories = { dx = ["lung", "renal", "heart"] }
 allow.missing_values = { age = [-1] }
 allow.value_map = { dx = { 0 = ["lung", "heart"], 1 = "renal" } }
 allow.skip_missing = ["crp", "dx"]
-allow.settings = { censored = ["limit"] }
+allow.settings = { censored = ["limit"], filter = ["age>=18"], formula = ["log(dx)"] }
 """
 
 
@@ -68,6 +68,7 @@ def change_mapping(home):
         ("missing_values", {"age": -1}, [-1]),
         ("categories", {"dx": ["renal", "lung"]}, {"dx": ["lung", "fabry"]}),
         ("value_map", {"dx": {"1": ["renal"], "0": ["heart", "lung"]}}, {"dx": {"0": "lung", "2": "fabry"}}),
+        ("filter", "age >= 18", ["age >= 18", "age != 97"]),
         ("censored", "limit", "missing"),
         ("classes", [], [66.6, 0]),
         ("separator", ";", "7"),
@@ -148,3 +149,28 @@ def test_the_task_checks_a_subclass_itself(home, tmp_path):
     admitted = ask(home, CODED)
     access = type(admitted.access).decode(admitted.node_config({})["data-access"])
     assert answer(Site("berlin", access=access, data_dir=admitted.mount)).failure is None
+
+
+@pytest.mark.parametrize("derived", ["crp ~ log(dx) + I(dx == 97)", "crp ~ dx * log(dx)", "crp + 1 ~ dx"])
+def test_each_derived_term_is_a_selection(home, derived):
+    home.policy.write_text(STRICT + '[analyses]\nallow = ["glm"]')
+    task = {"name": "glm", "family": "gaussian", "formula": "crp ~ dx + log( dx )"}
+    assert not ask(home, task).approval.is_approved
+    assert "task.formula" in wait(home, task | {"formula": derived})
+
+
+@pytest.mark.parametrize("rules", ["version = 2\n", "[data]\nmin_rows = 20\n", "[secagg]\nrequired = true\n"])
+def test_an_older_restrictive_policy_needs_an_approval_for_a_filter(home, tmp_path, rules):
+    def failure(**fields):
+        task = Tabular(target="crp", columns=("age", "dx"), filter="age >= 18")
+        worker = Worker(task, TrainingConfig(), Site("berlin", tmp_path / "icu", **fields), home=home.policy.parent)
+        return worker.answer(CheckData(with_counts=False).request(round=0, attempt=1, seed=1), None, b"").failure
+
+    home.policy.write_text("")
+    assert failure() is None
+    home.policy.write_text(rules + "[approvals]\nenabled = true")
+    assert "task.filter" in failure().reason
+    ask(home, CODED)
+    assert wait(home, task := CODED | {"filter": "age >= 18"}).endswith("by task.filter")
+    decide(home)
+    assert failure(access=ask(home, task).access) is None
