@@ -1,7 +1,8 @@
-"""``fl report``: renders a run's journal as HTML, JSON, CSV or PNG files."""
+"""``fl report``: renders a run's journal as HTML, JSON, CSV or figures."""
 
 from __future__ import annotations
 
+import dataclasses
 import enum
 import shlex
 import webbrowser
@@ -24,6 +25,9 @@ class Choice(enum.StrEnum):
     JSON = "json"
     CSV = "csv"
     PNG = "png"
+    SVG = "svg"
+    PDF = "pdf"
+    TXT = "txt"
     ALL = "all"
 
 
@@ -40,16 +44,22 @@ def report(
     ] = None,
     open_it: OpenBrowser = False,
     as_json: Annotated[bool, typer.Option("--json", help="List the written files as JSON.")] = False,
+    *,
+    labels: Annotated[
+        Path | None, typer.Option(metavar="FILE.toml", help="File with a labels table, to replace an analysis's own.")
+    ] = None,
 ) -> None:
     """Write a report of a run.
 
-    The report is a self-contained HTML page, or JSON, CSV and PNG files, made from the run's journal.
+    The report is a self-contained HTML page, or JSON, CSV and PNG files, made from the run's journal. An analysis
+    also has SVG and PDF figures, and its methods paragraph as txt.
     """
-    from fl.report.export import write_files
+    from fl.report.export import _PAPER_FORMATS, _make_directory, _relabelled, write_files
     from fl.report.facts.gather import gather
 
     chosen = _chosen(formats, out)
-    where, file = (directory, None) if out is None else (out, None) if out.is_dir() else (out.parent, out)
+    is_new = out is not None and len(chosen) > 1 and not out.suffix and not out.exists()
+    where, file = (directory, None) if out is None else (out, None) if is_new or out.is_dir() else (out.parent, out)
     if file and len(chosen) > 1:
         raise ConfigError(
             f"{file} is not a directory, and several formats cannot be written to one file",
@@ -58,6 +68,14 @@ def report(
     if open_it and "html" not in chosen:
         raise ConfigError("--open needs the HTML report", hint="add --format html")
     facts = gather(directory, prices=read_prices(prices) if prices else NO_PRICES)
+    if labels:
+        if not (facts.kind.has_estimates and facts.result):
+            raise ConfigError(f"--labels is set, but {facts.run.name} is not a completed analysis", hint="leave it out")
+        facts = dataclasses.replace(facts, result=_relabelled({"task": facts.config["task"], **facts.result}, labels))
+    if Choice.ALL in (formats or ()) and not facts.kind.has_estimates:
+        chosen = [name for name in chosen if name not in _PAPER_FORMATS]
+    if is_new:
+        _make_directory(where)
     written = write_files(facts, chosen, where, file=file)
     if as_json:
         run = facts.run
@@ -77,7 +95,7 @@ def _chosen(formats: list[Choice] | None, out: Path | None) -> list[Format]:
     """Return the requested formats without duplicates; by default, the one that the output's suffix implies."""
     if formats is None:
         ending = out.suffix[1:] if out is not None and not out.is_dir() else ""
-        formats = [Choice(ending) if ending in set(Choice) - {Choice.ALL} else Choice.HTML]
+        formats = [Choice(ending) if ending in set(Choice) - {Choice.ALL, Choice.TXT} else Choice.HTML]
     if Choice.ALL in formats:
         formats = [choice for choice in Choice if choice is not Choice.ALL]
     return [name for name in get_args(Format) if name in formats]

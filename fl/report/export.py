@@ -1,29 +1,39 @@
-"""Write a run report to files for ``fl report``: HTML, JSON, CSV for spreadsheets and data frames, and PNG."""
+"""Write a run report to files for ``fl report``: HTML, JSON, CSV for spreadsheets and data frames, and figures."""
 
 from __future__ import annotations
 
 import dataclasses
 import datetime
+import itertools
 import json
 import re
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fl import __version__
+from fl import __version__, console
+from fl.config import load, located, read_toml, to_dict
 from fl.errors import ConfigError
 from fl.report import formatting
 from fl.report._kinds import RESULT_FORMATS
-from fl.report.analysis import AnalysisResult
+from fl.report.analysis import AnalysisResult, _labels, analysis_tables
 from fl.report.csv_format import table_csv
 from fl.report.facts import Answer, Facts, Format, Round
 from fl.report.facts.measured import SIMULATED
-from fl.report.render import plot, view
+from fl.report.render import _figures, plot, view
+from fl.runfile._labels import LabelsSection
 from fl.system._json_types import to_json_types
 from fl.system.files import write_atomic
 
 JSON_FORMAT = 1
 """Version of the JSON file's keys; adding a key does not change it."""
+
+_PAPER_FORMATS: tuple[Format, ...] = ("svg", "pdf", "txt")
+"""The formats that only an analysis has."""
+
+_Files = dict[Format, list[tuple[str, Callable[[Any], str | bytes]]]]
+"""By format, the end of each file's name and the function that makes its content from the run's facts."""
 
 
 def write_files(
@@ -47,15 +57,15 @@ def write_files(
             that has no result.
         StorageError: If a file cannot be written.
     """
-    makers: dict[Format, list[tuple[str, Callable[[Facts], str | bytes]]]] = {
+    makers: _Files = {
         "html": [("", _html)],
         "json": [("", as_json)],
         "csv": [("-rounds", rounds_csv), ("-sites", sites_csv)],
         "png": [("", plot.draw)],
     }
     if facts.kind.has_estimates:
-        makers["csv"] = _result_tables(AnalysisResult(facts.result)) if facts.result else []
-        makers["png"] = [("", plot.draw_analysis)] if facts.result and plot.has_figure(facts.result) else []
+        files = _analysis_files(facts.result) if facts.result else {}
+        makers |= {name: files.get(name, []) for name in ("csv", *_PAPER_FORMATS, "png")}
         if not any(makers[name] for name in formats):
             cause = "its result has nothing to write in that format" if facts.result else "it has no result"
             raise ConfigError(
@@ -66,8 +76,10 @@ def write_files(
         figures = RESULT_FORMATS[facts.kind].figures(facts.result) if facts.result else {}
         makers["csv"].append(("-result", lambda _: table_csv(("figure", "value"), figures.items(), is_exact=True)))
         makers["png"] = [("", lambda _: plot._draw_figures(facts, figures))]
+    if unsupported := [name for name in formats if name not in makers]:
+        raise ConfigError(f"only an analysis has {unsupported[0]} files", hint="use --format html, json, csv or png")
     assert file is None or len(formats) == 1
-    if "png" in formats and makers["png"]:
+    if any(makers[name] for name in formats if name in _figures.FORMATS):
         plot.require_matplotlib()
     written: list[tuple[Format, Path]] = []
     for name in formats:
@@ -163,12 +175,68 @@ def table_file_names(tables: Iterable[str]) -> list[str]:
     return found
 
 
-def _result_tables(result: AnalysisResult) -> list[tuple[str, Callable[[Facts], str | bytes]]]:
-    def maker(table: str) -> Callable[[Facts], str]:
-        return lambda _: result.to_csv(table)
+def _analysis_files(found: Mapping[str, Any]) -> _Files:
+    """Return the tables, figures and methods paragraph of a result. None of them needs the run's facts."""
+    files: _Files = {}
 
-    names = zip(table_file_names(result.tables), result.tables.items(), strict=True)
-    return [(f"-{name}", maker(table)) for name, (table, rows) in names if rows]
+    def add(kind: Format, names: Sequence[str], make: Callable[..., str | bytes], *arguments: object) -> None:
+        ending, own = "".join(f"-{name}" for name in names if name), files.setdefault(kind, [])
+        while ending in dict(own):
+            ending += f"-{len(own) + 1}"
+        own.append((ending, lambda _: make(*arguments)))
+
+    for name, part in _labels.parts(found).items():
+        prefix, result, shown = name and table_file_names([name])[0], AnalysisResult(part), _labels.labelled(part)
+        endings = dict(zip(result.tables, table_file_names(result.tables), strict=True))
+        for key in filter(result.tables.get, endings):
+            add("csv", [prefix, endings[key]], result.to_csv, key)
+        if name or part.get("labels") or analysis_tables._built_in_rows(part, "characteristics"):
+            for table in analysis_tables.tables(shown, sys.maxsize):
+                add("csv", [prefix, endings[table.name], "formatted"], _formatted_csv, table)
+        for figure, kind in itertools.product(_figures.names(shown), _figures.FORMATS):
+            add(kind, [prefix, figure], _figures.draw, shown, figure, kind)
+    if methods := AnalysisResult(found).methods:
+        add("txt", ["methods"], str, methods + "\n")
+    return files
+
+
+def _formatted_csv(table: console.Table) -> str:
+    """Return a table as it is printed. Excel needs the byte order mark to read units such as µg."""
+    rows = [[re.sub(r"^ +(?=[-+=@])", "", text) for text in row] for row in table.rows]  # no indent hides a formula
+    rows = [[re.sub(r"(?<![^ (])-(?=\d|$)", "\N{MINUS SIGN}", text) for text in row] for row in rows]
+    return "\ufeff" + table_csv(table.columns, rows)
+
+
+def _write_paper(name: str, found: Mapping[str, Any], directory: Path) -> None:
+    """Write all files of an analysis from its result alone."""
+    from fl.report.render.page import _render
+
+    files = _analysis_files(found)
+    if "svg" in files:
+        plot.require_matplotlib()
+    _make_directory(directory)
+    write_atomic(directory / "report.html", _render("paper_page.html", name=name, found=found))
+    for kind, makers in files.items():
+        for ending, make in makers:
+            write_atomic(directory / f"report{ending}.{kind}", make(None))
+
+
+def _make_directory(directory: Path) -> None:
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as err:
+        raise ConfigError(f"cannot create {directory}: {err.strerror}", hint="choose another --out") from err
+
+
+def _relabelled(found: Mapping[str, Any], file: Path) -> dict[str, Any]:
+    """Return a result with the ``[labels]`` of a file, which may be a whole run file, in place of its own."""
+    if not isinstance(table := read_toml(file).get("labels"), dict):
+        raise ConfigError(f"{file} has no [labels] table", hint='add [labels] with columns = { age = "Age" }')
+    with located(str(file)):
+        labels = load(LabelsSection, table, table="labels")
+    for warning in labels.warnings(found["task"]):
+        console.warn(warning)
+    return {**found, "labels": to_dict(labels)}
 
 
 def _html(facts: Facts) -> str:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl.config.names import printable
 from fl.errors import ConfigError
-from fl.report.analysis import analysis_tables
+from fl.report.analysis import _labels, _methods, analysis_tables
 from fl.report.csv_format import table_csv
 from fl.report.formatting import names
 from fl.report.result import read_result
@@ -78,8 +78,23 @@ class AnalysisResult:
 
     @property
     def tables(self) -> Mapping[str, Sequence[Mapping[str, Any]]]:
-        """The rows of each table, the main table first. A number that is missing or not finite is ``None``."""
-        return dict(self.data["tables"])
+        """The rows of each table, the main table first. A number that is missing or not finite is ``None``.
+
+        A study has the tables of all its analyses, named ``ANALYSIS.TABLE``.
+        """
+        return dict(self.data["tables"]) | {
+            f"{name}.{table}": rows for name, part in self.parts.items() for table, rows in part.tables.items()
+        }
+
+    @property
+    def parts(self) -> Mapping[str, AnalysisResult]:
+        """The result of each analysis of a study, by name; empty for a single analysis."""
+        return {name: AnalysisResult(part) for name, part in _labels.parts(self.data).items() if name}
+
+    @property
+    def methods(self) -> str:
+        """A draft of a paper's methods paragraph; empty for a result of a release before 0.3.0."""
+        return _methods.methods(self.data)
 
     @property
     def summary(self) -> Mapping[str, Any]:
@@ -111,6 +126,7 @@ class AnalysisResult:
     def figures(self) -> dict[str, float]:
         """The numbers of rows and sums, the numbers in ``summary``, and ``metrics``."""
         found = {**self.summary, **self.metrics, **{key: self.data[key] for key in ("rows", "rows_dropped", "sums")}}
+        found |= {f"{name}.{key}": it for name, part in self.parts.items() for key, it in part.figures.items()}
         return {name: value for name, value in found.items() if analysis_tables.is_number(value)}
 
     def table(self, name: str | None = None) -> tuple[list[str], list[list[Any]]]:

@@ -1,6 +1,6 @@
 """Lay out the figures of an analysis: a forest plot, survival curves, and the importance of columns.
 
-``analysis.html`` draws them as SVG, and ``plot`` as PNG. Text is returned unescaped. In the figures with one row per
+``analysis.html`` draws them as SVG, and ``plot`` as files. Text is returned unescaped. In the figures with one row per
 term or column, positions are percentages of the plot's width.
 """
 
@@ -12,12 +12,16 @@ import math
 from collections.abc import Sequence
 
 from fl.report import formatting
+from fl.report.analysis._labels import Names
 from fl.report.analysis.analysis_tables import (
     INTERCEPT,
     Row,
+    _built_in_rows,
+    _subgroup_rows,
     by_group,
     estimate,
     interval_heading,
+    p_value,
     standard_rows,
     time_text,
 )
@@ -48,9 +52,14 @@ MARGIN = 4.0
 _POINT_SPACING = 4.0
 """At most one end of a merged period is drawn in each stretch of this many SVG units."""
 
+_MAX_POINTS = 12
+"""Merged curves with more periods than this are drawn as lines with bands."""
+
+_SLOPES_NOTE = "A sloping line joins the exact values at the ends of a period whose times are merged."
+
 _MERGED_NOTE = (
     "Times are merged into periods, so survival and its interval are exact only at the points. Dashed lines only join "
-    "them: between two points, survival can have any value between theirs. ≤ gives an earlier number at risk."
+    "them: between two points, survival can have any value between theirs."
 )
 
 
@@ -65,6 +74,9 @@ class PlotRow:
         span: The ends of the interval or the bar.
         arrows: ``-1`` and ``1`` for the ends of the axis beyond which the estimate or its interval continues.
         is_reference: Whether it is the reference level of a category.
+        counts: Its events and rows.
+        p: Its p-value.
+        is_heading: Whether it only names the rows below it.
     """
 
     label: str
@@ -73,6 +85,10 @@ class PlotRow:
     span: tuple[float, float] | None = None
     arrows: tuple[int, ...] = ()
     is_reference: bool = False
+    _: dataclasses.KW_ONLY
+    counts: str = ""
+    p: str = ""
+    is_heading: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -85,6 +101,11 @@ class RowPlot:
     ticks: tuple[Tick, ...]
     reference: float | None = None
     note: str = ""
+    _: dataclasses.KW_ONLY
+    headings: tuple[str, str, str] = ("", "", "")
+    """The headings of the rows' labels, counts and p-values; empty for a column that is not shown."""
+    subject: str = ""
+    """The term that all rows estimate, if there is one."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -95,11 +116,37 @@ class SurvivalPlot:
     at_risk: tuple[tuple[str, str, tuple[str, ...]], ...]
     times: tuple[float, ...]
     end: float
+    _: dataclasses.KW_ONLY
+    time_label: str = "Time"
+    test: str = ""
 
 
 def forest(found: Row) -> RowPlot | None:
     """Lay out the terms other than the intercept: ratios on a logarithmic axis, and other coefficients on a linear."""
     rows = [row for row in standard_rows(found, "coefficients") if row["term"] != INTERCEPT]
+    counts = {row["term"]: row for row in _built_in_rows(found, "levels")}
+    shown = [{**counts.get(row["term"], {}), **row} for row in rows if row["term"] not in found.get("basis_terms", ())]
+    note = "The terms of splines and polynomials are only in the table." * (len(shown) < len(rows))
+    return _forest(found, shown, "Variable", "p", note=note)
+
+
+def _row_plots(found: Row) -> dict[str, RowPlot]:
+    """Lay out all figures with rows: the main one under the empty name, and the others under that of their table."""
+    plots = {"": forest(found) or importance(found)}
+    for name, first, last in (("subgroups", "Subgroup", "p for interaction"), ("site_estimates", "Site", "p")):
+        rows = [row for row in _built_in_rows(found, name) if row.get("note") != "reference"]
+        subject = rows[0]["term"] if len({row["term"] for row in rows}) == 1 else ""
+        if name == "subgroups":
+            rows = _subgroup_rows(found)
+        else:
+            rows = [{**row, "term": row["site"] + f", {row['term']}" * (not subject)} for row in rows]
+        plots[name] = _forest(found, rows, first, last, subject=subject)
+    return {name: plot for name, plot in plots.items() if plot}
+
+
+def _forest(
+    found: Row, rows: Sequence[Row], first: str, last: str, note: str = "", subject: str = ""
+) -> RowPlot | None:
     fitted = [row for row in rows if row["coefficient"] is not None]
     if not fitted:
         return None
@@ -118,6 +165,17 @@ def forest(found: Row) -> RowPlot | None:
         span = x(min(max(lower, low), high)), x(min(max(upper, low), high))
         arrows = (-1,) * (lower < low) + (1,) * (upper > high)
         drawn.append(PlotRow(name, text, x(point) if low <= point <= high else None, span, arrows))
+    keys = [key for key in ("events", "rows") if any(row.get(key) is not None for row in rows)]
+    drawn = [
+        dataclasses.replace(
+            it,
+            text="" if "is_heading" in row else it.text,
+            counts="/".join(formatting.count(row.get(key)) for key in keys) if "rows" in row else "",
+            p=row.get("p", "" if row.get("p_value") is None else p_value(row["p_value"])),
+            is_heading="is_heading" in row,
+        )
+        for it, row in zip(drawn, rows, strict=True)
+    ]
     quantity = found["ratio"] or "coefficient"
     has_intervals = any(row["lower"] is not None for row in fitted)
     title = f"{quantity[0].upper()}{quantity[1:]}" + (f" ({interval_heading(found)})" if has_intervals else "")
@@ -129,7 +187,9 @@ def forest(found: Row) -> RowPlot | None:
         rows=tuple(drawn),
         ticks=_log_ticks(x) if is_log else _linear_ticks(x),
         reference=x(0),
-        note=" ".join(notes),
+        note=" ".join([*notes, note]).strip(),
+        headings=(first, "Events/n" if "events" in keys else "n" * len(keys), last * any(row.p for row in drawn)),
+        subject=subject,
     )
 
 
@@ -167,6 +227,7 @@ def survival(found: Row) -> list[SurvivalPlot]:
     """Lay out the survival curves as steps with bands, or as points with intervals if times are merged into periods."""
     parts = survival_groups(found)
     end = max((rows[-1]["time"] for groups in parts for rows in groups.values()), default=0)
+    end = max([end, *(row["time"] for row in _built_in_rows(found, "survival_at"))])
     plots = [_survival_plot(found, groups, end if end > 0 else 1) for groups in parts]
     if plots and (total := len(by_group(found["tables"]["survival"]))) > MAX_GROUPS:
         note = f"The first {MAX_GROUPS} of {total:,} groups are drawn. {plots[-1].chart.note}"
@@ -177,6 +238,21 @@ def survival(found: Row) -> list[SurvivalPlot]:
 
 def _is_merged(found: Row) -> bool:
     return any(OUTPUT_CONTROL in str(note) for note in found["notes"])
+
+
+def _has_points(found: Row, groups: dict[str, list[Row]]) -> bool:
+    return _is_merged(found) and max(map(len, groups.values())) <= _MAX_POINTS
+
+
+def _outline(found: Row, rows: Sequence[Row], key: str) -> list[tuple[float, float]]:
+    """Return the corners of a curve that starts at 1: steps, but a slope across a period whose times are merged."""
+    longest = 1.5 * found.get("task", {}).get("step", 0) if _is_merged(found) else math.inf
+    corners = [(0.0, 1.0)]
+    for row in rows:
+        if row["time"] - corners[-1][0] <= longest:
+            corners.append((row["time"], corners[-1][1]))
+        corners.append((row["time"], min(max(row["survival"] if row[key] is None else row[key], 0), 1)))
+    return corners
 
 
 def _time_axis(end: float) -> Axis:
@@ -191,7 +267,11 @@ def _period_ends(rows: Sequence[Row], end: float) -> list[Row]:
 def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> SurvivalPlot:
     x = _time_axis(end)
     y = Axis(0, 1, charts.HEIGHT - charts.BOTTOM, charts.TOP)
-    times = _round_values(0, end, density=1.5)
+    exact = {(row["group"], row["time"]): row["at_risk"] for row in _built_in_rows(found, "survival_at")}
+    times = [0.0] if exact else _round_values(0, end, density=1.5)
+    for time in sorted({time for _, time in exact}):
+        times += [time] * (time - times[-1] >= end / 13)  # closer numbers would overlap
+    has_points, names = _has_points(found, groups), Names(found)
     everything = sorted((row for rows in groups.values() for row in rows), key=lambda row: row["time"])
     columns = [row["time"] for row in _thin(everything, x, 4 * RESOLUTION)]
     is_merged = _is_merged(found)
@@ -200,16 +280,26 @@ def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> Surv
     for key, (name, rows) in zip(GROUP_KEYS, groups.items(), strict=False):
         line, *band = (
             _as_points(key, _period_ends(rows, end), x, y)
-            if is_merged
-            else _as_steps(key, _thin(rows, x, RESOLUTION), x, y)
+            if has_points
+            else _as_steps(found, key, _thin(rows, x, RESOLUTION), x, y)
         )
         lines.append(line)
         bands += band
         own = [row["time"] for row in rows]
-        at_risk.append((key, name, tuple(_at_risk(rows, time, is_merged=is_merged) for time in times)))
+        counts = tuple(
+            formatting.count(exact.get((name, time)))
+            if (name, time) in exact or found["summary"].get("late_entries")  # then no other row gives a bound
+            else _at_risk(rows, time, is_merged=is_merged)
+            for time in times
+        )
+        at_risk.append((key, name, counts))
         tooltips.append((key, name, [_survival_at(rows, time, is_merged=is_merged) for time in columns]))
         sentences.append(f"{name}: {_survival_text(rows[-1])} at time {time_text(own[-1])}.")
     title = "Survival probability" + (f" ({interval_heading(found)})" if bands else "") + " by time"
+    notes += [_MERGED_NOTE if has_points else _SLOPES_NOTE] * is_merged
+    notes += ["≤ gives an earlier number at risk."] * any("≤" in text for _, _, row in at_risk for text in row)
+    tests = [p_value(row["p_value"]) for row in _built_in_rows(found, "tests")[:1] if row["p_value"] is not None]
+    test = "".join(f"Log-rank p {p[0]} {p[1:]}" if p[0] in "<>" else f"Log-rank p = {p}" for p in tests)
     chart = Chart(
         title=title,
         summary=f"{title}. {' '.join(sentences)}",
@@ -218,15 +308,17 @@ def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> Surv
         shapes=(*bands, *lines),
         legend=tuple((key, name) for key, name, _ in at_risk),
         hover={"x": [x(t) for t in columns], "head": [f"time {time_text(t)}" for t in columns], "rows": tooltips},
-        note=" ".join(notes + [_MERGED_NOTE] * is_merged),
+        note=" ".join(notes),
     )
-    return SurvivalPlot(chart, tuple(at_risk), tuple(times), end)
+    return SurvivalPlot(chart, tuple(at_risk), tuple(times), end, time_label=names.time() or "Time", test=test)
 
 
-def _as_steps(key: str, rows: Sequence[Row], x: Axis, y: Axis) -> list[Shape]:
+def _as_steps(found: Row, key: str, rows: Sequence[Row], x: Axis, y: Axis) -> list[Shape]:
     """Return a curve, followed by its band if it has one."""
-    line = Shape("line", key, _path(_steps(rows, "survival", x, y)))
-    outline = [*_steps(rows, "upper", x, y), *reversed(_steps(rows, "lower", x, y))]
+    curve, upper, lower = (
+        [(x(time), y(value)) for time, value in _outline(found, rows, side)] for side in ("survival", "upper", "lower")
+    )
+    line, outline = Shape("line", key, _path(curve)), [*upper, *reversed(lower)]
     return [line, Shape("band", key, _path(outline) + "z")] if any(row["lower"] is not None for row in rows) else [line]
 
 
@@ -268,15 +360,6 @@ def _survival_text(row: Row) -> str:
 def _thin(rows: Sequence[Row], x: Axis, resolution: float) -> list[Row]:
     """Keep the last row of each stretch of the axis."""
     return list({x(row["time"]) // resolution: row for row in rows}.values())
-
-
-def _steps(rows: Sequence[Row], key: str, x: Axis, y: Axis) -> list[tuple[float, float]]:
-    """Return the corners of a right-continuous step function that starts at 1."""
-    corners = [(x(0), y(1))]
-    for row in rows:
-        value = row["survival"] if row[key] is None else row[key]
-        corners += [(x(row["time"]), corners[-1][1]), (x(row["time"]), y(min(max(value, 0), 1)))]
-    return corners
 
 
 def _path(corners: Sequence[tuple[float, float]]) -> str:

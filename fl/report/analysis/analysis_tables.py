@@ -7,9 +7,10 @@ formatted as one of the built-in kinds if it has that kind's columns.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 import textwrap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeGuard
 
 from rich.cells import cell_len, chop_cells
@@ -18,6 +19,7 @@ from fl import console
 from fl.config._task_specs import analysis_spec
 from fl.config.names import printable
 from fl.report import data, formatting, result
+from fl.report.analysis import _labels, _table_one
 from fl.system.text import counted
 
 Row = Mapping[str, Any]
@@ -46,15 +48,20 @@ MAX_DIGITS = 14
 GAP = "  "
 
 LABELS = {
+    "adjusted_r_squared": "adjusted R-squared",
     "aic": "AIC",
     "bic": "BIC",
     "c_index": "C-index",
     "chi_squared": "chi-squared",
+    "df_denominator": "denominator df",
     "df_null": "null df",
     "df_residual": "residual df",
+    "f_statistic": "F",
     "log_likelihood": "log-likelihood",
     "p_value": "p",
+    "proportional_hazards": "test of proportional hazards",
     "r_squared": "R-squared",
+    "survival_at": "survival at named times",
 }
 
 
@@ -80,6 +87,28 @@ def standard_rows(found: Row, name: str) -> Sequence[Row]:
         if row.keys() - {"note"} != keys or not all(row[key] is None or is_number(row[key]) for key in numbers):
             return ()
     return rows
+
+
+def _built_in_rows(found: Row, name: str) -> Sequence[Row]:
+    """Return the rows of a table, unless a custom analysis made it, whose tables may have any columns."""
+    rows: Sequence[Row] = found["tables"].get(name, ())
+    return () if ":" in found.get("task", {}).get("name", ":") else rows
+
+
+def _subgroup_rows(found: Row) -> list[Row]:
+    """Return the estimates in subgroups, with a heading above the levels of each column, which has the p-value."""
+    rows = [row for row in _built_in_rows(found, "subgroups") if row.get("note") != "reference"]
+    has_terms, lines = len({row["term"] for row in rows}) > 1, list[Row]()
+    for column, grouped in itertools.groupby(rows, key=lambda row: row["subgroup"]):
+        own = list(grouped)
+        if column:
+            lines.append(
+                {"term": column, "is_heading": True, "coefficient": None, "p": p_value(own[0]["p_interaction"])}
+            )
+        for row in own:
+            name = f"{_table_one.INDENT}{row['level']}" if column else "Overall"
+            lines.append({**row, "term": name + f", {row['term']}" * has_terms, "p": ""})
+    return lines
 
 
 def significant(value: float | None, spread: float | None = None, digits: int = 4) -> str:
@@ -169,6 +198,10 @@ def tables(found: Row, max_rows: int = MAX_HTML_ROWS) -> list[console.Table]:
     for name, rows in found["tables"].items():
         if not rows:
             continue
+        if name in _WHOLE and _built_in_rows(found, name):
+            if layout := _WHOLE[name]:
+                formatted.append(dataclasses.replace(layout(found, rows), name=name))
+            continue
         is_standard = bool(standard_rows(found, name))
         if is_standard and name == "coefficients":
             formatted.append(_coefficients(found, rows))
@@ -195,9 +228,12 @@ def overview(found: Row) -> list[tuple[str, str]]:
     pairs = [(f"{found['protects']}s" if found.get("privacy") else "rows used", f"{found['rows']:,}")]
     if (dropped := found["rows_dropped"]) is not None:
         pairs.append(("rows dropped", f"{dropped:,} with a missing value" if dropped else "0"))
-    pairs.append(("sites", f"{len(found['sites']):,}: {formatting.names(found['sites'], 20)}"))
-    excluded = data.excluded_by_reason(found).items()
-    pairs += [("left out", f"{formatting.names(sites, 20)}: {reason}") for reason, sites in excluded]
+    if "parts" in found:  # each analysis of a study has its own rows, and all have the same sites
+        pairs = []
+    if "name" not in found:
+        pairs.append(("sites", f"{len(found['sites']):,}: {formatting.names(found['sites'], 20)}"))
+        excluded = data.excluded_by_reason(found).items()
+        pairs += [("left out", f"{formatting.names(sites, 20)}: {reason}") for reason, sites in excluded]
     pairs += [(label(key), cell(key, value)) for key, value in found["summary"].items()]
     if evaluation := found.get("evaluation"):
         pairs.append(("test rows", f"{evaluation['rows']:,} held out"))
@@ -209,8 +245,12 @@ def notes(found: Row) -> list[str]:
     """Return the analysis's own notes, the causes of undefined test metrics, and what the centre saw."""
     lines = [str(note) for note in found["notes"]]
     lines += [f"Test {note}." for note in result.undefined_notes({"models": [found.get("evaluation") or {}]})]
+    if "name" in found:  # the study has the other notes
+        return lines
     sums = counted(found["sums"], "sum")
-    if found["secure"]:
+    if found["secure"] and any(_built_in_rows(part, "site_estimates") for part in _labels.parts(found).values()):
+        lines.append(f"Computed from {sums} with secure aggregation, but estimates by site reveal a site's own sums.")
+    elif found["secure"]:
         lines.append(f"Computed from {sums} with secure aggregation: the centre saw only totals over all sites.")
     else:
         lines.append(f"Computed from {sums} without secure aggregation: the centre saw each site's sums.")
@@ -221,7 +261,11 @@ def notes(found: Row) -> list[str]:
 
 def as_text(found: Row, width: int) -> str:
     """Return a result as text of this width, without control characters."""
+    found = _labels.labelled(found)
     blocks = [_wrap(found["title"], width)]
+    if "name" in found:
+        blocks = [[*_wrap(f"{found['name']}: {found['title']}", width), "-" * min(width, 80)]]
+    blocks += [[as_text(part, width)] for name, part in _labels.parts(found).items() if name]
     for index, table in enumerate(tables(found, MAX_TEXT_ROWS)):
         lines = [*_wrap(label(table.name), width)] if index and label(table.name)[:-1] != table.columns[0] else []
         lines += text_table(table, width)
@@ -234,7 +278,7 @@ def as_text(found: Row, width: int) -> str:
         [line for name, value in pairs for line in _wrap(value, width, _pad(name, indent) + GAP, indent + len(GAP))]
     )
     blocks.append([line for note in notes(found) for line in _wrap(note, width)])
-    return "\n\n".join("\n".join(block) for block in blocks)
+    return "\n\n".join("\n".join(block) for block in blocks if block)
 
 
 def text_table(table: console.Table, width: int) -> Iterator[str]:
@@ -266,15 +310,18 @@ def text_table(table: console.Table, width: int) -> Iterator[str]:
 def side_by_side(results: Mapping[str, Row]) -> console.Table:
     """Return the estimates and the figures of several results, with one column for each, by its heading."""
     estimates: list[dict[str, str]] = []
-    for found in results.values():
+    for whole in results.values():
         column = {}
-        if rows := standard_rows(found, "coefficients"):
-            column["estimate"] = f"{found['ratio'] or 'coefficient'} ({interval_heading(found)})"
-            for row in rows:
-                value, interval = estimate(row, as_ratio=bool(found["ratio"]))
-                column[f" {row['term']}"] = value + (f" ({interval})" if interval else "")
-        for row in standard_rows(found, "groups"):
-            column[f"median, {row['group']}"] = "{} ({})".format(*_median(row))
+        for name, found in _labels.parts(whole).items():
+            prefix = f"{name}: " if name else ""
+            if rows := standard_rows(found, "coefficients"):
+                column[f"{prefix}estimate"] = f"{found['ratio'] or 'coefficient'} ({interval_heading(found)})"
+                for row in rows:
+                    value, interval = estimate(row, as_ratio=bool(found["ratio"]))
+                    column[f" {prefix}{row['term']}"] = value + (f" ({interval})" if interval else "")
+            for row in standard_rows(found, "groups"):
+                column[f"{prefix}median, {row['group']}"] = "{} ({})".format(*_median(row))
+            column |= {prefix + key: value for key, value in overview(found) if name}
         estimates.append(column)
     figures = []
     for found in results.values():
@@ -301,12 +348,13 @@ def _coefficients(found: Row, rows: Sequence[Row]) -> console.Table:
             value = row["statistic"]
             texts[2], texts[-2] = p_value(row["p_value"]), significant(row["std_error"])
             texts[-1] = f"{value:.2f}" if value is not None and abs(value) < 1e5 else significant(value, digits=3)
-        cells.append([str(row["term"]), *texts])
+        cells.append([f"{row['site']}, {row['term']}" if "site" in row else str(row["term"]), *texts])
     return _without_empty_columns("coefficients", ["term", *headings], cells)
 
 
 def _survival(found: Row, rows: Sequence[Row]) -> console.Table:
-    headings = ["group", "time", "at risk", "events", "censored", "survival", interval_heading(found)]
+    time = _labels.Names(found).time() or "time"
+    headings = ["group", time, "at risk", "events", "censored", "survival", interval_heading(found)]
     cells = [
         [
             str(row["group"]),
@@ -353,6 +401,32 @@ def _importance(found: Row, rows: Sequence[Row]) -> console.Table:
     cells = [[str(row["column"]), f"{100 * (row['gain_share'] or 0):.1f} %", cell("", row["splits"])] for row in rows]
     return _without_empty_columns("importance", ["column", "share of gain", "splits"], cells)
 
+
+def _subgroups(found: Row, rows: Sequence[Row]) -> console.Table:
+    headings = ["subgroup", "rows", "events", found["ratio"] or "coef", interval_heading(found), "p for interaction"]
+    has_events, cells = any(row.get("events") is not None for row in rows), []
+    for row in _subgroup_rows(found):
+        texts = [_count(row.get("rows")), _count(row.get("events")) * has_events]
+        texts += estimate(row, as_ratio=bool(found["ratio"]))
+        cells.append([row["term"], *([""] * 4 if "is_heading" in row else texts), row["p"]])
+    return _without_empty_columns("subgroups", headings, cells)
+
+
+def _tests(found: Row, rows: Sequence[Row]) -> console.Table:
+    keys = [key for key in columns_of(rows) if any(row.get(key) is not None for row in rows)]
+    cells = [[significant(row[key]) if key == "statistic" else cell(key, row[key]) for key in keys] for row in rows]
+    return _without_empty_columns("", [label(key) for key in keys], cells)
+
+
+_WHOLE: Mapping[str, Callable[[Row, Sequence[Row]], console.Table] | None] = {
+    "characteristics": _table_one.table_one,
+    "subgroups": _subgroups,
+    "survival_at": _survival,
+    **dict.fromkeys(("contrasts", "site_estimates"), _coefficients),
+    **dict.fromkeys(("joint_tests", "heterogeneity", "proportional_hazards"), _tests),
+    **dict.fromkeys(("covariance", "group_sizes")),
+}
+"""The layouts of built-in tables that are never abridged; ``None`` for those that are only exported."""
 
 _BUILT_IN = {"survival": _survival, "groups": _groups, "importance": _importance}
 

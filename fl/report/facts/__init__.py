@@ -18,7 +18,7 @@ from fl.report.formatting import Place as Place
 from fl.report.prices import NO_PRICES, Prices
 from fl.report.summary import RunSummary
 
-Format = Literal["html", "json", "csv", "png"]
+Format = Literal["html", "json", "csv", "png", "svg", "pdf", "txt"]
 """The output formats of a report."""
 
 Outcome = Literal["answered", "failed", "late", "silent", "spare", "waiting", "dropped"]

@@ -13,7 +13,7 @@ import jinja2
 
 from fl.report import advice, data, diagnostics, formatting, result
 from fl.report._kinds import RESULT_FORMATS, model_labels
-from fl.report.analysis import analysis_charts, analysis_tables
+from fl.report.analysis import _labels, _methods, analysis_charts, analysis_tables
 from fl.report.facts import Facts
 from fl.report.render import templates, timeline, view
 from fl.report.render.templates import asset as asset
@@ -22,7 +22,7 @@ from fl.report.render.templates import policy as policy
 MAX_REASONS = 100
 """Maximum number of rows in the table of missing replies."""
 
-ANALYSIS_SETTINGS = ("run", "task", "analysis", "holdout", "round", "secagg", "privacy", "simulation")
+ANALYSIS_SETTINGS = ("run", "task", "analysis", "labels", "holdout", "round", "secagg", "privacy", "simulation")
 """The tables of a run file that apply to an analysis."""
 
 
@@ -87,6 +87,7 @@ def environment(package: str = "fl.report") -> jinja2.Environment:
     """Create the Jinja environment for a package's templates, with the globals that the shared macros need."""
     environment = templates.environment(package)
     environment.globals |= {"analysis_format": analysis_tables, "analysis_charts": analysis_charts}
+    environment.globals |= {"analysis_labels": _labels, "analysis_methods": _methods.methods}
     environment.globals |= {"data_format": data, "result_format": result}
     return environment
 

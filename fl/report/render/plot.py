@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import io
-import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from fl import __version__
-from fl.config.names import printable
 from fl.report import formatting, trackers
-from fl.report.analysis import analysis_charts
+from fl.report.analysis import _labels
 from fl.report.analysis.analysis_tables import Row
 from fl.report.facts import Facts, Round
-from fl.report.render import view
+from fl.report.render import _figures, view
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -39,7 +37,7 @@ COLOURS = {
 SETTINGS: Any = {"text.parse_math": False, "axes.spines.top": False, "axes.spines.right": False, "font.size": 9}
 """Labels come from run data, so a dollar sign must not start math mode."""
 
-MAX_PLOT_ROWS = 300
+MAX_PLOT_ROWS = _figures.MAX_ROWS
 """Maximum number of terms in a forest plot, which bounds the image's size."""
 
 Part = tuple[str, str, Callable[[Round], float | None]]
@@ -101,24 +99,14 @@ def draw(facts: Facts) -> bytes:
 
 def has_figure(found: Row) -> bool:
     """Return whether the result of an analysis has a table that can be plotted."""
-    return bool(_row_plot_of(found) or analysis_charts.survival_groups(found))
+    return bool(_figures.names(_labels.labelled(found)))
 
 
 def draw_analysis(facts: Facts) -> bytes:
     """Plot the forest plot, the importance of columns or the survival curves of a result that ``has_figure``."""
-    import matplotlib
-    from matplotlib.figure import Figure
-
-    found = facts.result
-    assert found
-    with matplotlib.rc_context(SETTINGS):
-        figure = Figure(dpi=200, layout="constrained")
-        figure.suptitle(_shorten(found["title"], 90), fontweight="bold")
-        if rows := _row_plot_of(found):
-            _row_plot(figure, rows)
-        else:
-            _survival(figure, found)
-        return _png(figure)
+    assert facts.result
+    found = _labels.labelled(facts.result)
+    return _figures.draw(found, _figures.names(found)[0], "png")
 
 
 def _draw_figures(facts: Facts, figures: Mapping[str, float], limit: int = 40) -> bytes:
@@ -126,7 +114,7 @@ def _draw_figures(facts: Facts, figures: Mapping[str, float], limit: int = 40) -
     import matplotlib
     from matplotlib.figure import Figure
 
-    lines = [f"{_shorten(name, 40):42}{value:.8g}" for name, value in figures.items()] or ["no result"]
+    lines = [f"{_figures.shorten(name, 40):42}{value:.8g}" for name, value in figures.items()] or ["no result"]
     lines[limit:] = [f"and {len(lines) - limit} more"] if len(lines) > limit else []
     with matplotlib.rc_context(SETTINGS):
         figure = Figure(figsize=(7, 0.8 + 0.2 * len(lines)), dpi=150)
@@ -139,72 +127,6 @@ def _png(figure: Figure) -> bytes:
     content = io.BytesIO()
     figure.savefig(content, format="png", metadata={"Software": f"fedfleet {__version__}"})
     return content.getvalue()
-
-
-def _shorten(text: str, limit: int) -> str:
-    return printable(text, limit) + "…" * (len(text) > limit)
-
-
-def _row_plot_of(found: Row) -> analysis_charts.RowPlot | None:
-    return analysis_charts.forest(found) or analysis_charts.importance(found)
-
-
-def _row_plot(figure: Figure, plot: analysis_charts.RowPlot) -> None:
-    rows, colour = plot.rows[:MAX_PLOT_ROWS], COLOURS["training"]
-    figure.set_size_inches(8, 1.1 + 0.24 * len(rows))
-    axes = figure.add_subplot()
-    for y, row in enumerate(rows):
-        if row.span:
-            axes.hlines(y, *row.span, color=colour, linewidth=10 if plot.reference is None else 1.5)
-            for side in row.arrows:
-                axes.plot(row.span[side > 0], y, marker=">" if side > 0 else "<", color=colour, markersize=5)
-        if row.at is not None:
-            axes.plot(row.at, y, "o", color=colour, markersize=5, mfc="white" if row.is_reference else colour)
-    if plot.reference is not None:
-        axes.axvline(plot.reference, color="grey", linestyle="--", linewidth=0.8, zorder=1)
-    omitted = f", first {len(rows)} of {len(plot.rows)} terms" if len(rows) < len(plot.rows) else ""
-    axes.set(xlim=(0, 100), ylim=(len(rows) - 0.4, -0.6), xlabel=plot.title + omitted)
-    axes.set_xticks([tick.at for tick in plot.ticks], [tick.label for tick in plot.ticks])
-    values = axes.secondary_yaxis("right")
-    axes.set_yticks(range(len(rows)), [_shorten(row.label, 36) for row in rows])
-    values.set_yticks(range(len(rows)), [row.text for row in rows])
-    for part in (axes, values):
-        part.tick_params(axis="y", length=0)
-        part.spines[["left", "right"]].set_visible(False)
-
-
-def _survival(figure: Figure, found: Row) -> None:
-    plots, is_merged = analysis_charts.survival(found), analysis_charts._is_merged(found)
-    heights = [height for plot in plots for height in (3.6, 0.2 * len(plot.at_risk))]
-    figure.set_size_inches(7, sum(heights) + 1.2 * len(plots))
-    grid = figure.add_gridspec(len(heights), height_ratios=heights)
-    for i, (plot, groups) in enumerate(zip(plots, analysis_charts.survival_groups(found), strict=True)):
-        axes, table = figure.add_subplot(grid[2 * i]), figure.add_subplot(grid[2 * i + 1])
-        lines, labels = [], [_shorten(name, 24) for name in groups]
-        for y, (key, name, counts) in enumerate(plot.at_risk):
-            rows = analysis_charts._period_ends(groups[name], plot.end) if is_merged else groups[name]
-            times = [0, *(row["time"] for row in rows)]
-            curve, lower, upper = (
-                [1, *(row["survival"] if row[column] is None else row[column] for row in rows)]
-                for column in ("survival", "lower", "upper")
-            )
-            if is_merged:
-                lines += axes.plot(times, curve, "o--", color=COLOURS[key], lw=0.8, ms=3.5, markevery=slice(1, None))
-                axes.vlines(times, lower, upper, color=COLOURS[key], alpha=0.45, linewidth=1)
-            else:
-                lines += axes.step(times, curve, where="post", color=COLOURS[key])
-                axes.fill_between(times, lower, upper, step="post", color=COLOURS[key], alpha=0.13, linewidth=0)
-            for time, count in zip(plot.times, counts, strict=True):
-                table.text(time, y, count, ha="center", va="center")
-        limits = (-0.04 * plot.end, 1.02 * plot.end)
-        axes.set(xlim=limits, ylim=(0, 1.02), xticks=plot.times, xlabel="time")
-        axes.set_ylabel(plot.chart.title.removesuffix(" by time"))
-        axes.legend(lines, labels, frameon=False, loc="lower left")
-        table.set(xlim=limits, ylim=(len(groups) - 0.5, -0.5), xticks=[], frame_on=False)
-        table.set_yticks(range(len(groups)), labels)
-        table.tick_params(length=0)
-        table.set_xlabel(textwrap.fill(printable(plot.chart.note), 110), fontsize=7, color="dimgrey")
-        table.set_title("Number at risk", loc="left", fontsize=9)
 
 
 def _parts() -> dict[str, list[Part]]:

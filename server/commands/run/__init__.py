@@ -335,6 +335,7 @@ class Target(enum.StrEnum):
     CSV = "csv"
     TENSORBOARD = "tensorboard"
     MLFLOW = "mlflow"
+    REPORT = "report"
 
 
 @app.command()
@@ -343,9 +344,7 @@ def export(
     to: Annotated[Target, typer.Option(help="Export format.")],
     out: Annotated[
         Path | None,
-        typer.Option(
-            metavar="FILE|DIR", help="Output for csv or tensorboard. [dim]default: runs.csv, or tensorboard[/]"
-        ),
+        typer.Option(metavar="FILE|DIR", help="Output path. [dim]default: runs.csv, tensorboard or report[/]"),
     ] = None,
     experiment: Annotated[str, typer.Option(help="MLflow experiment name.")] = "fedfleet",
     centre: Centre = Centre(),
@@ -353,18 +352,28 @@ def export(
     table: Annotated[
         str | None, typer.Option(metavar="NAME", help="The table of an analysis, for csv. [dim]default: the first[/]")
     ] = None,
+    *,
+    labels: Annotated[
+        Path | None, typer.Option(metavar="FILE.toml", help="File with a labels table, for report.")
+    ] = None,
 ) -> None:
     """Export run metrics to CSV, TensorBoard or MLflow.
 
-    For analyses, the CSV file has a table of their results. Exporting again replaces the earlier export.
+    For analyses, the CSV file has a table of their results, and report writes a folder with the HTML report, the
+    tables and the figures. Exporting again replaces the earlier export.
     """
     from server.commands.run import exports
 
     exports.check(to.value, out)
+    if labels and to is not Target.REPORT:
+        raise ConfigError("--labels only applies to --to report", hint="remove --labels")
     with _reader(references, centre) as (client, names):
         details = [client.run(name) for name in names]
         if exports.is_result_export(details, to.value, table):
             exports.write_results(client, details, table, out, as_json=as_json)
+            return
+        if to is Target.REPORT:
+            exports._write_report(client, details, labels, out or Path("report"), as_json=as_json)
             return
         runs = [exports.fetch_run(client, detail) for detail in details]
     exports.write(runs, to.value, out, experiment, as_json=as_json)

@@ -12,7 +12,7 @@ from fl.commands._output import print_result
 from fl.errors import ConfigError
 from fl.report import trackers
 from fl.report.csv_format import table_csv
-from fl.report.export import stacked_csv
+from fl.report.export import _relabelled, _write_paper, stacked_csv
 from fl.report.formatting import plural
 from fl.system.files import write_atomic
 from server.commands.query_result import _figures
@@ -38,7 +38,7 @@ def check(to: str, out: Path | None) -> None:
     Raises:
         ConfigError: If a package is missing, or ``out`` does not suit the format.
     """
-    if to != "csv":
+    if to not in ("csv", "report"):
         trackers.require(to)
     if to == "mlflow" and out is not None:
         raise ConfigError("--out cannot be used with --to mlflow", hint="set the destination with MLFLOW_TRACKING_URI")
@@ -72,6 +72,18 @@ def write_results(
     names, path = [run.row.name for run in runs], out or Path("runs.csv")
     write_atomic(path, stacked_csv([({"run": name}, client.analysis_result(name)) for name in names], table))
     _print_path(path, names, as_json=as_json)
+
+
+def _write_report(
+    client: Client | JournalRuns, runs: Sequence[RunDetail], labels: Path | None, out: Path, *, as_json: bool
+) -> None:
+    """Write the report, tables and figures of an analysis to a folder, and print its path."""
+    if len(runs) > 1 or not runs[0].run_kind.has_estimates:
+        raise ConfigError("--to report takes one analysis or study", hint="fl report DIR reports any other run")
+    name = runs[0].row.name
+    found = {"task": runs[0].config["task"], **client.analysis_result(name).data}
+    _write_paper(name, _relabelled(found, labels) if labels else found, out)
+    _print_path(out, [name], as_json=as_json)
 
 
 def fetch_run(client: Client | JournalRuns, reference: str | RunDetail) -> trackers.ExportedRun:

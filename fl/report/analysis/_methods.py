@@ -1,0 +1,111 @@
+"""The methods paragraph of a paper, from a result and the settings that are stored with it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from fl.report.analysis._labels import Names, Row, parts, title
+from fl.system.text import counted
+
+_OPTIONS = {
+    "entry": "Follow-up began at {} (left truncation).",
+    "strata": "The baseline hazard was also stratified by {}.",
+    "weights": "Rows were weighted by {}.",
+    "trials": "The outcome was the number of events out of {}.",
+    "offset": "The offset was {}.",
+    "exposure": "The logarithm of {} was an offset.",
+    "site_effects": "Each site had its own intercept.",
+    "firth": "Estimates were corrected for bias with Firth's method.",
+    "ridge": "The standardised coefficients had a ridge penalty of {}.",
+    "subgroups": "The model was fitted again in subgroups by {}, with tests of interaction.",
+    "by_site": "The effect of {} was also estimated for each site, which revealed the sites' own aggregates.",
+}
+"""The sentence for each key of ``[task]`` that is set."""
+
+
+def methods(found: Row) -> str:
+    """Return the paragraph; empty if the result was stored without its settings."""
+    if "fedfleet" not in found:
+        return ""
+    analyses = parts(found)
+    seen = "only totals over all sites, by secure aggregation" if found["secure"] else "each site's sums"
+    if found["secure"] and any("site_estimates" in part["tables"] for part in analyses.values()):
+        seen += ", except for the estimates by site"
+    sentences = [
+        f"Data at {counted(len(found['sites']), 'site')} were analysed with fedfleet {found['fedfleet']}, "
+        f"without pooling the records: the coordinating centre received {seen}."
+    ]
+    if found["without"]:
+        sentences.append(f"{counted(len(found['without']), 'further site')} could not take part.")
+    criteria = {name: _listed(part["task"].get("filter")) for name, part in analyses.items()}
+    shared = [it for it in next(iter(criteria.values())) if all(it in own for own in criteria.values())]
+    sentences += [f"Rows were included if {_joined(shared)}."] if shared else []
+    for name, part in analyses.items():
+        sentences += _analysis(part)
+        if own := [it for it in criteria[name] if it not in shared]:
+            sentences.append(f"This analysis was restricted to rows with {_joined(own)}.")
+        if part["rows_dropped"]:
+            sentences.append(f"It excluded {counted(part['rows_dropped'], 'row')} with a missing value.")
+    rows = [row for part in analyses.values() for table in part["tables"].values() for row in table]
+    if any(row.get("lower") is not None for row in rows):
+        sentences.append(f"Confidence intervals are at the {100 * found['confidence']:g} % level.")
+    if any(row.get("p_value") is not None for row in rows):
+        sentences.append("P-values are two-sided and were not adjusted for multiple comparisons.")
+    if found.get("privacy"):
+        sentences.append(f"The results include noise for differential privacy: {found['privacy']}.")
+    elif found["min_cell"] > 1:
+        sentences.append(f"The minimum cell size for disclosure control was {found['min_cell']}.")
+    return " ".join(sentences)
+
+
+def _analysis(found: Row) -> Iterator[str]:
+    names, task, tables = Names(found), found["task"], found["tables"]
+    size, by = f"(n = {found['rows']:,})", f" by {names.column(str(task['by']))}" if task.get("by") else ""
+    if ":" in task["name"] or not tables.keys() & {"characteristics", "survival", "coefficients"}:
+        yield f"{title(found)} {size} was computed with the task {task['name']}."
+        return
+    if "characteristics" in tables:
+        yield (
+            f"Characteristics {size} were summarised{by} as counts and percentages, or as means, standard deviations "
+            f"and quartiles{', and compared by standardised mean differences' if by else ''}."
+        )
+    elif "survival" in tables:
+        unit = f" {names.given('units').get(task['time'], '')}".rstrip()
+        yield (
+            f"The time to {names.column(task['event'])} {size} was estimated{by} with the Kaplan-Meier method, with "
+            f"times rounded up to multiples of {task['step']:.10g}{unit} and censored at {task['until']:.10g}{unit}."
+        )
+        if not found.get("privacy"):
+            tested = ", and groups were compared with the log-rank test" * ("tests" in tables)
+            yield f"Intervals used Greenwood's variance on the log-log scale{tested}."
+    else:
+        yield from _regression(found, size)
+    for key, sentence in _OPTIONS.items():
+        if task.get(key):
+            yield sentence.format(_joined(map(names.column, _listed(task[key]))))
+
+
+def _regression(found: Row, size: str) -> Iterator[str]:
+    names, task = Names(found), found["task"]
+    terms = _joined(map(names.column, task.get("columns", ()))) or "an intercept only"
+    terms = f"the formula {task['formula']}" if task.get("formula") else terms
+    yield f"{title({**found, 'labels': {'columns': names.given('columns')}})} {size} was fitted with {terms}."
+    if found["ratio"] == "hazard ratio":
+        yield f"Tied times were handled with {task.get('ties', 'efron').capitalize()}'s method."
+    if task.get("robust"):
+        clusters = f", clustered by {names.column(task['group'])}" if task.get("group") else ""
+        yield f"Standard errors were sandwich estimates{clusters}."
+    if not task.get("ridge"):
+        yield "Intervals and tests of coefficients were of the Wald type."
+    if "proportional_hazards" in found["tables"]:
+        scale = "the logarithm of time" if task.get("ph_test") == "log" else "time"
+        yield f"Proportional hazards were checked with the Grambsch-Therneau score test against {scale}."
+
+
+def _listed(value: object) -> list[str]:
+    return [str(it) for it in value] if isinstance(value, list | tuple) else [str(value)] if value else []
+
+
+def _joined(texts: Iterable[str]) -> str:
+    *first, last = [f"({text})" if "|" in text else text for text in texts] or [""]
+    return f"{', '.join(first)} and {last}" if first else last
