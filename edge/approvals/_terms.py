@@ -38,7 +38,8 @@ def groups(term: Node, compiler: Compiler, columns: Mapping[str, F64], used_N: M
         totals_N = np.cumsum((ordered_N / ordered_N[0]) ** 2)
         extremes[f"dominating {name}"] = deviations_N >= ordered_N[np.searchsorted(totals_N, SHARE * totals_N[-1])]
     if len(discrete) > 1:
-        discrete["the combination"] = np.unique([*discrete.values()], axis=1, return_inverse=True)[1].ravel() * 1.0
+        cells_N = np.unique([*discrete.values()], axis=1, return_inverse=True)[1]
+        discrete["the combination"] = cells_N.ravel().astype(np.float64)
     levels = {}
     for name, values_N in discrete.items():
         values, sizes = np.unique(values_N[used_N], return_counts=True)
@@ -57,6 +58,6 @@ def _parts(term: Node, compiler: Compiler, columns: Mapping[str, F64]) -> Iterat
                 inner = [arg.args[0] for arg in node.args if arg.op == "=" and arg.value == "knots"]
                 values_N = compiler.compile(next(arg for arg in args if arg.columns)).evaluate(columns)
                 knots = [knot for arg in inner for knot in compiler.increasing(arg)]
-                yield "the intervals between knots", np.searchsorted(knots, values_N) * 1.0, True
+                yield "the intervals between knots", np.searchsorted(knots, values_N).astype(np.float64), True
             found = compiler.compile(Node("*", node.args) if node.op == ":" else node)
             yield str(node), found.evaluate(columns), found.kind in (CATEGORY, CONDITION)

@@ -166,7 +166,7 @@ def test_an_older_restrictive_policy_needs_an_approval_for_a_filter(home, tmp_pa
         worker = Worker(task, TrainingConfig(), Site("berlin", tmp_path / "icu", **fields), home=home.policy.parent)
         return worker.answer(CheckData(with_counts=False).request(round=0, attempt=1, seed=1), None, b"").failure
 
-    home.policy.write_text("")
+    home.policy.write_text("[data]\nmin_rows = 1")
     assert failure() is None
     home.policy.write_text(rules + "[approvals]\nenabled = true")
     assert "task.filter" in failure().reason
