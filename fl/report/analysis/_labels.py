@@ -35,7 +35,20 @@ def labelled(found: Row) -> Row:
     if names.labels:
         tables = {name: [names.row(row) for row in rows] for name, rows in tables.items()}
         basis = [names.row({"term": term})["term"] for term in basis]
+    for name in ("subgroups", "site_estimates"):
+        if name in tables and (versus := _reference(found, names, name)):
+            tables = {**tables, name: [{**row, "term": f"{row['term']} vs {versus}"} for row in tables[name]]}
     return {**found, "title": title(found), "tables": tables, "basis_terms": basis}
+
+
+def _reference(found: Row, names: Names, table: str) -> str:
+    """Return the level with which a table compares the other levels of one category, if it does."""
+    for row in found["tables"].get("coefficients", ()):
+        column, _, level = str(row.get("term")).partition("[")
+        is_compared = all(str(it.get("term")).startswith(f"{column}[") for it in found["tables"][table])
+        if row.get("note") == "reference" and is_compared:
+            return names.level(column.strip("`"), level[:-1])
+    return ""
 
 
 class Names:
@@ -81,7 +94,9 @@ class Names:
         if found := _BASIS.fullmatch(name):
             whole = f"{self.term(found[3])}, {'spline' if found[2] == 'ns' else 'polynomial'}"
             return f"{self._terms.get(found[1].replace(' ', ''), whole)} {found[4]}".strip()
-        return _NAME.sub(lambda it: it[1] or self.column(it[2] or it[3]), name) if "(" in name else name
+        if not re.search("[(<>=]", name):
+            return name
+        return _NAME.sub(lambda it: it[1] or self.column(it[2] or it[3]), name.replace(">=", "≥").replace("<=", "≤"))
 
     def row(self, row: Row) -> Row:
         """Return a table's row with labels."""

@@ -17,7 +17,7 @@ _OPTIONS = {
     "site_effects": "Each site had its own intercept.",
     "firth": "Estimates were corrected for bias with Firth's method.",
     "ridge": "The standardised coefficients had a ridge penalty of {}.",
-    "subgroups": "The model was fitted again in subgroups by {}, with tests of interaction.",
+    "subgroups": "The model was fitted again in subgroups by {}, and Wald tests compared the effects between these fits.",
     "by_site": "The effect of {} was also estimated for each site, which revealed the sites' own aggregates.",
 }
 """The sentence for each key of ``[task]`` that is set."""
@@ -82,7 +82,7 @@ def _analysis(found: Row) -> Iterator[str]:
         yield from _regression(found, size)
     for key, sentence in _OPTIONS.items():
         if task.get(key):
-            yield sentence.format(_joined(map(names.column, _listed(task[key]))))
+            yield sentence.format(_joined(map(names.term, _listed(task[key]))))
 
 
 def _regression(found: Row, size: str) -> Iterator[str]:

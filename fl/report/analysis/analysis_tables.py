@@ -99,15 +99,14 @@ def _subgroup_rows(found: Row) -> list[Row]:
     """Return the estimates in subgroups, with a heading above the levels of each column, which has the p-value."""
     rows = [row for row in _built_in_rows(found, "subgroups") if row.get("note") != "reference"]
     has_terms, lines = len({row["term"] for row in rows}) > 1, list[Row]()
-    for column, grouped in itertools.groupby(rows, key=lambda row: row["subgroup"]):
-        own = list(grouped)
-        if column:
-            lines.append(
-                {"term": column, "is_heading": True, "coefficient": None, "p": p_value(own[0]["p_interaction"])}
-            )
+    for (term, column), grouped in itertools.groupby(rows, key=lambda row: (row["term"], row["subgroup"])):
+        own, indent = list(grouped), _table_one.INDENT * has_terms
+        if column or has_terms:
+            name, p = (indent + column, p_value(own[0]["p_interaction"])) if column else (term, "")
+            lines.append({"term": name, "is_heading": True, "coefficient": None, "p": p})
         for row in own:
             name = f"{_table_one.INDENT}{row['level']}" if column else "Overall"
-            lines.append({**row, "term": name + f", {row['term']}" * has_terms, "p": ""})
+            lines.append({**row, "term": indent + name, "p": ""})
     return lines
 
 
@@ -403,7 +402,8 @@ def _importance(found: Row, rows: Sequence[Row]) -> console.Table:
 
 
 def _subgroups(found: Row, rows: Sequence[Row]) -> console.Table:
-    headings = ["subgroup", "rows", "events", found["ratio"] or "coef", interval_heading(found), "p for interaction"]
+    first = "subgroup" + f" ({rows[0]['term']})" * (len({row["term"] for row in rows}) == 1)
+    headings = [first, "rows", "events", found["ratio"] or "coef", interval_heading(found), "p for interaction"]
     has_events, cells = any(row.get("events") is not None for row in rows), []
     for row in _subgroup_rows(found):
         texts = [_count(row.get("rows")), _count(row.get("events")) * has_events]
