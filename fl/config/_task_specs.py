@@ -66,6 +66,7 @@ class AnalysisSpec(TaskSpec):
         max_sums: The default of ``analyses.max_sums``.
         why_not_private: Why it refuses ``[privacy]``; empty if it implements ``Analysis.private_query``.
         private_hint: The hint of that error.
+        not_private: The options that refuse ``[privacy]``, although the analysis supports it.
         holds_out: It has a test set by default.
         is_logistic: A target without other classes is read as 0 or 1.
         has_intervals: Its estimates have confidence intervals, unless they are penalised.
@@ -78,6 +79,7 @@ class AnalysisSpec(TaskSpec):
     max_sums: int = 200
     why_not_private: str = "nothing bounds one record's influence on its sums"
     private_hint: str = "leave the table out"
+    not_private: tuple[str, ...] = ()
     holds_out: bool = False
     is_logistic: bool = False
     has_intervals: bool = True
@@ -113,6 +115,7 @@ ANALYSES: Mapping[str, AnalysisSpec] = {
         metrics=(),
         discloses="the numbers of events and censorings in every group and interval, which are often 1",
         why_not_private="",
+        not_private=("entry", "times"),
     ),
     "table_one": AnalysisSpec(
         path="fl.analyses._table_one:TableOne",

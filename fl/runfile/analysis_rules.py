@@ -70,6 +70,9 @@ def check(sections: Mapping[str, Any]) -> None:
     if privacy and spec.why_not_private:
         message = f"the task {name} does not support [privacy]: {spec.why_not_private}"
         raise ConfigError(message, hint=spec.private_hint, code="conflict", key="privacy")
+    if privacy and (option := next(filter(sections["task"].get, spec.not_private), None)):
+        message = f"task.{option} does not support [privacy], because it needs exact counts"
+        raise ConfigError(message, hint="leave one of them out", code="conflict", key="privacy")
     if privacy and (privacy.mode == "central" or privacy.protects == "site"):
         key = 'mode "central"' if privacy.mode == "central" else 'protects "site"'
         raise ConfigError(

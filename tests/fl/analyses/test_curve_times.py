@@ -5,6 +5,7 @@ import pytest
 
 from fl.analyses.kaplan_meier import KaplanMeier
 from fl.errors import ConfigError, TaskError
+from fl.runfile import RunConfig
 from tests.support import r_references
 from tests.support.analyses import divide, fit
 
@@ -36,6 +37,13 @@ def test_numbers_at_risk_are_exact_on_a_coarse_grid_and_later_entries_are_in_no_
     tables = fit(curve(step=6, until=24, times=(0, 12, 24), entry="entry"), r_references.sites())[0].tables
     assert [row["at_risk"] for row in tables["survival_at"]] == [sum((entry < t) & (t <= time)) for t in (0.5, 12, 24)]
     assert tables["groups"][0]["rows"] == sum(entry < 24) < len(entry)
+
+
+@pytest.mark.parametrize(("key", "value"), [("times", [1]), ("entry", "entry")])
+def test_a_private_run_file_is_refused(key, value):
+    task = {"name": "kaplan_meier", "time": "time", "event": "died", "step": 1, "until": 4, key: value}
+    with pytest.raises(ConfigError, match=f"task.{key} does not support"):
+        RunConfig.from_dict({"task": task, "privacy": {"epsilon": 1.0}, "secagg": {}})
 
 
 def test_a_risk_set_that_empties_early_has_a_note():
