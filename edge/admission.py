@@ -18,7 +18,7 @@ from edge.datasets import Dataset
 from edge.egress import ledger_guard
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
-from fl.config._task_specs import tables_of
+from fl.config._task_specs import kinds_in, tables_of
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, RefusedError
@@ -88,9 +88,10 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
     if unlisted := access.unlisted(columns_of(request.job.task) or () if request.job else (), dataset.task):
         gaps.append(f"the columns {', '.join(unlisted)} are not among the dataset's columns")
     kind, idle_gaps = _analysis_kind(request), list[str]()
-    if kind and kind != CUSTOM and kind not in policy.analysis_limits.allowed:
-        gap = f"{kind} is not in analyses.allow; the centre would receive {DISCLOSES[kind]}"
-        (gaps if _may_fit(request) else idle_gaps).append(gap)
+    for part in kinds_in(request.job.task) if kind and request.job else ():
+        if part not in policy.analysis_limits.allowed:
+            gap = f"{part} is not in analyses.allow; the centre would receive {DISCLOSES[part]}"
+            (gaps if _may_fit(request) else idle_gaps).append(gap)
     is_by_site = kind and request.job and any(table.get("by_site") for table in tables_of(request.job.task))
     if is_by_site and not policy.analyses.site_estimates:
         (gaps if _may_fit(request) else idle_gaps).append(_BY_SITE)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
@@ -11,6 +12,7 @@ from edge.approvals import _rows, store
 from edge.approvals._rows import USED, Reading
 from edge.approvals.scope import Scope
 from edge.home import Home
+from fl.analyses._study import Study
 from fl.config import load
 from fl.data import data_warnings
 from fl.data._declarations import Declarations
@@ -109,17 +111,18 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
         people.unit = "rows" if own.people_N is None else "people"
         yield from (("used", len(own.who(own.sets[USED]))), ("dropped", len(own.who(~own.sets[USED]))))
         for sibling in readings[:-1]:
-            yield from _rows.differences(own, sibling, with_split=False)
+            found = _rows.differences(own, sibling, with_split=False)
+            yield from ((f"other {what} than an earlier analysis", size) for what, size in found)
 
     def against(other: Scope) -> Iterator[tuple[str, int]]:
-        for task in _tasks(other):
+        for task in _tasks(other).values():
             theirs = _rows.read(task, site_of(other))
             for own in readings:
                 yield from _rows.differences(own, theirs, with_split=bool(scope.holdout or other.holdout))
 
     with data_warnings.collect():  # fl site dataset check shows them
-        for task in _tasks(scope):
-            people.add("the study", itself(task), is_required=policy.controls_selections)
+        for name, task in _tasks(scope).items():
+            people.add(name, itself(task), is_required=policy.controls_selections)
             if people.counts[-1].not_counted:
                 return people
             site, own = site_of(scope), readings[-1]
@@ -137,9 +140,13 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
     return people
 
 
-def _tasks(scope: Scope) -> list[Mapping[str, Any]]:
-    """Return the ``[task]`` tables of a study."""
-    return [scope.settings]
+def _tasks(scope: Scope) -> dict[str, Mapping[str, Any]]:
+    """Return the ``[task]`` tables of a study, by the names of their counts."""
+    options = dict(scope.settings)
+    if options.pop("name", "") == Study.kind:
+        with contextlib.suppress(*_FAILURES):  # reading the rows reports the fault
+            return {f"analysis {name}": table for name, table in load(Study, options)._tables().items()}
+    return {"the study": scope.settings}
 
 
 def _set_apart(

@@ -9,11 +9,11 @@ from typing import Any
 
 from edge.approvals.scope import _DEFAULT_MIN_CELL
 from edge.approvals.store import Entry
+from fl.config._task_specs import kinds_in
 from fl.config.time_windows import find_zone
 from fl.policy.analyses import DISCLOSES
 from fl.policy.loader import Policy
 from fl.protocol.protection import MinimumProtection
-from fl.tasks.registry import ANALYSES
 
 CLAIMS = ("project", "submitter", "purpose", "run")
 """The fields that the site cannot verify."""
@@ -77,7 +77,7 @@ def study_summary(entry: Entry, policy: Policy, now_s: float) -> StudySummary:
         protection=None if is_app else MinimumProtection.decode(scope.protection).describe(),
         kind=scope.kind,
         name=entry.name,
-        discloses=DISCLOSES[entry.name] if not is_app and entry.name in ANALYSES else None,
+        discloses=None if is_app else "; ".join(DISCLOSES[kind] for kind in kinds_in(scope.settings)) or None,
         app=scope.app,
         settings=scope.settings,
         holdout=scope.holdout,

@@ -2,23 +2,25 @@
 
 An answer has the usual head, then the number of dropped rows, a checksum of the rows used, an overflow flag, and the
 step's fields. The checksums of all sites add up like any field, which shows the centre whether some site's data has
-changed, but not whose.
+changed, but not whose. In a study, the fields are the complete answers of the unfinished parts, sorted by name.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
 import numpy as np
 
 from fl.analyses import _cells, _exclusions
-from fl.analyses.base import Analysis
+from fl.analyses.base import Analysis, _naming
 from fl.analyses.codec import BITS, Field, Integers
 from fl.analyses.row_cache import RowCache
 from fl.analyses.steps import Step, Total
 from fl.arrays import I64, Arrays, vector_of
+from fl.config import load
 from fl.config._bounds import PositiveInt, check_bounds
 from fl.errors import ConfigError, TaskError
 from fl.protocol.operations import ANALYSIS
@@ -36,6 +38,15 @@ PREFIX = Integers(3, 8 * CHECKSUM_BYTES)
 """The dropped rows, the checksum and the overflow flag."""
 
 _ROWS = RowCache()
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _PartQuery:
+    """The keys in which a part's query differs from its study's."""
+
+    step: str
+    arguments: dict[str, Any]
+    length: int
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -78,6 +89,45 @@ class AnalysisQuery(Query):
             cells=cells or None,
         )
 
+    @staticmethod
+    def _join(parts: Mapping[str, tuple[AnalysisQuery, Arrays | None]]) -> tuple[AnalysisQuery, Arrays | None]:
+        """Return the query and the tensors that carry those of a study's parts."""
+        queries, tensors = zip(*(parts[name] for name in sorted(parts)), strict=True)
+        arrays = {f"{i:03}.{key}": own[key] for i, own in enumerate(tensors) for key in sorted(own or ())}
+        arguments = {
+            name: dataclasses.asdict(_PartQuery(it.step, it.arguments, it.length)) for name, (it, _) in parts.items()
+        }
+        length = HEAD + PREFIX.size + sum(it.length for it in queries)
+        query = dataclasses.replace(
+            queries[0], step="parts", arguments=arguments, arrays=_digest(arrays), length=length
+        )
+        return query, arrays or None
+
+    def _split(self, sum_P: I64) -> dict[str, I64]:
+        """Return the sum of each part of a joined query."""
+        names = sorted(self.arguments)
+        ends = np.cumsum([HEAD + PREFIX.size, *(self.arguments[name]["length"] for name in names)])
+        return dict(zip(names, np.split(sum_P, ends)[1:-1], strict=True))
+
+    def _answer_parts(self, study: Analysis, site: Site, training: TrainingConfig, model: Arrays) -> I64:
+        """The head is that of the largest part, and the checksum covers the finished parts too."""
+        parts, answers = study._parts(), []
+        asked = {name: load(_PartQuery, self.arguments[name]) for name in sorted(self.arguments.keys() & parts.keys())}
+        if HEAD + PREFIX.size + sum(it.length for it in asked.values()) != self.length:
+            raise TaskError("the site's code of the study differs from the centre's", public=True)
+        for i, (name, own) in enumerate(asked.items()):
+            arrays = {key.partition(".")[2]: model[key] for key in model if key.startswith(f"{i:03}.")}
+            with _naming(name):
+                query = dataclasses.replace(self, **dataclasses.asdict(own), arrays=_digest(arrays))
+                answers.append(query.answer(parts[name], site, training, arrays or None))
+        digest, largest = hashlib.sha256(), (0, 0)
+        for part in parts.values():
+            rows = _ROWS.read(self.fit, part, site)
+            digest.update(rows.digest())
+            largest = max(largest, (len(rows), rows.people or 0))
+        checksum = int.from_bytes(digest.digest()[:CHECKSUM_BYTES], "little")
+        return np.concatenate([np.array(self.head(*largest), np.int64), PREFIX.encode([0, checksum, 0]), *answers])
+
     @property
     def size(self) -> int:
         """See ``Query``."""
@@ -98,6 +148,8 @@ class AnalysisQuery(Query):
             raise TaskError("the run's task is not an analysis", hint="leave [analysis] out", public=True)
         if _digest(model) != self.arrays:
             raise TaskError("the received tensors do not match the digest in the query", public=True)
+        if "" not in task._parts():
+            return self._answer_parts(task, site, training, model or {})
         step = Step(self.step, self.arguments, model)
         fields = _fields(task, step, self.number, bool(self.cells))
         if _length(fields) != self.length:

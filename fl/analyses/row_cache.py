@@ -24,23 +24,24 @@ MAX_FILES = 1000
 
 
 class RowCache:
-    """The rows of one fit, by site."""
+    """The rows of one fit, by site and analysis."""
 
     def __init__(self) -> None:
         self._fit, self._size_bytes = "", 0
-        self._entries: dict[str, tuple[str, Rows]] = {}
+        self._entries: dict[tuple[str, str], tuple[str, Rows]] = {}
 
     def read(self, fit: str, analysis: Analysis, site: Site) -> Rows:
         """Return ``analysis.read(site)``, or a copy of its earlier result."""
         if fit != self._fit:
             self._fit, self._size_bytes, self._entries = fit, 0, {}
-        version, known = _version(analysis, site), self._entries.get(site.id)
+        key = site.id, repr(to_dict(analysis))
+        version, known = _version(analysis, site), self._entries.get(key)
         if known and known[0] == version:
             return copy.deepcopy(known[1])
         rows = analysis.read(site)
         size_bytes = 8 * len(rows) * (len(rows.values) + 2) + 1024
         if version and self._size_bytes + size_bytes <= MAX_BYTES:
-            self._entries[site.id] = version, copy.deepcopy(rows)
+            self._entries[key] = version, copy.deepcopy(rows)
             self._size_bytes += size_bytes
         return rows
 

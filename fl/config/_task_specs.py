@@ -139,6 +139,14 @@ ANALYSES: Mapping[str, AnalysisSpec] = {
         is_logistic=True,
         has_intervals=False,
     ),
+    "study": AnalysisSpec(
+        path="fl.analyses._study:Study",
+        metrics=(),
+        discloses="the sums of each of its analyses",
+        why_not_private="its analyses are fitted together from exact sums",
+        private_hint='leave the table out, or run the task "kaplan_meier" alone',
+        has_parts=True,
+    ),
 }
 
 _STATISTICS = ("scale", "shares", "target_mean", "target_std")
@@ -180,7 +188,7 @@ TASKS: Mapping[str, TaskSpec] = {
 CUSTOM = "custom"
 
 ANALYSIS_KINDS: Mapping[str, AnalysisSpec] = {
-    **ANALYSES,
+    **{name: spec for name, spec in ANALYSES.items() if not spec.has_parts},
     CUSTOM: AnalysisSpec(
         discloses="whatever sums its code computes",
         why_not_private="nothing bounds one record's influence on a custom analysis's sums",
@@ -202,7 +210,13 @@ def analysis_spec(name: str) -> AnalysisSpec:
 def tables_of(task: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """Return a ``[task]`` table, or a study's analyses as written, over its shared keys. They need not be valid."""
     parts = task.get("analyses")
-    if not (analysis_spec(str(task.get("name"))).has_parts and isinstance(parts, Mapping)):
+    if not (analysis_spec(str(task.get("name"))).has_parts and isinstance(parts, list | tuple)):
         return [task]
     shared = {key: value for key, value in task.items() if key not in ("name", "analyses")}
-    return [{**shared, **part} for part in parts.values() if isinstance(part, Mapping)]
+    return [{**shared, **part} for part in parts if isinstance(part, Mapping)]
+
+
+def kinds_in(task: Mapping[str, Any]) -> list[str]:
+    """Return the built-in kinds of analysis that a ``[task]`` table runs."""
+    names = [table.get("name") for table in tables_of(task)]
+    return [kind for kind in ANALYSIS_KINDS if kind in names and kind != CUSTOM]

@@ -162,6 +162,7 @@ NEUTRAL = {
     "name a whole column or a path, which the dataset limits": "target time event by exposure yes_no text prompt "
     "label_column path centre base",
     "drop incomplete rows, which the rule of columns covers": "complete_cases",
+    "contain tasks, whose own keys count": "analyses",
     "transform all rows alike": "missing centred size channels window ground prompt_template chat max_tokens",
     "look like what [data] computes; see docs/remaining-risks.md": "scale shares target_mean target_std",
     "combine coefficients, or need analyses.site_estimates": "contrasts by_site",
@@ -204,6 +205,8 @@ def selections_of(table: Mapping[str, Any], split: str = "hash") -> tuple[Select
 
 def of_task(task: Task, split: str) -> tuple[Selection, ...]:
     """Return the selections of a task. Options count only if it is an analysis, is built in, or extends such a task."""
+    if isinstance(task, Analysis) and "" not in task._parts():
+        return tuple(dict.fromkeys(it for part in task._parts().values() for it in of_task(part, split)))
     found = list(_of_split(split, uses_all_rows=isinstance(task, Analysis)))
     bases = {f"{base.__module__}:{base.__name__}" for base in type(task).__mro__}
     if isinstance(task, Analysis) or any(spec.path in bases for spec in TASKS.values()):

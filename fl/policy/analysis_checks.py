@@ -13,6 +13,8 @@ from collections.abc import Iterator
 import numpy as np
 
 from fl.analyses import Analysis, _cells
+from fl.analyses.base import _naming
+from fl.analyses.query import _ROWS, AnalysisQuery
 from fl.data import _people
 from fl.errors import TaskError
 from fl.policy._request import DecodedRequest, is_fit_request
@@ -47,9 +49,16 @@ def check_options(job: DecodedRequest) -> None:
     Raises:
         PolicyError: Naming the key.
     """
+    task, approved = _analysis(job), job.site.access.approved_analysis
+    for name, part in task._parts().items():
+        with _naming(name):  # the approval of a study covers its parts
+            _check_options(dataclasses.replace(job, task=part), is_approved=kinds_of(task) == (approved,))
+
+
+def _check_options(job: DecodedRequest, *, is_approved: bool) -> None:
     task, policy, limits = _analysis(job), job.policy.analyses, job.policy.analysis_limits
     for kind in kinds_of(task):
-        if kind not in (*limits.allowed, job.site.access.approved_analysis):
+        if not is_approved and kind not in (*limits.allowed, job.site.access.approved_analysis):
             raise PolicyError(limits.refusal(kind))
     if task._reveals_site() and not (policy.site_estimates or job.site.access.approved_analysis):
         raise PolicyError(f"{_BY_SITE}; its owner can set site_estimates = true under [analyses]")
@@ -69,7 +78,8 @@ def check_options(job: DecodedRequest) -> None:
 
 def max_sums(job: DecodedRequest) -> int | None:
     """Return the owner's limit on the sums of the job's fit."""
-    return job.policy.analysis_limits.sums.get(kinds_of(_analysis(job))[0])
+    limits = (job.policy.analysis_limits.sums.get(kinds_of(part)[0]) for part in _analysis(job)._parts().values())
+    return min(filter(None, limits), default=None)
 
 
 def check_sums(job: DecodedRequest, sums: int) -> None:
@@ -92,6 +102,9 @@ def check_rows(job: DecodedRequest, rows: int, people: int | None) -> None:
         PolicyError: With the policy key, but not the actual number.
     """
     data, task = job.policy.data, _analysis(job)
+    if "" not in task._parts():
+        _check_parts(job)
+        return
     if not rows and data.min_rows == 1:  # with a higher minimum, the refusal must not show that there are none
         if task._criteria():
             raise PolicyError("the site has no complete row that meets task.filter; widen it, or leave the site out")
@@ -122,6 +135,15 @@ def check_rows(job: DecodedRequest, rows: int, people: int | None) -> None:
         )
 
 
+def _check_parts(job: DecodedRequest) -> None:
+    """Read the rows of each part of the job's analysis, and check them as if it ran alone."""
+    query = job.query if is_fit(job) else None
+    for name, part in _analysis(job)._parts().items():
+        with _naming(name):
+            rows = _ROWS.read(query.fit, part, job.site) if isinstance(query, AnalysisQuery) else part.read(job.site)
+            check_rows(dataclasses.replace(job, task=part), len(rows), rows.people)
+
+
 def _unprotected_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
     """Describe the site's cells that a centre which counts rows could publish for too few people."""
     yield from (f"a value of column {column} is rarer" for column in _small_cells(job, min_cell))
@@ -149,8 +171,7 @@ def obstacle(job: DecodedRequest, *, may_read: bool) -> str:
     try:
         check_options(job)
         if may_read:
-            rows = job.task.read(job.site)
-            check_rows(job, len(rows), rows.people)
+            _check_parts(job)
     except PolicyError as err:
         return err.message
     return ""

@@ -299,6 +299,7 @@ ALWAYS = {
     "strategy": "server_learning_rate server_momentum tau second_moment_start beta_1 beta_2 bias_correction "
     "trimmed_fraction control_clip num_malicious_sites num_selected_sites max_iterations smoothing weighted",
     "task": "network centred classes size channels window ground group frames exclude label_file "
+    "analyses "
     "file_column label_column columns categories dates yes_no separator decimal header value_map censored totals_row "
     "scale missing base text prompt prompt_template chat max_tokens rank alpha lora_factors target_modules dtype ridge "
     "weights trials firth "

@@ -22,7 +22,8 @@ from fl.aggregation import data_checks
 from fl.aggregation.aggregator import Sum
 from fl.aggregation.exchange import Exchange
 from fl.analyses import _cells, _exclusions
-from fl.analyses.base import check_run_file
+from fl.analyses._study import Study
+from fl.analyses.base import _naming, check_run_file
 from fl.analyses.query import AnalysisQuery, _fields
 from fl.arrays import Arrays
 from fl.data.holdout import holdout_of
@@ -88,13 +89,7 @@ class FitAnalysis(Workflow[_Progress]):
     def absorb(self, state: _Progress, total: Sum) -> _Progress:  # noqa: D102
         assert isinstance(state.pending, analyses.Step)
         query = self._query(state)
-        identity = query.read(total.vector_P)
-        first, expected = state.first or (total, identity)
-        if (total.survivors, identity) != (first.survivors, expected):
-            raise RunError(
-                f"a site's data changed during the fit, between sums {state.number - 1} and {state.number}",
-                hint="fl run resume starts the fit again with the current data",
-            )
+        first, identity = _check_same_rows(query, total, state.first)
         if not identity["rows"]:
             raise RunError(
                 f"no row can be used: all {identity['dropped']:,} have a missing value",
@@ -109,13 +104,81 @@ class FitAnalysis(Workflow[_Progress]):
             if _exclusions.FIELD in decoded.values:
                 self._tables["exclusions"] = _exclusions.table(self.analysis, decoded, self.options.min_cell)
             pending = _advance(state.generator, decoded, query.step)
-        return _Progress(state.generator, pending, state.number + 1, (first, expected))
+        return _Progress(state.generator, pending, state.number + 1, (first, identity))
 
     def _query(self, state: _Progress) -> AnalysisQuery:
         assert isinstance(state.pending, analyses.Step)
         return AnalysisQuery.of(
             self.analysis, state.pending, fit=self.fit, number=state.number, cells=self._counts_people
         )
+
+
+@dataclasses.dataclass(frozen=True)
+class _StudyProgress:
+    parts: dict[str, tuple[FitAnalysis, _Progress]]
+    first: tuple[Sum, dict[str, Any]] | None = None
+
+    def query(self) -> tuple[AnalysisQuery, Arrays | None] | None:
+        """Return the query and the tensors of the unfinished parts, if there are any."""
+        pending = {
+            name: (fit._query(state), state.pending.arrays)
+            for name, (fit, state) in self.parts.items()
+            if isinstance(state.pending, analyses.Step)
+        }
+        return AnalysisQuery._join(pending) if pending else None
+
+
+@dataclasses.dataclass
+class _FitStudy(Workflow[_StudyProgress]):
+    """Fits the parts of a study in the same sums, each with the options and the output control of ``settings``."""
+
+    study: Study
+    settings: FitAnalysis
+
+    def start(self) -> _StudyProgress:
+        parts = {}
+        for name, part in self.study._parts().items():
+            fit = dataclasses.replace(self.settings, analysis=part)
+            fit._counts_people, fit._checks_recoded = self.settings._counts_people, self.settings._checks_recoded
+            with _naming(name):
+                parts[name] = fit, fit.start()
+        return _StudyProgress(parts)
+
+    def next(self, state: _StudyProgress) -> Step | Result:
+        if asked := state.query():
+            return Step(asked[0], arrays=asked[1])
+        results = {}
+        for name, (fit, progress) in state.parts.items():
+            result = fit.next(progress)
+            assert isinstance(result, Result)
+            results[name] = result.value | {"confidence": fit.options.confidence}
+        assert state.first
+        found = analyses.Estimates(title="Study", tables={}).to_dict() | {"parts": self.study._combine(results)}
+        counts = {key: max(result[key] for result in results.values()) for key in ("rows", "sums")}
+        return Result(found | counts | {"rows_dropped": None}, state.first[0])
+
+    def absorb(self, state: _StudyProgress, total: Sum) -> _StudyProgress:
+        asked, parts = state.query(), dict(state.parts)
+        assert asked
+        first = _check_same_rows(asked[0], total, state.first)
+        for name, sum_P in asked[0]._split(total.vector_P).items():
+            fit, progress = parts[name]
+            with _naming(name):
+                parts[name] = fit, fit.absorb(progress, dataclasses.replace(total, vector_P=sum_P))
+        return _StudyProgress(parts, first)
+
+
+def _check_same_rows(
+    query: AnalysisQuery, total: Sum, first: tuple[Sum, dict[str, Any]] | None
+) -> tuple[Sum, dict[str, Any]]:
+    """Return a fit's first sum and the identity of its rows, which this sum must share."""
+    identity = query.read(total.vector_P)
+    if first and (total.survivors, identity) != (first[0].survivors, first[1]):
+        raise RunError(
+            f"a site's data changed during the fit, between sums {query.number - 1} and {query.number}",
+            hint="fl run resume starts the fit again with the current data",
+        )
+    return first or (total, identity)
 
 
 def _advance(
@@ -226,6 +289,8 @@ def _fit_with_output_control(exchange: Exchange, runner: FixedCohortRunner, work
 
     if path.exists():
         apply(**json.loads(path.read_bytes()))
+    if isinstance(workflow.analysis, Study):
+        return runner.fit(_FitStudy(workflow.analysis, workflow), prepare=prepare)
     return runner.fit(workflow, prepare=prepare)
 
 

@@ -19,8 +19,8 @@ OWNERS = (Path(_task_specs.__file__), ROOT / "fl/analyses", ROOT / "fl/tasks/bui
 USES = {("selftest.py", "glm"), ("demo_run.py", "digits")}
 """The self-test and the demo each run one task."""
 
-COMMON_WORDS = {"text", "images"}
-"""These also name kinds of input, so they count only in a comparison with a task or a name."""
+COMMON_WORDS = {"text", "images", "study"}
+"""These have other meanings too, so they count only in a comparison with a task or a name."""
 
 NAME = "|".join(TASKS)
 ABOUT_TASK = re.compile(r"task|\bname\b")

@@ -162,7 +162,7 @@ def test_only_the_allowed_kinds_are_answered(tmp_path, policy, allowed, kind):
 
 
 def test_every_kind_is_described_and_every_general_query_exists():
-    assert set(DISCLOSES) == {*registry.ANALYSES, "custom"} == set(SIMULATED.analysis_limits.allowed)
+    assert set(DISCLOSES) == {*registry.ANALYSES, "custom"} - {"study"} == set(SIMULATED.analysis_limits.allowed)
     general = {kind for (kind, _), cls in QUERIES.items() if cls.__module__.startswith("fl.queries.")}
     assert general - {"noised"} == set(GENERAL_QUERIES)
 

@@ -1,0 +1,114 @@
+"""Repeats a study's regression in subgroups, and compares the effects of its treatment."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from fl.analyses import distributions
+from fl.analyses.base import Analysis
+from fl.analyses.regression.design import Design
+from fl.data import tables
+from fl.data._formula import Formula, name_of
+from fl.data._grammar import Node, quote
+from fl.data.column_mapping import as_values
+from fl.errors import ConfigError
+
+_ONLY_OVERALL = ("contrasts", "by_site", "ph_test")
+_NOTE = (
+    "The model is fitted separately in each subgroup. The p-value for interaction is that of a Wald test that a term "
+    "is equal in these fits, which it treats as independent. It is not adjusted for multiple testing."
+)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Subgroup:
+    """One level of a column or condition, in which the analysis ``parent`` is repeated for some of its terms."""
+
+    parent: str
+    terms: Sequence[str]
+    by: str
+    level: str
+    criterion: str
+
+    @property
+    def name(self) -> str:
+        return f"{self.parent} ({self.by}: {self.level})"
+
+    def restrict(self, table: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the parent's table for these rows."""
+        kept = {key: value for key, value in table.items() if key not in _ONLY_OVERALL}
+        return kept | {"filter": [*as_values(table.get("filter", ())), self.criterion]}
+
+
+def expand(name: str, model: Analysis, treatment: object, subgroups: object, study: Analysis) -> Iterator[Subgroup]:
+    """Yield the levels of each entry of ``subgroups``: a categorical or yes/no column, or a condition."""
+    entries, categories = as_values(subgroups), {**study.categories, **model.categories}
+    if not (isinstance(treatment, str) and entries and all(isinstance(it, str) and it != treatment for it in entries)):
+        raise ConfigError(
+            "treatment must name a column, and subgroups must list other columns or conditions",
+            hint='for example, treatment = "arm" and subgroups = ["sex", "age >= 65"]',
+        )
+    if getattr(model, "ridge", None) != 0:
+        raise ConfigError("subgroups needs a regression with standard errors", hint="use glm or cox, without ridge")
+    terms = _terms(model, treatment)
+    for by in entries:
+        if by in categories:
+            texts = [str(tables.as_text(level)) for level in as_values(categories[by])]
+            criteria = {text: f"{quote(by)} == {Node('text', value=text)}" for text in texts}
+        else:
+            condition = quote(by) if by in (*study.yes_no, *model.yes_no) else by
+            criteria = {"no": f"!({condition})", "yes": condition}
+        yield from (Subgroup(name, terms, by, level, criterion) for level, criterion in criteria.items())
+
+
+def _terms(model: Analysis, treatment: str) -> list[str]:
+    """Return the names of the treatment's coefficients, which must be its whole effect."""
+    terms = Design.of(model).terms
+    if not (names := [term.name for term in terms if term.label == treatment]):
+        labels = ", ".join(dict.fromkeys(term.label for term in terms))
+        raise ConfigError(f"treatment is {treatment}, which is not a term of the model", hint=f"use one of {labels}")
+    formula = getattr(model, "formula", None)
+    if formula and any(len(term) > 1 and treatment in map(name_of, term) for term in Formula.of(formula).terms):
+        raise ConfigError(
+            f"the treatment {treatment} is in an interaction, so it has no single effect in a subgroup",
+            hint="move subgroups to a model without that interaction",
+        )
+    return names
+
+
+def combine(overall: dict[str, Any], fits: Sequence[tuple[Subgroup, Mapping[str, Any]]]) -> dict[str, Any]:
+    """Return a result with the table ``subgroups``."""
+
+    def terms_of(result: Mapping[str, Any]) -> dict[str, Any]:
+        return {row["term"]: row for row in result["tables"]["coefficients"] if row["term"] in fits[0][0].terms}
+
+    references = [term for term, row in terms_of(overall).items() if row["note"] == "reference"]
+
+    def row_of(result: Mapping[str, Any], term: str, by: str = "", level: str = "") -> dict[str, Any]:
+        own = terms_of(result)
+        # If a level is absent or aliased, the others may be compared with another level than in all rows.
+        if any(row["note"] != terms_of(overall)[name]["note"] for name, row in own.items()):
+            own[term] = dict.fromkeys(own[term]) | {"term": term, "note": "not estimable"}
+        counts = {"rows": result["rows"], "events": result["summary"].get("events")}
+        return {"subgroup": by, "level": level, **counts, **own[term], "p_interaction": None}
+
+    table = []
+    for term in (term for term in terms_of(overall) if term not in references):
+        table.append(row_of(overall, term))
+        for by in dict.fromkeys(it.by for it, _ in fits):
+            rows = [row_of(result, term, by, it.level) for it, result in fits if it.by == by]
+            table += [row | {"p_interaction": _interaction(rows)} for row in rows]
+    return overall | {"tables": overall["tables"] | {"subgroups": table}, "notes": [*overall["notes"], _NOTE]}
+
+
+def _interaction(rows: Sequence[Mapping[str, Any]]) -> float | None:
+    known = [(row["coefficient"], row["std_error"] ** -2) for row in rows if row["std_error"]]
+    if len(known) < 2:
+        return None
+    estimates, weights = np.transpose(known)
+    statistic = weights @ np.square(estimates - np.average(estimates, weights=weights))
+    return distributions.chi_squared_sf(float(statistic), len(known) - 1)
