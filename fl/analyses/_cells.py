@@ -39,6 +39,8 @@ class Cell:
     select: Callable[[Rows], npt.NDArray[np.bool_]]
     is_recoded: bool = False
     """Whether it is a value of a recoded column, which only a version 3 policy protects."""
+    is_derived: bool = False
+    """Whether a formula forms it, so that the table's columns do not show it."""
 
     def people(self, rows: Rows) -> int:
         return len(np.unique(rows._person_keys()[self.select(rows)]))

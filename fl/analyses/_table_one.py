@@ -20,41 +20,17 @@ from fl.analyses.base import Analysis, Scope
 from fl.analyses.codec import Field, Integers, Moments
 from fl.analyses.estimates import Estimates
 from fl.analyses.regression.design import invalid_argument, read_vector
-from fl.analyses.rows import Rows, TableSource
+from fl.analyses.rows import Rows, TableSource, _WithoutTarget
 from fl.analyses.steps import Fit, FitOptions, Step, Total
 from fl.arrays import F64, I64
 from fl.data import _people, tables
 from fl.errors import ConfigError, RunError, TaskError
-from fl.tasks.base import Site
 from fl.tasks.builtin.tabular_data import TableOptions
 from fl.tasks.builtin.tabular_survey import NO_YES
 
 COUNTS, ALL = "counts", "(all)"
 MAX_GROUPS, MAX_LINES = 20, 200
 FIGURES = ("count", "percent", "missing", "mean", "sd", "q1", "median", "q3", "resolution", "smd")
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class _Source(TableSource):
-    """A table without an outcome."""
-
-    _has_target: ClassVar[bool] = False
-
-    def read_outcome(self, table: tables.Table) -> F64:
-        return self.read_column(table, self.target)
-
-    def _reader(self, site: Site | None = None) -> tables.Reader:
-        reader = super()._reader(site)
-        return dataclasses.replace(reader, columns=list(dict.fromkeys(reader.columns)))
-
-    def _named(self) -> list[str]:
-        return list(dict.fromkeys(super()._named()))
-
-    def _required(self, optional: Sequence[str]) -> list[str]:
-        return list(dict.fromkeys(super()._required(optional)))
-
-    def _numbers(self) -> list[str]:
-        return [name for name in dict.fromkeys(super()._numbers()) if self.feature(name)[0] == "number"]
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -90,7 +66,7 @@ class TableOne(Analysis):
         """See ``Analysis``."""
         options = {field.name: getattr(self, field.name) for field in dataclasses.fields(TableOptions)}
         options["columns"] = (*self.columns, *(name for name in self._required() if name not in self.columns))
-        return _Source(**options, target=self.by or self.columns[0], hidden=(), missing="mean")
+        return _WithoutTarget(**options, target=self.by or self.columns[0], hidden=(), missing="mean")
 
     def optional_columns(self) -> Sequence[str]:
         """See ``Analysis``."""

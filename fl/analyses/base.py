@@ -9,7 +9,7 @@ import abc
 import dataclasses
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Literal, NoReturn
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NoReturn
 
 import numpy.typing as npt
 
@@ -129,8 +129,8 @@ class Analysis(TableOptions, SelfEvaluating):
 
     def mean_metrics(self, predictions_N: F64, rows: Rows) -> Mapping[str, float]:
         """Return ``loss`` (log loss or mean squared error) and ``accuracy`` or ``mae`` of a site's test set."""
-        source = self.source()
-        return evaluation.default_means(predictions_N, rows[source.target], is_classifier=bool(source.classes))
+        target, classes = self._outcome()
+        return evaluation.default_means(predictions_N, rows[target], is_classifier=bool(classes))
 
     def ratio_sums(self, predictions_N: F64, rows: Rows, min_cell: int) -> Mapping[str, tuple[float, float]]:
         """Return further ``evaluation.metrics`` of a site's test set, each as a numerator and a denominator.
@@ -170,10 +170,22 @@ class Analysis(TableOptions, SelfEvaluating):
             more: Further columns, which are numbers unless ``task.categories`` lists them.
             yes_no: Further Boolean columns.
         """
+        return TableSource(**self._table_options(more, yes_no), target=target, classes=tuple(classes))
+
+    def _table_options(self, more: Sequence[str], yes_no: Sequence[str]) -> dict[str, Any]:
         options = {field.name: getattr(self, field.name) for field in dataclasses.fields(TableOptions)}
         options["filter"] = _filter.built_in_option(self, "filter")
         options |= {"columns": (*self.columns, *more, *yes_no), "yes_no": (*self.yes_no, *yes_no)}
-        return TableSource(**options, target=target, classes=tuple(classes), hidden=(), missing="mean")
+        return options | {"hidden": (), "missing": "mean"}
+
+    def _outcome(self) -> tuple[str, tuple[Any, ...]]:
+        """Return the column of ``Rows`` that a model predicts, and its classes."""
+        source = self.source()
+        return source.target, source.classes
+
+    def _derive(self, rows: Rows) -> Rows:
+        """Add the columns that are computed from the table's."""
+        return rows
 
     def __post_init__(self) -> None:
         _convert_paths(self, "path")
@@ -185,7 +197,7 @@ class Analysis(TableOptions, SelfEvaluating):
         Raises:
             TaskError: If the site's data does not match the options.
         """
-        rows = self.source().read_rows(site, part, self.optional_columns())
+        rows = self._derive(self.source().read_rows(site, part, self.optional_columns()))
         self.check_rows(rows)
         return rows
 

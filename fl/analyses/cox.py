@@ -19,12 +19,12 @@ import numpy.typing as npt
 
 from fl.analyses import distributions
 from fl.analyses._cells import ALL, Cell, of_columns, where
+from fl.analyses._formulas.task import FormulaAnalysis
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Moments, Reals
 from fl.analyses.estimates import Estimates
 from fl.analyses.regression import newton
-from fl.analyses.regression.design import Basis, Design, check_cell, is_constant, read_vector
-from fl.analyses.regression.linear import LinearModel
+from fl.analyses.regression.design import Basis, check_cell, is_constant, read_vector
 from fl.analyses.rows import Rows, TableSource
 from fl.analyses.steps import Fit, FitOptions, Step, Total
 from fl.analyses.survival import _proportional_hazards
@@ -52,7 +52,7 @@ MIN_EVENTS_PER_TERM, MIN_CLUSTERS = 10, 30
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Cox(TimeToEvent):
+class Cox(FormulaAnalysis, TimeToEvent):
     """Cox regression with a baseline hazard for each site.
 
     The estimates are those of the pooled rows with the sites as strata. The model predicts the log hazard ratio against
@@ -60,6 +60,12 @@ class Cox(TimeToEvent):
     """
 
     kind: ClassVar[str] = "cox"
+
+    time: str = ""
+    """The column with the time to the event or to censoring: a number from 0, in the same unit at all sites."""
+
+    event: str = ""
+    """The column that says whether the event was observed, as yes and no or 1 and 0. Other codes need ``value_map``."""
 
     ridge: NonNegative = 0.0
     """The penalty ``ridge * sum(b**2) / 2`` on the standardised coefficients. There are no intervals or tests then."""
@@ -86,6 +92,7 @@ class Cox(TimeToEvent):
     """Test proportional hazards against a trend in this function of time, as R's ``cox.zph``. Unset: no test."""
 
     def __post_init__(self) -> None:
+        self._apply_formula("time", "event")
         if not self.stratified:
             raise ConfigError(
                 "task.stratified is false, but an unstratified fit needs the sums of the risk set at each event time, "
@@ -104,7 +111,6 @@ class Cox(TimeToEvent):
             if key != "strata" and name in (*self.categories, *self.dates, *self.yes_no):
                 raise ConfigError(f"task.{key} is {name}, which has another type", hint="name a column of numbers")
         super().__post_init__()
-        Design.of(self)
 
     def _roles(self) -> list[tuple[str, str]]:
         """Return the key and name of each column besides the outcome and the covariates."""
@@ -139,10 +145,10 @@ class Cox(TimeToEvent):
 
     def scope(self) -> Scope:
         """See ``Analysis``."""
-        return Scope(terms=Design.of(self).size)
+        return Scope(terms=self.design.size)
 
     def _cells(self) -> list[Cell]:
-        cells = [ALL, self._events(), *of_columns(self.source(), self.columns)]
+        cells = [ALL, self._events(), *of_columns(self.source(), self.columns), *self.design._cells]
         cells += of_columns(self.source(), [name for _, name in self._roles()])
         return [*cells, self._compared_events()] if self._roles() else cells
 
@@ -157,9 +163,9 @@ class Cox(TimeToEvent):
     def _events(self) -> Cell:
         return where(self.event, lambda events_N: events_N > 0, f"the event {self.event}", "add sites")
 
-    def fields(self, step: Step) -> Mapping[str, Field]:
+    def _fit_fields(self, step: Step) -> Mapping[str, Field]:
         """See ``Analysis``."""
-        design = Design.of(self)
+        design = self.design
         if step.name == MOMENTS:
             more = {name: Moments(1) for name, is_set in [("times", self.ph_test), ("weights", self.weights)] if is_set}
             return design.fields() | {"events": Integers(1), **more}
@@ -171,9 +177,9 @@ class Cox(TimeToEvent):
         sandwich = {"scores": Reals(terms * (terms + 1) // 2), "clusters": Integers(1)} if self.robust else {}
         return {"pairs": Reals(2), **sandwich, **(_proportional_hazards.fields(terms) if self.ph_test else {})}
 
-    def answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
+    def _fit_answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
         """See ``Analysis``. A site without events has no risk sets, so only its moments are not 0."""
-        design, time_N, event_N = Design.of(self), rows[self.time], rows[self.event]
+        design, time_N, event_N = self.design, rows[self.time], rows[self.event]
         values: dict[str, npt.ArrayLike] = {}
         if step.name == MOMENTS:
             if self.ph_test:
@@ -193,7 +199,7 @@ class Cox(TimeToEvent):
             sets, (centre, scale) = self._intervals(rows), read_vector(step, "times", 2)
             tested = IntervalLikelihood(sets, basis.matrix(rows), coefficients_T, is_efron=self.ties != "breslow")
             values |= _proportional_hazards.answer(tested, (self._transform(time_N[sets.events_E]) - centre) / scale)
-        risk_N = basis.model(coefficients_T).margin(rows.matrix(self.columns))
+        risk_N = basis.model(coefficients_T).margin(rows.matrix(basis.design.columns))
         return values | {"pairs": np.divide(self._pairs(rows, risk_N), _PAIRS_UNIT)}
 
     def _intervals(self, rows: Rows) -> Intervals:
@@ -218,7 +224,7 @@ class Cox(TimeToEvent):
     def _transform(self, time_E: F64) -> F64:
         return np.log(time_E) if self.ph_test == "log" else time_E
 
-    def workflow(self, options: FitOptions) -> Fit[Estimates]:
+    def _fit(self, options: FitOptions) -> Fit[Estimates]:
         """See ``Analysis``."""
         total = yield Step(MOMENTS)
         events = int(total["events"][0])
@@ -228,7 +234,7 @@ class Cox(TimeToEvent):
                 hint="check that yes or 1 means an event; task.value_map recodes other values",
             )
         check_cell(events, options.min_cell, f"the event {self.event}", "add sites")
-        basis = Design.of(self).standardise(total, options.min_cell)
+        basis = self.design.standardise(total, options.min_cell)
         if self.weights and total["weights"][1, 0] < _MIN_MEAN_WEIGHT:
             raise RunError(
                 f"the mean of the weights in {self.weights} is below {_MIN_MEAN_WEIGHT}, too small for accurate sums",
@@ -261,7 +267,7 @@ class Cox(TimeToEvent):
 
     def predict(self, model: Arrays, rows: Rows) -> F64:
         """Return each row's log hazard ratio."""
-        return LinearModel.from_arrays(model).margin(rows.matrix(self.columns))
+        return self._margins(model, rows)
 
     def mean_metrics(self, predictions_N: F64, rows: Rows) -> Mapping[str, float]:
         """Return nothing, because the partial likelihood is not a mean over rows."""
@@ -294,7 +300,7 @@ class Cox(TimeToEvent):
             )
         checks = {}
         if self.ph_test:
-            labels = [term.column for term in basis.terms]
+            labels = [term.label for term in basis.terms]
             checks["proportional_hazards"] = _proportional_hazards.table(diagnostics, solution, labels)
             notes.append(
                 f"Proportional hazards are tested against a trend in {'log ' * (self.ph_test == 'log')}time. A small "

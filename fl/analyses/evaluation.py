@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -28,6 +28,7 @@ class Predictive(Protocol):
     """The methods of ``fl.analyses.Analysis`` that an evaluation uses."""
 
     def source(self) -> TableSource: ...  # noqa: D102
+    def _outcome(self) -> tuple[str, tuple[Any, ...]]: ...
     def read(self, site: Site, part: Part) -> Rows: ...  # noqa: D102
     def predict(self, model: Arrays, rows: Rows) -> F64: ...  # noqa: D102
     def mean_metrics(self, predictions_N: F64, rows: Rows) -> Mapping[str, float]: ...  # noqa: D102
@@ -40,15 +41,15 @@ def evaluate(analysis: Predictive, model: Arrays, site: Site, asked: Sequence[st
     Raises:
         TaskError: If the site's data or the model does not match the analysis.
     """
-    source, rows = analysis.source(), analysis.read(site, "evaluation")
+    (target, classes), rows = analysis._outcome(), analysis.read(site, "evaluation")
     if not len(rows):
         return EvaluationResult(0, {})
-    targets_N, sums = rows[source.target], dict[str, float]()
-    of_classes = pooled.of_classes(asked) if source.classes else []
-    of_numbers = [] if source.classes else [name for name in asked if name in pooled.REGRESSION_METRICS]
+    targets_N, sums = rows[target], dict[str, float]()
+    of_classes = pooled.of_classes(asked) if classes else []
+    of_numbers = [] if classes else [name for name in asked if name in pooled.REGRESSION_METRICS]
     with np.errstate(all="ignore"):  # a metric that is not finite is reported as such
         predictions_N = np.asarray(analysis.predict(model, rows), np.float64)
-        if predictions_N.shape != targets_N.shape or len(source.classes) > 2:
+        if predictions_N.shape != targets_N.shape or len(classes) > 2:
             raise TaskError("an analysis must predict one value, or the log-odds of two classes, per row", public=True)
         means = {name: float(value) for name, value in analysis.mean_metrics(predictions_N, rows).items()}
         if of_classes:

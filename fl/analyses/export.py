@@ -19,6 +19,8 @@ import numpy as np
 
 from fl import seeding
 from fl.analyses import export_graphs
+from fl.analyses._formulas.export import derive, plausible_rows
+from fl.analyses._formulas.terms import columns_of
 from fl.analyses.base import Analysis
 from fl.analyses.cox import Cox
 from fl.analyses.gbdt.task import BoostedTrees
@@ -28,6 +30,7 @@ from fl.analyses.regression.linear import NUMERIC, LinearModel
 from fl.analyses.rows import Rows, TableSource
 from fl.arrays import F64, Arrays
 from fl.data import data_warnings, tables
+from fl.data._expressions import Expression, apply
 from fl.errors import TaskError
 from fl.predict.encoding import Encoder
 from fl.predict.manifest import Input, Manifest
@@ -48,14 +51,14 @@ def export_analysis(
     if not isinstance(analysis, GLM | Cox | BoostedTrees):
         raise TaskError(f"the analysis {name} has no model that can be exported")
     source = analysis.source()
-    offset = (analysis.offset or analysis.exposure) if isinstance(analysis, GLM) else None
-    names = [*analysis.columns, *filter(None, [offset])]
+    names = list(dict.fromkeys([*analysis.columns, *(name for it in _offsets(analysis) for name in columns_of(it))]))
+    target, classes = analysis._outcome()
     manifest = export_file.describe(
         Manifest(
             task=name,
             inputs=tuple(_input(analysis, source, column) for column in names),
-            target="" if isinstance(analysis, Cox) else source.target,
-            classes=source.classes,
+            target="" if isinstance(analysis, Cox) else target,
+            classes=classes,
             output="log_hazard_ratio" if isinstance(analysis, Cox) else "value",
             parser=source.parser_options(),
             lineage=dict(lineage),
@@ -66,9 +69,13 @@ def export_analysis(
         forest = Forest.from_arrays(arrays)
         scores, drawn = export_graphs.tree_ensemble(graph, forest), _at_thresholds(forest, manifest.inputs, generator)
     else:
-        linear = LinearModel.from_arrays(arrays)
-        scores = _linear_scores(graph, analysis, linear, manifest.inputs)
-        drawn = _near_centres(analysis, linear, manifest.inputs, generator)
+        linear, values = analysis._linear_model(arrays)
+        constants = dict(zip(analysis._expansion.constants, values, strict=True))
+        scores = _linear_scores(graph, analysis, linear, manifest.inputs, constants)
+        if analysis._expansion.variables:
+            drawn = _within_domain(analysis, linear, manifest.inputs, constants, generator)
+        else:
+            drawn = _near_centres(analysis, linear, manifest.inputs, generator)
     model = graph.finish(scores, len(names), is_classifier=bool(manifest.classes))
     export_file.name_interface(model.graph, names, manifest.output_name, stack=True)
 
@@ -77,6 +84,8 @@ def export_analysis(
     encoded, read = Encoder(Schema(manifest), None).encode(cells), _read_as_site(source, cells)
     inputs = {column: np.concatenate([encoded[column], drawn[column]]) for column in names}
     rows = Rows(values={column: np.concatenate([read[column], drawn[column]]) for column in names})
+    if isinstance(analysis, GLM) and analysis.offset:
+        rows = analysis._extend(rows, {analysis.offset: _offsets(analysis)[0]})
     predictions = analysis.predict(arrays, rows)
     if manifest.classes:
         predictions = np.stack([np.zeros(len(rows)), predictions], axis=1)
@@ -98,18 +107,60 @@ def _input(analysis: Analysis, source: TableSource, column: str) -> Input:
     )
 
 
-def _linear_scores(graph: export_graphs.Graph, analysis: GLM | Cox, model: LinearModel, inputs: Sequence[Input]) -> str:
-    scores = export_graphs.linear_predictor(graph, model)
+def _offsets(analysis: Analysis) -> list[Expression]:
+    """Return the offset, if there is one."""
+    if not (isinstance(analysis, GLM) and (name := analysis.offset or analysis.exposure)):
+        return []
+    column = Expression("column", value=name)
+    return [apply("Log", column) if analysis.exposure else analysis._expansion.roles.get(name, column)]
+
+
+def _design_columns(analysis: GLM | Cox) -> list[Expression]:
+    derived = analysis._expansion.columns
+    return [derived.get(name, Expression("column", value=name)) for name in analysis.design.columns]
+
+
+def _linear_scores(
+    graph: export_graphs.Graph,
+    analysis: GLM | Cox,
+    model: LinearModel,
+    inputs: Sequence[Input],
+    constants: Mapping[str, Any],
+) -> str:
+    names, columns_NC = [spec.name for spec in inputs], export_graphs.INPUT
+    if analysis._expansion.columns:
+        columns_NC = derive(graph, _design_columns(analysis), names, constants)
+    scores = export_graphs.linear_predictor(graph, model, columns_NC=columns_NC)
     bounds = [(-1, len(spec.values)) if spec.kind == "category" else (-math.inf, math.inf) for spec in inputs]
     if isinstance(analysis, GLM):
-        if analysis.offset or analysis.exposure:
-            offsets = graph.add("Gather", export_graphs.INPUT, [len(analysis.columns)], axis=1)
-            scores = graph.add("Add", scores, graph.add("Log", offsets) if analysis.exposure else offsets)
+        if offsets := _offsets(analysis):
+            scores = graph.add("Add", scores, derive(graph, offsets, names, constants))
         if analysis.exposure:
             bounds[-1] = (0, math.inf)
         if analysis._distribution == "poisson":
             scores = graph.add("Exp", scores)
     return export_graphs.nan_unless_between(graph, scores, bounds)
+
+
+def _within_domain(
+    analysis: GLM | Cox,
+    model: LinearModel,
+    inputs: Sequence[Input],
+    constants: Mapping[str, Any],
+    generator: np.random.Generator,
+) -> _Columns:
+    """Draw rows for which the terms of a formula are defined, and near their centres."""
+    columns, offsets = _design_columns(analysis), _offsets(analysis)
+
+    def contributions(drawn: _Columns) -> F64:
+        values = [it.evaluate({**drawn, **constants}) for it in columns]
+        terms = zip(model.columns_T, model.levels_T, model.centres_T, model.slopes_T, strict=True)
+        found = [(values[at] - centre) * slope for at, level, centre, slope in terms if level == NUMERIC]
+        found += [it.evaluate(drawn) + model.intercept for it in offsets]
+        return np.stack(np.broadcast_arrays(*found, *(values_N * 0 for values_N in values)), axis=1)
+
+    drawn = {spec.name: _draw(spec, generator) for spec in inputs}
+    return plausible_rows(drawn, inputs, columns, contributions, generator)
 
 
 def _near_centres(
@@ -166,7 +217,7 @@ def _read_as_site(source: TableSource, cells: Mapping[str, list[Any]]) -> _Colum
     import pyarrow as pa
     from pyarrow import parquet
 
-    table = pa.table({**dict.fromkeys((*source.columns, source.target), np.zeros(_ROWS)), **cells})
+    table = pa.table({**dict.fromkeys(source.used_columns(), np.zeros(_ROWS)), **cells})
     reader = dataclasses.replace(source, header=None, totals_row="keep", group=None)
     with tempfile.TemporaryDirectory() as directory, data_warnings.collect():  # warnings about synthetic data
         parquet.write_table(table, Path(directory, "synthetic.parquet"))

@@ -60,11 +60,11 @@ class Graph:
         return self._constants[-1].name
 
 
-def linear_predictor(graph: Graph, model: LinearModel) -> str:
+def linear_predictor(graph: Graph, model: LinearModel, *, columns_NC: str = INPUT) -> str:
     """Return ``LinearModel.margin``, shape ``(N, 1)``."""
     # A first term with the slope 0 keeps the tensors from being empty.
     columns_T, levels_T = np.append(0, model.columns_T), np.append(NUMERIC, model.levels_T)
-    values_NT = graph.add("Gather", INPUT, columns_T, axis=1)
+    values_NT = graph.add("Gather", columns_NC, columns_T, axis=1)
     indicators_NT = graph.add("Cast", graph.add("Equal", values_NT, levels_T.astype(np.float64)), to=TensorProto.DOUBLE)
     terms_NT = graph.add("Where", levels_T == NUMERIC, values_NT, indicators_NT)
     centred_NT = graph.add("Sub", terms_NT, np.append(0.0, model.centres_T))

@@ -29,7 +29,6 @@ from fl.analyses.regression import glm_fit, newton
 from fl.analyses.regression.design import Basis, invalid_argument, read_vector
 from fl.analyses.regression.glm_families import FAMILIES, Fitted, saturated_log_likelihood
 from fl.analyses.regression.glm_options import GLMOptions
-from fl.analyses.regression.linear import LinearModel
 from fl.analyses.rows import Rows
 from fl.analyses.steps import Fit, FitOptions, Step
 from fl.arrays import F64, I64, Arrays
@@ -57,10 +56,10 @@ class GLM(GLMOptions):
     def _cells(self) -> list[Cell]:
         source = self.source()
         if self._distribution != "poisson" and not self.trials:
-            return [ALL, *of_columns(source, [self.target, *source.columns])]
+            return [ALL, *of_columns(source, [self.target, *source.columns]), *self.design._cells]
         events = where(self.target, lambda counts_N: counts_N > 0, f"an event in {self.target}", "add sites")
         others = Cell(f"a non-event in {self.target}", "add sites", lambda rows: self._targets(rows) < 1)
-        return [ALL, events, *[others] * bool(self.trials), *of_columns(source, source.columns)]
+        return [ALL, events, *[others] * bool(self.trials), *of_columns(source, source.columns), *self.design._cells]
 
     def check_rows(self, rows: Rows) -> None:  # noqa: D102
         targets_N = rows[self.target]
@@ -91,7 +90,7 @@ class GLM(GLMOptions):
                 "an offset is a logarithm; for a Poisson model, task.exposure takes the value itself",
             )
 
-    def fields(self, step: Step) -> Mapping[str, Field]:  # noqa: D102
+    def _fit_fields(self, step: Step) -> Mapping[str, Field]:
         self._check_name(step)
         if step.name == "moments":
             fields = self.design.fields() | {"outcome": Moments(2), "counts": Integers(3), "saturated": Reals(1)}
@@ -103,7 +102,7 @@ class GLM(GLMOptions):
             return {"gradient": Reals(parameters)}
         return {"variances": Reals(parameters), "clusters": Integers(1)}
 
-    def answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:  # noqa: D102
+    def _fit_answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
         self._check_name(step)
         if step.name == "moments":
             return self.design.answer(rows) | self._describe_outcome(rows)
@@ -123,12 +122,12 @@ class GLM(GLMOptions):
         values = newton.answer(losses_N.sum() / unit, gradient_P / unit, hessian_PP / unit)
         return values | {"pearson": pearson_N[:, None][:, : int(not self.classes)]}
 
-    def workflow(self, options: FitOptions) -> Fit[Estimates]:  # noqa: D102
+    def _fit(self, options: FitOptions) -> Fit[Estimates]:
         return glm_fit.fit(self, options)
 
     def predict(self, model: Arrays, rows: Rows) -> F64:
         """Return the log-odds, the mean, or the expected count for the row's exposure."""
-        margins_N = LinearModel.from_arrays(model).margin(rows.matrix(self.columns)) + self._offsets(rows)
+        margins_N = self._margins(model, rows) + self._offsets(rows)
         with np.errstate(over="ignore"):
             return np.exp(margins_N) if self._distribution == "poisson" else margins_N
 
@@ -210,7 +209,7 @@ class GLM(GLMOptions):
         if self.site_effects and not family.is_informative(targets_N):  # an infinite intercept fits every row
             zeros_N = np.zeros(len(rows))
             return _LocalFit(rows, basis, Fitted(zeros_N, zeros_N, zeros_N), is_profiled=True)
-        margins_N = margins_N + basis.model(coefficients_P).margin(rows.matrix(self.columns))
+        margins_N = margins_N + basis.model(coefficients_P).margin(rows.matrix(basis.design.columns))
         priors_N = self._priors(rows)
         if self.site_effects:
             margins_N += family.intercept(margins_N, targets_N, priors_N=priors_N)

@@ -41,6 +41,7 @@ class Rows:
     people: int | None = None
     dropped: int = 0
     _persons: I64 | None = None
+    _derived: tuple[str, ...] = ()
     _excluded: _filter.Excluded = ()
     _site: str = ""
     _min_cell: int = 1
@@ -61,7 +62,8 @@ class Rows:
 
     def digest(self) -> bytes:
         """Return a hash of the values and their grouping that does not depend on the order of the rows."""
-        hashes_N = identities.hash_columns((self.values[name] for name in sorted(self.values)), len(self))
+        names = sorted(self.values.keys() - self._derived)  # the last bit of a logarithm depends on the processor
+        hashes_N = identities.hash_columns((self.values[name] for name in names), len(self))
         if self.groups is not None:
             places_N = np.unique(self.groups, return_inverse=True)[1]
             of_groups = np.zeros(len(self), np.uint64)
@@ -100,7 +102,7 @@ class TableSource(Tabular):
         return np.where(np.isnan(values_N), 0, np.searchsorted(deciles, values_N)).astype(np.int64)
 
     def _required(self, optional: Sequence[str]) -> list[str]:
-        return [name for name in (self.target, *self.columns) if name not in optional]
+        return [name for name in dict.fromkeys((self.target, *self.columns)) if name not in optional]
 
     def read_rows(self, site: Site, part: Part, optional: Sequence[str]) -> Rows:
         """Return the rows of one part that meet the filter, and have a value in each column but the ``optional``.
@@ -129,6 +131,29 @@ class TableSource(Tabular):
             _min_cell=site.access.min_cell,
             _persons=table.keys(person)[kept] if person and site.access.id_column else None,
         )
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class _WithoutTarget(TableSource):
+    """A table without a column that is the outcome."""
+
+    _has_target: ClassVar[bool] = False
+
+    def read_outcome(self, table: tables.Table) -> F64:
+        return self.read_column(table, self.target)
+
+    def _reader(self, site: Site | None = None) -> tables.Reader:
+        reader = super()._reader(site)
+        return dataclasses.replace(reader, columns=list(dict.fromkeys(reader.columns)))
+
+    def _named(self) -> list[str]:
+        return list(dict.fromkeys(super()._named()))
+
+    def _required(self, optional: Sequence[str]) -> list[str]:
+        return list(dict.fromkeys(super()._required(optional)))
+
+    def _numbers(self) -> list[str]:
+        return [name for name in dict.fromkeys(super()._numbers()) if self.feature(name)[0] == "number"]
 
 
 def _only_listed(table: tables.Table, column: str, indices_N: F64, count: int, key: str) -> F64:

@@ -28,13 +28,13 @@ from fl.errors import ConfigError
 
 NUMBER, CONDITION, CATEGORY, DATE, TEXT = "number", "condition", "category", "date", "text"
 TESTS: Mapping[str, Callable[..., Any]] = {"Equal": np.equal, "Less": np.less, "LessOrEqual": np.less_equal}
-_OPERATIONS: Mapping[str, Callable[..., Any]] = {
-    **{"Add": np.add, "Sub": np.subtract, "Mul": np.multiply, "Div": np.divide, "Pow": np.power, "Log": np.log},
-    **{"Exp": np.exp, "Sqrt": np.sqrt, "Abs": np.abs, "Floor": np.floor, "Min": np.minimum, "Max": np.maximum},
+_OPERATIONS: dict[str, Callable[..., Any]] = {
     "is.na": np.isnan,
     "&": lambda a, b: np.where((a == 0) | (b == 0), 0, a * b),
     "ifelse": lambda test, yes, no: np.where(test == 1, yes, np.where(test == 0, no, np.nan)),
 }
+_OPERATIONS |= {"Add": np.add, "Sub": np.subtract, "Mul": np.multiply, "Div": np.divide, "Pow": np.power, "Log": np.log}
+_OPERATIONS |= {"Exp": np.exp, "Sqrt": np.sqrt, "Abs": np.abs, "Floor": np.floor, "Min": np.minimum, "Max": np.maximum}
 _ARITHMETIC = {"+": "Add", "-": "Sub", "*": "Mul", "/": "Div", "^": "Pow"}
 _FUNCTIONS = "I log log2 log10 log1p exp sqrt abs floor pmin pmax ifelse is.na cut factor relevel as.numeric as.Date"
 

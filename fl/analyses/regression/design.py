@@ -18,6 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.analyses import distributions
+from fl.analyses._cells import Cell
 from fl.analyses.codec import Field, Integers, Moments
 from fl.analyses.regression.linear import NUMERIC, LinearModel, term_values
 from fl.analyses.regression.newton import Solution
@@ -42,14 +43,23 @@ class Term:
     name: str
     column: str
     level: int = NUMERIC
+    _label: str = dataclasses.field(default="", kw_only=True)
+    _contrasted: tuple[str, ...] = dataclasses.field(default=(), kw_only=True)
+    """The parts of an interaction that are compared with their factor's reference."""
+
+    @property
+    def label(self) -> str:
+        """The column, or the term of the formula, to which the coefficient belongs."""
+        return self._label or self.column
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Design:
-    """All terms of ``task.columns`` in order, including the reference levels."""
+    """All terms of ``task.columns`` or ``task.formula`` in order, including the reference levels."""
 
     columns: tuple[str, ...]
     terms: tuple[Term, ...]
+    _cells: tuple[Cell, ...] = dataclasses.field(default=(), kw_only=True)
 
     @classmethod
     def of(cls, task: TableOptions) -> Design:
@@ -63,17 +73,19 @@ class Design:
             levels = enumerate(task.categories.get(column, ()))
             terms += [Term(f"{column}[{tables.as_text(value)}]", column, level) for level, value in levels]
             terms += [] if column in task.categories else [Term(column, column)]
-        design = cls(tuple(task.columns), tuple(terms))
-        if design.size > MAX_TERMS:
+        return cls(tuple(task.columns), tuple(terms))._checked()
+
+    def _checked(self) -> Design:
+        if self.size > MAX_TERMS:
             raise ConfigError(
-                f"the model has {design.size:,} terms, and the limit is {MAX_TERMS}",
+                f"the model has {self.size:,} terms, and the limit is {MAX_TERMS}",
                 hint="use fewer columns, or merge levels with task.value_map",
             )
-        names = [INTERCEPT, *(term.name for term in terms)]
+        names = [INTERCEPT, *(term.name for term in self.terms)]
         if len(set(names)) < len(names):
             twice = next(name for name in names if names.count(name) > 1)
             raise ConfigError(f"two terms are named {twice}", hint="rename the column")
-        return design
+        return self
 
     @property
     def size(self) -> int:
@@ -83,11 +95,12 @@ class Design:
     def fields(self) -> dict[str, Field]:
         """Return the design's fields of the first sum: the moments of each number, and the count of each level."""
         numeric = sum(term.level == NUMERIC for term in self.terms)
-        return {"moments": Moments(numeric), "levels": Integers(len(self.terms) - numeric)}
+        return {"moments": Moments(numeric), "levels": Integers(len(self.terms) - numeric + len(self._cells))}
 
     def answer(self, rows: Rows) -> dict[str, npt.ArrayLike]:
         """At a site: return the values of ``fields``."""
         levels = [np.count_nonzero(rows[term.column] == term.level) for term in self.terms if term.level != NUMERIC]
+        levels += [np.count_nonzero(cell.select(rows)) for cell in self._cells]
         return {"moments": rows.matrix([term.column for term in self.terms if term.level == NUMERIC]), "levels": levels}
 
     def standardise(self, total: Total, min_cell: int) -> Basis:
@@ -99,12 +112,17 @@ class Design:
         moments, counts, rows = iter(total["moments"].T.tolist()), iter(total["levels"].tolist()), total.rows
         kept: dict[int, tuple[float, float]] = {}
         references: dict[str, Term] = {}
+        for cell, count in zip(self._cells[::-1], total["levels"][::-1], strict=False):
+            check_cell(count, min_cell, cell.what, cell.fix)
         for index, term in enumerate(self.terms):
             if term.level == NUMERIC:
                 _, mean, deviation = next(moments)
                 if not math.isfinite(deviation):
                     raise OverflowError(term.name)
                 check_binary(term.name, rows, mean, deviation, min_cell)
+                if any(reference.name in term._contrasted for reference in references.values()):
+                    references[term.column] = term  # its level has replaced a first level without rows
+                    continue
             else:
                 count = next(counts)
                 check_cell(count, min_cell, f"the level {term.name}", "merge levels with task.value_map")
@@ -263,7 +281,7 @@ class Basis:
         notes += [
             f"The first level of {term.column} has no rows, so {term.name} is the reference."
             for term in self.references
-            if term.level
+            if term.level > 0
         ]
         if solution.condition > 1e9:
             notes.append(

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 from typing import Annotated, Literal
 
-from fl.analyses.base import Analysis
-from fl.analyses.regression.design import Design
+from fl.analyses._formulas.task import FormulaAnalysis
 from fl.analyses.rows import TableSource
 from fl.config._bounds import Range, check_bounds
 from fl.errors import ConfigError
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class GLMOptions(Analysis):
+class GLMOptions(FormulaAnalysis):
     """The model's specification, which the sites' and the centre's parts of ``glm`` share."""
 
-    target: str
+    target: str = ""
     """The outcome column."""
 
     family: Literal["binomial", "gaussian", "poisson", "quasipoisson"] = "binomial"
@@ -57,6 +55,7 @@ class GLMOptions(Analysis):
     """For ``binomial`` and ``poisson``: apply Firth's correction, which gives finite estimates under separation."""
 
     def __post_init__(self) -> None:
+        self._apply_formula("target")
         check_bounds(self, "task.")
         if self.trials is not None:
             if self.family != "binomial" or self.classes:
@@ -81,7 +80,6 @@ class GLMOptions(Analysis):
         self._check_firth()
         self._check_offset()
         super().__post_init__()
-        Design.of(self)
 
     @property
     def _distribution(self) -> str:
@@ -114,10 +112,8 @@ class GLMOptions(Analysis):
                 )
             taken.add(column)
 
-    @functools.cached_property
-    def design(self) -> Design:
-        """The terms of ``columns``."""
-        return Design.of(self)
+    def _outcome(self) -> tuple[str, tuple[str | int | float | bool, ...]]:
+        return self.target, self.classes
 
     def source(self) -> TableSource:  # noqa: D102
         more = [column for column in (self.offset, self.exposure, self.weights, self.trials) if column]

@@ -1,0 +1,1 @@
+"""Formulas of ``glm`` and ``cox``: their variables, terms, sums and export."""
