@@ -209,3 +209,7 @@ def _small_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
             cells_N = np.where(np.isin(values_N, numbers), cells_N, len(values))  # other numbers are one cell
         if any(0 < people < min_cell for people in _people.count(cells_N, people_N)):
             yield name
+    rows = dataclasses.replace(rows, _persons=people_N)
+    for cell in task._cells():
+        if cell.is_derived and 0 < cell.people(rows) < min_cell:
+            yield cell.what.removeprefix("a group of ")

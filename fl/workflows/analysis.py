@@ -250,7 +250,7 @@ def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials
         if not holdout_of(exchange.split).is_empty:
             with contextlib.suppress(TooFewSitesError):  # the result then names the sites that its metrics omit
                 exchange.await_sites("the evaluation", among=answers.sites, needed=len(answers.sites))
-        found |= analytics.evaluate_fit(path, answers, len(task.source().classes))
+        found |= analytics.evaluate_fit(path, answers, len(task._outcome()[1]))
     tables = config.to_dict()  # for the labels and the methods paragraph
     found |= {key: tables[key] for key in ("task", "labels") if key in tables}
     found |= {"min_cell": workflow.options.min_cell, "fedfleet": __version__}

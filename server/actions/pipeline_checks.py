@@ -13,6 +13,7 @@ from typing import Any
 
 from fl.config import located, uploads
 from fl.config._task_specs import spec_of
+from fl.data._formula import expanded
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.report.formatting import names
@@ -140,7 +141,9 @@ def _check_supported(config: PipelineConfig, run: RunConfig, gate: Gate | None) 
 def _why_no_model(task: Mapping[str, Any]) -> str:
     if not spec_of(task).has_model:
         return f"the task {task['name']} has no model"
-    return next((f"a fit with task.{key} has no model" for key in ("site_effects", "trials") if task.get(key)), "")
+    return next(
+        (f"a fit with task.{key} has no model" for key in ("site_effects", "trials") if expanded(task).get(key)), ""
+    )
 
 
 def _monitored_run(model: TrainedModel | None, alias: str, gate: Gate, warnings: list[str]) -> RunConfig | None:

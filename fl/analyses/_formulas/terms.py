@@ -92,7 +92,8 @@ def _partitions(variable: Variable) -> Iterator[Expression]:
     pending = [operand]
     while pending:
         if (it := pending.pop()).kind in (CATEGORY, CONDITION) or it.op == "column":
-            yield it
+            if it.op != "column" or len(columns_of(operand)) <= 2:  # a score does not distinguish its items
+                yield it
             continue
         if it.op in ("Min", "Max", "Abs"):
             pair: list[Expression | float] = [*it.args, 0]

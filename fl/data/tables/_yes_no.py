@@ -13,6 +13,7 @@ from typing import Any
 
 from fl.config._task_specs import analysis_spec
 from fl.data import data_warnings
+from fl.data._formula import expanded
 from fl.data.column_mapping import as_values, mapped_values
 from fl.data.tables import words
 from fl.data.tables.rules import ColumnRules
@@ -41,6 +42,7 @@ def question(column: str, rules: ColumnRules) -> str:
 
 def question_of_task(task: Mapping[str, Any]) -> str:
     """Return the first ``question`` about the ``[task]`` table of a built-in task."""
+    task = expanded(task)
     yes_no, missing = (*task.get("yes_no", ()), task.get("event")), task.get("missing_values")
     logistic_target = task.get("target") if analysis_spec(task["name"]).is_logistic else None
     for column in task.get("value_map") or ():

@@ -102,7 +102,7 @@ def _no_column(path: Path, site_names: Sequence[str], header: Sequence[str], *, 
     if boxes := [name for name in named if normalise(name).startswith(prefixes)]:
         hint = f"it is a REDCap checkbox field: list {', '.join(boxes)} in task.columns and task.yes_no"
     elif any(_FORMULA.search(name) for name in missing):
-        hint = "formulas are not supported, so a product or other derived term must be a column of each site's table"
+        hint = "write a derived term in task.formula of glm or cox; otherwise it must be a column of each site's table"
         public += f"; {hint}"
     else:
         hint = str(unknown("column", site_names[0], named).hint)

@@ -15,6 +15,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from fl.aggregation.private import describe_guarantee
+from fl.data._formula import expanded
 from fl.report import formatting, result
 from fl.system.text import counted
 from server.home import Home
@@ -211,7 +212,7 @@ def card(
 
 
 def _data(model: Model, run: Run, row: ModelRow) -> TrainingData:
-    provenance, task = json.loads(model.provenance or "{}"), run.run_file.get("task", {})
+    provenance, task = json.loads(model.provenance or "{}"), expanded(run.run_file.get("task", {}))
     study = run.run_file.get("run", {})  # the row of an imported journal has no dataset and purpose
     sites = provenance.get("sites") or dict.fromkeys(row.app.sites if row.app else ())
     return TrainingData(

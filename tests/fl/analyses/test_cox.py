@@ -196,7 +196,7 @@ def test_times_that_differ_by_rounding_errors_are_tied():
     [
         ("start", "task.entry"),
         ("stratify", "task.strata"),
-        ("formula", "a column of each site's table"),
+        ("interactions", "task.formula"),
         ("frailty", "known: "),
         ("evnet", "did you mean task.event?"),
     ],
