@@ -137,7 +137,7 @@ class TableOne(Analysis):
         for group in itertools.compress(groups, _is_small(shares_G, minimum)):
             which = "" if group == ALL else f" with {self.by} = {group}"
             hint = "merge groups with task.value_map, or add sites"
-            raise RunError(f"there are fewer than {min_cell} people{which} (analysis.min_cell)", hint=hint)
+            raise RunError(f"there are fewer than {_as_people(min_cell)}{which} (analysis.min_cell)", hint=hint)
         moments, people_CG = np.zeros((3, len(numeric), len(groups))), np.zeros((len(numeric), len(groups)))
         for index, name in enumerate(numeric):
             moments[:, index], cells = total[f"moments {name}"], total[f"cells {name}"].reshape(len(groups), -1)
@@ -186,8 +186,8 @@ class TableOne(Analysis):
             yield f"Standardised mean differences (SMD) are absolute and use the known values{pairs}."
         if any(line["note"] for line in lines):
             yield (
-                f"Figures that describe fewer than {min_cell} people (analysis.min_cell) are suppressed, and those "
-                f"that would reveal them are suppressed or rounded. Quartiles need {4 * min_cell} people."
+                f"Figures that describe fewer than {_as_people(min_cell)} (analysis.min_cell) are suppressed, and "
+                f"those that would reveal them are suppressed or rounded. Quartiles need {_as_people(4 * min_cell)}."
             )
 
     def _counts(self, total: Total, name: str) -> I64:
@@ -212,6 +212,10 @@ class TableOne(Analysis):
 
     def _groups(self) -> list[str]:
         return [ALL, *(self._levels(self.by) if self.by else ())]
+
+
+def _as_people(count: int) -> str:
+    return counted(count, "person", "people")
 
 
 def _is_small(counts: I64, minimum: int) -> npt.NDArray[np.bool_]:

@@ -28,6 +28,7 @@ from fl.data import _people, tables
 from fl.errors import ConfigError, RunError, TaskError
 from fl.privacy.noise import MAX_NORM
 from fl.queries.noised import Noised, privacy_units
+from fl.system.text import counted
 from fl.tasks.base import Site, Task
 from fl.tasks.builtin.tabular_survey import NO_YES
 from fl.tasks.survey import Survey
@@ -247,8 +248,9 @@ class KaplanMeier(TimeToEvent):
         if self.times:
             found["survival_at"] = list(self._at_named_times(curves, total["at_risk"], options.min_cell))
             if any(row["note"] for row in found["survival_at"]):
+                minimum = counted(options.min_cell, "person", "people")
                 notes.append(
-                    f"Figures at a named time are suppressed if fewer than {options.min_cell} people are at risk, or "
+                    f"Figures at a named time are suppressed if fewer than {minimum} are at risk, or "
                     "have an event since the previous time or afterwards (analysis.min_cell)."
                 )
         if any(curve.is_merged for curve in curves):
