@@ -19,11 +19,10 @@ import numpy.typing as npt
 
 from fl.analyses import distributions
 from fl.analyses._cells import ALL, Cell, of_columns, where
-from fl.analyses._formulas.task import FormulaAnalysis
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Moments, Reals
 from fl.analyses.estimates import Estimates
-from fl.analyses.regression import newton
+from fl.analyses.regression import _by_site, _inference, newton
 from fl.analyses.regression.design import Basis, check_cell, is_constant, read_vector
 from fl.analyses.rows import Rows, TableSource
 from fl.analyses.steps import Fit, FitOptions, Step, Total
@@ -52,7 +51,7 @@ MIN_EVENTS_PER_TERM, MIN_CLUSTERS = 10, 30
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Cox(FormulaAnalysis, TimeToEvent):
+class Cox(_inference.Regression, TimeToEvent):
     """Cox regression with a baseline hazard for each site.
 
     The estimates are those of the pooled rows with the sites as strata. The model predicts the log hazard ratio against
@@ -111,6 +110,7 @@ class Cox(FormulaAnalysis, TimeToEvent):
             if key != "strata" and name in (*self.categories, *self.dates, *self.yes_no):
                 raise ConfigError(f"task.{key} is {name}, which has another type", hint="name a column of numbers")
         super().__post_init__()
+        self._check_inference(has_intercept=False)
 
     def _roles(self) -> list[tuple[str, str]]:
         """Return the key and name of each column besides the outcome and the covariates."""
@@ -160,6 +160,12 @@ class Cox(FormulaAnalysis, TimeToEvent):
             lambda rows: np.isin(np.arange(len(rows)), self._intervals(rows).compared_events()),
         )
 
+    def _outcomes(self, rows: Rows) -> list[F64]:
+        return [rows[self.event]]
+
+    def _informative_outcomes(self, rows: Rows) -> list[F64]:
+        return [rows[self.event] * self._compared_events().select(rows)]
+
     def _events(self) -> Cell:
         return where(self.event, lambda events_N: events_N > 0, f"the event {self.event}", "add sites")
 
@@ -168,7 +174,9 @@ class Cox(FormulaAnalysis, TimeToEvent):
         design = self.design
         if step.name == MOMENTS:
             more = {name: Moments(1) for name, is_set in [("times", self.ph_test), ("weights", self.weights)] if is_set}
-            return design.fields() | {"events": Integers(1), **more}
+            return design.fields() | {"events": Integers(1), **more} | _inference.level_fields(self, step)
+        if self._reveals_site() and step.name in _by_site.STEPS:
+            return _by_site.fields(self, step)
         if step.name not in (LIKELIHOOD, DIAGNOSTICS):
             raise TaskError(f"the task cox has only the steps {MOMENTS}, {LIKELIHOOD} and {DIAGNOSTICS}", public=True)
         terms = len(design.basis(step))
@@ -179,6 +187,8 @@ class Cox(FormulaAnalysis, TimeToEvent):
 
     def _fit_answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
         """See ``Analysis``. A site without events has no risk sets, so only its moments are not 0."""
+        if self._reveals_site() and step.name in _by_site.STEPS:
+            return _by_site.answer(self, step, rows)
         design, time_N, event_N = self.design, rows[self.time], rows[self.event]
         values: dict[str, npt.ArrayLike] = {}
         if step.name == MOMENTS:
@@ -186,6 +196,7 @@ class Cox(FormulaAnalysis, TimeToEvent):
                 values["times"] = self._transform(time_N[event_N > 0, None])
             if self.weights:
                 values["weights"] = rows[self.weights][:, None]
+            values |= _inference.count_levels(self, step, rows)
             return design.answer(rows) | {"events": [np.count_nonzero(event_N)]} | values
         basis = design.basis(step)
         coefficients_T = read_vector(step, "coefficients", len(basis))
@@ -226,7 +237,7 @@ class Cox(FormulaAnalysis, TimeToEvent):
 
     def _fit(self, options: FitOptions) -> Fit[Estimates]:
         """See ``Analysis``."""
-        total = yield Step(MOMENTS)
+        total = yield _inference.first_step(options)
         events = int(total["events"][0])
         if not events:
             raise RunError(
@@ -263,7 +274,9 @@ class Cox(FormulaAnalysis, TimeToEvent):
                 hint="use columns that vary within sites and strata, because each has its own baseline hazard",
             )
         diagnostics = yield step_at(DIAGNOSTICS, solution.coefficients_P)
-        return self._estimates(basis, solution, diagnostics, events, options)
+        found = self._estimates(basis, solution, diagnostics, events, options)
+        found = _inference.with_levels(found, self, total, options.min_cell)
+        return (yield from _by_site.extend(found, self, solution, step_at, options))
 
     def predict(self, model: Arrays, rows: Rows) -> F64:
         """Return each row's log hazard ratio."""
@@ -306,16 +319,18 @@ class Cox(FormulaAnalysis, TimeToEvent):
                 f"Proportional hazards are tested against a trend in {'log ' * (self.ph_test == 'log')}time. A small "
                 f"p-value suggests that a hazard ratio changes over time.{' This test is not robust.' * self.robust}"
             )
-        variances_T = None
+        variances_T, covariance_TT = None, None
         if self.ridge:
             notes.append(f"The ridge penalty {self.ridge:g} biases the estimates, so there are no intervals or tests.")
         else:
             statistic = max(0.0, 2 * (solution.first.loss - solution.loss))
             p_value = distributions.chi_squared_sf(statistic, solution.rank)
             summary |= {"likelihood_ratio": statistic, "df": solution.rank, "p_value": p_value}
-            variances_T = _sandwich(solution, diagnostics) if self.robust else np.diag(solution.covariance_PP)
+            summary["aic"] = 2 * (solution.loss + solution.rank)
+            covariance_TT = _sandwich(solution, diagnostics) if self.robust else solution.covariance_PP
+            variances_T = np.diag(covariance_TT)
             notes += self._inference_notes(solution, diagnostics, events)
-        return Estimates(
+        found = Estimates(
             title=f"Cox regression of the time to {self.event}, stratified by {strata}",
             tables={"coefficients": basis.table(solution, variances_T, options.confidence), **checks},
             summary=summary | {"c_index": concordant / comparable if comparable else math.nan},
@@ -323,6 +338,7 @@ class Cox(FormulaAnalysis, TimeToEvent):
             notes=[*notes, *basis.notes(solution)],
             model=basis.model(solution.coefficients_P).to_arrays(),
         )
+        return _inference.with_tests(found, self, basis, covariance_TT, options.confidence)
 
     def _inference_notes(self, solution: newton.Solution, diagnostics: Total, events: int) -> list[str]:
         notes = []
@@ -349,7 +365,7 @@ def _sum_by_cluster(values_NT: F64, rows: Rows) -> F64:
 
 
 def _sandwich(solution: newton.Solution, diagnostics: Total) -> F64:
-    """Return the robust variances.
+    """Return the robust covariance matrix.
 
     Raises:
         RunError: If there are too few clusters. The clusters' scores add up to 0, so one of them is redundant.
@@ -361,4 +377,4 @@ def _sandwich(solution: newton.Solution, diagnostics: Total) -> F64:
         )
     scores_TT, upper = np.zeros_like(solution.covariance_PP), np.triu_indices(len(solution.covariance_PP))
     scores_TT[upper] = scores_TT[upper[::-1]] = diagnostics["scores"]
-    return np.diag(solution.covariance_PP @ scores_TT @ solution.covariance_PP)
+    return solution.covariance_PP @ scores_TT @ solution.covariance_PP

@@ -25,7 +25,7 @@ from fl.analyses._cells import ALL, Cell, of_columns, where
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Moments, Reals, unpack_float64
 from fl.analyses.estimates import Estimates
-from fl.analyses.regression import glm_fit, newton
+from fl.analyses.regression import _by_site, _inference, glm_fit, newton
 from fl.analyses.regression.design import Basis, invalid_argument, read_vector
 from fl.analyses.regression.glm_families import FAMILIES, Fitted, saturated_log_likelihood
 from fl.analyses.regression.glm_options import GLMOptions
@@ -91,21 +91,27 @@ class GLM(GLMOptions):
             )
 
     def _fit_fields(self, step: Step) -> Mapping[str, Field]:
+        if self._reveals_site() and step.name in _by_site.STEPS:
+            return _by_site.fields(self, step)
         self._check_name(step)
         if step.name == "moments":
             fields = self.design.fields() | {"outcome": Moments(2), "counts": Integers(3), "saturated": Reals(1)}
+            fields |= _inference.level_fields(self, step)
             return fields | ({"weighted": Moments(7)} if self._is_weighted else {})
         parameters = len(self.design.basis(step)) + (not self.site_effects)
         if step.name == "likelihood":
             return newton.fields(parameters) | {"pearson": Moments(int(not self.classes))}
         if step.name == "firth":
             return {"gradient": Reals(parameters)}
-        return {"variances": Reals(parameters), "clusters": Integers(1)}
+        pairs = {"covariances": Reals(parameters * (parameters - 1) // 2)} if step.arguments.get("pairs") else {}
+        return {"variances": Reals(parameters), "clusters": Integers(1), **pairs}
 
     def _fit_answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
+        if self._reveals_site() and step.name in _by_site.STEPS:
+            return _by_site.answer(self, step, rows)
         self._check_name(step)
         if step.name == "moments":
-            return self.design.answer(rows) | self._describe_outcome(rows)
+            return self.design.answer(rows) | self._describe_outcome(rows) | _inference.count_levels(self, step, rows)
         local = self._evaluate(step, rows)
         if step.name in ("sandwich", "firth"):
             tensor = (step.arrays or {}).get("bread")
@@ -248,8 +254,8 @@ class _LocalFit:
         return gradient_P
 
     def sandwich(self, bread_PP: F64) -> dict[str, npt.ArrayLike]:
-        """Return the diagonal of ``bread @ meat @ bread.T``, and the number of clusters that contribute to it."""
-        variances_P, open_P = np.zeros(self.parameters), np.zeros(self.parameters)
+        """Return ``bread @ meat @ bread.T``, and the number of clusters that contribute to it."""
+        covariance_PP, open_P = np.zeros_like(bread_PP), np.zeros(self.parameters)
         groups_N = np.arange(len(self.rows)) if self.rows.groups is None else self.rows.groups
         order_N = np.argsort(groups_N, kind="stable")
         is_first_N = np.ones(len(order_N), np.bool_)
@@ -259,10 +265,13 @@ class _LocalFit:
             # The first row continues the previous block's last group, which stays open until another one starts.
             scores_BP = np.vstack([open_P, matrix_BP * self.fitted.residuals_N[members_B, None]])
             scores_GP = np.add.reduceat(scores_BP, np.flatnonzero(np.append(True, is_first_N[block])))
-            variances_P += np.square(scores_GP[:-1] @ bread_PP.T).sum(axis=0)
+            influences_GP = scores_GP[:-1] @ bread_PP.T
+            covariance_PP += influences_GP.T @ influences_GP
             open_P = scores_GP[-1]
         clusters = int(is_first_N.sum()) if self.fitted.weights_N.any() else 0
-        return {"variances": variances_P + np.square(bread_PP @ open_P), "clusters": [clusters]}
+        covariance_PP += np.outer(bread_PP @ open_P, bread_PP @ open_P)
+        pairs = covariance_PP[np.triu_indices(self.parameters, 1)]
+        return {"variances": np.diag(covariance_PP), "covariances": pairs, "clusters": [clusters]}
 
     def _blocks(self) -> list[slice]:
         return [slice(start, start + _BLOCK_ROWS) for start in range(0, len(self.rows), _BLOCK_ROWS)]

@@ -10,6 +10,7 @@ Shape letters: N rows, T terms of a basis, P parameters (the intercept, if any, 
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 import sys
 from typing import Any
@@ -240,20 +241,12 @@ class Basis:
         scales_P = np.concatenate([np.ones(len(intercept)), self.scales_T]) / unit
         estimates_P = self.contrasts(count) @ solution.coefficients_P / scales_P
         errors_P = np.full(count, np.nan) if variances_P is None else np.sqrt(variances_P) / scales_P
-        quantile = distributions.t_isf((1 - confidence) / 2, df)
         places = {name: place for place, name in enumerate(intercept + self.names) if not solution.is_aliased_P[place]}
         references, table = {term.name for term in self.references}, []
         for name in intercept + [term.name for term in self.design.terms]:
             estimate, error = (estimates_P[places[name]], errors_P[places[name]]) if name in places else (np.nan,) * 2
-            with np.errstate(all="ignore"):
-                statistic, lower, upper = estimate / error, estimate - quantile * error, estimate + quantile * error
-                ratios = {"ratio": np.exp(estimate), "ratio_lower": np.exp(lower), "ratio_upper": np.exp(upper)}
-            numbers = {"coefficient": estimate, "std_error": error, "statistic": statistic}
-            numbers |= {"p_value": 2 * distributions.t_sf(abs(float(statistic)), df), "lower": lower, "upper": upper}
-            numbers |= ratios if has_ratio else {}
             note = "" if name in places else "reference" if name in references else "aliased"
-            finite = {key: float(value) if math.isfinite(value) else None for key, value in numbers.items()}
-            table.append({"term": name, **finite, "note": note})
+            table.append(_estimate_row(name, estimate, error, confidence, df, has_ratio) | {"note": note})
         return table
 
     def notes(self, solution: Solution) -> list[str]:
@@ -290,6 +283,23 @@ class Basis:
                 "collinear columns and extreme values."
             )
         return notes
+
+
+_t_quantile = functools.lru_cache(distributions.t_isf)
+
+
+def _estimate_row(
+    name: str, estimate: float, error: float, confidence: float, df: float, has_ratio: bool
+) -> dict[str, Any]:
+    """Return an estimate with its Wald test and interval."""
+    with np.errstate(all="ignore"):
+        margin = _t_quantile((1 - confidence) / 2, df) * error
+        statistic, lower, upper = np.divide(estimate, error), estimate - margin, estimate + margin
+        ratios = {"ratio": np.exp(estimate), "ratio_lower": np.exp(lower), "ratio_upper": np.exp(upper)}
+    numbers = {"coefficient": estimate, "std_error": error, "statistic": statistic}
+    numbers |= {"p_value": 2 * distributions.t_sf(abs(float(statistic)), df), "lower": lower, "upper": upper}
+    numbers |= ratios if has_ratio else {}
+    return {"term": name, **{key: float(value) if math.isfinite(value) else None for key, value in numbers.items()}}
 
 
 def check_cell(count: float, min_cell: int, what: str, fix: str) -> None:

@@ -14,9 +14,10 @@ from typing import Any
 
 import numpy as np
 
+from fl.analyses import distributions
 from fl.analyses.codec import pack_float64
 from fl.analyses.estimates import Estimates
-from fl.analyses.regression import _firth, newton
+from fl.analyses.regression import _by_site, _firth, _inference, newton
 from fl.analyses.regression.design import Basis, check_binary, check_cell, is_constant
 from fl.analyses.regression.glm_families import FAMILIES
 from fl.analyses.regression.glm_options import GLMOptions
@@ -121,15 +122,18 @@ class _Problem:
 
 def fit(task: GLMOptions, options: FitOptions) -> Fit[Estimates]:
     """See ``Analysis.workflow``."""
-    problem = _read_problem(task, (yield Step("moments")), options.min_cell)
+    first = yield _inference.first_step(options)
+    problem = _read_problem(task, first, options.min_cell)
     basis, family = problem.basis, FAMILIES[task.family]
     solution = yield from _solve(problem)
     df = problem.residual_df(solution) if problem.has_dispersion and not task.ridge else math.inf
-    variances_P, clusters = None, None
+    variances_P, covariance_PP, clusters = None, None, None
     if not task.ridge and not problem.is_perfect(solution):
         variances_P = basis.variances(solution.covariance_PP) * problem.dispersion(solution)
+        contrasts_PP = basis.contrasts(len(variances_P))
+        covariance_PP = contrasts_PP @ solution.covariance_PP @ contrasts_PP.T
         if task.robust:
-            variances_P, clusters = yield from _sandwich(problem, solution, variances_P)
+            variances_P, covariance_PP, clusters = yield from _sandwich(problem, solution, variances_P, options)
             df = clusters - 1 if problem.has_dispersion and clusters else df
     coefficients_P = solution.coefficients_P * problem.scale
     if problem.is_gaussian and not task.site_effects:
@@ -146,7 +150,7 @@ def fit(task: GLMOptions, options: FitOptions) -> Fit[Estimates]:
     notes = [*_describe_model(problem), *basis.notes(solution), *_describe_inference(problem, solution, summary, df)]
     if variances_P is not None and np.isnan(variances_P[~solution.is_aliased_P]).any():
         notes.append("A robust standard error is left out where it is 0, as for a level with only a single cluster.")
-    return Estimates(
+    found = Estimates(
         title=f"{family.title} of {task.target}",
         tables={"coefficients": table},
         summary=summary,
@@ -154,6 +158,10 @@ def fit(task: GLMOptions, options: FitOptions) -> Fit[Estimates]:
         notes=notes,
         model=None if task.site_effects or task.trials else basis.model(coefficients_P).to_arrays(),
     )
+    found = _inference.with_tests(found, task, basis, covariance_PP, options.confidence, df)
+    found = _inference.with_levels(found, task, first, options.min_cell)
+    sums = _by_site.extend(found, task, solution, problem.step, options, df=df, scale=problem.scale, unit=problem.unit)
+    return (yield from sums)
 
 
 def _read_problem(task: GLMOptions, total: Total, min_cell: int) -> _Problem:
@@ -239,8 +247,10 @@ def _solve(problem: _Problem) -> Fit[newton.Solution]:
     return solution
 
 
-def _sandwich(problem: _Problem, solution: newton.Solution, variances_P: F64) -> Fit[tuple[F64, int | None]]:
-    """Return the robust variances, and the number of clusters if there are groups.
+def _sandwich(
+    problem: _Problem, solution: newton.Solution, variances_P: F64, options: FitOptions
+) -> Fit[tuple[F64, F64 | None, int | None]]:
+    """Return the robust variances, their scaled matrix if all sites can send it, and the number of any clusters.
 
     Sites apply the bread themselves. They then send only each variance's ratio to the model-based one, which suits the
     codec whatever the scale of the residuals.
@@ -249,7 +259,8 @@ def _sandwich(problem: _Problem, solution: newton.Solution, variances_P: F64) ->
     errors_P = np.sqrt(np.where(solution.is_aliased_P, 1, variances_P))
     bread_PP = problem.basis.contrasts(len(errors_P)) @ solution.covariance_PP / errors_P[:, None]
     step = problem.step("sandwich", solution.coefficients_P)
-    total = yield dataclasses.replace(step, arrays={"bread": pack_float64(bread_PP)})
+    arguments = {**step.arguments, "pairs": True} if options._sites else step.arguments
+    total = yield Step(step.name, arguments, {"bread": pack_float64(bread_PP)})
     clusters = int(total["clusters"][0]) if problem.task.group else None
     if clusters is not None and clusters <= solution.rank:
         raise RunError(
@@ -257,7 +268,11 @@ def _sandwich(problem: _Problem, solution: newton.Solution, variances_P: F64) ->
             f"{problem.task.group} has {clusters}",
             hint="use a finer task.group or fewer columns, or leave task.robust out",
         )
-    return np.where(total["variances"] > 1e-9, total["variances"] * variances_P, np.nan), clusters
+    scaled_PP = None
+    if options._sites:
+        scaled_PP, upper = np.diag(total["variances"]), np.triu_indices(len(errors_P), 1)
+        scaled_PP[upper] = scaled_PP[upper[::-1]] = total["covariances"]
+    return np.where(total["variances"] > 1e-9, total["variances"] * variances_P, np.nan), scaled_PP, clusters
 
 
 def _pearson(total: Total) -> float:
@@ -285,9 +300,22 @@ def _summarise(problem: _Problem, solution: newton.Solution) -> dict[str, Any]:
             log_variance = math.nan if problem.is_perfect(solution) else math.log(2 * loss / rows)
             log_likelihood = -rows / 2 * (math.log(2 * math.pi) + log_variance + 2 * math.log(problem.scale) + 1)
             log_likelihood += problem.saturated
+            summary |= _compare_with_null(problem, solution, df, summary["df_null"])
         if problem.task.family != "quasipoisson":
             summary |= {"log_likelihood": log_likelihood, "aic": 2 * (rows - df - log_likelihood)}
     return summary | {"iterations": solution.iterations}
+
+
+def _compare_with_null(problem: _Problem, solution: newton.Solution, df: int, df_null: int) -> dict[str, float]:
+    """Return a linear model's adjusted R², and its F test unless that would contradict robust standard errors."""
+    if solution.first.loss <= 0:
+        return {}
+    unexplained, slopes = max(solution.loss, 0.0) / solution.first.loss, df_null - df
+    found = {"adjusted_r_squared": 1 - unexplained * df_null / df}
+    if slopes and not (problem.task.robust or problem.is_perfect(solution)):
+        statistic = max(0.0, 1 / unexplained - 1) * df / slopes
+        found |= {"f_statistic": statistic, "df": slopes, "p_value": distributions._f_sf(statistic, slopes, df)}
+    return found
 
 
 def _describe_model(problem: _Problem) -> Iterator[str]:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import dataclasses
 from typing import Annotated, Literal
 
-from fl.analyses._formulas.task import FormulaAnalysis
-from fl.analyses.rows import TableSource
+from fl.analyses.regression._inference import Regression
+from fl.analyses.rows import Rows, TableSource
+from fl.arrays import F64
 from fl.config._bounds import Range, check_bounds
 from fl.errors import ConfigError
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class GLMOptions(FormulaAnalysis):
+class GLMOptions(Regression):
     """The model's specification, which the sites' and the centre's parts of ``glm`` share."""
 
     target: str = ""
@@ -80,6 +81,16 @@ class GLMOptions(FormulaAnalysis):
         self._check_firth()
         self._check_offset()
         super().__post_init__()
+        self._check_inference(has_intercept=not self.site_effects)
+        if self._reveals_site() and self.family == "quasipoisson":
+            raise ConfigError("task.by_site has no test for the family quasipoisson", hint="leave it out")
+        if self._reveals_site() and not self.site_effects:
+            raise ConfigError("task.by_site needs task.site_effects", hint="set site_effects = true")
+
+    def _outcomes(self, rows: Rows) -> list[F64]:
+        if self.family == "binomial":
+            return [rows[self.target], (rows[self.trials] if self.trials else 1) - rows[self.target]]
+        return [] if self.family == "gaussian" else [rows[self.target]]
 
     @property
     def _distribution(self) -> str:
