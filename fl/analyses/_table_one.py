@@ -25,6 +25,7 @@ from fl.analyses.steps import Fit, FitOptions, Step, Total
 from fl.arrays import F64, I64
 from fl.data import _people, tables
 from fl.errors import ConfigError, RunError, TaskError
+from fl.system.text import counted
 from fl.tasks.builtin.tabular_data import TableOptions
 from fl.tasks.builtin.tabular_survey import NO_YES
 

@@ -303,7 +303,7 @@ ALWAYS = {
     "file_column label_column columns categories dates yes_no separator decimal header value_map censored totals_row "
     "scale missing base text prompt prompt_template chat max_tokens rank alpha lora_factors target_modules dtype ridge "
     "weights trials firth "
-    "times complete_cases "
+    "entry times complete_cases "
     "robust stratified family offset exposure site_effects by step until time event trees depth learning_rate bins "
     "contrasts by_site min_leaf l2 growth",
 }
