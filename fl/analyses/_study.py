@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any, ClassVar, NoReturn
 
 from fl.analyses import _subgroups
+from fl.analyses._errors import _naming
 from fl.analyses._table_one import _Source
-from fl.analyses.base import Analysis, _naming
+from fl.analyses.base import Analysis
 from fl.analyses.rows import Rows, TableSource
 from fl.analyses.steps import FitOptions, Step
 from fl.arrays import I64
@@ -201,7 +202,7 @@ def _entries(reader: TableSource, column: str) -> dict[str, Any]:
 def _by_column(key: str, value: Any, columns: Sequence[str]) -> dict[str, Any]:
     """Return a key's entries by column. A list of missing values applies to all ``columns``."""
     if isinstance(value, list | tuple) and key in ("yes_no", "missing_values"):
-        return dict.fromkeys(map(str, value)) if key == "yes_no" else dict.fromkeys(columns, list(value))
+        return dict.fromkeys(map(str, value)) if key == "yes_no" else {name: list(value) for name in columns}
     if value is not None and (key == "yes_no" or not isinstance(value, Mapping)):
         raise ConfigError(f"task.{key} is {value!r}, must be a {'list' if key == 'yes_no' else 'table'}")
     return dict(value or {})

@@ -15,7 +15,8 @@ from typing import Any, ClassVar
 import numpy as np
 
 from fl.analyses import _cells, _exclusions
-from fl.analyses.base import Analysis, _naming
+from fl.analyses._errors import _naming
+from fl.analyses.base import Analysis
 from fl.analyses.codec import BITS, Field, Integers
 from fl.analyses.row_cache import RowCache
 from fl.analyses.steps import Step, Total

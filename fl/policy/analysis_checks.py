@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from fl.analyses import Analysis, _cells
-from fl.analyses.base import _naming
+from fl.analyses._errors import _naming
 from fl.analyses.query import _ROWS, AnalysisQuery
 from fl.data import _people
 from fl.errors import TaskError

@@ -22,8 +22,9 @@ from fl.aggregation import data_checks
 from fl.aggregation.aggregator import Sum
 from fl.aggregation.exchange import Exchange
 from fl.analyses import _cells, _exclusions
+from fl.analyses._errors import _naming
 from fl.analyses._study import Study
-from fl.analyses.base import _naming, check_run_file
+from fl.analyses.base import check_run_file
 from fl.analyses.query import AnalysisQuery, _fields
 from fl.arrays import Arrays
 from fl.data.holdout import holdout_of
