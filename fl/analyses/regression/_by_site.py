@@ -1,6 +1,6 @@
 """``task.by_site``: the model in which one term has its own coefficients at each site, and its test.
 
-In the step ``profile``, each site maximises its likelihood over its own coefficients, so the centre fits the common ones
+In the step ``profile``, each site maximises its likelihood over its own coefficients, so the centre fits the others
 from ordinary totals. In ``site estimates``, each site fills only its own part of the sum, which masks do not hide.
 Both steps have the arguments of the model's step ``likelihood``, and keep the unit of its sums.
 
@@ -88,7 +88,7 @@ def extend(
 ) -> Fit[Estimates]:
     """Add the test and the sites' estimates to the result of the common model, if the task asks for them.
 
-    A linear model has ``df`` residual degrees of freedom and a target divided by ``scale``. Sums are divided by ``unit``.
+    A linear model has ``df`` residual degrees of freedom and a target divided by ``scale``. Sums are in ``unit``.
     """
     if not task._reveals_site():
         return found
@@ -174,7 +174,7 @@ def _profile(
 
 
 def _is_large(task: Regression, rows: Rows, terms_NK: F64, min_cell: float) -> bool:
-    """Whether each level has enough people with each outcome. A number must differ from its commonest value in enough."""
+    """Whether each level has enough people with each outcome. For a number, those off its commonest value count."""
     _, levels_N, counts = np.unique(terms_NK, axis=0, return_inverse=True, return_counts=True)
     levels_N, is_factor = levels_N.ravel(), len(counts) <= terms_NK.shape[1] + 1
     cells = [levels_N == level for level in range(len(counts))] if is_factor else [levels_N != counts.argmax()]
