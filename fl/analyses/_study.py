@@ -14,9 +14,8 @@ from typing import Any, ClassVar, NoReturn
 
 from fl.analyses import _subgroups
 from fl.analyses._errors import _naming
-from fl.analyses._table_one import _Source
 from fl.analyses.base import Analysis
-from fl.analyses.rows import Rows, TableSource
+from fl.analyses.rows import Rows, TableSource, _WithoutTarget
 from fl.analyses.steps import FitOptions, Step
 from fl.arrays import I64
 from fl.config import to_dict, unknown
@@ -135,7 +134,7 @@ class Study(Analysis):
                 raise ConfigError(f"the analyses recode {name} of task.filter differently", hint="recode it in [task]")
         options |= {key: getattr(self, key) for key in (*_ONLY_SHARED, "filter")}
         options |= {"columns": tuple(columns), "yes_no": tuple(options["yes_no"])}
-        return _Source(**options, target=next(iter(columns), ""), hidden=(), missing="mean")
+        return _WithoutTarget(**options, target=next(iter(columns), ""), hidden=(), missing="mean")
 
     def check_access(self, site: Site) -> None:
         for part in self._parts().values():

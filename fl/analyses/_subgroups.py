@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 from fl.analyses import distributions
+from fl.analyses._formulas.task import FormulaAnalysis
 from fl.analyses.base import Analysis
-from fl.analyses.regression.design import Design
 from fl.data import tables
 from fl.data._formula import Formula, name_of
 from fl.data._grammar import Node, quote
@@ -52,7 +52,7 @@ def expand(name: str, model: Analysis, treatment: object, subgroups: object, stu
             "treatment must name a column, and subgroups must list other columns or conditions",
             hint='for example, treatment = "arm" and subgroups = ["sex", "age >= 65"]',
         )
-    if getattr(model, "ridge", None) != 0:
+    if not isinstance(model, FormulaAnalysis) or getattr(model, "ridge", 0):
         raise ConfigError("subgroups needs a regression with standard errors", hint="use glm or cox, without ridge")
     terms = _terms(model, treatment)
     for by in entries:
@@ -65,13 +65,13 @@ def expand(name: str, model: Analysis, treatment: object, subgroups: object, stu
         yield from (Subgroup(name, terms, by, level, criterion) for level, criterion in criteria.items())
 
 
-def _terms(model: Analysis, treatment: str) -> list[str]:
+def _terms(model: FormulaAnalysis, treatment: str) -> list[str]:
     """Return the names of the treatment's coefficients, which must be its whole effect."""
-    terms = Design.of(model).terms
+    terms = model.design.terms
     if not (names := [term.name for term in terms if term.label == treatment]):
         labels = ", ".join(dict.fromkeys(term.label for term in terms))
         raise ConfigError(f"treatment is {treatment}, which is not a term of the model", hint=f"use one of {labels}")
-    formula = getattr(model, "formula", None)
+    formula = model.formula
     if formula and any(len(term) > 1 and treatment in map(name_of, term) for term in Formula.of(formula).terms):
         raise ConfigError(
             f"the treatment {treatment} is in an interaction, so it has no single effect in a subgroup",
