@@ -161,6 +161,8 @@ def _set_apart(
         levels = own.levels.get(it.key, {})  # two cut points that lie close together enclose few people
         for rows_N in (rows_N for name, rows_N in levels.items() if name.startswith(it.value)):
             yield from (("between two levels", len(own.who(rows_N ^ other_N))) for other_N in levels.values())
+    elif key == "dates" and (task.get("filter") or task.get("formula")):
+        groups = {}  # an expression cannot be read without its dates, and does not depend on their day 0
     elif it.key in (COMPLETE_CASES, "task.missing_target") and it.column in own.gaps:
         gaps_N = own.gaps[it.column]
         groups = {"dropped": gaps_N, "dropped only for this": gaps_N & (sum(own.gaps.values()) == 1)}
@@ -170,7 +172,7 @@ def _set_apart(
         if key not in ("categories", "classes") and it.key not in own.levels:
             rest = {other.column: other.value for other in selections if other.key == it.key and other != it}
             without = _rows.read({k: v for k, v in task.items() if k != key} | ({key: rest} if rest else {}), site)
-            if own.values.keys() != without.values.keys():
+            if (key in ("offset", "trials") and task.get("formula")) or own.values.keys() != without.values.keys():
                 raise TaskError("it adds a term that can give one person most of the weight")
             yield from ((f"change in {name}", n) for name, n in _rows.differences(own, without, with_split=False))
     yield from ((name, len(own.who(rows_N))) for name, rows_N in groups.items())

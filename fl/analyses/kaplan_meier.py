@@ -82,7 +82,6 @@ class KaplanMeier(TimeToEvent):
                 hint=f'list its values, as in categories = {{ "{self.by}" = ["a", "b"] }}, or yes_no = ["{self.by}"]',
             )
         used = (self.by, self.time, self.event, *self._filter_columns())
-        used = (self.by, self.time, self.event, *self._filter_columns())
         for key in ("categories", "dates", "yes_no"):
             if unused := [name for name in getattr(self, key) if name not in used]:
                 raise ConfigError(f"task.{key} names {unused[0]}, which is not task.by", hint="leave it out")

@@ -185,7 +185,7 @@ def _check_selections(job: DecodedRequest) -> None:
             hint="the owner can declare it in the dataset's allow table (a holdout in data.holdouts), "
             "or enable approvals and approve the study"
             if job.policy.controls_selections
-            else "the owner can enable approvals and approve the study, or declare it under a version 3 policy",
+            else "the owner can enable approvals (policy version 2) and approve the study, or declare it (version 3)",
         )
 
 

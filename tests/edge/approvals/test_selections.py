@@ -168,8 +168,9 @@ def test_an_older_restrictive_policy_needs_an_approval_for_a_filter(home, tmp_pa
 
     home.policy.write_text("[data]\nmin_rows = 1")
     assert failure() is None
-    home.policy.write_text(rules + "[approvals]\nenabled = true")
+    home.policy.write_text(rules)
     assert "task.filter" in failure().reason
+    home.policy.write_text(POLICY)
     ask(home, CODED)
     assert wait(home, task := CODED | {"filter": "age >= 18"}).endswith("by task.filter")
     decide(home)
