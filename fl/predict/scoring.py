@@ -128,7 +128,7 @@ class Scorer:
             numbers = [values.reshape(len(values), -1) for values in outputs.values() if values.dtype != object]
             if not (is_finite := np.all([np.isfinite(values).all(axis=1) for values in numbers], axis=0)).all():
                 row = rows.numbers[start + np.argmin(is_finite)]
-                hint = "check the row for extreme values or ones outside a formula's range, and whether the training run diverged"
+                hint = "check the row for extreme values or undefined formula terms, and whether training diverged"
                 raise FLError(f"{where}: the model's output is not finite in row {row}", hint=hint)
             columns = [outputs[name] if at is None else outputs[name][:, at] for name, at in self._columns.values()]
             yield start + len(is_finite), columns
