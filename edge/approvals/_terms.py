@@ -12,7 +12,7 @@ import numpy as np
 
 from fl.arrays import F64
 from fl.data._expressions import CATEGORY, CONDITION, Compiler
-from fl.data._grammar import Node
+from fl.data._grammar import Node, quote
 from fl.errors import ConfigError
 from fl.tasks.builtin._filter import Mask
 
@@ -32,6 +32,8 @@ def groups(term: Node, compiler: Compiler, columns: Mapping[str, F64], used_N: M
         known_N = used_N & np.isfinite(values_N)
         if is_discrete or len(np.unique(values_N[known_N])) <= 2:
             discrete[name] = np.nan_to_num(values_N, nan=-1)
+            continue
+        if name in map(quote, columns):  # task.columns could name it without an approval
             continue
         deviations_N = np.where(known_N, np.abs(values_N - np.median(values_N[known_N])), 0)
         ordered_N = np.sort(deviations_N)[::-1]
@@ -53,8 +55,12 @@ def _parts(term: Node, compiler: Compiler, columns: Mapping[str, F64]) -> Iterat
         if not node.columns or node.op == "(" or node.function == "I" or not columns.keys() >= set(node.columns):
             continue
         with contextlib.suppress(ConfigError):  # only a formula has this operation, so its operands stand for it
+            args = [arg.args[0] if arg.op == "=" else arg for arg in node.args]
+            if node.function == "poly":
+                values_N = compiler.compile(next(arg for arg in args if arg.columns)).evaluate(columns)
+                degree = max((compiler.number(arg) for arg in args if not arg.columns), default=1)
+                yield str(node), (values_N - np.median(np.nan_to_num(values_N))) ** degree, False
             if node.function == "ns":
-                args = [arg.args[0] if arg.op == "=" else arg for arg in node.args]
                 inner = [arg.args[0] for arg in node.args if arg.op == "=" and arg.value == "knots"]
                 values_N = compiler.compile(next(arg for arg in args if arg.columns)).evaluate(columns)
                 knots = [knot for arg in inner for knot in compiler.increasing(arg)]

@@ -112,6 +112,7 @@ def test_custom_code_is_not_counted(home):
         ({"formula": "crp ~ I(ill + 1e-6 * (age == 97))"}, "level 1 of age == 97: 1"),
         ({"formula": "crp ~ ill + offset(age)"}, "most of the weight"),
         ({"formula": "I(crp * (age == 97)) ~ ill"}, "level 1 of age == 97: 1"),
+        ({"formula": "crp ~ poly(age, 3)"}, "dominating poly(age, 3): 1"),
         ({"formula": "crp ~ exp(age)"}, "dominating exp(age): 1"),
         ({"formula": "age ~ I(crp > 30) + I(crp > 31)"}, "between two levels: 1"),
         ({"formula": "age ~ I(crp > 30) * I(crp < 32)"}, "of the combination: 2"),
