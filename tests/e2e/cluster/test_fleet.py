@@ -29,10 +29,20 @@ REGRESSION = """
 dataset = "sepsis"
 
 [task]
+name = "study"
+categories = { sepsis = ["no", "yes"] }
+
+[[task.analyses]]
+id = "adjusted"
 name = "glm"
 target = "sepsis"
-classes = ["no", "yes"]
 columns = ["age", "crp"]
+
+[[task.analyses]]
+id = "inflammation"
+name = "glm"
+family = "gaussian"
+formula = "crp ~ age"
 
 [secagg]
 """
@@ -260,7 +270,8 @@ def test_a_regression_is_fitted_from_masked_sums_in_task_pods(hospitals, upgrade
     output = hospitals.run("fl run start glm.toml")
     assert "run completed" in output
     assert "odds ratio" in output
-    assert "rows used 1,200" in " ".join(output.split())
+    assert "inflammation: Linear regression of crp" in output
+    assert " ".join(output.split()).count("rows used 1,200") == 2
 
 
 def test_the_egress_log_and_the_policy_survive_an_upgrade_and_a_restart(hospitals, upgrade):
