@@ -53,7 +53,8 @@ class Expansion:
                 if len(terms) > 2 * MAX_TERMS:
                     raise ConfigError(f"the model has more than {MAX_TERMS} terms", hint="use fewer interactions")
         products = [[variables[node] for node in nodes] for nodes in formula.terms]
-        products += [[Variable(name, expression, {})] for name, expression in roles.items()]
+        event = formula.options().get("event")  # cox checks its events, and few of them may be at a limit of follow-up
+        products += [[Variable(name, expression, {})] for name, expression in roles.items() if name != event]
         if len(cells := tuple(itertools.islice(_cells(products), MAX_CELLS + 1))) > MAX_CELLS:
             raise ConfigError(f"the terms form more than {MAX_CELLS:,} groups of rows", hint="use fewer conditions")
         design = Design((*formula.options()["columns"], *columns), tuple(terms), _cells=cells)
