@@ -142,7 +142,9 @@ def _own(task: Regression, basis: Basis) -> I64:
 
 def _inverse(at: newton.Evaluation, own_A: I64) -> F64:
     hessian_AA = at.hessian_PP[np.ix_(own_A, own_A)]
-    return np.linalg.pinv(hessian_AA, hermitian=True) if np.isfinite(hessian_AA).all() else hessian_AA * np.nan
+    if not np.isfinite(hessian_AA).all():
+        return np.full(hessian_AA.shape, np.nan)
+    return np.asarray(np.linalg.pinv(hessian_AA, hermitian=True), np.float64)
 
 
 def _profile(

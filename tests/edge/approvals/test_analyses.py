@@ -30,7 +30,7 @@ def approve_all(home):
 def test_estimates_by_site_wait_for_the_owner_although_their_kind_is_allowed(tmp_path, is_study):
     home = a_home(tmp_path, POLICY + '[analyses]\nallow = ["glm"]')
     task = TREES | {"name": "glm", "site_effects": True, "by_site": "age"}
-    task = {"name": "study", "analyses": {"model": task}} if is_study else task
+    task = {"name": "study", "analyses": [{"id": "model", **task}]} if is_study else task
     with pytest.raises(NotNowError):
         approved_kind(home, CHECK, task)
     assert ["site's own estimate" in gap for entry in store.pending(home) for gap in entry.gaps] == [True]
