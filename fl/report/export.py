@@ -192,7 +192,9 @@ def _analysis_files(found: Mapping[str, Any]) -> _Files:
             add("csv", [prefix, endings[key]], result.to_csv, key)
         if name or part.get("labels") or analysis_tables._built_in_rows(part, "characteristics"):
             for table in analysis_tables.tables(shown, sys.maxsize):
-                add("csv", [prefix, endings[table.name], "formatted"], _formatted_csv, table)
+                if table.name not in ("survival", "exclusions", "levels", "tests"):
+                    notes = part["notes"] if table.name == "characteristics" else ()
+                    add("csv", [prefix, endings[table.name], "formatted"], _formatted_csv, table, notes)
         for figure, kind in itertools.product(_figures.names(shown), _figures.FORMATS):
             add(kind, [prefix, figure], _figures.draw, shown, figure, kind)
     if methods := AnalysisResult(found).methods:
@@ -200,11 +202,11 @@ def _analysis_files(found: Mapping[str, Any]) -> _Files:
     return files
 
 
-def _formatted_csv(table: console.Table) -> str:
+def _formatted_csv(table: console.Table, notes: Sequence[str]) -> str:
     """Return a table as it is printed. Excel needs the byte order mark to read units such as µg."""
     rows = [[re.sub(r"^ +(?=[-+=@])", "", text) for text in row] for row in table.rows]  # no indent hides a formula
     rows = [[re.sub(r"(?<![^ (])-(?=\d|$)", "\N{MINUS SIGN}", text) for text in row] for row in rows]
-    return "\ufeff" + table_csv(table.columns, rows)
+    return "\ufeff" + table_csv(table.columns, [*rows, *([note, *[""] * len(table.columns[1:])] for note in notes)])
 
 
 def _write_paper(name: str, found: Mapping[str, Any], directory: Path) -> None:

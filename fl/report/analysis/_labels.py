@@ -6,6 +6,8 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from fl.data._formula import expanded
+
 Row = Mapping[str, Any]
 
 _NAME = re.compile(r"""("[^"]*"|'[^']*')|`([^`]+)`|(?<![\w.])([^\W\d][\w.]*)(?![\w.(])""")
@@ -56,7 +58,7 @@ class Names:
 
     def __init__(self, found: Row) -> None:
         self.labels: Row = found.get("labels") or {}
-        self.task: Row = found.get("task") or {}
+        self.task: Row = expanded(found.get("task") or {})
         self._owners: dict[tuple[str, str], str] = {}
         self._terms = {term.replace(" ", ""): label for term, label in self.given("terms").items()}
 

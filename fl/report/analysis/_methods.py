@@ -17,7 +17,7 @@ _OPTIONS = {
     "site_effects": "Each site had its own intercept.",
     "firth": "Estimates were corrected for bias with Firth's method.",
     "ridge": "The standardised coefficients had a ridge penalty of {}.",
-    "subgroups": "The model was fitted again in subgroups by {}, and Wald tests compared the effects between these fits.",
+    "subgroups": "The model was also fitted in subgroups by {}, whose effects were compared with Wald tests.",
     "by_site": "The effect of {} was also estimated for each site, which revealed the sites' own aggregates.",
 }
 """The sentence for each key of ``[task]`` that is set."""
@@ -59,7 +59,9 @@ def methods(found: Row) -> str:
 
 
 def _analysis(found: Row) -> Iterator[str]:
-    names, task, tables = Names(found), found["task"], found["tables"]
+    names, tables = Names(found), found["tables"]
+    subgroups = dict.fromkeys(row["subgroup"] for row in tables.get("subgroups", ()) if row.get("subgroup"))
+    task = {**names.task, "subgroups": list(subgroups)}
     size, by = f"(n = {found['rows']:,})", f" by {names.column(str(task['by']))}" if task.get("by") else ""
     if ":" in task["name"] or not tables.keys() & {"characteristics", "survival", "coefficients"}:
         yield f"{title(found)} {size} was computed with the task {task['name']}."
@@ -70,10 +72,10 @@ def _analysis(found: Row) -> Iterator[str]:
             f"and quartiles{', and compared by standardised mean differences' if by else ''}."
         )
     elif "survival" in tables:
-        unit = f" {names.given('units').get(task['time'], '')}".rstrip()
+        unit = f"in {given} " if (given := names.given("units").get(task["time"])) else ""
         yield (
             f"The time to {names.column(task['event'])} {size} was estimated{by} with the Kaplan-Meier method, with "
-            f"times rounded up to multiples of {task['step']:.10g}{unit} and censored at {task['until']:.10g}{unit}."
+            f"times {unit}rounded up to multiples of {task['step']:.10g} and censored at {task['until']:.10g}."
         )
         if not found.get("privacy"):
             tested = ", and groups were compared with the log-rank test" * ("tests" in tables)

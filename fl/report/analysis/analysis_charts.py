@@ -15,6 +15,7 @@ from fl.report import formatting
 from fl.report.analysis._labels import Names
 from fl.report.analysis.analysis_tables import (
     INTERCEPT,
+    RATIO_COLUMNS,
     Row,
     _built_in_rows,
     _subgroup_rows,
@@ -55,7 +56,7 @@ _POINT_SPACING = 4.0
 _MAX_POINTS = 12
 """Merged curves with more periods than this are drawn as lines with bands."""
 
-_SLOPES_NOTE = "A sloping line joins the exact values at the ends of a period whose times are merged."
+_SLOPES_NOTE = "Times with few events are merged into periods, and lines join the exact values at their ends."
 
 _MERGED_NOTE = (
     "Times are merged into periods, so survival and its interval are exact only at the points. Dashed lines only join "
@@ -156,6 +157,10 @@ def _forest(
     drawn = []
     for row in rows:
         value, interval = estimate(row, as_ratio=is_log)
+        if is_log and interval and all(0.1 <= (row[key] or 0) < 10 for key in RATIO_COLUMNS):
+            short = [f"{row[key]:.2f}" for key in RATIO_COLUMNS]  # equal decimals, unless they hide a difference
+            if row["ratio_upper"] - row["ratio_lower"] >= 0.1 and "1.00" not in short[1:]:
+                value, interval = short[0], " to ".join(short[1:])
         name, text, point = str(row["term"]), value + (f" ({interval})" if interval else ""), row["coefficient"]
         if point is None:
             is_reference = row.get("note") == "reference"
@@ -245,11 +250,10 @@ def _has_points(found: Row, groups: dict[str, list[Row]]) -> bool:
 
 
 def _outline(found: Row, rows: Sequence[Row], key: str) -> list[tuple[float, float]]:
-    """Return the corners of a curve that starts at 1: steps, but a slope across a period whose times are merged."""
-    longest = 1.5 * found.get("task", {}).get("step", 0) if _is_merged(found) else math.inf
-    corners = [(0.0, 1.0)]
+    """Return the corners of a curve that starts at 1: steps, or straight lines if times are merged."""
+    corners, is_merged = [(0.0, 1.0)], _is_merged(found)
     for row in rows:
-        if row["time"] - corners[-1][0] <= longest:
+        if not is_merged:
             corners.append((row["time"], corners[-1][1]))
         corners.append((row["time"], min(max(row["survival"] if row[key] is None else row[key], 0), 1)))
     return corners
@@ -269,7 +273,7 @@ def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> Surv
     y = Axis(0, 1, charts.HEIGHT - charts.BOTTOM, charts.TOP)
     exact = {(row["group"], row["time"]): row["at_risk"] for row in _built_in_rows(found, "survival_at")}
     times = [0.0] if exact else _round_values(0, end, density=1.5)
-    for time in sorted({time for _, time in exact}):
+    for time in sorted({time for _, time in exact} | ({end} if exact else set())):
         times += [time] * (time - times[-1] >= end / 13)  # closer numbers would overlap
     has_points, names = _has_points(found, groups), Names(found)
     everything = sorted((row for rows in groups.values() for row in rows), key=lambda row: row["time"])
@@ -296,6 +300,8 @@ def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> Surv
         tooltips.append((key, name, [_survival_at(rows, time, is_merged=is_merged) for time in columns]))
         sentences.append(f"{name}: {_survival_text(rows[-1])} at time {time_text(own[-1])}.")
     title = "Survival probability" + (f" ({interval_heading(found)})" if bands else "") + " by time"
+    if names.time():
+        notes = [note.replace(f"Times ({names.task['time']})", "Times") for note in notes]
     notes += [_MERGED_NOTE if has_points else _SLOPES_NOTE] * is_merged
     notes += ["≤ gives an earlier number at risk."] * any("≤" in text for _, _, row in at_risk for text in row)
     tests = [p_value(row["p_value"]) for row in _built_in_rows(found, "tests")[:1] if row["p_value"] is not None]

@@ -266,6 +266,8 @@ def as_text(found: Row, width: int) -> str:
         blocks = [[*_wrap(f"{found['name']}: {found['title']}", width), "-" * min(width, 80)]]
     blocks += [[as_text(part, width)] for name, part in _labels.parts(found).items() if name]
     for index, table in enumerate(tables(found, MAX_TEXT_ROWS)):
+        if "name" in found and table.name == "survival" and "survival_at" in found["tables"]:
+            continue
         lines = [*_wrap(label(table.name), width)] if index and label(table.name)[:-1] != table.columns[0] else []
         lines += text_table(table, width)
         if table.note:

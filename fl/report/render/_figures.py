@@ -117,8 +117,6 @@ def _survival(figure: Figure, found: Row) -> None:
                 for key in ("survival", "lower", "upper")
             )
             if analysis_charts._has_points(found, groups):
-                points = {time: (time, *rest) for time, *rest in zip(times, curve, lower, upper, strict=True)}
-                times, curve, lower, upper = zip(*points.values(), strict=True)
                 lines += axes.plot(times, curve, "os^Dvx"[y] + "--", color=COLOURS[y], lw=0.8, ms=3.5)
                 axes.vlines(times, lower, upper, color=COLOURS[y], alpha=0.45, linewidth=1)
             else:
@@ -134,7 +132,7 @@ def _survival(figure: Figure, found: Row) -> None:
             axes.legend(lines, legend, title=by, alignment="left", frameon=False, loc="best", handlelength=3)
         axes.text(0.02, 0.04, plot.test, transform=axes.transAxes)
         table.set(xlim=limits, ylim=(len(groups) - 0.5, -0.5), xticks=[], frame_on=False)
-        table.set_yticks(range(len(groups)), legend, linespacing=0.9)
+        table.set_yticks(range(len(groups)), legend, linespacing=0.9, va="center")
         table.tick_params(length=0, pad=22)
         table.set_xlabel(textwrap.fill(printable(plot.chart.note), 115), fontsize=6, color="dimgrey", loc="left")
         table.set_title("Number at risk", loc="left", x=-0.1, fontsize=8, fontweight="bold", pad=3)

@@ -9,6 +9,7 @@ from fl.tasks import registry
 
 # These keys compare no value with records, or act through [task], as those of [data] do. All of [holdout] selects.
 NEUTRAL_TABLES = {
+    "labels": "title analyses columns units levels terms",
     "run": "name rounds seed initial_model send_frozen dataset purpose site_state",
     "training": "epochs batch_size learning_rate momentum weight_decay optimiser device precision cpu_threads"
     " proximal_mu max_batches schedule warmup_rounds final_learning_rate decay_factor "
