@@ -68,7 +68,8 @@ class People:
         except _FAILURES as err:
             self.counts.append(Count(what, {}, is_required, err.message if isinstance(err, FLError) else repr(err)))
         else:
-            self.counts.append(Count(what, groups, any(size < self.min_cell for size in groups.values())))
+            found = Count(what, groups, any(size < self.min_cell for size in groups.values()))
+            self.counts += [found] * (found not in self.counts)  # a study's analyses share selections
 
     def describe(self) -> Iterator[str]:
         """Yield the lines of the review, with the warnings first. They contain untrusted text."""

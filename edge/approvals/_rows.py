@@ -159,6 +159,10 @@ def _read_expressions(found: Reading, task: TabularData, table: tables.Table, te
         used_N &= meets_N
         groups = {"excluded": ~meets_N & np.all(meets[:index], axis=0), "remaining": used_N.copy()}
         groups["excluded only for this"] = ~meets_N & complete_N & (failures_N == 1)
+        # The rows that meet neither a criterion nor its negation are the difference between a fit and its subgroups.
+        operands = {name: task._read_operand(table, name) for name in criterion.columns}
+        is_undecided_N = np.isnan(task._conditions()[index].evaluate(operands))
+        groups["excluded for a missing value"] = groups["excluded only for this"] & is_undecided_N
         found.apart.setdefault(str(criterion), groups)
     found.gaps = {column: gaps_N & (failures_N == 0) for column, gaps_N in found.gaps.items()}
     columns = {name: task._read_operand(table, name) for name in (*task.columns, task.target) if terms}

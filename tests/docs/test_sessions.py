@@ -431,7 +431,7 @@ def test_a_forecaster_goes_from_ten_lines_to_a_served_prediction_as_the_tutorial
 
 def test_the_pages_on_analyses_show_the_examples_files():
     example = pages.ROOT / "examples/study"
-    assert pages.fences(STUDY, "toml") == [(example / "run.toml").read_text()]
+    assert pages.fences(STUDY, "toml") == [(example / "study.toml").read_text()]
     for language, name in (("python", "correlation.py"), ("toml", "correlation.toml")):
         (shown,) = pages.fences(OWN_ANALYSIS, language)
         assert (example / name).read_text().endswith(shown)
@@ -445,13 +445,15 @@ def test_the_study_tutorial_ends_with_the_odds_ratios_of_the_pooled_data(session
 
     session.copy("study")
     session.follow(STUDY)
-    patients = pd.read_csv("examples/study/patients.csv").dropna()
+    patients = pd.read_csv("examples/study/patients.csv").dropna().query("age >= 50")
     formula = "y ~ age + bmi + smoker + C(approach, levels=['open', 'laparoscopic', 'robotic']) + hospital"
     pooled = smf.logit(formula, patients.assign(y=(patients["complication"] == "yes") * 1)).fit(disp=0)
-    found = pd.read_csv("odds-ratios.csv", index_col="term")
+    found = pd.read_csv("paper/report-complications-coefficients.csv", index_col="term")
     for term, name in (("age", "age"), ("bmi", "bmi"), ("smoker", "smoker[T.yes]")):
         assert found.loc[term, "coefficient"] == pytest.approx(pooled.params[name], abs=1e-6 * pooled.bse[name])
         assert found.loc[term, "std_error"] == pytest.approx(pooled.bse[name], rel=1e-6)
+    for name in re.findall(r"^\| `(report[^`]+)`", (pages.ROOT / STUDY).read_text(), re.MULTILINE):
+        assert (session.directory / "paper" / name).stat().st_size
 
 
 def test_the_custom_analysis_gives_the_correlations_of_the_pooled_data(session, monkeypatch):

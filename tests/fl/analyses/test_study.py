@@ -160,7 +160,7 @@ def test_one_approval_covers_all_analyses_and_its_review_compares_them(tmp_path,
     home.datasets.write_text(f'[datasets.default]\npath = "{data["site-0"]}"\n')
     oldest = float(r_references.cohort()["age"][:310].max())
     halves = COX | {"treatment": "treated", "subgroups": ["marker > 3"]}
-    halves["missing_values"] = {"age": [oldest]}
+    halves["missing_values"] = {"age": [oldest], "marker": [float(r_references.cohort()["marker"][0])]}
     task, policy = study(LINEAR, halves), Policy.from_file(home.policy)
     request = a_request(CheckData().request(round=0, attempt=1, seed=1), task)
     with pytest.raises(NotNowError):
@@ -169,6 +169,7 @@ def test_one_approval_covers_all_analyses_and_its_review_compares_them(tmp_path,
     assert {gap.split()[0] for gap in entry.gaps} >= {"glm", "cox", "task.filter"}
     warnings = [it.describe() for it in _people.count(home, policy, entry).counts if it.warning]
     assert any("analysis risk ->" in it and "than an earlier analysis: 1" in it for it in warnings)
+    assert any("excluded for a missing value: 1," in it for it in warnings)
     decisions.approve(home, policy, entry, "2099-12-31", accept_risk=True)
     (tmp_path / "policy.toml").write_text(_PRESETS["strict"])
     reply = ask(task, tmp_path, CheckData(), access=admit(home, home.site(), policy, request).access)
