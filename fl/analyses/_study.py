@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, NoReturn
 
@@ -60,12 +60,7 @@ class Study(Analysis):
             raise ConfigError("task.columns is set in a study", hint="name the columns in each of task.analyses")
         if not self.analyses:
             raise ConfigError("task.analyses is empty", hint="add a [[task.analyses]] table with an id and a name")
-        used = self.used_columns()
-        for key in (*_TYPES, *_CODES):
-            for column in _by_column(key, getattr(self, key), ()):
-                if column not in used:
-                    hint = unknown("column", column, used).hint
-                    raise ConfigError(f"task.{key} names {column}, which no analysis uses", hint=hint)
+        _check_used(to_dict(self), self._parts().values())
         super().__post_init__()
 
     @functools.cached_property
@@ -91,11 +86,13 @@ class Study(Analysis):
                     hint='use up to 40 lower-case letters, digits and underscores, such as id = "model_1"',
                 )
             with _naming(name):
-                part = add(name, own)
+                parts = [add(name, own)]
                 if treatment is not None or subgroups is not None:
-                    for it in _subgroups.expand(name, part, treatment, subgroups, self):
+                    types = _inherit(shared, own, [it for it in as_values(subgroups) if isinstance(it, str)])
+                    for it in _subgroups.expand(name, parts[0], treatment, subgroups, types):
                         with _naming(f"subgroup {it.by}"):
-                            add(it.name, it.restrict(own), it)
+                            parts.append(add(it.name, it.restrict(own), it))
+                _check_used(own, parts)
         return found
 
     def _parts(self) -> Mapping[str, Analysis]:
@@ -166,19 +163,27 @@ class Study(Analysis):
         self.fields(Step(""))
 
 
-def _inherit(shared: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a part's table with the study's criteria, and the study's entries for the columns that the part names."""
+def _check_used(table: Mapping[str, Any], parts: Iterable[Analysis]) -> None:
+    used = sorted({column for part in parts for column in part.used_columns()})
+    for key in (*_TYPES, *_CODES):
+        if unused := [column for column in _by_column(key, table.get(key), ()) if column not in used]:
+            hint = unknown("column", unused[0], used).hint
+            raise ConfigError(f"task.{key} names {unused[0]}, which no analysis uses", hint=hint)
+
+
+def _inherit(shared: Mapping[str, Any], own: Mapping[str, Any], more: Sequence[str] = ()) -> dict[str, Any]:
+    """Return a part's table with the study's criteria, and the types and codes of its columns and of ``more``."""
     if own.get("name") not in _KINDS:
         raise ConfigError(f"name is {own.get('name')!r}, must be one of {', '.join(_KINDS)}")
     if misplaced := sorted(own.keys() & _ONLY_SHARED):
         raise ConfigError(f"{misplaced[0]} applies to the whole study", hint="move it to [task]")
     table = {**shared, **own, "filter": [*as_values(shared.get("filter", ())), *as_values(own.get("filter", ()))]}
-    named, target = _named_columns(table), str(expanded(table).get("target"))
+    named, target = [*_named_columns(table), *more], str(expanded(table).get("target"))
     typed = {target, *(column for key in _TYPES for column in _by_column(key, own.get(key), ()))}
     for key in (*_TYPES, *_CODES):
         inherits = [column for column in named if key in _CODES or column not in typed]
         entries = {name: it for name, it in _by_column(key, shared.get(key), named).items() if name in inherits}
-        entries |= _by_column(key, own.get(key), named)
+        entries |= {name: it for name, it in _by_column(key, own.get(key), named).items() if name in named}
         table[key] = list(entries) if key == "yes_no" else entries
     if target in shared.get("categories", ()) and table.get("family", "binomial") == "binomial":
         table.setdefault("classes", shared["categories"][target])

@@ -44,9 +44,11 @@ class Subgroup:
         return kept | {"filter": [*as_values(table.get("filter", ())), self.criterion]}
 
 
-def expand(name: str, model: Analysis, treatment: object, subgroups: object, study: Analysis) -> Iterator[Subgroup]:
+def expand(
+    name: str, model: Analysis, treatment: object, subgroups: object, types: Mapping[str, Any]
+) -> Iterator[Subgroup]:
     """Yield the levels of each entry of ``subgroups``: a categorical or yes/no column, or a condition."""
-    entries, categories = as_values(subgroups), {**study.categories, **model.categories}
+    entries, categories = as_values(subgroups), types.get("categories", {})
     if not (isinstance(treatment, str) and entries and all(isinstance(it, str) and it != treatment for it in entries)):
         raise ConfigError(
             "treatment must name a column, and subgroups must list other columns or conditions",
@@ -60,7 +62,7 @@ def expand(name: str, model: Analysis, treatment: object, subgroups: object, stu
             texts = [str(tables.as_text(level)) for level in as_values(categories[by])]
             criteria = {text: f"{quote(by)} == {Node('text', value=text)}" for text in texts}
         else:
-            condition = quote(by) if by in (*study.yes_no, *model.yes_no) else by
+            condition = quote(by) if by in types.get("yes_no", ()) else by
             criteria = {"no": f"!({condition})", "yes": condition}
         yield from (Subgroup(name, terms, by, level, criterion) for level, criterion in criteria.items())
 
@@ -71,11 +73,15 @@ def _terms(model: FormulaAnalysis, treatment: str) -> list[str]:
     if not (names := [term.name for term in terms if term.label == treatment]):
         labels = ", ".join(dict.fromkeys(term.label for term in terms))
         raise ConfigError(f"treatment is {treatment}, which is not a term of the model", hint=f"use one of {labels}")
-    formula = model.formula
-    if formula and any(len(term) > 1 and treatment in map(name_of, term) for term in Formula.of(formula).terms):
+    own = [it for it in Formula.of(model.formula).terms if treatment in map(name_of, it)] if model.formula else []
+    if any(len(term) > 1 for term in own):
         raise ConfigError(
             f"the treatment {treatment} is in an interaction, so it has no single effect in a subgroup",
             hint="move subgroups to a model without that interaction",
+        )
+    if any(node.function in ("scale", "poly") for term in own for node in term[0].walk()):
+        raise ConfigError(
+            f"the treatment {treatment} may have another unit in each subgroup", hint="use a fixed one, as in I(x/10)"
         )
     return names
 

@@ -203,6 +203,8 @@ def test_a_shard_keeps_a_column_that_only_one_analysis_recodes(tmp_path, data):
         (study(SUBGROUPS | {"subgroups": ["bmi"]}), "in risk: in subgroup bmi: "),
         (study(SUBGROUPS | {"treatment": "arm"}), "not a term of the model"),
         (study(SUBGROUPS | {"formula": "Surv(time, died) ~ treated * age"}), "is in an interaction"),
+        (study(SUBGROUPS | {"formula": "Surv(t, e) ~ scale(x)", "treatment": "scale(x)"}), "another unit"),
+        (study(COX | {"yes_no": ["treatd"]}), "in risk: task.yes_no names treatd"),
         (study(SUBGROUPS | {"ridge": 1.0}), "needs a regression with standard errors"),
     ],
 )
