@@ -45,7 +45,7 @@ def methods(found: Row) -> str:
         if own := [it for it in criteria[name] if it not in shared]:
             sentences.append(f"This analysis was restricted to rows with {_joined(own)}.")
         if part["rows_dropped"]:
-            sentences.append(f"It excluded {counted(part['rows_dropped'], 'row')} with a missing value.")
+            sentences.append(f"The analysis excluded {counted(part['rows_dropped'], 'row')} with a missing value.")
     rows = [row for part in analyses.values() for table in part["tables"].values() for row in table]
     if any(row.get("lower") is not None for row in rows):
         sentences.append(f"Confidence intervals are at the {100 * found['confidence']:g} % level.")

@@ -141,7 +141,8 @@ def _row_plots(found: Row) -> dict[str, RowPlot]:
             rows = _subgroup_rows(found)
         else:
             rows = [{**row, "term": row["site"] + f", {row['term']}" * (not subject)} for row in rows]
-        plots[name] = _forest(found, rows, first, last, subject=subject)
+        note = "Counts include all levels of the treatment." * (name == "subgroups" and not subject)
+        plots[name] = _forest(found, rows, first, last, note, subject)
     return {name: plot for name, plot in plots.items() if plot}
 
 
@@ -171,6 +172,7 @@ def _forest(
         arrows = (-1,) * (lower < low) + (1,) * (upper > high)
         drawn.append(PlotRow(name, text, x(point) if low <= point <= high else None, span, arrows))
     keys = [key for key in ("events", "rows") if any(row.get(key) is not None for row in rows)]
+    keys = keys[-1:] if "trials" in found["summary"] else keys  # its events are not out of the rows
     drawn = [
         dataclasses.replace(
             it,

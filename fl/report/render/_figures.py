@@ -77,8 +77,12 @@ def _row_plot(figure: Figure, plot: analysis_charts.RowPlot, top: float) -> None
             for y, text, bold in cells
             if text
         ]
+        for text in texts:  # SVG ignores leading spaces
+            text.set_text(text.get_text().replace("  ", "\N{NO-BREAK SPACE}" * 3))
         columns.append(texts)
         widths.append(max((text.get_window_extent().width / figure.dpi + GAP for text in texts), default=0))
+    plain = [text.get_window_extent().width / figure.dpi + GAP for text in columns[0] if text.get_fontweight() == 400]
+    widths[0] = max(widths[0] - widths[1], 0.8, *plain)  # a heading has no counts, so it may extend over them
     width, left = max(WIDTH, sum(widths) + 1.9), sum(widths[:2]) + 0.05
     for index, x in enumerate((0.05, left - GAP, width - widths[3] - 0.05, width - 0.05)):
         for text in columns[index]:
@@ -132,7 +136,7 @@ def _survival(figure: Figure, found: Row) -> None:
             axes.legend(lines, legend, title=by, alignment="left", frameon=False, loc="best", handlelength=3)
         axes.text(0.02, 0.04, plot.test, transform=axes.transAxes)
         table.set(xlim=limits, ylim=(len(groups) - 0.5, -0.5), xticks=[], frame_on=False)
-        table.set_yticks(range(len(groups)), legend, linespacing=0.9, va="center")
+        table.set_yticks(range(len(groups)), legend, va="center")
         table.tick_params(length=0, pad=22)
         table.set_xlabel(textwrap.fill(printable(plot.chart.note), 115), fontsize=6, color="dimgrey", loc="left")
         table.set_title("Number at risk", loc="left", x=-0.1, fontsize=8, fontweight="bold", pad=3)

@@ -129,7 +129,7 @@ def test_the_name_of_the_file_chooses_the_format(directory: Path, tmp_path: Path
         (["nowhere"], 2, "nowhere is not a journal"),
         (["{run}", "--out", "{tmp}/a.html", "--format", "all"], 2, "several formats cannot be written to one file"),
         (["{run}", "--out", "{tmp}/none/a.html"], 1, "cannot write"),
-        (["{run}", "--format", "pdf"], 2, "'pdf' is not one of"),
+        (["{run}", "--format", "docx"], 2, "'docx' is not one of"),
         (["{run}", "--format", "csv", "--open"], 2, "--open needs the HTML report"),
     ],
     ids=["no journal", "one file", "no directory", "unknown format", "nothing to open"],
@@ -141,6 +141,11 @@ def test_invalid_arguments_give_a_one_line_error(directory, tmp_path, capsys, ar
     assert first.startswith("fl: error: ")
     assert words in first
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_training_run_has_no_journal_figures(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert cli.run(["report", str(directory), "--format", "pdf"]) == 2
+    assert "only an analysis has pdf files" in capsys.readouterr().err
 
 
 def test_a_png_without_matplotlib_says_what_to_install_and_writes_nothing(
