@@ -77,7 +77,9 @@ def write_files(
         makers["csv"].append(("-result", lambda _: table_csv(("figure", "value"), figures.items(), is_exact=True)))
         makers["png"] = [("", lambda _: plot._draw_figures(facts, figures))]
     if unsupported := [name for name in formats if name not in makers]:
-        raise ConfigError(f"only an analysis has {unsupported[0]} files", hint="use --format html, json, csv or png")
+        raise ConfigError(
+            f"only an analysis has the format {unsupported[0]}", hint="use --format html, json, csv or png"
+        )
     assert file is None or len(formats) == 1
     if any(makers[name] for name in formats if name in _figures.FORMATS):
         plot.require_matplotlib()

@@ -306,6 +306,8 @@ def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> Surv
         notes = [note.replace(f"Times ({names.task['time']})", "Times") for note in notes]
     notes += [_MERGED_NOTE if has_points else _SLOPES_NOTE] * is_merged
     notes += ["≤ gives an earlier number at risk."] * any("≤" in text for _, _, row in at_risk for text in row)
+    if found["summary"].get("late_entries") and not exact:
+        notes.append("With entry times, the numbers at risk need task.times.")
     tests = [p_value(row["p_value"]) for row in _built_in_rows(found, "tests")[:1] if row["p_value"] is not None]
     test = "".join(f"Log-rank p {p[0]} {p[1:]}" if p[0] in "<>" else f"Log-rank p = {p}" for p in tests)
     chart = Chart(

@@ -139,4 +139,4 @@ def _survival(figure: Figure, found: Row) -> None:
         table.set_yticks(range(len(groups)), legend, va="center")
         table.tick_params(length=0, pad=22)
         table.set_xlabel(textwrap.fill(printable(plot.chart.note), 115), fontsize=6, color="dimgrey", loc="left")
-        table.set_title("Number at risk", loc="left", x=-0.1, fontsize=8, fontweight="bold", pad=3)
+        table.set_title("Number at risk", loc="left", x=-0.06, fontsize=8, fontweight="bold", pad=3)
