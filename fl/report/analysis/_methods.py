@@ -61,7 +61,7 @@ def methods(found: Row) -> str:
 def _analysis(found: Row) -> Iterator[str]:
     names, tables = Names(found), found["tables"]
     subgroups = dict.fromkeys(row["subgroup"] for row in tables.get("subgroups", ()) if row.get("subgroup"))
-    task = {**names.task, "subgroups": list(subgroups)}
+    task: Row = {**names.task, "subgroups": list(subgroups)}
     size, by = f"(n = {found['rows']:,})", f" by {names.column(str(task['by']))}" if task.get("by") else ""
     if ":" in task["name"] or not tables.keys() & {"characteristics", "survival", "coefficients"}:
         yield f"{title(found)} {size} was computed with the task {task['name']}."
