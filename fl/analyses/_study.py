@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import re
@@ -39,6 +40,9 @@ _COLUMN_KEYS = "columns target time event by offset exposure weights trials entr
 _ONLY_SHARED = {field.name for field in dataclasses.fields(TableOptions)} - {"columns", "filter", *_TYPES, *_CODES}
 """The centre authorises a path only in ``[task]`` itself, and all parts must read the same file in the same way."""
 
+_latest: dict[str, dict[str, Any]] = {}
+"""The cached properties of the latest study, by its ``repr``. A site creates it several times for each message."""
+
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Study(Analysis):
@@ -56,12 +60,17 @@ class Study(Analysis):
     """
 
     def __post_init__(self) -> None:
+        if known := _latest.get(repr(self)):
+            vars(self).update(known)
+            return
         if self.columns:
             raise ConfigError("task.columns is set in a study", hint="name the columns in each of task.analyses")
         if not self.analyses:
             raise ConfigError("task.analyses is empty", hint="add a [[task.analyses]] table with an id and a name")
         _check_used(to_dict(self), self._parts().values())
         super().__post_init__()
+        _latest.clear()
+        _latest[repr(self)] = {name: getattr(self, name) for name in ("_expanded", "_used", "_union")}
 
     @functools.cached_property
     def _expanded(self) -> dict[str, tuple[dict[str, Any], Analysis, _subgroups.Subgroup | None]]:
@@ -72,7 +81,7 @@ class Study(Analysis):
         def add(name: str, own: Mapping[str, Any], subgroup: _subgroups.Subgroup | None = None) -> Analysis:
             if len(found) == MAX_PARTS:
                 raise ConfigError(f"the study has more than {MAX_PARTS} analyses and subgroups", hint="divide it")
-            table = _inherit(shared, own)
+            table = copy.deepcopy(_inherit(shared, own))
             part = registry.create(table["name"], {key: value for key, value in table.items() if key != "name"})
             assert isinstance(part, Analysis)
             found[name] = table, part, subgroup
@@ -114,10 +123,18 @@ class Study(Analysis):
         return combined
 
     def used_columns(self) -> tuple[str, ...]:
+        return self._used
+
+    @functools.cached_property
+    def _used(self) -> tuple[str, ...]:
         return tuple(dict.fromkeys(column for part in self._parts().values() for column in part.used_columns()))
 
     def source(self) -> TableSource:
-        """Return the reader of all columns that the parts recode alike, for statistics and for partitioning."""
+        return self._union
+
+    @functools.cached_property
+    def _union(self) -> TableSource:
+        """The reader of all columns that the parts recode alike, for statistics and for partitioning."""
         readers = [part.source() for part in self._parts().values()]
         options: dict[str, Any] = {key: {} for key in (*_TYPES, *_CODES)}
         columns = []
