@@ -12,7 +12,7 @@ from fl.analyses import distributions
 from fl.analyses._formulas.task import FormulaAnalysis
 from fl.analyses.base import Analysis
 from fl.data import tables
-from fl.data._formula import Formula, name_of
+from fl.data._formula import Formula, name_of, respelled
 from fl.data._grammar import Node, quote
 from fl.data.column_mapping import as_values
 from fl.errors import ConfigError
@@ -70,6 +70,7 @@ def expand(
 def _terms(model: FormulaAnalysis, treatment: str) -> list[str]:
     """Return the names of the treatment's coefficients, which must be its whole effect."""
     terms = model.design.terms
+    treatment = respelled(treatment, (term.label for term in terms))
     if not (names := [term.name for term in terms if term.label == treatment]):
         labels = ", ".join(dict.fromkeys(term.label for term in terms))
         raise ConfigError(f"treatment is {treatment}, which is not a term of the model", hint=f"use one of {labels}")

@@ -34,7 +34,8 @@ class Formula:
             if not (key := next((node.function for node in term if node.function in _SPECIAL), "")):
                 terms.append(term)
             elif len(term) > 1:
-                raise ConfigError(f"{KEY} has {key}() in an interaction", hint="add it as a term of its own")
+                example = ", as in arm * sex + strata(sex)" * (key == "strata")
+                raise ConfigError(f"{KEY} has {key}() in an interaction", hint=f"add it as a term of its own{example}")
             else:
                 roles[key] = roles.get(key, ()) + term[0].args
         if len(roles.get("offset", ())) > 1:
@@ -53,6 +54,16 @@ class Formula:
 def name_of(node: Node) -> str:
     """Return the name of a column, or of the derived column that holds an expression."""
     return str(node.value if node.op == "name" else node)
+
+
+def respelled(name: str, known: Iterable[str]) -> str:
+    """Return the one known name that differs at most in spaces and the style of quotes, or else ``name``.
+
+    Results print a term as R does, but users copy it from their formula.
+    """
+    plain = str.maketrans("'", '"', " \t\n`")
+    matches = {it for it in known if it.translate(plain) == name.translate(plain)}
+    return matches.pop() if len(matches) == 1 else name
 
 
 def expanded(task: Mapping[str, Any]) -> Mapping[str, Any]:

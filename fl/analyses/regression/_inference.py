@@ -24,6 +24,7 @@ from fl.analyses.rows import Rows
 from fl.analyses.steps import FitOptions, Step, Total
 from fl.arrays import F64
 from fl.config import unknown
+from fl.data._formula import respelled
 from fl.errors import ConfigError
 from fl.tasks.builtin._filter import built_in_option
 
@@ -57,21 +58,23 @@ class Regression(FormulaAnalysis):
     def _check_inference(self, *, has_intercept: bool) -> None:
         names = [INTERCEPT] * has_intercept + [term.name for term in self.design.terms]
         for name, factors in (built_in_option(self, "contrasts") or {}).items():
-            for term in factors:
-                _check_name(f"task.contrasts.{name}", "coefficient", term, names)
+            if len({_known_name(f"task.contrasts.{name}", "coefficient", it, names) for it in factors}) < len(factors):
+                raise ConfigError(f"task.contrasts.{name} names a coefficient twice", hint="leave one out")
             if not (any(factors.values()) and all(map(math.isfinite, factors.values()))):
                 raise ConfigError(f"task.contrasts.{name} must have finite factors that are not all 0")
         if self._reveals_site():
-            _check_name("task.by_site", "term", str(self.by_site), [term.label for term in self.design.terms])
+            labels = [term.label for term in self.design.terms]
+            object.__setattr__(self, "by_site", _known_name("task.by_site", "term", str(self.by_site), labels))
         for key, others in (("contrasts", ["ridge"]), ("by_site", ["ridge", "weights", "robust", "firth"])):
             if built_in_option(self, key) and (other := next((it for it in others if getattr(self, it, None)), None)):
                 raise ConfigError(f"task.{key} has no valid test with task.{other}", hint="leave one out")
 
 
-def _check_name(key: str, kind: str, name: str, known: list[str]) -> None:
-    if name not in known:
+def _known_name(key: str, kind: str, name: str, known: list[str]) -> str:
+    if (name := respelled(name, known)) not in known:
         error = unknown(kind, name, set(known))
         raise ConfigError(f"{key}: {error.message}", hint=error.hint)
+    return name
 
 
 def first_step(options: FitOptions) -> Step:
@@ -188,6 +191,7 @@ class _Wald:
     def contrast(
         self, name: str, factors: dict[str, float], confidence: float, df: float, has_ratio: bool
     ) -> dict[str, Any]:
+        factors = {respelled(term, self.rows): factor for term, factor in factors.items()}
         used = {term for term, factor in factors.items() if factor and self.rows[term]["note"] != "reference"}
         factors_E = np.array([factors.get(term, 0.0) for term in self.names])
         with np.errstate(all="ignore"):

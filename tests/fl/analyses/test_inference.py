@@ -5,7 +5,7 @@ import dataclasses
 import numpy as np
 import pytest
 
-from fl.analyses import distributions
+from fl.analyses import _subgroups, distributions
 from fl.errors import ConfigError, TooFewSitesError
 from fl.policy.owner_policy import OwnerPolicy
 from fl.runfile import RunConfig, options
@@ -75,6 +75,19 @@ def test_a_reference_counts_as_zero_and_a_level_without_rows_is_not_estimable():
     assert tables["contrasts"][0] == pytest.approx(tables["coefficients"][2] | {"term": "II"})
     assert (tables["contrasts"][1]["coefficient"], tables["contrasts"][1]["note"]) == (None, "not estimable")
     assert tables["joint_tests"][0]["df"] == 1
+
+
+def test_a_term_may_be_spelled_as_in_the_formula():
+    table = {"name": "cox", "formula": "Surv(time, died) ~ I(age / 10)"}
+    copied, printed = (
+        fit(table | {"by_site": term, "contrasts": {"20 years": {term: 2}}}).tables
+        for term in ("I(age / 10)", "I(age/10)")
+    )
+    assert copied == printed
+    subgroups = _subgroups.expand("m", registry.create("cox", options(table)), "I(age / 10)", ["bmi > 25"], {})
+    assert next(subgroups).terms == ["I(age/10)"]
+    with pytest.raises(ConfigError, match="names a coefficient twice"):
+        fit(table | {"contrasts": {"20 years": {"I(age / 10)": 1, "I(age/10)": 1}}})
 
 
 def test_older_sites_are_not_asked_for_levels_or_a_robust_covariance():
