@@ -150,7 +150,7 @@ class GLM(GLMOptions):
         return {"poisson_deviance": (evaluation.poisson_deviance(predictions_N, rows[self.target]), len(rows))}
 
     def _check_name(self, step: Step) -> None:
-        if step.name not in ("moments", "likelihood", *["sandwich"] * self.robust, *["firth"] * self.firth):
+        if step.name not in ("moments", "likelihood", *["sandwich"] * self.robust, *["firth"] * bool(self.firth)):
             raise TaskError("the analysis glm has no such step with these options", public=True)
 
     def _offsets(self, rows: Rows) -> F64:

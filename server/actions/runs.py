@@ -36,6 +36,7 @@ from fl.system._file_errors import writing
 from fl.system.files import write_atomic
 from fl.tasks._inline.naming import not_deployable
 from fl.tasks._outline import of_source
+from fl.tasks.builtin import _filter
 from fl.tasks.frozen import check_complete
 from server import journals
 from server.actions.authorisation import (
@@ -150,6 +151,8 @@ class RunActions:
             self._check_upload(actor, config, upload)
         config = self._authorised(actor, project, self._with_moved_models(actor, config, beside))
         config = journals.validate_config(config, beside or self._context.home.path.resolve())
+        if config.kind.has_rounds and ":" not in config.task["name"]:
+            _filter.refuse_network(config.task.get("filter"))
         self._check_app_models(config)
         _check_models_are_complete(config)
         return config

@@ -52,7 +52,7 @@ class GLMOptions(Regression):
     trials: str | None = None
     """For ``binomial``: a column with each row's number of trials. ``target`` then counts the events among them."""
 
-    firth: bool = False
+    firth: bool | None = None
     """For ``binomial`` and ``poisson``: apply Firth's correction, which gives finite estimates under separation."""
 
     def __post_init__(self) -> None:

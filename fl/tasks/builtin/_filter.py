@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 import numpy.typing as npt
@@ -29,6 +29,47 @@ def built_in_option(task: object, key: str) -> Any:
     """Return an option, or ``None`` if a custom class declares it, because that class gives it its own meaning."""
     owner = next((cls for cls in type(task).__mro__ if key in inspect.get_annotations(cls)), object)
     return getattr(task, key) if owner.__module__.startswith("fl.") else None
+
+
+class _OwnAttribute:
+    """A method, property or constant that an inherited ``__init__`` must not hide with an option's default."""
+
+    def __init__(self, name: str, value: Any) -> None:
+        self._name, self._value = name, value
+
+    def __get__(self, task: object, cls: type) -> Any:
+        if task is not None and self._name in vars(task):
+            return vars(task)[self._name]
+        return self._value.__get__(task, cls) if hasattr(type(self._value), "__get__") else self._value
+
+    def __set__(self, task: object, value: object) -> None:
+        if value is not None:
+            vars(task)[self._name] = value
+
+
+def keep_own_attributes(cls: Any) -> None:
+    """Remove the options that are newer than 0.2.0 from a custom class that uses their names for something else."""
+    custom = [base for base in cls.__mro__ if not base.__module__.startswith("fl.")]
+    for key in ("filter", "formula", "contrasts", "by_site"):
+        if not any(key in vars(base) for base in cls.__mro__ if base not in custom):
+            continue
+        owner = next((base for base in custom if key in {**vars(base), **inspect.get_annotations(base)}), None)
+        if owner and "ClassVar" in str(inspect.get_annotations(owner).get(key, ClassVar)) and key in vars(owner):
+            setattr(cls, key, _OwnAttribute(key, vars(owner)[key]))
+            # The annotation applies if the class is then decorated as a dataclass, and the fields if it is not.
+            cls.__annotations__ = {**inspect.get_annotations(cls), key: ClassVar[Any]}
+            cls.__dataclass_fields__ = {name: it for name, it in cls.__dataclass_fields__.items() if name != key}
+
+
+def refuse_network(setting: object) -> None:
+    """Raise ``ConfigError`` if the task of a network has a filter."""
+    if setting:
+        raise ConfigError(
+            f"{KEY} applies to analyses and fl data describe, not to a network",
+            hint='leave it out, or use the task "glm" or "gbdt"',
+            key=KEY,
+            public=True,
+        )
 
 
 def criteria(setting: str | Sequence[str] | None) -> list[Node]:

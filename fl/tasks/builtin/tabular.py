@@ -70,12 +70,7 @@ class Tabular(TabularData):
 
     def model(self) -> nn.Module:
         """Build an MLP with ReLU activations and one output per class, or a single output for regression."""
-        if self._criteria():
-            raise TaskError(
-                "task.filter applies to analyses and fl data describe, not to a network",
-                hint='leave it out, or use the task "glm" or "gbdt"',
-                public=True,
-            )
+        _filter.refuse_network(self._criteria())
         require("torch")
         from torch import nn
 

@@ -97,6 +97,10 @@ class TableOptions(Task):
     They may name columns outside ``columns``. The result counts the rows that each criterion excluded.
     """
 
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        _filter.keep_own_attributes(cls)
+
     def _criteria(self) -> list[Node]:
         return _filter.criteria(_filter.built_in_option(self, "filter"))
 

@@ -64,6 +64,7 @@ def test_a_run_that_is_submitted_has_a_journal_and_a_place_in_the_queue(actions)
         ('[task]\nname = "digts"\n', "did you mean digits"),
         ('[task]\nname = "digits"\n[run]\nround = 3\n', "did you mean run.rounds"),
         ('[task]\nname = "my:Task"\n', "its module was not submitted"),
+        ('[task]\nname = "tabular"\ntarget = "y"\ncolumns = ["x"]\nfilter = "x > 1"', "not to a network"),
     ],
 )
 def test_a_run_file_that_cannot_be_used_leaves_nothing_behind(actions, text, complaint):
