@@ -107,6 +107,9 @@ class Study(Analysis):
     def _parts(self) -> Mapping[str, Analysis]:
         return {name: part for name, (_, part, _) in self._expanded.items()}
 
+    def _is_subgroup(self, name: str) -> bool:
+        return self._expanded[name][2] is not None
+
     def _tables(self) -> dict[str, Mapping[str, Any]]:
         """Return the ``[task]`` table with which each part would run alone."""
         return {name: table for name, (table, _, _) in self._expanded.items()}

@@ -103,6 +103,10 @@ class Analysis(TableOptions, SelfEvaluating):
         """Return the analyses of a study by name. Any other analysis is its own only part, without a name."""
         return {"": self}
 
+    def _is_subgroup(self, name: str) -> bool:
+        """Whether a part repeats another part on some of its rows."""
+        return False
+
     def _cells(self) -> Sequence[Cell]:
         """Return the sets of rows that must each have ``min_cell`` people, or none."""
         return ()

@@ -158,6 +158,7 @@ class KaplanMeier(TimeToEvent):
         fields = {"counts": Integers(self.grid().size), "excess": Reals(groups), "covariances": Reals(pairs)}
         if self.entry:
             fields["entries"] = Integers(groups * (self.grid().shape[2] + 1))
+            fields["is_rounded"] = Integers(1)
         if self.times:
             fields["at_risk"] = Integers(len(self._named()) * 2 * groups)
         return fields
@@ -171,7 +172,9 @@ class KaplanMeier(TimeToEvent):
         counts = np.bincount(grid.cells(time_N, event_N, group_N), minlength=grid.size)
         found: dict[str, Any] = {"counts": counts, "excess": excess_G, "covariances": covariances}
         first_N, index_N, slots = self._entries(rows), group_N.astype(np.int64), grid.shape[2] + 1
-        if self.entry:
+        if entry_N is not None:
+            is_rounded_N = grid.indices(entry_N) != grid._round(entry_N, np.floor)
+            found["is_rounded"] = [int(is_rounded_N[entry_N < self.until].any())]
             found["entries"] = np.bincount(index_N * slots + first_N, minlength=grid.groups * slots)
         if self.times:
             last_N, people_N = grid._round(time_N, np.floor), rows._person_keys()
@@ -244,6 +247,13 @@ class KaplanMeier(TimeToEvent):
         if censored_GT[:, -1].any() and not censored_GT[:, :-1].any():
             notes.append(f"No row is censored before {self.until:.15g}.")
         notes += [*self._group_notes(rows_G, events_G), *self._entry_notes(at_risk_GT, events_GT)]
+        if self.entry and total["is_rounded"].any():
+            notes.insert(
+                0,
+                f"Warning: survival may be overstated and the unstratified log-rank test biased. {self.entry} has "
+                f"values between multiples of {self.step:.15g}, and those rows count as at risk before they enter. "
+                "Lower task.step to the precision of the data, or until the estimates no longer change.",
+            )
         if self.times:
             found["survival_at"] = list(self._at_named_times(curves, total["at_risk"], options.min_cell))
             if any(row["note"] for row in found["survival_at"]):

@@ -144,7 +144,8 @@ class _WithoutTarget(TableSource):
 
     def _reader(self, site: Site | None = None) -> tables.Reader:
         reader = super()._reader(site)
-        return dataclasses.replace(reader, columns=list(dict.fromkeys(reader.columns)))
+        columns = list(dict.fromkeys(reader.columns))
+        return dataclasses.replace(reader, columns=columns, keeps_records=not reader.keys)
 
     def _named(self) -> list[str]:
         return list(dict.fromkeys(super()._named()))

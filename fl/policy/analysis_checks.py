@@ -95,7 +95,7 @@ def check_sums(job: DecodedRequest, sums: int) -> None:
         )
 
 
-def check_rows(job: DecodedRequest, rows: int, people: int | None) -> None:
+def check_rows(job: DecodedRequest, rows: int, people: int | None, *, is_subgroup: bool = False) -> None:
     """Refuse a fit without noise whose complete cases are too few, or have a small cell.
 
     Raises:
@@ -107,6 +107,11 @@ def check_rows(job: DecodedRequest, rows: int, people: int | None) -> None:
         return
     if not rows and data.min_rows == 1:  # with a higher minimum, the refusal must not show that there are none
         if task._criteria():
+            found = task.read(job.site)
+            # The site sends zeros and its exclusions. A column that it does not record must still be noticed.
+            is_large = max(people for _, people in found._excluded) >= job.site.access.min_cell
+            if is_large and not data.min_people and (is_subgroup or not found.dropped):
+                return
             raise PolicyError("the site has no complete row that meets task.filter; widen it, or leave the site out")
         raise PolicyError("the site has no row without a missing value; leave out the column that it does not record")
     try:
@@ -141,7 +146,8 @@ def _check_parts(job: DecodedRequest) -> None:
     for name, part in _analysis(job)._parts().items():
         with _naming(name):
             rows = _ROWS.read(query.fit, part, job.site) if isinstance(query, AnalysisQuery) else part.read(job.site)
-            check_rows(dataclasses.replace(job, task=part), len(rows), rows.people)
+            is_subgroup = _analysis(job)._is_subgroup(name)
+            check_rows(dataclasses.replace(job, task=part), len(rows), rows.people, is_subgroup=is_subgroup)
 
 
 def _unprotected_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:

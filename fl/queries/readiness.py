@@ -27,6 +27,8 @@ class Readiness:
 
     with_numbers: bool
     """Whether the site also reports its numbers of rows, people and missing values."""
+    _is_analysis: bool = False
+    """The policy checks an analysis's filtered rows separately, and may accept a site that has none."""
 
     def answer(self, task: Task, site: Site, policy: _Minimums) -> dict[str, Any]:
         """Return the site's columns, the problems that block queries (``unreadable``) and training (``refused``)."""
@@ -41,7 +43,7 @@ class Readiness:
         report: dict[str, Any] = {
             "columns": [to_dict(column) for column in survey.columns],
             "unreadable": [*survey.unreadable, *too_few],
-            "refused": [*survey.refused, *too_few],
+            "refused": [*survey.refused, *([] if self._is_analysis and survey._excluded else too_few)],
         }
         if survey._excluded:
             report["criteria"] = len(survey._excluded)

@@ -10,6 +10,9 @@ from typing import Any
 
 from fl.errors import ConfigError
 
+_GENERATED = ("no", "yes", "TRUE", "FALSE", "Inf", "all", "intercept", "Intercept", "GLOBAL")
+"""Words of terms and levels that a run file need not contain."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class LabelsSection:
@@ -47,9 +50,17 @@ class LabelsSection:
     def warnings(self, task: object) -> list[str]:
         """Return a warning for each label of a name that occurs nowhere in the task's settings."""
         text = json.dumps(task, ensure_ascii=False, default=str)
-        return [
-            f"labels.{key}.{name} has no effect: [task] does not name it; check its spelling"
-            for key in ("analyses", "columns", "units", "levels")
-            for name in getattr(self, key)
-            if not re.search(rf"(?<!\w){re.escape(name)}(?!\w)", text)
+
+        def occurs(name: str) -> bool:
+            return bool(re.search(rf"(?<!\w){re.escape(name)}(?!\w)", text))
+
+        keys = ("analyses", "columns", "units", "levels")
+        unused = [f"{key}.{name}" for key in keys for name in getattr(self, key) if not occurs(name)]
+        derived = {f"levels.{column}": levels for column, levels in self.levels.items()} | {"terms": self.terms}
+        unused += [
+            f"{key}.{name}"
+            for key, names in derived.items()
+            for name in names
+            if not all(word in _GENERATED or occurs(word) for word in re.findall(r"(?<![\w)])\w+", name))
         ]
+        return [f"labels.{name} has no effect: [task] does not name it; check its spelling" for name in unused]

@@ -104,7 +104,9 @@ def _compute(job: Job) -> Result:
 
 
 def _check_data(job: Job, with_counts: bool) -> Result:
-    check = Readiness(with_numbers=with_counts and request_checks.allows_counts(job))
+    check = Readiness(
+        with_numbers=with_counts and request_checks.allows_counts(job), _is_analysis=isinstance(job.task, Analysis)
+    )
     site = job.private.site if job.private and isinstance(job.task, Analysis) else job.site  # reads as its query will
     report = check.answer(job.task, site, job.policy.data)
     if request_checks.hides_records(job):  # only whether the data fits, because the reason could name a row

@@ -91,6 +91,8 @@ class FitAnalysis(Workflow[_Progress]):
         assert isinstance(state.pending, analyses.Step)
         query = self._query(state)
         first, identity = _check_same_rows(query, total, state.first)
+        if not identity["rows"] and self.analysis._criteria():
+            raise RunError("no site has a complete row that meets the criteria", hint="check task.filter and subgroups")
         if not identity["rows"]:
             raise RunError(
                 f"no row can be used: all {identity['dropped']:,} have a missing value",

@@ -117,6 +117,7 @@ def open_table(
     header: Sequence[str] | None = None,
     rules: Mapping[str, ColumnRules] | None = None,
     is_lenient: bool = False,
+    keeps_empty: bool = False,
 ) -> Table:
     """Read the given columns of a table.
 
@@ -130,6 +131,7 @@ def open_table(
         header: The names of all columns, used if a text file or workbook has no header row.
         rules: How the values of each column are recoded and checked.
         is_lenient: See ``Table``.
+        keeps_empty: See ``Table``.
 
     Raises:
         TaskError: If the file is missing, empty, damaged or in the wrong format for its suffix, or lacks a column.
@@ -144,6 +146,7 @@ def open_table(
         header=header,
         rules=rules or {},
         is_lenient=is_lenient,
+        keeps_empty=keeps_empty,
     )
     with reading(path):
         if name.endswith(tuple(readstat.FORMATS)):

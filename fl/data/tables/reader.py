@@ -16,9 +16,9 @@ from fl.config._bounds import Range, check_bounds
 from fl.data import column_mapping, data_warnings
 from fl.data.access import DataAccess, check_inside
 from fl.data.column_mapping import OwnColumn, SiteTask
-from fl.data.tables import checks, files, notation, words
+from fl.data.tables import batches, checks, files, notation, words
 from fl.data.tables.header import HEADER_HINT
-from fl.data.tables.rules import Censored, ColumnRules
+from fl.data.tables.rules import Censored, ColumnRules, Request
 from fl.data.tables.table import Table
 from fl.errors import ConfigError, TaskError
 
@@ -56,6 +56,8 @@ class Reader:
     year_cutoff: Annotated[int | None, Range(at_least=1000, at_most=9900)] = None
     access: DataAccess = dataclasses.field(default_factory=DataAccess)
     """The owner's restrictions."""
+    keeps_records: bool = False
+    """Keep a row that is empty in all of ``columns``, unless the file's other columns are empty too."""
 
     def __post_init__(self) -> None:
         column_mapping.check_settings(self.header, self.missing_values, self.value_map)
@@ -147,25 +149,29 @@ class Reader:
     def _open(self, path: Path, columns: Sequence[str], site: SiteTask) -> Table:
         # With its own header, a run file could give any column of the file an allowed name.
         ignores_header = self.access.restricts_columns
+        options: dict[str, Any] = {
+            "columns": [OwnColumn(self.access.spelling(name, site), name) for name in columns],
+            "numbers": self.numbers,
+            "separator": self.separator,
+            "decimal": self.decimal,
+            "words": [str(words.as_text(value)) for values in self.listed.values() for value in values],
+            "header": site.header or (None if ignores_header else self.header),
+            "rules": {name: self.rules(name, site) for name in columns if name not in self.verbatim}
+            | dict.fromkeys(self.nested, ColumnRules(is_nested=True)),
+            "is_lenient": self.access.is_lenient,
+        }
         try:
-            return files.open_table(
-                path,
-                [OwnColumn(self.access.spelling(name, site), name) for name in columns],
-                numbers=self.numbers,
-                separator=self.separator,
-                decimal=self.decimal,
-                words=[str(words.as_text(value)) for values in self.listed.values() for value in values],
-                header=site.header or (None if ignores_header else self.header),
-                rules={name: self.rules(name, site) for name in columns if name not in self.verbatim}
-                | dict.fromkeys(self.nested, ColumnRules(is_nested=True)),
-                is_lenient=self.access.is_lenient,
-            )
+            table = files.open_table(path, **options, keeps_empty=self.keeps_records)
         except TaskError as err:
             if not (ignores_header and HEADER_HINT in (err.hint or "")):
                 raise
             fix = "the site's owner must list its columns in task.header of the site's column mapping"
             hint, public = ((text or "").replace(HEADER_HINT, fix) for text in (err.hint, err.public))
             raise TaskError(err.message, hint=hint, public=public) from err
+        if self.keeps_records and not table.is_lenient:
+            whole = batches.read_batches(path, Request(**options), None)
+            table._drop_empty_rows(lambda: (row for batch in whole for row in batch.rows))
+        return table
 
     def rules(self, column: str, site: SiteTask) -> ColumnRules:
         """Return a column's rules. The site's settings apply first, then those of the run file apply to the result."""

@@ -163,6 +163,7 @@ class Request:
 
     header: Sequence[str] | None
     rules: Mapping[str, ColumnRules]
+    keeps_empty: bool = dataclasses.field(default=False, kw_only=True)
     is_lenient: bool = False
 
     def parses_as_number(self, column: str) -> bool:

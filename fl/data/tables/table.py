@@ -85,7 +85,7 @@ class Table:
     def of(cls, path: Path, columns: Mapping[str, Any], request: Request, form: Sequence[str], **more: Any) -> Table:
         """Build the table that a format reader returns for a request."""
         more |= {"decimal": request.decimal, "rules": request.rules, "is_lenient": request.is_lenient}
-        return cls(path, columns, numbers=request.numbers, form=form, **more)
+        return cls(path, columns, numbers=request.numbers, form=form, keeps_empty=request.keeps_empty, **more)
 
     @property
     def format_description(self) -> str:
@@ -501,7 +501,7 @@ class Table:
         """Return the order of day and month in each of a column's distinct dates: the order of the column."""
         return dict.fromkeys(texts, days.order(texts))
 
-    def _drop_empty_rows(self) -> None:
+    def _drop_empty_rows(self, records: Callable[[], Iterable[int]] = tuple) -> None:
         import pyarrow as pa
         from pyarrow import compute
 
@@ -513,8 +513,9 @@ class Table:
                 return
             is_null = values.is_null()
             is_empty = is_null if is_empty is None else compute.and_(is_empty, is_null)
-        if is_empty is not None:
-            self.drop(is_empty.to_numpy(zero_copy_only=False), "empty row{s}")
+        if is_empty is not None and (is_empty := is_empty.to_numpy(zero_copy_only=False)).any():
+            is_record = np.isin(np.arange(1, self.num_rows + 1), list(records()))
+            self.drop(is_empty & ~is_record, "empty row{s}")
 
 
 def _map_distinct(number: Callable[[str], float], texts: Sequence[str | None], index: I64) -> F64:

@@ -304,6 +304,8 @@ def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> Surv
     title = "Survival probability" + (f" ({interval_heading(found)})" if bands else "") + " by time"
     if names.time():
         notes = [note.replace(f"Times ({names.task['time']})", "Times") for note in notes]
+    if any("survival may be overstated" in str(note) for note in found["notes"]):
+        notes.append("Entry times are rounded down, so survival may be overstated.")
     notes += [_MERGED_NOTE if has_points else _SLOPES_NOTE] * is_merged
     notes += ["≤ gives an earlier number at risk."] * any("≤" in text for _, _, row in at_risk for text in row)
     if found["summary"].get("late_entries") and not exact:

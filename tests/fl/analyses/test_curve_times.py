@@ -61,3 +61,9 @@ def test_an_entry_must_precede_its_time(entry):
 def test_a_named_time_must_be_on_the_grid(time):
     with pytest.raises(ConfigError, match="not a multiple"):
         curve(times=(time,))
+
+
+@pytest.mark.parametrize(("step", "warns"), [(1, False), (2, True)])
+def test_entries_off_the_grid_have_a_warning(step, warns):
+    notes = fit(curve(step=step, entry="entry"), r_references.sites())[0].notes
+    assert ("overstated" in notes[0]) == warns

@@ -219,3 +219,33 @@ def test_a_mistake_is_refused_before_the_run(task, message):
 def test_a_study_refuses_noise_and_a_test_set(table, keys):
     with pytest.raises(ConfigError, match=rf"\[{table}\]"):
         RunConfig.from_dict({"task": study(CURVE), table: keys})
+
+
+def test_a_site_without_matching_rows_contributes_zeros_unless_it_has_a_minimum(tmp_path, data):
+    path = data["site-0"] / "t.csv"
+    path.write_text(path.read_text().replace(",m,", ",f,"))
+    parts = COX | {"ph_test": "log", "robust": True}, CURVE, LINEAR | {"site_effects": True}
+    sexes = {"categories": {"sex": ["f", "m"]}}
+    task = study(*parts, {"id": "one", "name": "table_one", "columns": ["age"]}, filter="sex == 'm'", **sexes)
+    found = fit(tmp_path / "all", task, data)["parts"]
+    others = fit(tmp_path / "others", task, {name: it for name, it in data.items() if name != "site-0"})["parts"]
+    for own, other in zip(found, others, strict=True):
+        assert own["tables"] | {"exclusions": None} == other["tables"] | {"exclusions": None}
+    (part,) = fit(tmp_path / "sexes", study(SUBGROUPS | {"subgroups": ["sex"]}, **sexes), data)["parts"]
+    assert part["tables"]["subgroups"][2]["rows"] == others[0]["rows"]
+    (tmp_path / "policy.toml").write_text(BOTH + "[data]\nmin_rows = 2")
+    task = study(CURVE, filter="sex == 'm'", **sexes)
+    assert "data.min_rows" in ask(task, tmp_path, first_sum(task)).failure.reason
+
+
+def test_table_one_counts_a_record_without_values_but_no_blank_line(tmp_path):
+    (tmp_path / "t.csv").write_text("id,age\n1,50\n\n2,\n,\n3,60\n4,\n,\n")
+    rows = registry.create("table_one", {"columns": ["age"]}).source().read_table(Site("a", tmp_path))[0]
+    np.testing.assert_array_equal(rows.numbers("age"), [50, np.nan, 60, np.nan])
+
+
+def test_misspelt_levels_and_terms_have_a_warning():
+    labels = {"levels": {"stage": {"II": "2", "IIl": "3"}}, "terms": {"stage[II]": "2", "aeg": "Age"}}
+    config = RunConfig.from_dict({"task": study(SUBGROUPS, **STAGES), "labels": labels})
+    found = [warning.split()[0] for warning in config.labels.warnings(config.task)]
+    assert found == ["labels.levels.stage.IIl", "labels.terms.aeg"]
