@@ -8,6 +8,7 @@ import pytest
 from edge.admission import admit
 from edge.approvals import _people, decisions, store
 from fl.analyses import FitOptions
+from fl.data.access import DataAccess
 from fl.errors import ConfigError, NotNowError, RunError
 from fl.journal.event_log import load_state
 from fl.policy.loader import Policy
@@ -233,9 +234,11 @@ def test_a_site_without_matching_rows_contributes_zeros_unless_it_has_a_minimum(
         assert own["tables"] | {"exclusions": None} == other["tables"] | {"exclusions": None}
     (part,) = fit(tmp_path / "sexes", study(SUBGROUPS | {"subgroups": ["sex"]}, **sexes), data)["parts"]
     assert part["tables"]["subgroups"][2]["rows"] == others[0]["rows"]
-    (tmp_path / "policy.toml").write_text(BOTH + "[data]\nmin_rows = 2")
     task = study(CURVE, filter="sex == 'm'", **sexes)
-    assert "data.min_rows" in ask(task, tmp_path, first_sum(task)).failure.reason
+    approved = DataAccess(approved_selections=True)
+    for minimum, refusals in (("min_cell = 5", 0), ("min_rows = 2", 1), ("min_people = 2", 1)):
+        (tmp_path / "policy.toml").write_text(f"version = 2\n{BOTH}[data]\n{minimum}")
+        assert len(ask(task, tmp_path, CheckData(), access=approved).report["refused"]) == refusals
 
 
 def test_table_one_counts_a_record_without_values_but_no_blank_line(tmp_path):
