@@ -9,9 +9,9 @@ from typing import Any
 
 from edge.approvals.scope import _DEFAULT_MIN_CELL
 from edge.approvals.store import Entry
-from fl.config._task_specs import kinds_in
+from fl.config._task_specs import kinds_in, tables_of
 from fl.config.time_windows import find_zone
-from fl.policy.analyses import DISCLOSES
+from fl.policy.analyses import _BY_SITE, DISCLOSES
 from fl.policy.loader import Policy
 from fl.protocol.protection import MinimumProtection
 
@@ -55,6 +55,11 @@ class StudySummary:
         return self.state in ("pending", "expired")
 
 
+def reveals_site(entry: Entry) -> bool:
+    """Whether an approval permits estimates by site. The gaps omit this if only a description was requested so far."""
+    return entry.scope.kind != "Flower app" and any(table.get("by_site") for table in tables_of(entry.scope.settings))
+
+
 def study_summary(entry: Entry, policy: Policy, now_s: float) -> StudySummary:
     """Describe a study, without its code."""
     scope, decision, zone = entry.scope, entry.decision, find_zone(policy.hours.time_zone)
@@ -63,6 +68,9 @@ def study_summary(entry: Entry, policy: Policy, now_s: float) -> StudySummary:
         return datetime.datetime.fromtimestamp(at_s, zone).isoformat(timespec="seconds") if at_s else None
 
     is_app = scope.kind == "Flower app"
+    protection = MinimumProtection.decode(scope.protection).describe() if not is_app else None
+    if protection and reveals_site(entry):
+        protection += f"; {_BY_SITE}"
     return StudySummary(
         id=entry.id,
         digest=scope.digest,
@@ -74,7 +82,7 @@ def study_summary(entry: Entry, policy: Policy, now_s: float) -> StudySummary:
         claimed_by_centre=list(CLAIMS),
         dataset=scope.dataset,
         columns=scope.columns,
-        protection=None if is_app else MinimumProtection.decode(scope.protection).describe(),
+        protection=protection,
         kind=scope.kind,
         name=entry.name,
         discloses=None if is_app else "; ".join(DISCLOSES[kind] for kind in kinds_in(scope.settings)) or None,

@@ -108,7 +108,8 @@ def approve(
     ] = False,
 ) -> None:
     """Approve a study until a date."""
-    from edge.approvals import decisions, store
+    from edge.approvals import _summary, decisions, store
+    from fl.policy.analyses import _BY_SITE
     from fl.secagg.storage import read_identity
     from fl.system.files import check_exists
 
@@ -119,6 +120,8 @@ def approve(
     decisions.approve(
         site, policy, entry, until, read_identity(key, "owner", password) if key else None, accept_risk=accept_risk
     )
+    if _summary.reveals_site(entry):
+        console.warn(_BY_SITE)
     _print_decision(site, policy, entry, as_json=as_json)
 
 

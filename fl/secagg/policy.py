@@ -23,7 +23,8 @@ class SitePolicy:
     """The ``[secagg]`` table of a site's policy file."""
 
     required: bool = False
-    """Whether the site refuses to train or evaluate without secure aggregation."""
+    """Whether the site refuses to train or evaluate without secure aggregation. If the owner permits `task.by_site`,
+    the centre still reads this site's own estimate."""
 
     min_cohort: PositiveInt = 1
     """Minimum cohort size of an unmasked round. The server reports the size and could lie. With secure aggregation

@@ -6,6 +6,7 @@ import pytest
 
 from edge.admission import admit
 from edge.approvals import decisions, review, store
+from fl import cli
 from fl.errors import NotNowError
 from fl.policy.loader import Policy
 from fl.protocol.operations import CheckData, Ping, RunQuery
@@ -35,6 +36,19 @@ def test_estimates_by_site_wait_for_the_owner_although_their_kind_is_allowed(tmp
         approved_kind(home, CHECK, task)
     assert ["site's own estimate" in gap for entry in store.pending(home) for gap in entry.gaps] == [True]
     approve_all(home)
+    assert approved_kind(home, FIT, task)
+
+
+@pytest.mark.parametrize("operation", [CHECK, *OTHERS])
+def test_the_owner_learns_of_estimates_by_site_whichever_request_comes_first(tmp_path, capsys, operation):
+    home = a_home(tmp_path, POLICY + '[analyses]\nallow = ["glm"]')
+    task = TREES | {"name": "glm", "site_effects": True, "by_site": "age", "filter": "age > 17"}
+    with pytest.raises(NotNowError):
+        approved_kind(home, operation, task)
+    (entry,) = store.pending(home)
+    for words in (["show"], ["approve", "--until", "2099-12-31"]):
+        assert cli.run(["site", "study", *words, entry.id, "--home", str(home.path)]) == 0
+        assert "site's own estimate" in "".join(capsys.readouterr())
     assert approved_kind(home, FIT, task)
 
 

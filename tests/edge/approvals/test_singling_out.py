@@ -39,6 +39,7 @@ ANALYSES = {
     "cox": {"time": "days", "event": "died", "columns": ["chol"]},
     "gbdt": {"target": "crp", "columns": ["chol"], "trees": 1, "depth": 2, "bins": 8, "min_leaf": 1},
     "kaplan_meier": {"time": "days", "event": "died", "step": 30, "until": 360},
+    "table_one": {"columns": ["days", "chol"], "complete_cases": True},
 }
 DESCRIBE = {"measure": {"question": "statistics"}}
 RUNS = {name: {"task": {"name": name, **task}, "analysis": {"min_cell": 1}} for name, task in ANALYSES.items()} | {
@@ -88,10 +89,19 @@ def changes(rng, task, guess):
         "split_categories": ([by_sex | {"split_categories": [{"sex": [*sexes, dx]}]}], []),
         "classes": ([{"target": "dx", "classes": levels}], [{"target": "died", "classes": rng.sample([0, 1], 2)}]),
         "missing_target": ([{"missing_target": "skip", "target": "lab"}], [{"missing_target": "skip"}]),
-        "columns": ([using("lab")] if task["name"] in ("glm", "cox") else [], [using("died"), using("dx")]),
+        "columns": (
+            [using("lab")] if task["name"] in ("glm", "cox", "table_one") else [],
+            [using("died"), using("dx")],
+        ),
         "dates": ([using("seen", dates={"seen": f"19{age}-01-01"})], []),
         "filter": ([{"filter": it} for it in (f"age != {age}", ["chol > 0", "!is.na(lab)"])], [{"filter": []}]),
-        "formula": ([{"formula": f"crp ~ chol + I(age == {age})", "target": "", "columns": []}], []),
+        "formula": (
+            [
+                {"formula": f"crp ~ chol + I(age == {age})", "target": "", "columns": []},
+                {"formula": f"Surv(days, died) ~ pmax(age, {age - 1})", "time": "", "event": "", "columns": []},
+            ],
+            [],
+        ),
         "step": ([{"step": rng.choice([2, 5, 10])}], []),
         "until": ([{"until": 30 * rng.randint(13, 20)}], []),
         "times": ([{"times": [30 * rng.randint(1, 12)]}], []),
@@ -198,10 +208,12 @@ def observe(home, run_json):
     if not (config.measure or config.analysis):
         assert model
         return max(reply.num_examples for reply in site.seen), None, model
-    if config.task["name"] in ("glm", "cox"):
+    if config.task["name"] in ("glm", "cox", "study"):
         model = []  # the bits of the coefficients, which the tables show
     found = json.loads(json.dumps(answer(run)), parse_float=lambda text: float(f"{float(text):.6g}"))
-    return found["rows"], {key: found.get(key) for key in ("columns", "tables", "summary", "warnings")}, model
+    keys = ("columns", "tables", "summary", "warnings", "parts")
+    rows = min(part["rows"] for part in found.get("parts", [found]))
+    return rows, {key: found.get(key) for key in keys}, model
 
 
 @pytest.fixture(scope="module")
@@ -239,6 +251,26 @@ def test_no_key_reveals_the_patient_under_strict(sites, key):
     assert "waits" in outcomes
     if key in ("missing_values", "categories", "classes", "missing_target", "columns", "group"):
         assert any(isinstance(it, int) for it in outcomes)
+
+
+@pytest.mark.parametrize(
+    ("shared", "own", "leaks_under_safe"),
+    [
+        ({"missing_values": {"crp": [PATIENT["crp"]]}}, {}, True),
+        ({}, {"columns": ["chol", "lab"]}, True),
+        ({"filter": "age != 97"}, {}, False),
+        ({}, {"filter": "age != 97"}, False),
+        ({}, {"formula": "crp ~ chol + I(age == 97)", "target": "", "columns": []}, False),
+        ({}, {"treatment": "chol", "subgroups": ["age < 97"]}, False),
+    ],
+)
+def test_a_study_does_not_hide_a_selection(sites, shared, own, leaks_under_safe):
+    table, model = ({"id": kind, **RUNS[kind]["task"]} for kind in ("table_one", "glm"))
+    first = RUNS["glm"] | {"task": {"name": "study", "analyses": [table, model]}}
+    pair = first, first | {"task": {"name": "study", **shared, "analyses": [table, model | own]}}
+    assert not reveals(sites["strict"], pair)
+    assert [observe(sites["strict"][0], json.dumps(run, sort_keys=True))[0] for run in pair] == [90, "waits"]
+    assert bool(reveals(sites["safe"], pair)) == leaks_under_safe
 
 
 @pytest.mark.parametrize("key", ["value_map", "categories", "missing_target", "columns"])
