@@ -42,7 +42,7 @@ def groups(term: Node, compiler: Compiler, columns: Mapping[str, F64], used_N: M
     if len(discrete) > 1:
         cells_N = np.unique([*discrete.values()], axis=1, return_inverse=True)[1]
         discrete["the combination"] = cells_N.ravel().astype(np.float64)
-    levels = {}
+    levels: dict[str, Mask] = {}
     for name, values_N in discrete.items():
         values, sizes = np.unique(values_N[used_N], return_counts=True)
         smallest = values[np.argsort(sizes)[:MAX_CELLS]]

@@ -54,7 +54,7 @@ def expand(
             "treatment must name a column, and subgroups must list other columns or conditions",
             hint='for example, treatment = "arm" and subgroups = ["sex", "age >= 65"]',
         )
-    if not isinstance(model, FormulaAnalysis) or getattr(model, "ridge", 0):
+    if not isinstance(model, FormulaAnalysis) or getattr(model, "ridge", None):
         raise ConfigError("subgroups needs a regression with standard errors", hint="use glm or cox, without ridge")
     terms = _terms(model, treatment)
     for by in entries:

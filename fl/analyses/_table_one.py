@@ -110,7 +110,10 @@ class TableOne(Analysis):
                 raise invalid_argument("exponents")
             columns = [rows[name] for name in self._numeric()]
             places = np.ndindex(*shape)
-            bins = [_quartiles.count(columns[c][members[g]], centres[c, g, r], exponents_C[c]) for c, g, r in places]
+            bins = [
+                _quartiles.count(columns[c][members[g]], float(centres[c, g, r]), float(exponents_C[c]))
+                for c, g, r in places
+            ]
             return {"bins": bins}
         found: dict[str, Any] = {}
         people_N, source = rows._person_keys(), self.source()
@@ -160,9 +163,8 @@ class TableOne(Analysis):
                 figures = _of_number(shown_GL, moments[:, index], quartiles_CGQ[index], resolutions_C[index])
             else:
                 figures = _of_levels(shown_GL, rows_G)
-            for (level, group), own in zip(
-                itertools.product(self._levels(name) or [None], groups), figures, strict=True
-            ):
+            levels: list[str | None] = [*self._levels(name)] or [None]
+            for (level, group), own in zip(itertools.product(levels, groups), figures, strict=True):
                 lines.append({"column": name, "level": level, "group": group, **own})
         sizes = [{"group": group, "rows": rows} for group, rows in zip(groups, rows_G, strict=True)]
         title = f"Characteristics of the {'complete cases' if self.complete_cases else 'study population'}"
@@ -280,5 +282,5 @@ def _difference(groups: Sequence[tuple[F64, F64]]) -> float:
             return math.nan
         solved = np.linalg.pinv(pooled, 1e-10, hermitian=True) @ gap
         overlaps = np.allclose(pooled @ solved, gap)  # otherwise the distance is infinite
-        distances.append(math.sqrt(max(gap @ solved, 0)) if overlaps else math.nan)
+        distances.append(math.sqrt(max(float(gap @ solved), 0)) if overlaps else math.nan)
     return sum(distances) / len(distances) if distances else math.nan

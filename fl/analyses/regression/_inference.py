@@ -196,8 +196,8 @@ class _Wald:
         factors_E = np.array([factors.get(term, 0.0) for term in self.names])
         with np.errstate(all="ignore"):
             errors_E = factors_E * self.column("std_error")
-            estimate, variance = factors_E @ self.column("coefficient"), errors_E @ self.correlation_EE @ errors_E
+            total, variance = factors_E @ self.column("coefficient"), errors_E @ self.correlation_EE @ errors_E
             is_estimable = used <= set(self.names) and variance > 1e-12 * errors_E @ errors_E
-        estimate, error = (estimate, np.sqrt(variance)) if is_estimable else (np.nan, np.nan)
+        estimate, error = (np.float64(total), np.sqrt(variance)) if is_estimable else (np.nan, np.nan)
         note = "" if is_estimable else "not estimable"
         return _estimate_row(name, float(estimate), float(error), confidence, df, has_ratio) | {"note": note}

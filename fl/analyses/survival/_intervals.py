@@ -44,7 +44,7 @@ class Intervals:
         rows_S = np.zeros_like(self.sets_S)
         for _, nodes_R, nodes_S in self.levels:
             rows_S += np.bincount(nodes_R, minlength=len(nodes_S))[nodes_S]
-        return self.events_E[rows_S[2 * self.ties_E] > 1]
+        return np.compress(rows_S[2 * self.ties_E] > 1, self.events_E)
 
     def count_pairs(self, risk_N: F64) -> tuple[float, float]:
         """As ``concordance.count_pairs``, where a pair counts as the product of its weights."""
@@ -113,7 +113,8 @@ class IntervalLikelihood:
         mean_S, ties_E = np.zeros(len(self._sets.sets_S)), self._sets.ties_E
         for (rows_R, nodes_R, nodes_S), (shares_R, shares_S) in zip(self._sets.levels, self._shares, strict=True):
             mean_S += shares_S * np.bincount(nodes_R, shares_R * values_N[rows_R], nodes_S[-1] + 1)[nodes_S]
-        return (1 - self._share_E) * mean_S[2 * ties_E] + self._share_E * mean_S[2 * ties_E + 1]
+        mean_E: F64 = (1 - self._share_E) * mean_S[2 * ties_E] + self._share_E * mean_S[2 * ties_E + 1]
+        return mean_E
 
     def _spread(self, values_E: F64) -> F64:
         """Divide each event's value among its risk set by the rows' hazards: the transpose of ``_expect``."""

@@ -103,7 +103,7 @@ class Names:
     def row(self, row: Row) -> Row:
         """Return a table's row with labels."""
         texts = {key: value for key, value in row.items() if isinstance(value, str) and value}
-        new = {
+        new: dict[str, str] = {
             key: self._distinct(key, texts[key], self.term(texts[key]))
             for key in ("term", "column", "subgroup")
             if key in texts
