@@ -15,7 +15,7 @@ module          wraps                                                    used by
 ``leftovers``   a finished run's rows in that database, and its FAB      the control plane's retention
 ``lease``       heartbeats for a ServerApp that is still starting        the ServerApp's process
 ``superlink``   SuperLink's program, with one performance patch          the centre's supervisor
-``serverapp``   the ServerApp's program, with two patches                the ServerApp's process
+``serverapp``   the ServerApp's program, with its patches                the ServerApp's process
 ``apps``        an app directory: its settings and components            the runner, simulations
 ``bundles``     Flower App Bundles (FABs)                                the control plane, the runner
 ``legacy``      the legacy API's server, patched to use one thread       the ServerApp's process, simulations

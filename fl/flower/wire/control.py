@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-from flwr.common.serde import fab_to_proto, user_config_from_proto, user_config_to_proto
+from flwr.common.serde import user_config_from_proto, user_config_to_proto
 from flwr.proto.control_pb2 import (
     ListNodesRequest,
     ListRunsRequest,
@@ -24,7 +24,6 @@ from flwr.proto.control_pb2 import (
 )
 from flwr.supercore.control import ControlHttpClient
 from flwr.supercore.error import FlowerError
-from flwr.supercore.fab import Fab
 from flwr.supercore.protobuf.client import ProtobufCall, ProtobufRequestContext
 
 from fl.errors import FLError, InputError, UnreachableError
@@ -143,8 +142,8 @@ class Control(Closing):
         Returns:
             The run's id.
         """
-        fab = Fab(hashlib.sha256(bundle).hexdigest(), bundle, {})
-        request = StartRunRequest(fab=fab_to_proto(fab), override_config=user_config_to_proto(dict(config)))
+        request = StartRunRequest(override_config=user_config_to_proto(dict(config)))
+        request.fab.hash_str, request.fab.content = hashlib.sha256(bundle).hexdigest(), bundle
         with self._errors("cannot start the run"):
             response = self._client.StartRun(request)
         if not response.HasField("run_id"):

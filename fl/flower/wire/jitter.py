@@ -10,11 +10,7 @@ import importlib
 import random
 from collections.abc import Iterator
 
-MODULES = (
-    "flwr.supercore.heartbeat",
-    "flwr.supercore.inflatable.inflatable_utils",
-    "flwr.supercore.retry.retry_invoker",
-)
+MODULES = ("flwr.supercore.heartbeat", "flwr.supercore.retry.retry_invoker")
 
 
 @contextlib.contextmanager

@@ -14,9 +14,10 @@ import sqlite3
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from flwr.common.constant import APP_DIR
-
 from fl.flower.wire.database import opened
+
+_APPS = "apps"
+"""The directory of ``FLWR_HOME`` in which ``wire.serverapp`` installs apps."""
 
 RUNS_SQL = """
 SELECT run_id, override_config, NOT EXISTS (SELECT 1 FROM task WHERE task.run_id = run.run_id AND finished_at IS NULL)
@@ -84,7 +85,7 @@ def remove_runs(database: Path, flower_home: Path, run_ids: Collection[int], is_
             return False
         for digest in unused:
             _delete(db, tables, "fab_hash", digest)
-            _uninstall(flower_home / APP_DIR / digest)
+            _uninstall(flower_home / _APPS / digest)
         db.execute("COMMIT")
         return True
 

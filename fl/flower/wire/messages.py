@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from flwr.app import ConfigRecord, Context, Error, Message, MetricRecord, RecordDict
-from flwr.app.message import remove_content_from_message
+from flwr.app.message import make_message
 from flwr.common.constant import ErrorCode
 from flwr.common.serde import (
     context_from_proto,
@@ -27,10 +27,8 @@ from flwr.proto.message_pb2 import Message as MessageProto
 from flwr.proto.message_pb2 import ObjectTree
 from flwr.supercore.inflatable.inflatable_object import (
     InflatableObject,
-    get_all_nested_objects,
     get_object_body,
     get_object_children_ids_from_object_content,
-    get_object_tree,
     no_object_id_recompute,
 )
 from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents
@@ -131,11 +129,20 @@ class Parts:
 def split_message(message: Message) -> Parts:
     """Assign a message its id and split it into objects. Use ``cached_object_ids`` to hash each object only once."""
     set_id(message, message.object_id)
-    return Parts(
-        message_to_proto(remove_content_from_message(message)),
-        get_object_tree(message),
-        get_all_nested_objects(message),
-    )
+    objects: dict[str, InflatableObject] = {}
+    tree = _collect(message.metadata.message_id, message, objects)
+    return Parts(_head(message), tree, objects)
+
+
+def _collect(object_id: str, root: InflatableObject, objects: dict[str, InflatableObject]) -> ObjectTree:
+    """Add an object and its descendants to ``objects``, children first, and return the tree of their ids."""
+    children = [_collect(child.object_id, child, objects) for child in (root.children or {}).values()]
+    objects[object_id] = root
+    return ObjectTree(object_id=object_id, children=children)
+
+
+def _head(message: Message) -> MessageProto:
+    return message_to_proto(message if message.has_error() else make_message(message.metadata, content=RecordDict()))
 
 
 cached_object_ids = no_object_id_recompute

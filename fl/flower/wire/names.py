@@ -9,10 +9,6 @@ from collections.abc import Mapping
 PRIVATE: Mapping[str, str] = {
     "flwr.app.message.arraychunk:ArrayChunk": "(data)",
     "flwr.app.message:make_message": "(metadata, content, error)",
-    "flwr.app.message:remove_content_from_message": "(message)",
-    "flwr.app:Metadata": (
-        "(run_id, message_id, src_node_id, dst_node_id, reply_to_message_id, group_id, created_at, ttl, message_type)"
-    ),
     "flwr.cli.build:build_fab_from_files": "(files)",
     "flwr.cli.config_utils:load_and_validate": "(path, check_module)",
     "flwr.cli.install:install_from_fab": "(fab_file, install_dir, skip_prompt)",
@@ -22,7 +18,6 @@ PRIVATE: Mapping[str, str] = {
     "flwr.common.config:get_fused_config_from_fab": "(fab_file, run)",
     "flwr.common.config:get_project_config": "(project_dir)",
     "flwr.common.config:parse_config_args": "(config)",
-    "flwr.common.constant:APP_DIR": "",
     "flwr.common.constant:AuthnType": "OIDC",
     "flwr.common.constant:ErrorCode": (
         "LOAD_CLIENT_APP_EXCEPTION CLIENT_APP_RAISED_EXCEPTION MESSAGE_UNAVAILABLE REPLY_MESSAGE_UNAVAILABLE "
@@ -33,7 +28,6 @@ PRIVATE: Mapping[str, str] = {
     "flwr.common.constant:SubStatus": "COMPLETED FAILED STOPPED",
     "flwr.common.serde:context_from_proto": "(context_proto)",
     "flwr.common.serde:context_to_proto": "(context)",
-    "flwr.common.serde:fab_to_proto": "(fab)",
     "flwr.common.serde:message_from_proto": "(message_proto)",
     "flwr.common.serde:message_to_proto": "(message)",
     "flwr.common.serde:run_from_proto": "(run_proto)",
@@ -60,12 +54,12 @@ PRIVATE: Mapping[str, str] = {
     "flwr.proto.control_pb2:StreamLogsRequest": "run_id after_timestamp",
     "flwr.proto.control_pb2:StreamLogsResponse": "log_output latest_timestamp",
     "flwr.proto.control_pb2:UnregisterNodeRequest": "node_id",
+    "flwr.proto.fab_pb2:Fab": "hash_str content",
     "flwr.proto.fab_pb2:GetFabRequest": "node hash_str run_id",
     "flwr.proto.fab_pb2:GetFabResponse": "fab",
     "flwr.proto.fleet_pb2:ActivateNodeRequest": "public_key heartbeat_interval",
     "flwr.proto.fleet_pb2:ActivateNodeResponse": "node_id",
     "flwr.proto.fleet_pb2:DeactivateNodeRequest": "node_id",
-    "flwr.proto.fleet_pb2:DeactivateNodeResponse": "",
     "flwr.proto.fleet_pb2:PullMessagesRequest": "node",
     "flwr.proto.fleet_pb2:PullMessagesResponse": "messages_list message_object_trees",
     "flwr.proto.fleet_pb2:PushMessagesRequest": "node messages_list message_object_trees clientapp_runtime_list",
@@ -134,27 +128,14 @@ PRIVATE: Mapping[str, str] = {
     "flwr.supercore.control:ControlHttpClient.StreamLogs": "(self, request)",
     "flwr.supercore.control:ControlHttpClient.UnregisterNode": "(self, request)",
     "flwr.supercore.error:FlowerError.from_json": "(value)",
-    "flwr.supercore.fab:Fab": "(hash_str, content, verifications)",
     "flwr.supercore.heartbeat:random": "uniform",
-    "flwr.supercore.inflatable.inflatable_object:InflatableObject": "object_id deflate",
-    "flwr.supercore.inflatable.inflatable_object:get_all_nested_objects": "(obj)",
+    "flwr.supercore.inflatable.inflatable_object:InflatableObject": "object_id deflate children",
     "flwr.supercore.inflatable.inflatable_object:get_object_body": "(object_content, cls)",
     "flwr.supercore.inflatable.inflatable_object:get_object_children_ids_from_object_content": "(object_content)",
-    "flwr.supercore.inflatable.inflatable_object:get_object_tree": "(obj)",
     "flwr.supercore.inflatable.inflatable_object:get_object_type_from_object_content": "(object_content)",
     "flwr.supercore.inflatable.inflatable_object:no_object_id_recompute": "()",
-    "flwr.supercore.inflatable.inflatable_protobuf_utils:make_pull_object_fn_protobuf": (
-        "(pull_object_protobuf, node, run_id)"
-    ),
-    "flwr.supercore.inflatable.inflatable_protobuf_utils:make_push_object_fn_protobuf": (
-        "(push_object_protobuf, node, run_id, session_id)"
-    ),
-    "flwr.supercore.inflatable.inflatable_utils:ObjectPullError": "",
-    "flwr.supercore.inflatable.inflatable_utils:ObjectPushError": "",
-    "flwr.supercore.inflatable.inflatable_utils:ObjectUnavailableError": "",
+    "flwr.supercore.inflatable.inflatable_utils:ObjectPushError": "(object_id, run_id, session_id)",
     "flwr.supercore.inflatable.inflatable_utils:inflate_object_from_contents": "(object_id, object_contents)",
-    "flwr.supercore.inflatable.inflatable_utils:pull_objects": "(object_ids, pull_object_fn, max_time)",
-    "flwr.supercore.inflatable.inflatable_utils:random": "uniform",
     "flwr.supercore.interceptors:RuntimeVersionHttpInterceptor": "(component_name)",
     "flwr.supercore.interceptors:SuperExecAuthHttpInterceptor": "(master_secret, protected_methods)",
     "flwr.supercore.object_ref:load_app": "(module_attribute_str, error_type, project_dir)",
@@ -176,7 +157,6 @@ PRIVATE: Mapping[str, str] = {
     "flwr.supercore.runtime:RuntimeHttpClient.SendTaskHeartbeat": "(self, request)",
     "flwr.supercore.task_identity:TaskIdentity": "_run_id _task_id _node_id",
     "flwr.supercore.telemetry:EventType": "PYTHON_API_RUN_SIMULATION_LEAVE",
-    "flwr.supercore.utils:get_flwr_home": "()",
     "flwr.superlink.cli.flower_superlink:flower_superlink": "()",
     "flwr.superlink.cli.flwr_serverapp:flwr_serverapp": "()",
     "flwr.superlink.cli.flwr_serverapp:mirror_output_to_queue": "(log_queue)",
@@ -213,5 +193,8 @@ TABLES: Mapping[str, str] = {
     "object_children": "parent_id child_id",
     "run_objects": "run_id object_id",
     "fab": "fab_hash",
+    "run": "run_id override_config primary_task_id fab_hash series_id",
+    "task": "task_id run_id fab_hash pending_at finished_at",
+    "task_logs": "task_id timestamp log",
 }
 """Tables of SuperLink's database, and their columns that are read or written."""

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, Metadata, MetricRecord, RecordDict
-from flwr.app.message import make_message, remove_content_from_message
-from flwr.common.serde import message_from_proto, message_to_proto
+from flwr.app.message import make_message
+from flwr.common.serde import message_from_proto
 from flwr.proto.message_pb2 import Message as MessageProto
 from flwr.server.superlink.linkstate.utils import (
     create_message_error_unavailable_ins_message,
@@ -30,6 +30,7 @@ from flwr.supercore.inflatable.inflatable_object import (
 )
 
 from fl.flower.wire.app_messages import Record
+from fl.flower.wire.messages import _head
 from fl.flower.wire.superlink_route.grid import ReplyLostError
 
 MAX_INDEX_BYTES = 64 << 20
@@ -55,7 +56,7 @@ def too_large(max_bytes: int) -> InvalidObjectError:
 
 def head_of(message: Message) -> bytes:
     """Serialise a message without its content."""
-    return bytes(message_to_proto(remove_content_from_message(message)).SerializeToString())
+    return bytes(_head(message).SerializeToString())
 
 
 def parse_head(head: bytes) -> Message:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import hashlib
 import importlib
+import os
 import tempfile
 import types
 from collections.abc import Callable, Mapping
@@ -12,12 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from flwr.app import Context
-from flwr.common.constant import APP_DIR
 from flwr.serverapp import Grid
-from flwr.supercore.utils import get_flwr_home
 from flwr.superlink.cli.flwr_serverapp import flwr_serverapp
 
 from fl.flower.wire import bundles
+from fl.flower.wire.leftovers import _APPS
 from fl.system import state_directory
 from fl.system.files import storage_error
 
@@ -45,7 +45,7 @@ def run_process(around: Callable[[Run, Grid, Context, str], Context]) -> None:
 
     module.run_ = run
     module.install_from_fab = _install
-    module.get_project_dir = lambda _name, _version, digest: get_flwr_home() / APP_DIR / digest
+    module.get_project_dir = lambda _name, _version, digest: _apps_directory() / digest
     flwr_serverapp()
 
 
@@ -86,6 +86,10 @@ def intercept_output(
     )
 
 
+def _apps_directory() -> Path:
+    return Path(os.environ.get("FLWR_HOME") or Path.home() / ".flwr") / _APPS
+
+
 def _install(content: bytes, *, skip_prompt: bool) -> None:
     """Install an app atomically, under its whole digest.
 
@@ -96,7 +100,7 @@ def _install(content: bytes, *, skip_prompt: bool) -> None:
         StorageError: If a write fails.
     """
     del skip_prompt  # this process is not interactive
-    apps = get_flwr_home() / APP_DIR
+    apps = _apps_directory()
     try:
         apps.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=apps) as part:

@@ -5,13 +5,21 @@ import importlib
 import inspect
 import pickle
 from pathlib import Path
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
+from flwr.app.message import remove_content_from_message
+from flwr.common.serde import message_to_proto
+from flwr.proto.message_pb2 import Message as MessageProto
+from flwr.proto.message_pb2 import ObjectTree, PullObjectResponse
+from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects, get_object_tree
 from google.protobuf.message import Message as Proto
 
 from fl.flower.wire import fleet, messages, simulation
 from fl.flower.wire.names import PRIVATE, PROGRAMS
+from fl.flower.wire.superlink_route import grid as route
 
 ROOT = Path(__file__).parents[3]
 PUBLIC = {"flwr.app", "flwr.clientapp", "flwr.serverapp", "flwr.serverapp.strategy", "flwr.clientapp.typing"}
@@ -138,6 +146,36 @@ def test_a_split_message_can_be_reassembled():
     again = messages.assemble_message(message.object_id, contents)
     assert again.content["words"]["a"] == "b"
     assert again.metadata.message_id == message.object_id
+
+
+def test_a_message_is_split_as_by_flower():
+    arrays = ArrayRecord([np.zeros(2_000_000), np.arange(3), np.arange(3), np.zeros(0)])  # with repeated chunks
+    with messages.identity(7, 1234):
+        request = Message(RecordDict({"a": arrays, "b": arrays, "c": MetricRecord({"n": 1})}), 5, "train")
+    for message in (request, Message(RecordDict(), reply_to=request), Message(Error(2, "no"), reply_to=request)):
+        with messages.cached_object_ids():
+            parts = messages.split_message(message)
+            assert parts.head == message_to_proto(remove_content_from_message(message))
+            assert parts.tree == get_object_tree(message)
+            assert list(parts.objects) == list(get_all_nested_objects(message))
+
+
+def test_a_replys_object_is_awaited_until_it_arrives_is_lost_or_is_overdue(monkeypatch):
+    lost, awaited = PullObjectResponse(), PullObjectResponse(object_found=True)
+    arrived = PullObjectResponse(object_found=True, object_available=True, object_content=b"x")
+
+    def reply(*responses):
+        script = iter(responses)
+        client = SimpleNamespace(PullObject=lambda _request: next(script))
+        return route.RemoteReply(SimpleNamespace(node=None, _runtime_client=client), MessageProto(), ObjectTree())
+
+    assert [reply(response).is_whole() for response in (awaited, arrived, lost)] == [False, True, True]
+    assert reply(arrived, awaited, arrived).pull("a", "b") == b"xx"
+    with pytest.raises(route.ReplyLostError, match="missing from SuperLink"):
+        reply(lost).pull("a")
+    monkeypatch.setattr(route, "WAIT_S", 0.0)
+    with pytest.raises(route.ReplyLostError, match="did not finish"):
+        reply(awaited).pull("a")
 
 
 def test_records_hold_their_entries_where_we_write():

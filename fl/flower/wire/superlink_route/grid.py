@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from functools import cached_property
 from typing import Any
 
 import httpx
 from flwr.app import Array, ArrayRecord, Message, RecordDict
 from flwr.app.message.arraychunk import ArrayChunk
-from flwr.proto.message_pb2 import ConfirmMessageReceivedRequest, ObjectTree
+from flwr.proto.message_pb2 import ConfirmMessageReceivedRequest, ObjectTree, PullObjectRequest, PushObjectRequest
 from flwr.proto.runtime_pb2 import PullAppMessagesRequest, PushAppMessagesRequest
 from flwr.serverapp import Grid
 from flwr.supercore.inflatable.inflatable_object import (
@@ -25,17 +25,7 @@ from flwr.supercore.inflatable.inflatable_object import (
     get_object_children_ids_from_object_content,
     get_object_type_from_object_content,
 )
-from flwr.supercore.inflatable.inflatable_protobuf_utils import (
-    make_pull_object_fn_protobuf,
-    make_push_object_fn_protobuf,
-)
-from flwr.supercore.inflatable.inflatable_utils import (
-    ObjectPullError,
-    ObjectPushError,
-    ObjectUnavailableError,
-    inflate_object_from_contents,
-    pull_objects,
-)
+from flwr.supercore.inflatable.inflatable_utils import ObjectPushError, inflate_object_from_contents
 from flwr.superlink.grid.http_grid import HttpGrid
 
 from fl.flower.wire.messages import cached_object_ids, file_named, split_message
@@ -95,10 +85,12 @@ def push(grid: Grid, messages: Sequence[Message]) -> list[str | None]:
 def _push_objects(grid: HttpGrid, run_id: int, answer: Any, objects: Mapping[str, InflatableObject]) -> None:
     """Send the objects that SuperLink wants."""
     missing_ids = set(answer.objects_to_push)
-    push_object = make_push_object_fn_protobuf(grid._runtime_client.PushObject, grid.node, run_id, answer.session_id)
     for object_id, found in objects.items():
         if object_id in missing_ids:
-            push_object(object_id, found.deflate())
+            request = PushObjectRequest(node=grid.node, run_id=run_id, session_id=answer.session_id)
+            request.object_id, request.object_content = object_id, found.deflate()
+            if not grid._runtime_client.PushObject(request).stored:
+                raise ObjectPushError(object_id, run_id, answer.session_id)
 
 
 def pull_replies(grid: Grid, message_ids: Collection[str]) -> list[RemoteReply]:
@@ -139,12 +131,9 @@ class RemoteReply:
     def is_whole(self) -> bool:
         """Return whether the upload is complete, which is when the message object, sent last, exists."""
         try:
-            self._pull_object(self.tree.object_id)
-        except ObjectUnavailableError:
-            return False
-        except ObjectPullError:
-            return True  # the reply is lost, which ``content`` reports
-        return True
+            return self._pull_object(self.tree.object_id) is not None
+        except ReplyLostError:
+            return True  # ``content`` reports the loss
 
     def content(self, only: str = "") -> tuple[RecordDict, dict[str, RemoteArrays]]:
         """Pull the records without arrays, and return them with lazy handles to the array records.
@@ -182,17 +171,22 @@ class RemoteReply:
 
     def pull(self, *object_ids: str) -> bytes:
         """Pull objects of the reply, and return their concatenated contents."""
-        try:
-            pieces = pull_objects(list(object_ids), self._pull_object, max_time=WAIT_S)
-        except ObjectPullError as err:
-            raise ReplyLostError(str(err)) from err
-        return b"".join(pieces[object_id] for object_id in object_ids)
+        pieces, deadline = [], time.monotonic() + WAIT_S
+        for object_id in object_ids:
+            while (piece := self._pull_object(object_id)) is None:
+                if time.monotonic() >= deadline:
+                    raise ReplyLostError(f"its upload did not finish within {WAIT_S:g} s")
+                time.sleep(1.0)
+            pieces.append(piece)
+        return b"".join(pieces)
 
-    @cached_property
-    def _pull_object(self) -> Any:
-        return make_pull_object_fn_protobuf(
-            self.grid._runtime_client.PullObject, self.grid.node, self.proto.metadata.run_id
-        )
+    def _pull_object(self, object_id: str) -> bytes | None:
+        """Return ``None`` if the site has announced the object, but not uploaded it yet."""
+        request = PullObjectRequest(node=self.grid.node, run_id=self.proto.metadata.run_id, object_id=object_id)
+        response = self.grid._runtime_client.PullObject(request)
+        if not response.object_found:
+            raise ReplyLostError("a part of it is missing from SuperLink")
+        return response.object_content if response.object_available else None
 
 
 class RemoteArrays:
