@@ -17,6 +17,8 @@ BUNDLE = "app.fab"
 """File name of the app bundle in the journal's directory."""
 FILES = "files"
 """Subdirectory in which the ServerApp runs and writes its output."""
+_EARLIER_FILES, _DISCARDED_FILES = "files.earlier", "files.discarded"
+"""Its names while a restarted app has not caught up in a new directory, and then while it is being deleted."""
 REPLAY = "replay"
 """Subdirectory with the secret seed and the recorded Grid calls. No API, report, export or backup includes it."""
 SEED, CALLS = "seed", "calls"
@@ -68,3 +70,8 @@ class AppRun:
 def discard_replay(directory: Path) -> None:
     """Delete a journal's seed and recorded calls, which only a run that may still be resumed needs."""
     shutil.rmtree(directory / REPLAY, ignore_errors=True)
+
+
+def _output_directory(directory: Path) -> Path:
+    """Return the directory with a run's most advanced files, which an unfinished replay has set aside."""
+    return directory / (_EARLIER_FILES if (directory / _EARLIER_FILES).is_dir() else FILES)
