@@ -93,7 +93,7 @@ class Delivery(AppGrid):
                 self.get_nodes()
             ids = self._send(messages, prefetch)
             for number, message in enumerate(messages):
-                if self._permitted is not None and message.metadata.dst_node_id not in self._names:
+                if message.metadata.dst_node_id not in self._names and self._has_unseen_sites():
                     ids[number] = message.object_id
                     self._unsent[ids[number]] = _Unsent(message)
         return ids
@@ -108,7 +108,8 @@ class Delivery(AppGrid):
         ids = list(message_ids)
         with self._calling_superlink():
             replies = self._resolve_unknown_nodes(ids)
-            replies += self._grid.pull_messages([key for key in ids if key in self._unanswered])
+            unsent = {*self._unsent, *(reply.metadata.reply_to_message_id for reply in replies)}
+            replies += self._grid.pull_messages([key for key in ids if key not in unsent])
             for reply in replies:
                 self._unanswered.pop(reply.metadata.reply_to_message_id, None)
         return replies
@@ -164,6 +165,10 @@ class Delivery(AppGrid):
                 raise
             self._failure = ProcessError(f"a call to SuperLink failed: {type(err).__name__}")
             raise self._failure from err
+
+    def _has_unseen_sites(self) -> bool:
+        """Return whether an unknown node may be that of a permitted site, which reconnects after a restart."""
+        return not set(self._names.values()).issuperset(self._permitted or ())
 
     def _is_permitted(self, node_id: int) -> bool:
         return self._permitted is None or self._names.get(node_id) in self._permitted

@@ -111,6 +111,13 @@ def resend_copy(message: Message, created_at: float) -> Message:
     return resent
 
 
+def check_ttls(messages: Iterable[Message]) -> None:
+    """Raise ``ValueError``, as Flower's Grid does, if a message's TTL is not positive."""
+    for message in messages:
+        if not message.metadata.ttl > 0:
+            raise ValueError(f"Invalid message: its TTL is {message.metadata.ttl}")
+
+
 def set_reply_to(reply: Message, message_id: str) -> None:
     """Make a reply refer to another message id: that of the original, if it answers a resent copy."""
     vars(reply.metadata)["_reply_to_message_id"] = message_id

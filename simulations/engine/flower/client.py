@@ -60,7 +60,7 @@ class Answer:
     Attributes:
         serial: The job's sequence number.
         reply: The ClientApp's reply, or an error reply.
-        context: The node's updated context, or ``None`` after an error, which leaves the context unchanged.
+        context: The node's updated context, also after an exception, as at a SuperNode; ``None`` after a crash.
         failure: The exception, if there was one.
     """
 
@@ -100,7 +100,7 @@ class Client:
                 reply = self.app(job.message, context)
                 _check(reply, job.message)
         except (Exception, SystemExit) as err:
-            return _failed(job, err)
+            return _failed(job, err, copy_context(context))
         return Answer(job.serial, copy_message(reply), copy_context(context))
 
 
@@ -119,12 +119,15 @@ def _check(reply: object, message: Message) -> None:
         )
 
 
-def _failed(job: Job, err: BaseException) -> Answer:
+def _failed(job: Job, err: BaseException, context: Context) -> Answer:
     frames = tuple(f"{frame.filename}:{frame.lineno}" for frame in traceback.extract_tb(err.__traceback__))
     text = "".join(traceback.format_exception(err))
-    error = Error(RAISED, disclosure.public(err))  # redacted as at a deployed site
+    error = Error(
+        CRASHED if isinstance(err, SystemExit) else RAISED, disclosure.public(err)
+    )  # redacted as at a deployed site
     return Answer(
         job.serial,
         Message(error, reply_to=job.message),
+        context,
         failure=Failure((type(err).__qualname__, *frames), text, disclosure.private(err), disclosure.code_of(err)),
     )

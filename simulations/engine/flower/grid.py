@@ -16,11 +16,12 @@ from typing import Protocol
 from flwr.app import Message, Metadata
 
 from fl.flower.apps.grid import AppGrid
-from fl.flower.wire.messages import REPLY_UNAVAILABLE, UNAVAILABLE, set_id
-from fl.flower.wire.simulation import SUPERLINK_NODE_ID, NodeInfo, Run, no_reply, set_source
+from fl.flower.wire import objects
+from fl.flower.wire.messages import set_id
+from fl.flower.wire.simulation import SUPERLINK_NODE_ID, NodeInfo, Run, set_source
 from fl.protocol.site_names import NumberedSiteNames
 from simulations.engine.flower.client import Answer, Job
-from simulations.engine.flower.records import copy_message
+from simulations.engine.flower.records import _ObjectIds, copy_message
 from simulations.engine.flower.seeding import preserve_global_state
 from simulations.engine.flower.site_log import SiteLog
 
@@ -90,6 +91,7 @@ class InProcessGrid(AppGrid):
         self._dispatcher = dispatcher
         self._sent: dict[str, _Sent] = {}
         self._serial = 0
+        self._object_ids = _ObjectIds()
         self._answered = 0
         self._site_log = site_log or SiteLog()
         self._site_names = NumberedSiteNames(len(node_ids))
@@ -140,7 +142,7 @@ class InProcessGrid(AppGrid):
         """Send copies of the messages.
 
         Returns:
-            Message IDs for ``pull_messages``. A message that Flower would reject is logged and gets no ID.
+            Message IDs for ``pull_messages``. A message that Flower would reject is logged and gets an empty ID.
 
         Raises:
             ValueError: If a message is a reply, was delivered, or has no time to live.
@@ -148,8 +150,7 @@ class InProcessGrid(AppGrid):
         pushed = []
         for message in messages:  # outside the lock, because a generator may call the Grid
             with self._lock:
-                if message_id := self._push(message):
-                    pushed.append(message_id)
+                pushed.append(self._push(message))
         return pushed
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
@@ -199,17 +200,21 @@ class InProcessGrid(AppGrid):
             if is_checking_all and time.time() >= deadline:
                 return
 
-    def _push(self, message: Message) -> str | None:
-        message_id = _message_id(self._serial)
-        set_id(message, message_id)
+    def _push(self, message: Message) -> str:
         _check(message)
         if self._other_threads or threading.get_ident() != self._main_thread:
             self._correct_source(message)
+        copied = copy_message(message)
+        message_id = self._object_ids.of(copied)
+        set_id(message, message_id)
+        set_id(copied, message_id)
         if (problem := self._problem(message.metadata)) is not None:
             log.error(problem)
-            return None
+            return ""
+        if message_id in self._sent:
+            return message_id
         self._sent[message_id] = _Sent(copy.copy(message.metadata))
-        job = Job(self._serial, copy_message(message), self._next_seed_key(message.metadata.dst_node_id))
+        job = Job(self._serial, copied, self._next_seed_key(message.metadata.dst_node_id))
         job.message.metadata.delivered_at = _now()
         self._serial += 1
         self._dispatcher.submit(job)
@@ -252,7 +257,7 @@ class InProcessGrid(AppGrid):
             while len(answered) < len(waiting):
                 for answer in self._dispatcher.advance(max(0.0, until - time.time())):
                     self._store_answer(answer)
-                    if (message_id := _message_id(answer.serial)) in waiting:
+                    if (message_id := answer.reply.metadata.reply_to_message_id) in waiting:
                         answered.append(message_id)
                 if time.time() >= until:
                     break
@@ -261,8 +266,8 @@ class InProcessGrid(AppGrid):
     def _store_answer(self, answer: Answer) -> None:
         """Store a reply until it is pulled, and log its exception, if any."""
         self._answered += 1
-        message_id = _message_id(answer.serial)
-        set_id(answer.reply, f"{message_id}-reply")
+        message_id = answer.reply.metadata.reply_to_message_id
+        set_id(answer.reply, f"{answer.serial:064x}")  # its object id would cost a hash of every update
         sent = self._sent.get(message_id)
         if sent is None:  # already reported to the ServerApp as expired
             return
@@ -276,37 +281,29 @@ class InProcessGrid(AppGrid):
 
         Args:
             message_id: The message's ID.
-            until: Replies that arrived after this time count as pending.
+            until: Messages that were answered or expired only after this time count as pending.
         """
         now = time.time()
         sent = self._sent.get(message_id)
         if sent is None:
-            return self._unavailable(message_id)
-        if sent.answered_at > until or (sent.reply is None and not sent.has_expired(now)):
+            return objects.message_unavailable(message_id, self._run.run_id)
+        if min(sent.answered_at, _expires_at(sent.metadata)) > min(until, now):
             return None
         del self._sent[message_id]
         if sent.has_expired(now):
             self._record_error(sent, "no reply within the message's time to live")
-            return self._unavailable(message_id, to=sent.metadata)
+            return objects.message_unavailable(message_id, self._run.run_id)
         assert sent.reply is not None
         if _expires_at(sent.reply.metadata) < now:
             self._record_error(sent, "the reply's time to live expired before it was pulled")
-            return self._unavailable(message_id, REPLY_UNAVAILABLE, to=sent.metadata)
+            return objects.reply_expired(sent.metadata)
         sent.reply.metadata.delivered_at = _now()
         return sent.reply
-
-    def _unavailable(self, message_id: str, code: int = UNAVAILABLE, *, to: Metadata | None = None) -> Message:
-        reason = "the message or its reply has expired, was already pulled, or never existed"
-        return no_reply(self._run.run_id, message_id, code, reason, to=to)
 
     def _record_error(self, sent: _Sent, reason: str) -> int:
         partition = sent.metadata.dst_node_id - self._node_ids.start
         self._errors.setdefault(partition, []).append(reason)
         return partition
-
-
-def _message_id(serial: int) -> str:
-    return f"{serial:064x}"
 
 
 def _expires_at(metadata: Metadata) -> float:

@@ -7,7 +7,8 @@ reply are sent again with their original creation time, by which a site recognis
 * Results are replayed in their recorded order. A thread whose call is not the next one waits for the other threads.
 * The number of polls depends on the clock, so repeated results are not recorded. A poll that comes too early for the
   next entry gets no replies, or the previous list of nodes.
-* The app's message ids are this layer's own, because they must be on disk before Flower has assigned one.
+* As in Flower, a message's id is its object id. A replayed message keeps its recorded id, so that an app which orders
+  its work by id repeats that order.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from fl.flower.apps.resume.divergence import Description, DivergenceError, descr
 from fl.flower.apps.resume.recording import Recording
 from fl.flower.apps.seed import unaffected
 from fl.flower.wire import app_messages
-from fl.flower.wire.messages import NODE_UNAVAILABLE, set_id
+from fl.flower.wire.messages import NODE_UNAVAILABLE, cached_object_ids, set_id
 from fl.journal.app_run import REPLAY
 from fl.journal.event_log import Journal
 
@@ -74,6 +75,7 @@ class Replay(GridLayer):
         self._inner_ids: dict[str, str] = {}
         self._undeliverable: dict[str, Message] = {}
         self._open: set[str] = set()
+        self._used_ids: set[str] = set()
         self._started_clean = False
         self._nodes: list[bytes] = []
         # Since the last entry: the calls that returned those nodes, the empty pulls, and the start of the delay.
@@ -134,11 +136,12 @@ class Replay(GridLayer):
         """See ``Grid``. There is one id for each message, which is empty if the message was not accepted."""
         if not (messages := list(messages)):
             return []
+        app_messages.check_ttls(messages)  # before the recording, so that a replay raises too
         described = describe(messages)
         with self._turn():
             if entry := self._replay_send("push", described):
                 return self._assign(messages, self._keep_unanswered(messages, entry))
-            ids = [secrets.token_hex(32) for _ in messages]
+            ids = self._new_ids(messages)
             self._record_send("push", messages, described, ids=ids)
         accepted = self._push({key: app_messages.unsent_copy(each) for key, each in zip(ids, messages, strict=True)})
         with self._turn():
@@ -328,6 +331,14 @@ class Replay(GridLayer):
             sites = [(node, self.inner.site_of(node)) for node in dict.fromkeys(each["node"] for each in described)]
         created_at = [message.metadata.created_at for message in messages]
         self._append(kind, messages=described, created_at=created_at, sites=sites, round=round_of(messages), **fields)
+
+    def _new_ids(self, messages: Sequence[Message]) -> list[str]:
+        """A settled message that is sent again gets a random id, because the recording has one outcome for each id."""
+        with cached_object_ids():
+            ids = [message.object_id for message in messages]
+        ids = [secrets.token_hex(32) if key in self._used_ids and key not in self._open else key for key in ids]
+        self._used_ids.update(ids)
+        return ids
 
     def _assign(self, messages: Sequence[Message], ids: list[str]) -> list[str]:
         for message, key in zip(messages, ids, strict=True):

@@ -55,7 +55,9 @@ def test_a_message_for_an_offline_node_is_sent_only_once_its_site_is_known(monke
     flower.online |= {1: "paris", 2: "rome"}
     assert sorted(reply.has_error() for reply in grid.pull_messages(ids)) == [False, True]
     monkeypatch.setattr(delivery, "UNKNOWN_NODE_TIMEOUT_S", 0.0)
-    assert [reply.metadata.reply_to_message_id for reply in grid.pull_messages(ids)] == [ids[2]]
+    codes = {reply.metadata.reply_to_message_id: reply.error.code for reply in grid.pull_messages(ids)}
+    assert [codes[key] for key in ids] == [wire.UNAVAILABLE, wire.UNAVAILABLE, wire.NODE_UNAVAILABLE]
+    assert grid.push_messages([message(3)]) == [""]  # every permitted site is known now
     assert [sent.metadata.dst_node_id for sent in flower.received.values()] == [1]
 
 

@@ -169,7 +169,7 @@ def test_a_client_that_raises_is_an_error_reply_and_a_traceback_that_is_shown_on
     result = simulate_app(app, sites=5, workers=workers)
     assert result.state["codes"]["codes"] == [-1, 2, -1, 2, -1] * 2
     assert result.state["codes"]["reason"].startswith("ValueError: see the site's log")
-    assert result.state["sizes"]["sizes"] == [1, 0, 1, 0, 1], "an error leaves a node's context as it was"
+    assert result.state["sizes"]["sizes"] == [1] * 5, "as at a SuperNode, an exception does not undo a change"
     assert sorted(result.errors) == [1, 3]
     assert result.answered == 15
     assert flower_log.text.count("Traceback (most recent call last)") == 1

@@ -86,7 +86,7 @@ def test_an_expired_message_gets_flowers_error_and_the_run_continues(make_app, w
         slow = RecordDict({"for": MetricRecord({"seconds": 2.0})})
         nodes = grid.get_node_ids()
         messages = [*ask(content=slow, ttl=1.0, nodes=nodes[:1]), *ask(content=slow, nodes=nodes[1:])]
-        first, second = grid.send_and_receive(messages)
+        first, second = grid.send_and_receive(messages, timeout=60)
         assert second.has_content()
         assert first.error.code == 3 and first.metadata.reply_to_message_id
         quick = RecordDict({"for": MetricRecord({"seconds": 0.0})})
@@ -140,7 +140,7 @@ def test_messages_that_flower_rejects_are_rejected(make_app, flower_log):
     app = make_app(
         """
         content = RecordDict()
-        assert list(grid.push_messages([Message(content, 12345, "train")])) == []
+        assert list(grid.push_messages([Message(content, 12345, "train")])) == [""]
         message = Message(content, grid.get_node_ids()[0], "train")
         message.metadata.ttl = -1.0
         for wrong in (message, Message(content, reply_to=message)):
