@@ -5,8 +5,8 @@ function. Three layers are needed (see ``docs/design/trust.md``):
 
 * Landlock limits it to reading Python, the system's libraries and the given paths, and to writing its scratch
   and working directories. It also prevents signals to other processes, and access to their memory and environment.
-* A seccomp allowlist removes what Landlock does not cover: every kind of socket, new processes, System V IPC, and
-  changes to the mode or owner of a file or to the limits of another process.
+* A seccomp allowlist removes what Landlock does not cover: every socket but a pair within the process, new
+  processes, System V IPC, symbolic links, and changes to a file's metadata or to the limits of another process.
 * It drops all capabilities, because the centre may run as root.
 
 The caller receives only bytes, from files or pipes that it opened itself. It never reads the scratch directory.
@@ -29,6 +29,7 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
+import zoneinfo
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any
@@ -41,6 +42,8 @@ MAX_RESULT_BYTES = 1024 * 1024
 MAX_FILE_BYTES = 1024**3
 """Limit of each file that the process writes."""
 
+_MAX_OPEN_FILES = 4096
+"""Bounds the kernel's buffers for socket pairs, which resident memory does not include."""
 _MACHINES = ("x86_64", "aarch64")
 """Architectures with the system call numbers and the argument order of ``clone`` that are used below."""
 _LIBSECCOMP = "libseccomp.so.2"
@@ -56,20 +59,23 @@ _BOOTSTRAP = "import sys; sys.path.append(sys.argv[1]); from fl.system.confineme
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
 _QUERY_VERSION = _RULE_PATH_BENEATH = 1
 _WRITE_FILE, _READ_FILE, _READ_DIR, _REMOVE_DIR, _REMOVE_FILE = (1 << bit for bit in (1, 2, 3, 4, 5))
-_MAKE_DIR, _MAKE_REG, _REFER, _TRUNCATE = (1 << bit for bit in (7, 8, 13, 14))
+_MAKE_DIR, _MAKE_REG, _MAKE_SYM, _REFER, _TRUNCATE = (1 << bit for bit in (7, 8, 12, 13, 14))
 _ALL_FILE_RIGHTS, _ALL_TCP_RIGHTS, _ALL_SCOPES = (1 << 16) - 1, 0b11, 0b11
 _READ = _READ_FILE | _READ_DIR
-_WRITE = _READ | _WRITE_FILE | _TRUNCATE | _MAKE_DIR | _MAKE_REG | _REMOVE_DIR | _REMOVE_FILE | _REFER
+# _MAKE_SYM only lets the process move the links of ``_create_link``, because seccomp refuses ``symlink``.
+_WRITE = _READ | _WRITE_FILE | _TRUNCATE | _MAKE_DIR | _MAKE_REG | _MAKE_SYM | _REMOVE_DIR | _REMOVE_FILE | _REFER
 
 # From linux/prctl.h, linux/capability.h, linux/sched.h and seccomp.h.
 _SET_PDEATHSIG, _SET_NO_NEW_PRIVS, _CAPABILITY_VERSION_3, _CLONE_THREAD = 1, 38, 0x20080522, 0x10000
-_ALLOW, _ERRNO, _MASKED_EQUAL = 0x7FFF0000, 0x00050000, 7
+_ALLOW, _ERRNO, _NOT_EQUAL, _EQUAL, _MASKED_EQUAL = 0x7FFF0000, 0x00050000, 1, 4, 7
+_AF_UNIX, _SOCK_STREAM, _SOCK_TYPE_MASK, _FIONBIO = 1, 1, 0xF, 0x5421
 
 _SYSTEM_CALLS = """
     read readv pread64 preadv preadv2 write writev pwrite64 pwritev pwritev2 lseek close close_range dup dup2 dup3 fcntl
     open openat stat lstat fstat newfstatat statx statfs fstatfs access faccessat faccessat2 readlink readlinkat
     getdents64 getcwd chdir fchdir umask mkdir mkdirat rmdir unlink unlinkat rename renameat renameat2
-    ftruncate fsync fdatasync fadvise64 sendfile pipe pipe2 eventfd2
+    ftruncate fsync fdatasync fadvise64 sendfile pipe pipe2 eventfd2 creat truncate link linkat
+    sendto recvfrom getsockname alarm getitimer setitimer
     poll ppoll select pselect6 epoll_create1 epoll_ctl epoll_wait epoll_pwait
     brk mmap mremap munmap mprotect madvise msync mbind get_mempolicy membarrier
     futex set_robust_list set_tid_address rseq sched_yield sched_getaffinity sched_getparam sched_getscheduler getcpu
@@ -77,6 +83,12 @@ _SYSTEM_CALLS = """
     clock_gettime clock_getres clock_nanosleep nanosleep gettimeofday time times getrusage getrlimit
     getpid getppid gettid getuid geteuid getgid getegid uname sysinfo getrandom arch_prctl
 """
+_SKIPPED_CALLS = {
+    0: "chmod fchmod fchmodat",
+    errno.ENOSYS: "clone3 flock copy_file_range",  # the flags of clone3 cannot be filtered
+    errno.EOPNOTSUPP: "listxattr llistxattr flistxattr fallocate",
+}
+"""Calls that have no effect, by the error number with which libraries continue or use another call."""
 
 
 def unavailable_reason(private: Path) -> str:
@@ -110,7 +122,9 @@ def landlock_abi() -> int:
         return 0
 
 
-def call(function: str, argument: object, *, readable: Sequence[Path] = (), timeout_s: float) -> bytes:
+def call(
+    function: str, argument: object, *, readable: Sequence[Path] = (), timeout_s: float, cpu_limit_s: int = 0
+) -> bytes:
     """Call a function in a confined process, whose working directory is its scratch directory.
 
     Args:
@@ -118,6 +132,7 @@ def call(function: str, argument: object, *, readable: Sequence[Path] = (), time
         argument: Is pickled; nothing that the process returns is ever unpickled.
         readable: Files and directories that the process may read. Those that do not exist are ignored.
         timeout_s: When to kill the process.
+        cpu_limit_s: The CPU time of all its threads after which it gets ``SIGXCPU``; 0 for no limit.
 
     Returns:
         The result. It is untrusted, because any code in the process can write it.
@@ -128,7 +143,9 @@ def call(function: str, argument: object, *, readable: Sequence[Path] = (), time
     with (
         tempfile.TemporaryDirectory(prefix="fedfleet-confined-", ignore_cleanup_errors=True) as scratch,
         tempfile.TemporaryFile() as result,
-        start(function, argument, scratch=Path(scratch), readable=readable, result=result) as process,
+        start(
+            function, argument, scratch=Path(scratch), readable=readable, result=result, cpu_limit_s=cpu_limit_s
+        ) as process,
     ):
         try:
             status = process.wait(timeout_s)
@@ -154,6 +171,7 @@ def start(
     output: int = subprocess.DEVNULL,
     pass_fds: Sequence[int] = (),
     variables: Mapping[str, str] | None = None,
+    cpu_limit_s: int = 0,
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Start a function in a confined process, which is killed when the context or the calling thread ends.
 
@@ -167,12 +185,13 @@ def start(
         output: The file descriptor for its standard output and error.
         pass_fds: Further file descriptors that it inherits.
         variables: Further environment variables.
+        cpu_limit_s: See ``call``.
     """
     home = str(scratch.resolve())
     env = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
     env |= {"HOME": home, "TMPDIR": home, "USER": "confined", "PYTHONUSERBASE": site.getuserbase(), **(variables or {})}
     with tempfile.TemporaryFile() as request:
-        pickle.dump((function, [str(path) for path in (*_libraries(), *readable)], os.getpid()), request)
+        pickle.dump((function, [str(path) for path in (*_libraries(), *readable)], os.getpid(), cpu_limit_s), request)
         pickle.dump(argument, request)
         request.seek(0)
         process = subprocess.Popen(
@@ -195,8 +214,29 @@ def exit_error(status: int) -> ProcessError:
     """Describe the return code of a confined process that ended without a result."""
     if status == os.EX_OSERR:
         return ProcessError("the process could not be confined", hint="the kernel must allow Landlock and seccomp")
+    if status == -signal.SIGXCPU:
+        return ProcessError(
+            "the confined process reached its limit of CPU time",
+            hint="compute less at the centre, or ask an admin to raise the project's cpu_limit_s in server.toml",
+        )
     ending = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
     return ProcessError(f"the confined process {ending}")
+
+
+def _create_link(target: str, scratch: Path, directory: Path) -> str | None:
+    """Create a symbolic link for a confined process to move into place, and return its path; ``None`` if refused.
+
+    A target only descends, from the link or from one of the process's two directories. No chain of such links leads
+    out of these directories, wherever the process moves them.
+    """
+    if len(target) >= 4096:  # PATH_MAX
+        return None
+    path = Path(target)
+    if not path.parts or ".." in path.parts or (path.is_absolute() and not {scratch, directory} & set(path.parents)):
+        return None
+    link = scratch / f".link-{os.urandom(16).hex()}"
+    link.symlink_to(path)
+    return str(link)
 
 
 def _libraries() -> list[Path]:
@@ -204,23 +244,34 @@ def _libraries() -> list[Path]:
     python = [sysconfig.get_path("stdlib"), os.path.join(sys.base_prefix, "lib"), *site.getsitepackages()]
     user = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
     layered = [path for path in sys.path if os.path.basename(path) == "site-packages"]  # added by a .pth file
-    return [_PACKAGE, *map(Path, dict.fromkeys((*python, *user, *layered, *_SYSTEM_PATHS)))]
+    return [_PACKAGE, *map(Path, dict.fromkeys((*python, *user, *layered, *zoneinfo.TZPATH, *_SYSTEM_PATHS)))]
 
 
 def _main() -> None:
     """Run in the child process."""
+    from fl.system._confined import stdlib
+
     result = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # so that a print statement does not corrupt the result
-    function, readable, parent = pickle.load(sys.stdin.buffer)  # noqa: S301  # from the parent
+    function, readable, parent, cpu_limit_s = pickle.load(sys.stdin.buffer)  # noqa: S301  # from the parent
     try:
+        if cpu_limit_s:
+            _lower_limit(resource.RLIMIT_CPU, cpu_limit_s, cpu_limit_s + 1)
         _confine(readable)
     except OSError:
         os._exit(os.EX_OSERR)
     if os.getppid() != parent:  # it died before the parent death signal was set
         os._exit(1)
+    stdlib.install([Path.home(), Path.cwd()])
     result.write(pkgutil.resolve_name(function)(pickle.load(sys.stdin.buffer)))  # noqa: S301
     result.flush()
     os._exit(0)  # without waiting for threads that the function left behind
+
+
+def _lower_limit(kind: int, soft: int, hard: int) -> None:
+    if (current := resource.getrlimit(kind)[1]) != resource.RLIM_INFINITY:
+        soft, hard = min(soft, current), min(hard, current)
+    resource.setrlimit(kind, (soft, hard))
 
 
 def _confine(readable: Sequence[str]) -> None:
@@ -230,6 +281,7 @@ def _confine(readable: Sequence[str]) -> None:
     Path("/proc/self/oom_score_adj").write_text("1000")  # if memory runs out, the kernel kills this process first
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_FSIZE, (MAX_FILE_BYTES, MAX_FILE_BYTES))
+    _lower_limit(resource.RLIMIT_NOFILE, _MAX_OPEN_FILES, _MAX_OPEN_FILES)
     _check(libc.prctl(*map(ctypes.c_ulong, (_SET_NO_NEW_PRIVS, 1, 0, 0, 0))))
     _restrict_files(dict.fromkeys(readable, _READ) | dict.fromkeys((os.devnull, os.environ["HOME"], "."), _WRITE))
     _check(libc.capset(ctypes.create_string_buffer(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0)), bytes(24)))
@@ -256,23 +308,26 @@ def _restrict_system_calls(seccomp: ctypes.CDLL) -> None:
     seccomp.seccomp_init.restype = ctypes.c_void_p
     rules = ctypes.c_void_p(seccomp.seccomp_init(ctypes.c_uint32(_ERRNO | errno.EPERM)))
 
-    def add(name: str, action: int = _ALLOW, first_argument: tuple[int, int] | None = None) -> None:
-        """Add a rule; ``first_argument`` is a mask, and the value that the masked argument must have."""
+    def add(name: str, action: int = _ALLOW, *conditions: tuple[int, int, int, int]) -> None:
+        """Add a rule; a condition is an argument's index, a comparison and its two operands."""
         number = seccomp.seccomp_syscall_resolve_name(name.encode())
         if number < 0:  # not on this architecture
             return
-        condition = struct.pack("=IIQQ", 0, _MASKED_EQUAL, *first_argument) if first_argument else None
-        if failure := seccomp.seccomp_rule_add_array(
-            rules, ctypes.c_uint32(action), number, bool(condition), condition
-        ):
+        packed = b"".join(struct.pack("=IIQQ", *condition) for condition in conditions)
+        if failure := seccomp.seccomp_rule_add_array(rules, ctypes.c_uint32(action), number, len(conditions), packed):
             raise OSError(-failure, f"cannot add a seccomp rule for {name}")
 
     for name in _SYSTEM_CALLS.split():
         add(name)
-    add("clone", first_argument=(_CLONE_THREAD, _CLONE_THREAD))  # threads, but no process that outlives this one
-    add("clone3", _ERRNO | errno.ENOSYS)  # its flags cannot be filtered; libc then falls back to clone
-    add("prlimit64", first_argument=(0xFFFFFFFF, 0))  # only its own limits
-    add("ioctl", _ERRNO | errno.ENOTTY)
+    for error, names in _SKIPPED_CALLS.items():
+        for name in names.split():
+            add(name, _ERRNO | error)
+    add("clone", _ALLOW, (0, _MASKED_EQUAL, _CLONE_THREAD, _CLONE_THREAD))  # threads, but no process
+    add("prlimit64", _ALLOW, (0, _MASKED_EQUAL, 0xFFFFFFFF, 0))  # only its own limits
+    # For asyncio. Only a stream, because a datagram socket can send to any address.
+    add("socketpair", _ALLOW, (0, _EQUAL, _AF_UNIX, 0), (1, _MASKED_EQUAL, _SOCK_TYPE_MASK, _SOCK_STREAM))
+    add("ioctl", _ALLOW, (1, _EQUAL, _FIONBIO, 0))
+    add("ioctl", _ERRNO | errno.ENOTTY, (1, _NOT_EQUAL, _FIONBIO, 0))
     if failure := seccomp.seccomp_load(rules):
         raise OSError(-failure, "cannot load the seccomp filter")
 

@@ -1,7 +1,7 @@
 """Limits on the memory and files of a confined process, which its parent checks periodically.
 
-The kernel offers such limits only to root or through a delegated cgroup. A confined process cannot create links or
-special files (``fl.system.confinement``), so walking its directories while it runs reaches nothing else.
+The kernel offers such limits only to root or through a delegated cgroup. A confined process cannot create special
+files, or links that leave its directories (``fl.system.confinement``), so walking them reaches nothing else.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def clear(directory: Path) -> None:
                 continue
             for child in list(path.iterdir()):
                 _correct_mode(child)
-                child.rename(next(name for name in names if not name.exists()))
+                child.rename(next(name for name in names if not os.path.lexists(name)))
             path.rmdir()
 
 

@@ -23,6 +23,7 @@ from fl.errors import ConfigError, FLError, JournalError, ProcessError, RunError
 from fl.metrics.diagnostic import MAX_MATRIX_CLASSES, RISK_GROUPS, Tables
 from fl.runfile import RunConfig, options
 from fl.system import confinement, state_directory
+from fl.system._confined import stdlib
 from fl.system.files import write_atomic
 from fl.tasks import registry
 from fl.workflows import central_evaluation
@@ -34,6 +35,7 @@ GRANTS_FILE = "grants.json"
 """File in a journal with the paths that its uploaded code may read. The scheduler writes it before each start."""
 SECAGG_FILE = "secagg-directory.json"
 """File in an uploaded app's journal with the location of the centre's credentials. Its run config is not trusted."""
+_CPU_LIMIT_FILE = "cpu-limit.json"
 
 TIMEOUT_S = 3600.0
 MAX_METRICS, MAX_METRIC_CHARS, MAX_MESSAGE_CHARS, MAX_WARNINGS = 256, 64, 1000, 20
@@ -57,6 +59,17 @@ def save_secagg_directory(journal: Path, directory: Path) -> None:
 def load_secagg_directory(journal: Path) -> Path:
     """Invert ``save_secagg_directory``; raises ``JournalError`` if the file cannot be read."""
     return Path(_load(journal / SECAGG_FILE))
+
+
+def _save_cpu_limit(journal: Path, limit_s: int | None) -> None:
+    if limit_s:
+        write_atomic(journal / _CPU_LIMIT_FILE, str(limit_s))
+    else:
+        (journal / _CPU_LIMIT_FILE).unlink(missing_ok=True)
+
+
+def _load_cpu_limit(journal: Path) -> int:
+    return int(_load(journal / _CPU_LIMIT_FILE)) if (journal / _CPU_LIMIT_FILE).exists() else 0
 
 
 def _dump(journal: Path, paths: object) -> str:
@@ -94,7 +107,7 @@ class ConfinedEvaluator:
     def __init__(self, config: RunConfig, files: Mapping[str, bytes], journal: Path) -> None:
         self._request, self._journal = _Request(files, config.to_dict(), {}, None), journal
         self._warnings: set[str] = set()
-        self._readable = load_grants(journal)
+        self._readable, self._cpu_limit_s = load_grants(journal), _load_cpu_limit(journal)
         self._run(None)
 
     def amend(self, agreed: Mapping[str, Any]) -> None:
@@ -117,7 +130,13 @@ class ConfinedEvaluator:
         request = dataclasses.replace(self._request, arrays=arrays)
         try:
             reply = json.loads(
-                confinement.call(f"{__name__}:_evaluate", request, readable=self._readable, timeout_s=TIMEOUT_S)
+                confinement.call(
+                    f"{__name__}:_evaluate",
+                    request,
+                    readable=self._readable,
+                    timeout_s=TIMEOUT_S,
+                    cpu_limit_s=self._cpu_limit_s,
+                )
             )
         except ProcessError as err:
             raise RunError(f"evaluation at the centre: {err.message}", hint=err.hint) from None
@@ -184,9 +203,10 @@ def _evaluate(request: _Request) -> bytes:
             reply = {"num_examples": num_examples, "metrics": {name: float(value) for name, value in metrics.items()}}
             reply["tables"] = to_dict(getattr(evaluate, "tables", Tables()))
     except FLError as err:
-        reply = {"error": err.message}
+        reply = {"error": stdlib.explain(err.message, err)}
     except Exception as err:  # from the task's constructor
-        reply = {"error": f"evaluation at the centre: {type(err).__name__}", "details": traceback.format_exc()}
+        reason = stdlib.explain(f"evaluation at the centre: {type(err).__name__}", err)
+        reply = {"error": reason, "details": traceback.format_exc()}
     if private_log.exists():
         reply["details"] = private_log.read_text(encoding="utf-8")[:100_000]
     return json.dumps({**reply, "warnings": [record.getMessage() for record in warnings.buffer]}).encode()

@@ -52,18 +52,19 @@ def prepare(home: Home, journal: Path, project: str) -> None:
     is_app = app is not None and app.is_confined
     if not is_app and not (journal / uploads.FILE).exists():
         return
-    from fl.workflows.confined import save_grants, save_secagg_directory
+    from fl.workflows.confined import _save_cpu_limit, save_grants, save_secagg_directory
 
     check_confinement(home, "app" if is_app else "task")
     try:
-        granted = grants_of(home.config().projects, project).paths
+        granted = grants_of(home.config().projects, project)
     except ConfigError as err:  # its message may name other projects and their paths
         log.error("cannot read the grants of project %s: %s", project, err.message)
         raise ConfigError("the centre's server.toml is invalid; the control plane's log has the cause") from None
     # Landlock cannot exclude a subdirectory, so a grant that contains the centre's keys or all results is dropped.
     shared = [folder.resolve() for folder in (home.path, home.runs, home.models)]
-    paths = [Path(os.path.realpath(home.path.resolve() / path)) for path in granted]
+    paths = [Path(os.path.realpath(home.path.resolve() / path)) for path in granted.paths]
     save_grants(journal, [path for path in paths if not any(folder.is_relative_to(path) for folder in shared)])
+    _save_cpu_limit(journal, granted.cpu_limit_s)
     if is_app:
         save_secagg_directory(journal, home.secagg.resolve())
         uploaded.mark(home.run_folders, journal / BUNDLE)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 from fl.config import load, names
+from fl.config._bounds import Range, check_bounds
 from fl.errors import ConfigError
 
 ALL_PROJECTS = "*"
@@ -24,6 +25,13 @@ class ProjectConfig:
     strategies: tuple[str, ...] = ()
     """Import paths (``package.module:Class``) of installed strategies that the project may use, in addition to the
     built-in strategies and those of Flower."""
+
+    cpu_limit_s: Annotated[int, Range(at_least=0, at_most=1_000_000_000)] | None = None
+    """CPU time for each start of an uploaded app and each evaluation of an uploaded task, in seconds. Beyond it, the
+    run fails. A project's own value overrides that of ``"*"``. Unset or 0 means no limit."""
+
+    def __post_init__(self) -> None:
+        check_bounds(self)
 
 
 def load_projects(tables: Mapping[str, Any]) -> dict[str, ProjectConfig]:
@@ -44,8 +52,11 @@ def load_projects(tables: Mapping[str, Any]) -> dict[str, ProjectConfig]:
 
 def grants_of(tables: Mapping[str, Any], project: str) -> ProjectConfig:
     """Return a project's own grants together with those of ``[projects."*"]``."""
-    found = [config for name, config in load_projects(tables).items() if name in (project, ALL_PROJECTS)]
+    projects = load_projects(tables)
+    found = [config for name, config in projects.items() if name in (project, ALL_PROJECTS)]
+    limits = (projects[name].cpu_limit_s for name in (project, ALL_PROJECTS) if name in projects)
     return ProjectConfig(
         paths=tuple(path for config in found for path in config.paths),
         strategies=tuple(strategy for config in found for strategy in config.strategies),
+        cpu_limit_s=next((limit for limit in limits if limit is not None), None),
     )

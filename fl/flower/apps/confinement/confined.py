@@ -14,6 +14,7 @@ import dataclasses
 import os
 import pickle
 import re
+import signal
 import subprocess
 import sys
 import threading
@@ -25,14 +26,14 @@ from flwr.app import Context, RecordDict
 from fl.errors import JournalError, RunError
 from fl.flower.apps import _app_copy
 from fl.flower.apps.confinement import confined_child, confined_wire
-from fl.flower.apps.confinement.confined_calls import GridService
+from fl.flower.apps.confinement.confined_calls import _SCRATCH, GridService
 from fl.flower.apps.grid import AppGrid
-from fl.journal.app_run import BUNDLE, FILES, REPLAY
+from fl.journal.app_run import BUNDLE, FILES
 from fl.system import confinement, quotas
 from fl.system._file_errors import reading, writing
-from fl.workflows.confined import load_grants
+from fl.workflows.confined import _load_cpu_limit, load_grants
 
-SCRATCH = Path(REPLAY, "scratch")
+SCRATCH = _SCRATCH
 """The child's temporary files while it runs. They are below ``REPLAY``, which backups leave out."""
 CHANNELS = 32
 """How many of the app's threads can be in a Grid call at once."""
@@ -40,7 +41,7 @@ CHECK_INTERVAL_S = 0.5
 EXIT_TIMEOUT_S = 10.0
 """How long the child may take to exit after the app has returned."""
 
-_VARIABLES = {"FLWR_TELEMETRY_ENABLED": "0", "PYTHONHASHSEED": "0"}
+_VARIABLES = {"FLWR_TELEMETRY_ENABLED": "0", "PYTHONHASHSEED": "0", "HF_HUB_OFFLINE": "1"}
 """With a fixed hash seed, sets of strings have the same order after a restart, as replay requires."""
 _TERMINAL_CONTROL = re.compile(r"\x1b\[[0-9;]{0,32}m|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
@@ -108,6 +109,7 @@ def run_confined(
                 output=output[1],
                 pass_fds=[descriptor for channel in channels for descriptor in channel],
                 variables=_VARIABLES,
+                cpu_limit_s=_load_cpu_limit(directory),
             )
             supervisor = _Supervisor(stack.enter_context(child), service, (files, scratch), limits or Limits())
             parent_ends.pop_all()  # from here on, the thread that uses a pipe closes it
@@ -178,7 +180,7 @@ class _Supervisor:
         if status is None:
             raise RunError("the app closed its connection to the Grid")
         error = confinement.exit_error(status)
-        raise error if status < 0 else RunError(error.message, hint=error.hint)
+        raise error if status < 0 and status != -signal.SIGXCPU else RunError(error.message, hint=error.hint)
 
     def _thread(self, target: Callable[..., None], *arguments: int) -> threading.Thread:
         thread = threading.Thread(target=self._guarded, args=(target, *arguments), daemon=True)

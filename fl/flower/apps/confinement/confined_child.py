@@ -28,6 +28,7 @@ from fl.flower.apps.grid import AppGrid, Observation, SecureRound, SecureSum
 from fl.flower.apps.process import failure_reason, run_app
 from fl.flower.wire.app_messages import content_to_bytes
 from fl.flower.wire.messages import identify, set_id
+from fl.system._confined import stdlib
 
 _ERROR_NUMBER = "_fedfleet_error_number"
 """Attribute of an exception that came from the parent, by which the parent finds its original."""
@@ -170,6 +171,7 @@ def main(request: Request) -> NoReturn:
         stream.reconfigure(line_buffering=True)
     grid = ProxyGrid(request.run, request.channels)
     identify(request.context.run_id, 0, request.context.node_id)
+    stdlib.delegate_symlinks(lambda target: grid.call("symlink", target=target))
     _move_home(request.directory.with_name(_app_copy.HOME))
     call = functools.partial(_app_copy.serve, request.bundle, request.directory)
     try:
@@ -180,7 +182,8 @@ def main(request: Request) -> NoReturn:
         states = []
         with contextlib.suppress(Exception):  # an invalid state must not hide the reason
             states.append(content_to_bytes(request.context.state))
-        grid.call("failed", states, reason=failure_reason(err), error_number=getattr(err, _ERROR_NUMBER, None))
+        reason = stdlib.explain(failure_reason(err), err)
+        grid.call("failed", states, reason=reason, error_number=getattr(err, _ERROR_NUMBER, None))
     else:
         grid.call("returned", [state])
     sys.exit()
