@@ -20,7 +20,7 @@ from typing import BinaryIO
 from fl.config import plugins, uploads
 from fl.errors import BusyError
 from fl.journal import events, spool
-from fl.journal.app_run import FILES, REPLAY
+from fl.journal.app_run import _DISCARDED_FILES, _EARLIER_FILES, FILES, REPLAY
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BROADCAST
 from fl.journal.event_log import EVENTS, Journal, Reader, load_config, round_directory
@@ -28,6 +28,7 @@ from fl.journal.state import RunState
 
 log = logging.getLogger(__name__)
 
+_APP_FILES = (FILES, _EARLIER_FILES, _DISCARDED_FILES)
 CHECKPOINT_EVENTS = (
     events.ModelInitialised,
     events.SumRecorded,
@@ -98,7 +99,7 @@ def plain_files(directory: Path, paths: Iterable[Path]) -> Iterator[SnapshotFile
         relative = path.relative_to(directory)
         if len(relative.parts) > MAX_DEPTH or len(os.fsencode(relative)) > MAX_PATH_BYTES:
             log.warning("%.200r is left out, because its path is too long", str(path))
-        elif relative.parts[0] != FILES:
+        elif relative.parts[0] not in _APP_FILES:
             if not Path(os.path.realpath(path)).is_relative_to(secret) and (file := _open(path)):
                 with file:
                     yield relative, file, os.fstat(file.fileno()).st_size
@@ -149,11 +150,12 @@ def mark_restored(directory: Path, restored_s: float) -> None:
 
 def _remaining(directory: Path, done: set[Path], committed: int) -> Iterator[Path]:
     """Yield the other paths: earlier rounds, the open round's updates, a custom task's module, and an app's files."""
+    yield from all_paths(directory / _EARLIER_FILES)
     yield from all_paths(directory / FILES)
     for folder, subfolders, names in os.walk(directory):
         parent = Path(folder)
         if parent == directory:
-            subfolders[:], names = [name for name in subfolders if name not in (spool.SUMS, FILES, REPLAY)], []
+            subfolders[:], names = [name for name in subfolders if name not in (spool.SUMS, *_APP_FILES, REPLAY)], []
         elif parent == directory / "rounds":
             subfolders[:] = [name for name in subfolders if name.isdecimal() and int(name) <= committed + 1]
         elif parent == round_directory(directory, committed):

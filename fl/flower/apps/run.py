@@ -20,6 +20,7 @@ from fl.flower.apps import _app_copy, process, requirements, seed
 from fl.flower.apps._exits import handling_exit
 from fl.flower.apps.delivery import Delivery
 from fl.flower.apps.recorder import Recorder
+from fl.flower.apps.resume._files import starting_empty
 from fl.flower.apps.resume.replay import Replay
 from fl.journal import app_run, app_sites, events
 from fl.journal.event_log import Journal
@@ -63,7 +64,7 @@ def run_with_journal(
             with _record_end(journal):
                 raise
         journal.append(started)
-        with _record_end(journal):
+        with _record_end(journal), starting_empty(directory.resolve()):
             _check_sites(delivery, journal)
             secret = seed.load_or_create(directory)
             try:

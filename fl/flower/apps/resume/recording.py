@@ -22,6 +22,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from fl.errors import RunError
+from fl.flower.apps.resume import _files
 from fl.flower.apps.resume.call_log import CallLog, Entry, frame
 from fl.journal import events
 from fl.journal.app_run import CALLS, REPLAY
@@ -56,6 +57,7 @@ class Recording:
         self._elapsed_s, self._last_entry_at = 0.0, time.monotonic()
         self._start: int | None = None
         self._compacted_size = 0
+        self._directory, self._has_earlier_files = journal.directory.resolve(), True
         self.remaining: collections.deque[Entry] = collections.deque()
         self.is_threaded = False
         self.settled: set[str] = set()
@@ -115,8 +117,11 @@ class Recording:
         """Return the next entry with its payload, and advance."""
         payload = self._log.payload(self.remaining[0])
         entry = self.remaining.popleft()
+        if entry.kind == "snapshot" and self._start is not None:
+            _files.restore(self._directory, self._start, entry.header["calls"])
         self._advance(entry.header, entry.end)
         if not self.remaining:
+            self._discard_earlier_files()
             log.info("replayed the recorded Grid calls; the app has caught up")
         return entry, payload
 
@@ -132,6 +137,7 @@ class Recording:
         """
         if not self.is_enabled:
             return
+        self._discard_earlier_files()
         header = self._header(kind, fields)
         pieces = frame(header, payload, self._log.size)
         if self._log.size + sum(map(len, pieces)) > self._limit_bytes:
@@ -164,9 +170,15 @@ class Recording:
         size = self._start + sum(map(len, pieces))
         if size >= self._log.size or size + self._log.size > self._limit_bytes:
             return False
-        self._log.replace_from(self._start, pieces)
+        with _files.saving(self._directory, self._start, self.calls):
+            self._log.replace_from(self._start, pieces)
         self._advance(header, size)
         return True
+
+    def _discard_earlier_files(self) -> None:
+        if self._has_earlier_files:
+            _files.discard_earlier(self._directory)
+            self._has_earlier_files = False
 
     def _header(self, kind: str, fields: dict[str, Any]) -> dict[str, Any]:
         elapsed_s = round(self._elapsed_s + time.monotonic() - self._last_entry_at, 3)

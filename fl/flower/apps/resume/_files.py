@@ -1,0 +1,148 @@
+"""Gives a restarted app the working directory that it had at the same point before the restart.
+
+A replay begins in an empty directory, and the earlier one is kept until the replay has caught up. The rounds in a
+snapshot are not repeated, so each snapshot has a copy of the files. Every ``run`` here is the journal's directory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+from fl.journal.app_run import _DISCARDED_FILES, _EARLIER_FILES, FILES, REPLAY
+from fl.system import quotas
+from fl.system._file_errors import writing
+from fl.system.files import sync_directory
+
+log = logging.getLogger(__name__)
+
+_CHUNK_BYTES = 1024**2
+
+
+@contextlib.contextmanager
+def starting_empty(run: Path) -> Iterator[None]:
+    """Set the run's files aside, and put them back if the block raises before the app has caught up."""
+    files, earlier = run / FILES, run / _EARLIER_FILES
+    with writing(files):
+        files.mkdir(exist_ok=True)
+        if earlier.exists():  # the last replay was interrupted too
+            quotas.clear(files)
+        elif any(files.iterdir()):
+            files.rename(earlier)
+            files.mkdir(exist_ok=True)
+            sync_directory(run)
+    try:
+        yield
+    except Exception:
+        with contextlib.suppress(OSError):  # they then stay aside, where readers also look
+            if earlier.exists():
+                is_inside = Path.cwd().is_relative_to(files)
+                quotas.clear(files)
+                earlier.rename(files)
+                if is_inside:
+                    os.chdir(files)
+        raise
+    discard_earlier(run)
+
+
+def discard_earlier(run: Path) -> None:
+    """Delete the files that were set aside. They are renamed first, so that a crash never puts back half of them."""
+    with writing(run / _EARLIER_FILES):
+        _remove(run / _DISCARDED_FILES)
+        if (run / _EARLIER_FILES).exists():
+            (run / _EARLIER_FILES).rename(run / _DISCARDED_FILES)
+            _remove(run / _DISCARDED_FILES)
+
+
+@contextlib.contextmanager
+def saving(run: Path, start: int, calls: int) -> Iterator[None]:
+    """Copy the files for the snapshot that the block writes, and then delete the copy for the one that it replaces.
+
+    Args:
+        run: The journal's directory.
+        start: Where the strategy starts in the recording.
+        calls: The number of calls before the snapshot.
+    """
+    copy, partial = _copy_of(run, start, calls), run / REPLAY / "files.part"
+    older = [path for path in copy.parent.glob("*") if path != copy]
+    try:
+        if (run / FILES).exists() and not copy.exists():
+            _remove(partial)
+            partial.mkdir()
+            with _opened(run / FILES) as source, _opened(partial) as target:
+                _copy_tree(source, target, older[0] if older else None)
+            copy.parent.mkdir(exist_ok=True)
+            partial.rename(copy)
+            sync_directory(copy.parent)
+    except (OSError, RecursionError) as err:
+        log.warning("cannot copy the app's files for its snapshot, so a restart will find its latest files: %s", err)
+    yield
+    with writing(copy):
+        for path in (*older, partial):
+            _remove(path)
+
+
+def restore(run: Path, start: int, calls: int) -> None:
+    """Write a snapshot's files to the working directory. One without a copy, as from 0.2.0, gets the latest files."""
+    copy = _copy_of(run, start, calls)
+    if (copy := copy if copy.exists() else run / _EARLIER_FILES).exists():
+        with writing(run / FILES), _opened(copy) as source, _opened(run / FILES) as target:
+            _copy_tree(source, target, None)
+
+
+def _copy_of(run: Path, start: int, calls: int) -> Path:
+    return run / REPLAY / f"files-{start}" / str(calls)
+
+
+def _copy_tree(source: int, target: int, previous: Path | None) -> None:
+    """Copy between open directories, with hard links to the unchanged files of a previous copy.
+
+    A confined app's threads can replace any entry meanwhile, so each is opened relative to its parent, never through
+    a link.
+    """
+    for name in os.listdir(source):
+        found, before = os.lstat(name, dir_fd=source), previous and previous / name
+        before = before if before and not before.is_symlink() and before.exists() else None
+        with contextlib.suppress(FileNotFoundError):
+            if stat.S_ISLNK(found.st_mode) or stat.S_ISLNK(os.lstat(name, dir_fd=target).st_mode):
+                os.unlink(name, dir_fd=target)
+        if stat.S_ISLNK(found.st_mode):
+            os.symlink(os.readlink(name, dir_fd=source), name, dir_fd=target)
+        elif stat.S_ISDIR(found.st_mode):
+            with contextlib.suppress(FileExistsError):
+                os.mkdir(name, dir_fd=target)
+            with _opened(name, source) as inner_source, _opened(name, target) as inner_target:
+                _copy_tree(inner_source, inner_target, before)
+        elif before and (before.stat().st_size, before.stat().st_mtime_ns) == (found.st_size, found.st_mtime_ns):
+            os.link(before, name, dst_dir_fd=target)
+        elif stat.S_ISREG(found.st_mode):
+            # In place, because the app may have opened its log already.
+            with _opened(name, source, os.O_RDONLY) as old, _opened(name, target, os.O_WRONLY | os.O_CREAT) as new:
+                size = 0
+                while chunk := os.pread(old, min(_CHUNK_BYTES, found.st_size - size), size):
+                    size += os.write(new, chunk)
+                os.ftruncate(new, size)
+                os.fchmod(new, found.st_mode & 0o755 | 0o600)
+                os.utime(new, ns=(found.st_atime_ns, found.st_mtime_ns))
+                os.fsync(new)
+    os.fsync(target)
+
+
+@contextlib.contextmanager
+def _opened(path: Path | str, parent: int | None = None, flags: int | None = None) -> Iterator[int]:
+    flags = os.O_DIRECTORY if flags is None else flags
+    descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600, dir_fd=parent)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def _remove(directory: Path) -> None:
+    if directory.exists():
+        quotas.clear(directory)
+        directory.rmdir()
