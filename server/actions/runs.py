@@ -223,13 +223,17 @@ class RunActions:
     ) -> str:
         """Queue an uploaded Flower App Bundle, whose ServerApp runs confined. See ``submit_app`` for the rest.
 
+        The bundle of the user who started ``fl up`` is trusted, as the same app's directory would be.
+
         Raises:
             MissingPermissionError: If the user may not submit code.
             ConfigError: If the bundle is invalid, or this centre cannot confine it.
         """
-        self._check_may_upload(actor, "app")
+        is_trusted = actor.via == "cli" and uploaded_tasks._is_local_federation(self._context.home)
+        if not is_trusted:
+            self._check_may_upload(actor, "app")
         app = fab.uploaded(bundle, changes, secagg=self._context.home.secagg)
-        return self._enqueue_app(actor, app, submission, dataset, purpose, idempotency, is_uploaded=True)
+        return self._enqueue_app(actor, app, submission, dataset, purpose, idempotency, is_uploaded=not is_trusted)
 
     def pause(self, actor: Actor, name: str) -> None:
         """Pause a run.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import shlex
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -100,7 +101,7 @@ def up(
     with console.busy("importing Flower"):
         from fl.data.partitioning import SplitConfig
         from server.flower.fab import parse_overrides
-        from server.local import FederationConfig, LocalFederation
+        from server.local import FederationConfig, LocalFederation, _flower_cli
         from server.local._population import with_sites
         from server.local.federation import MAX_SITES
         from server.local.shards import ShardsConfig, site_names
@@ -140,6 +141,8 @@ def up(
         for site, server in federation.model_servers.items() if serve_key else ():
             console.say(f"{site} serves models at {server['url']}, with the token in {server['token_file']}")
         console.say(f"the control plane is at {federation.control_plane_url}")
+        flower_home = shlex.quote(str(federation.home / _flower_cli.DIRECTORY))
+        console.say(f"run a Flower app with: FLWR_HOME={flower_home} flwr run . --stream")
         console.say(f"ready at {federation.control.address}; press Ctrl-C to stop")
         try:
             _watch(federation)

@@ -100,6 +100,12 @@ def uploaded(
 
     files = _read_files(bundle)
     _check_manifest(files)
+    for home in (path.removesuffix("federation.json") for path in files if path.endswith("federation.json")):
+        if f"{home}server/control.json" in files:
+            raise ConfigError(
+                f"the app's bundle contains {home or './'}, the state directory of fl up, with its access token",
+                hint="add that directory to the app's .gitignore, or move it with fl up --home",
+            )
     try:
         project = parse_toml(files.get("pyproject.toml", b"").decode(), "the app's pyproject.toml")
         bundles.validate(bundle)

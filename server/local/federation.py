@@ -5,6 +5,7 @@ gateway. All processes stop together. The state directory contains::
 
     lock              held while the federation runs
     federation.json   connection details; exists only while the federation runs
+    flwr/             a ``FLWR_HOME`` that is logged in to the centre while the federation runs
     server/           the centre's state directory (``server.home``). Its keys and sites are new at each start, and
                       the keys are erased on exit, even after a crash. The store and its earlier runs are kept
     sites/site-1/     a site's state directory (``edge.home``) with data and logs; keys and certificates are erased too
@@ -42,7 +43,7 @@ from fl.system import fork_server, portable, ports, state_directory
 from fl.system.files import write_atomic
 from fl.system.processes import Group, Restart, environment, python
 from server.home import Home
-from server.local import opt_ins, shards
+from server.local import _flower_cli, opt_ins, shards
 from server.processes import superlink, supervisor
 from server.processes.discovery import FEDERATION, GRACE_S, TICK_S, acquire_lock, write_facts
 from server.registry import flower_nodes, join_tokens
@@ -271,6 +272,10 @@ class LocalFederation:
         supervisor.start_control_plane(self._group, self.server)
         self._progress("waiting for the control plane", 2, 4)  # first, because polling the sites slows SuperLink
         self.control_plane_url = supervisor.wait_for_control_plane(self._group, self.server, say=self._say)
+        # The connection stays, because without one flwr would silently start a simulation.
+        self._group.erase(home / _flower_cli.DIRECTORY / _flower_cli.CREDENTIALS)
+        _flower_cli.log_in(home / _flower_cli.DIRECTORY, self.server.path)
+        _flower_cli.exclude_from_app(home, self._say)
         self._progress("waiting for the sites", 3, 4)
         self._wait(lambda: self._all_online(names), "bringing all sites online", tick_s=0.3)
         step("all sites are online")

@@ -32,7 +32,7 @@ def check_confinement(home: Home, kind: str = "task") -> None:
     directory = next(path for path in (home.superlink / "bin", home.superlink, home.path) if path.exists())
     if not reason and os.statvfs(directory).f_flag & os.ST_NOEXEC:
         reason = "its state directory is mounted noexec"
-    if not reason and (home.path.resolve().parent / FEDERATION).exists():
+    if not reason and _is_local_federation(home):
         reason = "the sites of fl up run on its host and under its account, where they could read its keys"
     if reason:
         raise ConfigError(
@@ -68,3 +68,7 @@ def prepare(home: Home, journal: Path, project: str) -> None:
     if is_app:
         save_secagg_directory(journal, home.secagg.resolve())
         uploaded.mark(home.run_folders, journal / BUNDLE)
+
+
+def _is_local_federation(home: Home) -> bool:
+    return (home.path.resolve().parent / FEDERATION).exists()
