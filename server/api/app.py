@@ -16,6 +16,7 @@ from server.api import errors, flower_control, metrics, oidc, run_output
 from server.api.context import Context, context_of
 from server.api.limits import Limit
 from server.api.routes import (
+    _run_files,
     admin,
     apps,
     events,
@@ -125,6 +126,7 @@ def create_app(
         status,
         runs,
         run_results,
+        _run_files,
         forecasts,
         apps,
         sites,

@@ -1,4 +1,4 @@
-"""The part of Flower's Control API that ``flwr login``, ``run``, ``list``, ``log`` and ``stop`` use.
+"""The part of Flower's Control API that ``flwr login``, ``run``, ``list``, ``log``, ``pull`` and ``stop`` use.
 
 The routes call the same actions and views as the REST API; no request is forwarded to SuperLink. They accept only
 bearer tokens, never a session cookie, and therefore need no CSRF token. Flower is imported on the first call, because
@@ -31,6 +31,7 @@ from server.scheduler.states import FINISHED
 from server.views.page import NotFoundError, find_run
 from server.views.run import flower_cli as views
 from server.views.run import run_condition
+from server.views.run._files import directory_of
 from server.views.run.run_log import readable
 
 LOGIN_PAGE = "/flwr/login"
@@ -188,12 +189,25 @@ def stream_logs(request: Request, current: Viewer, body: Body) -> Response:
     return StreamingResponse(frames, media_type=wire.STREAM_MEDIA_TYPE, headers={"X-Accel-Buffering": "no"})
 
 
+@router.post("/pull-artifacts")
+def _pull_files(request: Request, current: Viewer, body: Body) -> Response:
+    """Return the URL of a run's files. It contains no credential, because ``flwr`` prints it."""
+    from fl.flower.wire import control_server as wire
+
+    context = context_of(request)
+    with context.store.read() as session:
+        run = views.find_by_id(session, wire._parse_pull(body), current.visible)
+    directory_of(context.home, run)  # refuses other kinds of run
+    scheme = "https" if context.is_secure else request.url.scheme
+    return _respond(wire._download_url(f"{scheme}://{public_address(request)}/runs/{run.name}/files.zip"))
+
+
 @router.post("/{call}")
 def refuse_call(call: str) -> Response:
     """Refuse every other call of the Control API."""
     raise NotFoundError(
         f"a fedfleet centre does not support Flower's {call[:60]}",
-        hint="it supports flwr login, run, list, log and stop; use fl or the dashboard for sites, models and users",
+        hint="it supports flwr login, run, list, log, pull and stop; use fl or the dashboard for everything else",
     )
 
 

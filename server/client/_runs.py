@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
 
@@ -16,6 +16,7 @@ from server.client.errors import CentreTooOldError
 
 if TYPE_CHECKING:
     from fl.report.analysis import AnalysisResult
+    from server.views.run._files import RunFile
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -116,6 +117,19 @@ class RunMethods(Connection):
     def log(self, name: str, *, after: float = 0.0, timestamps: bool = False) -> Log:
         """Return the log of a run's ServerApp since the Unix time ``after``, optionally with each line's time."""
         return self._get(Log, f"/runs/{segment(name)}/log", after=after, timestamps=timestamps)
+
+    def run_files(self, name: str, *, limit: int | None = None) -> list[RunFile]:
+        """Return the files that a Flower app's ServerApp wrote, sorted by path."""
+        from server.views.run._files import RunFile
+
+        with self._needs_route("return a run's files"):
+            return self._pages(RunFile, f"/runs/{segment(name)}/files", limit)
+
+    def download_run_file(self, name: str, path: str) -> Iterator[bytes]:
+        """Yield one of a run's files in chunks. The centre audits the download."""
+        url = f"/runs/{segment(name)}/files/{'/'.join(map(segment, path.split('/')))}"
+        with self._needs_route("return a run's files"), self._errors(), self._http.stream("GET", url) as response:
+            yield from self._check(response).iter_bytes(1 << 20)
 
     def start_run(self, **wanted: Unpack[RunFields]) -> str:
         """Start a run and return its name; keyword arguments are the body of ``POST /runs``.

@@ -6,6 +6,7 @@ The status, the dashboard, notifications and ``/metrics`` all show the result of
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import shutil
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from sqlalchemy.orm import Session
 
 from fl.console import human_bytes
 from fl.errors import FLError
-from fl.journal.app_run import REPLAY, AppRun
+from fl.journal.app_run import FILES, REPLAY, AppRun
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import EVENTS
 from fl.runfile.sections import JournalConfig
@@ -22,11 +23,13 @@ from fl.system import disk
 from server.home import Home
 from server.scheduler.states import ACTIVE
 from server.store.tables import Round, Run
+from server.views.run import _files
 from server.views.site.condition import Level
 
 MAX_RUNS = 256
 """The most runs whose needs are summed; also the highest ``control.max_concurrent_runs``."""
 RECENT_ROUNDS = 5
+_MAX_FILES = 20_000
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,7 +80,8 @@ def remaining_bytes(session: Session, run: Run, journal: Path) -> int:
     rounds = max(run.rounds_wanted - run.rounds_done, 1)
     events_bytes = rounds * disk.size_bytes(journal / EVENTS) // max(run.rounds_done, 1)
     if run.is_app:
-        return events_bytes + model_bytes + min(rounds * updates_bytes, _replay_limit_bytes(journal, updates_bytes))
+        replay_bytes = min(rounds * updates_bytes, _replay_limit_bytes(journal, updates_bytes))
+        return events_bytes + model_bytes + replay_bytes + rounds * _output_bytes_per_round(session, run, journal)
     settings = JournalConfig(**run.run_file.get("journal", {}))
     # A new checkpoint is written before the oldest one and the strategy's previous state are removed.
     checkpoints = min(rounds, max(settings.keep_models - run.rounds_done, 0) + 1)
@@ -88,6 +92,22 @@ def remaining_bytes(session: Session, run: Run, journal: Path) -> int:
         + state_bytes
         + updates_bytes * (rounds if settings.keep_updates else 1)
     )
+
+
+def _output_bytes_per_round(session: Session, run: Run, journal: Path) -> int:
+    """Estimate the growth of an app's files from those that remain of the first half of its rounds.
+
+    Later files may be checkpoints that the app overwrites, and those of round 1 may be written only once.
+    """
+    end = run.rounds_done // 2 + 1
+    query = select(Round.opened_s).where(Round.run == run.number, Round.number.in_((2, end))).order_by(Round.number)
+    if end <= 2 or len(times_s := session.scalars(query).all()) < 2:
+        return 0
+    try:
+        files = itertools.islice(_files.walk(journal / FILES), _MAX_FILES)
+        return sum(file.size_bytes for file in files if times_s[0] <= file.modified_s < times_s[1]) // (end - 2)
+    except OSError:
+        return 0
 
 
 def _replay_limit_bytes(journal: Path, updates_bytes: int) -> int:

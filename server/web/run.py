@@ -24,9 +24,10 @@ from fl.report.render import charts, view
 from fl.report.summary import RunSummary
 from server.api import run_output
 from server.api.context import Context, context_of
+from server.api.routes import _run_files
 from server.api.routes.runs import _visible_run
 from server.store.tables import Run
-from server.views.page import Visible, find_run
+from server.views.page import MAX_PAGE_SIZE, Visible, find_run
 from server.views.run import run_results, stage_runs
 from server.views.run import runs as views
 from server.views.run.rounds import RoundRow, Span, Timeline, rounds, timeline
@@ -218,6 +219,19 @@ def show_log(request: Request, name: str, everything: str = "") -> Response:
     except FLError as err:
         error = err
     return render(request, "log.html", current, row=row, text=text if everything else readable(text), error=error)
+
+
+@router.get("/runs/{name}/files")
+def _show_files(request: Request, name: str, after: str = "") -> Response:
+    current = authenticate_view(request)
+    files = _run_files.list_run_files(request, current, name, MAX_PAGE_SIZE, after)
+    return render(request, "files.html", current, run=_visible_run(request, current, name).name, files=files)
+
+
+@router.get("/runs/{name}/files.zip")
+def _download_files(request: Request, name: str) -> Response:
+    """Serve the URL of ``flwr pull``. Unlike the API's route, it sends a browser to the sign-in page."""
+    return _run_files.download_run_archive(request, authenticate_view(request), name)
 
 
 @router.post("/runs/{name}/{change}")

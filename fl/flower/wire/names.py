@@ -46,6 +46,8 @@ PRIVATE: Mapping[str, str] = {
     "flwr.proto.control_pb2:ListNodesRequest": "",
     "flwr.proto.control_pb2:ListRunsRequest": "run_id limit skip",
     "flwr.proto.control_pb2:ListRunsResponse": "run_dict now",
+    "flwr.proto.control_pb2:PullArtifactsRequest": "run_id",
+    "flwr.proto.control_pb2:PullArtifactsResponse": "url",
     "flwr.proto.control_pb2:RegisterNodeRequest": "public_key name location",
     "flwr.proto.control_pb2:StartRunRequest": "fab override_config override_federation_config app_spec federation",
     "flwr.proto.control_pb2:StartRunResponse": "run_id federation note",

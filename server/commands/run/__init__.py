@@ -316,6 +316,37 @@ def log(
         run_client.log(client, name, follow=follow, everything=verbose, timestamps=timestamps)
 
 
+@app.command("files")
+def _list_files(reference: Reference, centre: Centre = Centre(), as_json: AsJson = False) -> None:
+    """List the files that a Flower app's ServerApp wrote."""
+    from server.commands.run import _files
+
+    offline._refuse_simulation(reference, centre.journals)
+    with centre.client() as client:
+        _files.list_files(client, Path(reference).name, as_json=as_json)
+
+
+@app.command("download")
+def _download_files(
+    reference: Reference,
+    paths: Annotated[
+        list[str] | None, typer.Argument(metavar="[PATH]…", help="Files or directories of the run; default: all.")
+    ] = None,
+    out: Annotated[
+        Path | None, typer.Option(metavar="DIR", help="Destination. [dim]default: the run's name[/]")
+    ] = None,
+    force: Annotated[bool, typer.Option("--force", help="Replace existing files.")] = False,
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+) -> None:
+    """Download the files that a Flower app's ServerApp wrote."""
+    from server.commands.run import _files
+
+    offline._refuse_simulation(reference, centre.journals)
+    with centre.client() as client:
+        _files.download(client, Path(reference).name, paths or [], out, force=force, as_json=as_json)
+
+
 @app.command()
 def compare(
     references: Annotated[list[str], typer.Argument(metavar="RUN RUN …", help="Two to ten runs or journals.")],

@@ -17,7 +17,7 @@ from fl.commands._output import print_result
 from fl.config import plugins, uploads
 from fl.config.names import printable
 from fl.config.overrides import parse_overrides
-from fl.errors import BusyError, ConfigError, RunError, StorageError, UnreachableError
+from fl.errors import BusyError, ConfigError, FLError, RunError, StorageError, UnreachableError
 from fl.journal.event_log import load_state
 from fl.metrics import last_not_finite, not_finite
 from fl.report import formatting
@@ -158,6 +158,8 @@ def _follow(
 
             if files := _files(_print_log(client, name, write), journals):
                 console.say(f"the app's files are in {files}")
+            elif command := _download_command(client, row, journals):
+                console.say(f"for the app's files: {command}")
         else:
             for row in _watch(client, name, shown.fetch, "run", "round", "metric"):
                 shown.print_new(row)
@@ -283,7 +285,8 @@ def show(
         console.print_json(plain)
         _check_metrics(run.row, summary, reversed(found), as_json=True)
         return
-    console.print_table(["", ""], run_tables.overview(run, summary, journals and journals / run.row.name, files))
+    source = files or _download_command(client, run.row, journals)
+    console.print_table(["", ""], run_tables.overview(run, summary, journals and journals / run.row.name, source))
     if answer:  # it includes the warnings
         query_result.show(answer)
         return
@@ -542,6 +545,14 @@ def _files(run: RunRow, journals: Path | None) -> Path | None:
 
     folder = journals / run.name / FILES if journals and run.is_app else None
     return folder if folder and folder.is_dir() and any(folder.iterdir()) else None
+
+
+def _download_command(client: Client, run: RunRow, journals: Path | None) -> str:
+    """Return the command that fetches a run's files from a remote centre; empty if there are none."""
+    with contextlib.suppress(FLError):  # only a hint, and an older centre lacks the route
+        if journals is None and run.is_app and client.run_files(run.name, limit=1):
+            return f"fl run download {run.name}"
+    return ""
 
 
 def _journal(run: RunRow, journals: Path | None) -> str | None:

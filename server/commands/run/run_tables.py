@@ -21,8 +21,10 @@ if TYPE_CHECKING:
 MAX_NAMED_SITES = 20
 
 
-def overview(run: RunDetail, summary: RunSummary, journal: Path | None, files: Path | None) -> list[tuple[str, str]]:
-    """Return a run's facts as pairs of name and value; ``journal`` and ``files`` are set if they are local."""
+def overview(
+    run: RunDetail, summary: RunSummary, journal: Path | None, files: Path | str | None
+) -> list[tuple[str, str]]:
+    """Return a run's facts as pairs of name and value; ``journal`` is a local path, ``files`` a path or a command."""
     facts = [
         ("run", run.row.name),
         ("project", f"{run.row.project}, priority {run.row.priority}"),

@@ -230,6 +230,7 @@ def test_a_run_of_another_project_is_indistinguishable_from_a_missing_one(centre
     for name, kind in (
         ("list-runs", pb.ListRunsRequest),
         ("stop-run", pb.StopRunRequest),
+        ("pull-artifacts", pb.PullArtifactsRequest),
         ("stream-logs", pb.StreamLogsRequest),
     ):
         for run_id in (2, 9, 2**64 - 1):

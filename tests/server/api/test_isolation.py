@@ -170,6 +170,7 @@ PARAMETERS = {
     "releases/{name}": "releases/<alias>",
     "pipelines/{name}": "pipelines/<alias>",
     "{digest}": DIGEST,
+    "{path:path}": "plot.svg",
     "{number}": "1",
     "users/{name}": "users/other",
     "{permission}": "submit-code",
@@ -196,7 +197,7 @@ PUBLIC = {
 """Routes that need no sign-in and read nothing of any project."""
 
 ELSEWHERE = {
-    *(f"POST /v1/control/{call}" for call in ("start-run", "list-runs", "stop-run", "stream-logs")),
+    *(f"POST /v1/control/{call}" for call in ("start-run", "list-runs", "stop-run", "stream-logs", "pull-artifacts")),
     *("GET /flwr/login", "POST /flwr/login", "POST /flwr/revoke"),
 }
 """Routes of Flower's CLI that need protobuf or a login code; ``test_flower_control.py`` checks their isolation."""
@@ -213,6 +214,8 @@ ROUTES = {
         for part in ("", "/rounds", "/timeline", "/curves", "/log", "/measured", "/result", "/breakdown")
     },
     **{f"POST {API}/runs/{{name}}/{change}": [CHANGE] for change in ("pause", "resume", "stop")},
+    **{f"GET {prefix}/runs/{{name}}/{part}": [READ] for prefix in (API, "") for part in ("files", "files.zip")},
+    f"GET {API}/runs/{{name}}/files/{{path:path}}": [READ],
     f"POST {API}/forecasts": [Rule("operator", body={"file": DIGITS, "project": "<project>"})],
     f"GET {API}/forecasts/backtest": [READ, Rule("viewer", "project=<project>")],
     f"GET {API}/queue": [READ],
