@@ -66,7 +66,7 @@ def simulate_app(
 
     Raises:
         ConfigError: If the directory is not a Flower app, a run config key is unknown, a number is out of range, or a
-            legacy strategy waits for more clients than ``sites``.
+            strategy waits for more clients than ``sites``.
         JournalError: If ``journal`` is not empty. A simulated app cannot be resumed.
         StorageError: If the journal cannot be written.
         RunError: If the ServerApp raises. An exception in a ClientApp becomes an error reply, as in Flower.

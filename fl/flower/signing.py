@@ -108,7 +108,7 @@ def sign_app(directory: Path, publisher: Identity) -> tuple[Path, list[str]]:
         signed = _sign(read_bundle(bundles.pack_directory(directory)), directory / APP_SIGNATURE, publisher)
         is_bundled = APP_SIGNATURE in read_bundle(bundles.pack_directory(directory))
     except ValueError as err:
-        raise ConfigError(f"{directory} is not a Flower app: {err}") from err
+        raise ConfigError(f"cannot build the Flower app in {directory}: {err}") from err
     if not is_bundled:
         raise ConfigError(
             f"{directory / APP_SIGNATURE} is excluded from the app's bundle",

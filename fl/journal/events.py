@@ -93,6 +93,16 @@ class RunSuspended(Event):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class RunWaiting(Event):
+    """A running Flower app waits for more ``sites``, or is in a ``replay``; without a ``cause``, it has continued."""
+
+    cause: str = ""
+    needed: int = 0
+    """The number of sites that it needs; 0 if that is unknown."""
+    online: int = 0
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RunRestored(Event):
     """The journal was restored from a backup, so the sites may have taken part in rounds that it does not record."""
 

@@ -43,7 +43,7 @@ def from_directory(directory: Path) -> bytes:
     Raises:
         ConfigError: If the directory is not a Flower app. The message names what is missing.
     """
-    from fl.flower.wire import bundles
+    from fl.flower.wire import apps, bundles
 
     if not directory.is_dir():
         raise ConfigError(f"no such directory: {directory}")
@@ -53,7 +53,11 @@ def from_directory(directory: Path) -> bytes:
     try:
         bundle = bundles.pack_directory(directory)
     except ValueError as err:
-        raise ConfigError(f"{directory} is not a Flower app: {err}", hint=EXAMPLE) from err
+        try:
+            apps.read_project(directory)
+        except ValueError:
+            raise ConfigError(f"{directory} is not a Flower app: {err}", hint=EXAMPLE) from err
+        raise ConfigError(f"cannot build the Flower app in {directory}: {err}") from err
     _check_components(directory)
     return bundle
 

@@ -45,7 +45,7 @@ OFFLINE_CODES = frozenset({"site_lost", "session_lost"})
 APP_QUERY_PHASES = ("query", "other")
 """A Flower app's messages that are neither training nor evaluation, so that they say nothing about a site's health."""
 
-APP_SUMMARY = ("resume_disabled", "round_offset", "epsilon", "is_secure")
+APP_SUMMARY = ("resume_disabled", "round_offset", "epsilon", "is_secure", "waiting")
 """The fields of ``JournalSummary`` that are stored in the summary of a Flower app's run."""
 
 MAX_INTEGER = 2**31 - 1
@@ -88,6 +88,8 @@ class JournalSummary:
     """Whether a round of a Flower app has used secure aggregation."""
     phases: set[str] = dataclasses.field(default_factory=set)
     """The phases with which a Flower app has opened rounds."""
+    waiting: dict[str, Any] | None = dataclasses.field(default=None, kw_only=True)
+    """The fields of a Flower app's current ``run_waiting`` event, with its time as ``since_s``."""
 
     def apply(self, record: Record) -> None:
         """Process the next journal record."""
@@ -99,7 +101,9 @@ class JournalSummary:
                 self.is_secure |= event.phase == "secagg"
                 self.phases.add(event.phase)
             case events.RunStarted():
-                self.started_line, self.ended = record.seq, None
+                self.started_line, self.ended, self.waiting = record.seq, None, None
+            case events.RunWaiting() as event:
+                self.waiting = dataclasses.asdict(event) | {"since_s": record.time.timestamp()} if event.cause else None
             case events.RunSuspended():
                 self.suspended_line, self.ended = record.seq, None
             case events.RunEnded() as event:

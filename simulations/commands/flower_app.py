@@ -57,6 +57,7 @@ def run_app(
 
     sites = sites or SITES
     journal = out if backend == "ray" else _destination(directory, out)
+    _warn_if_not_deployable(directory)
     redirect = contextlib.redirect_stdout(sys.stderr) if as_json else contextlib.nullcontext()
     with redirect, _naming_kept_model(journal):
         result = simulate_app(
@@ -96,6 +97,18 @@ def _naming_kept_model(journal: Path | None) -> Iterator[None]:
         for path in journal.glob(f"rounds/*/{MODEL}") if journal else ():
             console.say(f"the run did not complete, but its model is in {path}")
         raise
+
+
+def _warn_if_not_deployable(directory: Path) -> None:
+    """Warn about what only building a bundle checks, such as the app's name and its licence file."""
+    from fl.flower.wire import bundles
+    from simulations.engine.flower import project
+
+    project.read(directory.resolve())
+    try:
+        bundles.pack_directory(directory)
+    except (ValueError, OSError) as err:
+        console.warn(f"the app can be simulated, but not deployed: {err}")
 
 
 def _destination(directory: Path, out: Path | None) -> Path:

@@ -9,12 +9,13 @@ import dataclasses
 import math
 import numbers
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from flwr.app import ArrayRecord, Message, RecordDict
 
 from fl.flower.wire.messages import FAILURES, REFUSED, split_retry_time
+from fl.metrics import main_metric
 from fl.system import _formatting
 
 MAX_METRICS = 64
@@ -114,11 +115,19 @@ def measure(values: Mapping[str, object]) -> Measurements:
     for name, value in _flatten(values.items()):
         if name in EXAMPLE_COUNTS:
             num_examples = num_examples or (int(value) if value is not None and 0 <= value <= MAX_EXAMPLES else 0)
-        elif value is not None and len(metrics) < MAX_METRICS and METRIC_NAME.fullmatch(name):
+        elif value is not None and METRIC_NAME.fullmatch(name):
             metrics[name] = value
         else:
             is_complete = False
+    if len(metrics) > MAX_METRICS:
+        kept = list(dict.fromkeys([*_main_names(metrics), *metrics]))[:MAX_METRICS]
+        metrics, is_complete = {name: metrics[name] for name in kept}, False
     return Measurements(num_examples, metrics, is_complete)
+
+
+def _main_names(names: Collection[str]) -> list[str]:
+    """Return the names of the loss and the accuracy, which other metrics must not displace."""
+    return [name for name in (main_metric("loss", names), main_metric("accuracy", names)) if name]
 
 
 def one_line(text: str) -> str:

@@ -134,6 +134,10 @@ class Delivery(AppGrid):
             self._unanswered.pop(arrived.metadata.reply_to_message_id, None)
             yield arrived
 
+    def _peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
+        with self._reporting_failure():
+            yield from self._grid._peek(message_ids, timeout_s)
+
     def secure_round(self, messages: Sequence[Message], run: SecureRound) -> SecureSum:
         """See ``AppGrid``. The protocol handles dropouts itself, and its stages must not be repeated."""
         previous, self._is_in_secure_round = self._is_in_secure_round, True

@@ -27,12 +27,13 @@ class Observation:
             round's replies. ``evaluated_centrally``: it evaluated the model itself. ``finished``: it returned a model.
             ``masked``: the app uses secure aggregation, so nothing about one site's data may be recorded.
             ``compared``: a strategy that needs more than the example-weighted mean was given a single reply.
+            ``waiting``: a strategy waits until there are ``round`` nodes; 0 if it has stopped waiting.
         round: The strategy's own round number; for ``planned``, its number of rounds.
         metrics: The aggregated or computed metrics, if any.
         arrays: The model, if any.
     """
 
-    kind: Literal["planned", "trained", "evaluated", "evaluated_centrally", "finished", "masked", "compared"]
+    kind: Literal["planned", "trained", "evaluated", "evaluated_centrally", "finished", "masked", "compared", "waiting"]
     round: int = 0
     metrics: MetricRecord | None = None
     arrays: ArrayRecord | None = None
@@ -84,6 +85,10 @@ class AppGrid(Grid):
             if not waiting or left_s <= 0:
                 return
             self.sleep(min(POLL_S, left_s))
+
+    def _peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
+        """Yield the ids and replies of the messages that are answered in time. The app can still pull them."""
+        return iter(())
 
     def sleep(self, seconds: float) -> None:
         """Pause between two polls of ``wait``."""
@@ -166,6 +171,9 @@ class GridLayer(AppGrid):
     def wait(self, message_ids: Collection[str], timeout: float | None) -> Iterator[Message]:
         """See ``AppGrid``."""
         return self.inner.wait(message_ids, timeout)
+
+    def _peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
+        return self.inner._peek(message_ids, timeout_s)
 
     def site_of(self, node_id: int) -> str:
         """See ``AppGrid``."""

@@ -236,8 +236,8 @@ def _with_loss(result: object) -> object:
     return {**(metrics if isinstance(metrics, Mapping) else {}), **({} if loss is None else {"loss": loss})}
 
 
-def _numeric(metrics: object) -> MetricRecord | None:
-    """Copy the numbers of a mapping. Legacy strategies also return text, NumPy scalars and tensors."""
+def _numeric(metrics: object, depth: int = 3) -> MetricRecord | None:
+    """Copy the numbers of a mapping. Legacy strategies also return text, NumPy values, tensors and mappings."""
     if not isinstance(metrics, Mapping):
         return None
     record = MetricRecord()
@@ -245,7 +245,10 @@ def _numeric(metrics: object) -> MetricRecord | None:
         if isinstance(value, str | bytes | bool | np.bool_):
             continue
         with contextlib.suppress(TypeError, ValueError, OverflowError, RuntimeError):
-            if isinstance(value, list):
+            if isinstance(value, Mapping):
+                if depth and (nested := _numeric(value, depth - 1)):
+                    record.update({f"{name}.{key}": each for key, each in nested.items()})
+            elif isinstance(value, list | tuple) or (getattr(value, "ndim", 0) == 1 and len(value) > 1):
                 record[str(name)] = [float(item) for item in value[: MAX_LIST_LENGTH + 1]]
             else:
                 record[str(name)] = float(value.item() if hasattr(value, "item") else value)

@@ -9,11 +9,12 @@ from flwr.serverapp import Grid
 
 from fl.errors import FLError
 from fl.flower.apps import hooks
-from fl.flower.apps.grid import AppGrid
+from fl.flower.apps._waiting import on_too_few_nodes
+from fl.flower.apps.grid import AppGrid, Observation
 from fl.flower.apps.resume import snapshots
 from fl.flower.apps.seed import seeded
 from fl.flower.wire import moved
-from fl.flower.wire.legacy import without_threads
+from fl.flower.wire.legacy import poll_for_nodes, without_threads
 
 
 def run_app(grid: AppGrid, context: Context, seed: bytes, call: Callable[[Grid, Context], Context]) -> Context:
@@ -25,7 +26,27 @@ def run_app(grid: AppGrid, context: Context, seed: bytes, call: Callable[[Grid, 
         seed: The run's secret seed.
         call: Imports and runs the ServerApp.
     """
-    with without_threads(), seeded(seed), snapshots.enabled(grid), hooks.observing(grid):
+
+    def report(online: int, needed: int) -> None:
+        if online < needed:
+            grid.observe(Observation(kind="waiting", round=min(needed, 2**31 - 1)))
+
+    def wait_for_nodes(count_nodes: Callable[[], int], needed: int, timeout_s: float) -> bool:
+        def count() -> int:
+            report(online := count_nodes(), needed)
+            return online
+
+        if not (has_enough := poll_for_nodes(count, needed, timeout_s)):
+            grid.observe(Observation(kind="waiting"))
+        return has_enough
+
+    with (
+        without_threads(wait_for_nodes),
+        on_too_few_nodes(report),
+        seeded(seed),
+        snapshots.enabled(grid),
+        hooks.observing(grid),
+    ):
         return call(grid, context)
 
 

@@ -9,7 +9,7 @@ import contextlib
 import dataclasses
 import json
 import threading
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 from flwr.app import Context, Message
@@ -17,6 +17,7 @@ from flwr.app import Context, Message
 from fl import console
 from fl.errors import RunError, StorageError
 from fl.flower.apps import contents
+from fl.flower.apps._waiting import Waiting
 from fl.flower.apps.final_model import AppModel
 from fl.flower.apps.grid import AppGrid, GridLayer, Observation, SecureRound, SecureSum
 from fl.flower.apps.rounds import Request, Rounds
@@ -30,6 +31,8 @@ STATE_NAMES = ("model", "arrays")
 MAX_FAILED_SITES = 10
 """How many sites that sent only errors are named in the log."""
 NO_MODEL = "the run has no final model"
+_UNREAD_TIMEOUT_S = 5.0
+"""How long a finished app's run waits for the replies that the app never asked for."""
 _STRATEGY_RESULT = "the strategy's result"
 _EARLIER_RESULT = "strategy-result.safetensors"
 """The journal's file with the last strategy's result, if sites trained after it and the run has no final model."""
@@ -56,6 +59,7 @@ class Recorder(GridLayer):
     def __init__(self, inner: AppGrid, journal: Journal) -> None:
         super().__init__(inner)
         self._journal, self._rounds = journal, Rounds(journal)
+        self._rounds._peek, self._waiting = inner._peek, Waiting(journal)
         self._lock = threading.RLock()
         self._storage_error: StorageError | None = None
         self._result: _Result | None = None
@@ -72,7 +76,9 @@ class Recorder(GridLayer):
     def get_nodes(self) -> Iterable[Any]:
         """See ``Grid``."""
         nodes = list(self.inner.get_nodes())
-        self._rounds.position.online = len(nodes)
+        with self._recording(has_continued=False) as rounds:
+            rounds.position.online = len(nodes)
+            self._waiting.listed(len(nodes))
         return nodes
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
@@ -81,7 +87,9 @@ class Recorder(GridLayer):
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
         """See ``Grid``."""
-        self._check_storage()
+        message_ids = list(message_ids)
+        with self._recording() as rounds:
+            rounds._unread.difference_update(message_ids)
         replies = list(self.inner.pull_messages(message_ids))
         with self._recording() as rounds:
             for reply in replies:
@@ -90,6 +98,8 @@ class Recorder(GridLayer):
 
     def wait(self, message_ids: Collection[str], timeout: float | None) -> Iterator[Message]:
         """See ``AppGrid``."""
+        with self._recording() as rounds:
+            rounds._unread.difference_update(message_ids)
         for reply in self.inner.wait(message_ids, timeout):
             with self._recording() as rounds:
                 rounds.receive(reply)
@@ -117,10 +127,12 @@ class Recorder(GridLayer):
         """See ``AppGrid``."""
         self._check_storage()
         self.inner.observe(observation)
-        with self._recording() as rounds:
+        with self._recording(has_continued=observation.kind != "waiting" or not observation.round) as rounds:
             position = rounds.position
             if observation.kind == "masked":
                 position.is_masked = True
+            elif observation.kind == "waiting":
+                self._waiting.needs(observation.round)
             elif observation.kind == "compared":
                 if position.is_masked:
                     rounds.warn(
@@ -184,6 +196,7 @@ class Recorder(GridLayer):
             RunError: If every reply was an error.
         """
         with self._recording() as rounds:
+            rounds._record_unread(_UNREAD_TIMEOUT_S, ("train", "query", "evaluate"))
             rounds.end_strategy()
             self.check()
             rounds.finish()
@@ -210,17 +223,24 @@ class Recorder(GridLayer):
                 rounds.end_strategy()
                 self._store(*found, is_final=False)
 
+    def _report_replay(self, is_replaying: Callable[[], bool]) -> None:
+        """Record that the app is replaying, from now until it has caught up."""
+        self._waiting.is_replaying = is_replaying
+        self._waiting.continued()
+
     def _check_storage(self) -> None:
         """Fail every call after a failed write, so that an app that catches the error never continues unrecorded."""
         if self._storage_error:
             raise self._storage_error
 
     @contextlib.contextmanager
-    def _recording(self) -> Iterator[Rounds]:
-        """Lock the recording. The next layer must not be called meanwhile, because replay may wait for a thread."""
+    def _recording(self, *, has_continued: bool = True) -> Iterator[Rounds]:
+        """Lock the recording. Meanwhile, only peek at the next layer, because replay may wait for a thread."""
         with self._lock:
             self._check_storage()
             try:
+                if has_continued:
+                    self._waiting.continued()
                 yield self._rounds
             except StorageError as err:
                 self._storage_error = err

@@ -3,7 +3,8 @@
 A batch of train messages starts a round, and evaluate messages belong to the latest round. Further messages join a
 batch while no site has replied; single messages with one ``group_id`` always do. A round closes when every site has
 replied, at its timeout, or when the next round starts. A reply that arrives later is recorded in the round that is
-current then, so the rounds of an asynchronous app are committed in order.
+current then, so the rounds of an asynchronous app are committed in order. A reply that the app has not asked for is
+recorded in its own round. That depends on the clock, so it changes only the journal, never the ``Position``.
 
 While a strategy runs (``fl.flower.apps.hooks``), its aggregation commits the round and supplies the metrics, and other
 messages, such as queries, start no round, so that the journal's rounds are the strategy's. Outside a strategy, the
@@ -21,7 +22,7 @@ import hashlib
 import itertools
 import json
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from flwr.app import Message
 
@@ -40,6 +41,8 @@ OMITTED_METRICS = (
     f"some metrics are not recorded: the limits are {contents.MAX_METRICS} names per site, "
     f"lists of {contents.MAX_LIST_LENGTH} numbers, and names of 64 letters, digits or simple punctuation"
 )
+_SPARE_NAMES = 4
+"""Further names for a loss or an accuracy that first occurs when the limit has been reached."""
 
 PROGRESS = (events.UpdateLanded, events.EvaluationLanded, events.ReplyLanded, events.SumLanded)
 
@@ -130,6 +133,9 @@ class Rounds:
         self._now_s = journal.clock.monotonic
         self._written = _written_events(journal)
         self._seen = Counter[Key]()
+        self._unread: set[str] = set()
+        """The messages of rounds whose replies the app has not asked for, and that the journal may lack."""
+        self._peek: Callable[[Collection[str], float], Iterable[tuple[str, Message]]] = lambda *_: ()
 
     # ---- messages ----
 
@@ -147,6 +153,7 @@ class Rounds:
                 elif phase != "initialise":
                     request.phase = "other"
         position.requests.update(requests)
+        self._unread.update(key for key, request in requests.items() if request.phase in ("train", "query", "evaluate"))
 
     def receive(self, reply: Message) -> None:
         """Record a reply, unless it was recorded before or its message is unknown."""
@@ -158,7 +165,8 @@ class Rounds:
         if failure := contents.failure_of(reply):
             if reply.has_error():
                 position.errors.setdefault(request.site, failure.reason)
-            self._fail(request, failure, waited_s)
+            if batch or not self._is_recorded(request):
+                self._fail(request, failure, waited_s)
         else:
             position.errors[request.site] = None
             self._land(request, batch, reply, waited_s)
@@ -385,8 +393,12 @@ class Rounds:
             self._close_evaluation(batch) if batch.phase == "evaluate" else self._commit()
 
     def _close(self, batch: _Batch, because: str) -> None:
-        survivors = tuple(sorted(set(batch.survivors)))
-        missing = tuple(sorted(set(batch.asked).difference(batch.answered, survivors)))
+        if batch.waiting:
+            self._record_unread()
+        entry = self.journal.state.round(batch.round)
+        landed, failed = (entry.landed, entry.failed) if batch.waiting and batch.phase != "secagg" else ({}, {})
+        survivors = tuple(sorted({*batch.survivors, *landed}))
+        missing = tuple(sorted(set(batch.asked).difference(batch.answered, survivors, failed)))
         self.emit(
             events.RoundClosed(round=batch.round, attempt=1, because=because, survivors=survivors, missing=missing)
         )
@@ -444,6 +456,32 @@ class Rounds:
 
     # ---- replies ----
 
+    def _record_unread(self, timeout_s: float = 0.0, phases: Collection[str] = ("train", "query")) -> None:
+        """Record the replies that have arrived although the app has not asked for them."""
+        requests = self.position.requests
+        self._unread = {key for key in self._unread if key in requests and not self._is_recorded(requests[key])}
+        keys = [key for key in self._unread if requests[key].phase in phases]
+        keys.sort(key=lambda key: (requests[key].round, requests[key].site))
+        for key, reply in self._peek(keys, timeout_s) if keys else ():
+            self._unread.remove(key)
+            request = requests[key]
+            waited_s = self._since(request.sent_s)
+            if failure := contents.failure_of(reply):
+                self._fail(request, failure, waited_s)
+                continue
+            found = self._limit(f"site {request.site}", contents.measure_reply(reply))
+            batch = self._batch_of(request)
+            is_late = batch is None and request.phase != "evaluate"
+            self._emit_result(request, batch, found, contents.size_bytes(reply), waited_s, is_late=is_late)
+
+    def _is_recorded(self, request: Request) -> bool:
+        """Return whether the journal has the reply to a round's train or query message in that round."""
+        if request.phase not in ("train", "query"):
+            return False
+        entry = self.journal.state.round(request.round)
+        landed = entry.landed.get(request.site)
+        return request.site in entry.failed or (landed is not None and landed.late_from in (0, request.round))
+
     def _land(self, request: Request, batch: _Batch | None, reply: Message, waited_s: float) -> None:
         position, site = self.position, request.site
         found, size_bytes = self._limit(f"site {site}", contents.measure_reply(reply)), contents.size_bytes(reply)
@@ -464,7 +502,21 @@ class Rounds:
         if batch:
             batch.survivors.append(site)
             batch.results.append((site, found.num_examples, found.metrics))
-        if position.is_masked:
+        if not (is_late and self._is_recorded(request)):
+            self._emit_result(request, batch, found, size_bytes, waited_s, is_late=is_late)
+
+    def _emit_result(
+        self,
+        request: Request,
+        batch: _Batch | None,
+        found: Measurements,
+        size_bytes: int,
+        waited_s: float,
+        *,
+        is_late: bool,
+    ) -> None:
+        site = request.site
+        if self.position.is_masked:
             found, size_bytes = Measurements(0, {}), 0
         count, metrics = found.num_examples, found.metrics
         event: events.Event
@@ -552,9 +604,14 @@ class Rounds:
             return Measurements(0, {})  # the aggregate of one site is that site's own result
         results = sorted(batch.results, key=lambda result: result[0])
         total = sum(count for _, count, _ in results)
+        weighted = [(count if total else 1, metrics) for _, count, metrics in results]
         found = contents.measure(values or {})
+        if split := {name.partition(".")[0] for name in found.metrics if "." in name}.difference(found.metrics):
+            # A metric that the app splits by group, such as accuracy.MNIST, also needs one value.
+            overall = {name: value for name, value in weighted_mean(weighted).items() if name in split}
+            found = dataclasses.replace(found, metrics=overall | found.metrics)
         if not found.metrics:
-            means = weighted_mean((count if total else 1, metrics) for _, count, metrics in results)
+            means = weighted_mean(weighted)
             # The most frequent names first, so that one site's names cannot displace those of the others.
             frequency = Counter(name for _, _, metrics in results for name in metrics)
             found = Measurements(0, dict(sorted(means.items(), key=lambda item: -frequency[item[0]])))
@@ -563,7 +620,9 @@ class Rounds:
     def _limit(self, source: str, found: Measurements) -> Measurements:
         """Keep the first names of each source, so that changing names cannot grow the centre's store without bound."""
         known = self.position.metric_names.setdefault(source, [])
-        known += [name for name in found.metrics if name not in known][: contents.MAX_METRICS - len(known)]
+        new = [name for name in found.metrics if name not in known]
+        known += contents._main_names(new)[: contents.MAX_METRICS + _SPARE_NAMES - len(known)]
+        known += [name for name in new if name not in known][: max(0, contents.MAX_METRICS - len(known))]
         metrics = {name: value for name, value in found.metrics.items() if name in known}
         if not found.is_complete or len(metrics) < len(found.metrics):
             self.warn(OMITTED_METRICS)

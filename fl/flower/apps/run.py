@@ -65,6 +65,7 @@ def run_with_journal(
                 raise
         journal.append(started)
         with _record_end(journal), starting_empty(directory.resolve()):
+            recorder._report_replay(replay._is_replaying)
             _check_sites(delivery, journal)
             secret = seed.load_or_create(directory)
             try:

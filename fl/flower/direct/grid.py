@@ -230,6 +230,18 @@ class DirectGrid(Grid):
             if not (is_lost and self.resend(reply, message.error)):
                 yield message
 
+    def _peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
+        """See ``AppGrid``. A lost message is left out, because pulling its reply would resend it."""
+        keys, deadline = [key for key in message_ids if key in self._pending], time.monotonic() + timeout_s
+        self._poll_now(keys)
+        while time.monotonic() < deadline and not all(key in self._ready for key in keys):
+            time.sleep(POLL_S)
+            self._maintain()
+        for key in keys:
+            reply = self._ready.get(key)
+            if reply and not (reply.error and _is_lost(*reply.error)) and (message := reply._peek()):
+                yield key, message
+
     def resend(self, reply: Reply, error: Error | None = None) -> bool:
         """Send a message again because its reply could not be read, if that is allowed, and return whether it was."""
         error = error or Error(REPLY_UNAVAILABLE, "the reply could not be read")

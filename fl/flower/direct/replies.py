@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import abc
+import contextlib
 import time
 from pathlib import Path
 
@@ -86,6 +87,12 @@ class Reply(abc.ABC):
         app_messages.set_reply_to(reply, self.reply_to)
         return reply
 
+    def _peek(self) -> Message | None:
+        """Return the whole reply if it can be read, without confirming it."""
+        with contextlib.suppress(wire.ReplyLostError, objects.InvalidObjectError):
+            return self._head if self.error else objects.with_content(self._head.metadata, self._records())
+        return None
+
     def _records(self) -> RecordDict:
         return self.content()[0]
 
@@ -119,12 +126,16 @@ class DirectReply(Reply):
     def content(self, only: str = "") -> tuple[RecordDict, dict[str, wire.RemoteArrays]]:
         """See ``Reply``."""
         try:
-            with open_objects(self._envelope, self._object_file, self._max_bytes) as read:
-                return objects.inflate_content(self._head.metadata.message_id, read, self._max_bytes), {}
-        except OSError as err:
-            raise wire.ReplyLostError(f"its object file cannot be read: {err.strerror}") from err
+            return self._records(), {}
         finally:
             self.confirm()
+
+    def _records(self) -> RecordDict:
+        try:
+            with open_objects(self._envelope, self._object_file, self._max_bytes) as read:
+                return objects.inflate_content(self._head.metadata.message_id, read, self._max_bytes)
+        except OSError as err:
+            raise wire.ReplyLostError(f"its object file cannot be read: {err.strerror}") from err
 
     def confirm(self) -> None:
         """See ``Reply``."""

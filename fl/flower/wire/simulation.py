@@ -71,7 +71,7 @@ def run_with_ray(
         apps: The ServerApp, or a wrapper of it, and the ClientApp.
         sites: Number of sites.
         run: The run's id and run config overrides.
-        project: The app from which workers load the ClientApp; without it, the object is sent to them.
+        project: The app's directory and settings, from which the clients get their run config.
         config: The ServerApp's run config.
         workers: Number of CPUs that Ray may use, one per client. Flower ignores it if Ray is already connected.
         gpus: GPUs per client.
@@ -91,8 +91,7 @@ def run_with_ray(
             num_supernodes=sites,
             exit_event=EventType.PYTHON_API_RUN_SIMULATION_LEAVE,
             server_app=server_app,
-            client_app=client_app if settings is None else None,
-            client_app_attr=settings.clientapp if settings else None,
+            client_app=client_app,  # given a reference that it cannot load, Flower leaves the ServerApp waiting forever
             app_dir=str(directory) if directory else "",
             is_app=settings is not None,
             server_app_context=Context(run.run_id, SUPERLINK_NODE_ID, {}, RecordDict(), dict(config)),

@@ -127,6 +127,8 @@ def _advice(run: Run, condition: Condition, summary: RunSummary | None) -> str:
         return resume if fix.resumes else log
     if run.state in ("failed", "paused", "stopped"):
         return resume
+    if condition.name == "waiting_for_sites" and run.state == "running" and run.app_summary.get("waiting"):
+        return f"connect more sites, or: fl run stop {run.name}"
     if condition.name == "interrupted":
         return log
     return f"fl run show {run.name}" if condition.level == "warn" else ""

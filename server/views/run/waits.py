@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 
 from fl.config import load
 from fl.protocol.approval import is_pending
+from fl.system.text import counted
 from server.scheduler.states import ACTIVE
 from server.scheduler.stored_wait import StoredWait, wait_of
 from server.store.tables import Round, RoundReply, Run, Site
@@ -106,14 +107,22 @@ def _for_approval(run: Run, sites: Sequence[str], since_s: float, until_s: float
 
 
 def _app_waits(session: Session, now_s: float, run: Run) -> Waits | None:
-    """Return the online sites that report a Flower app as pending, or else those that owe it a reply."""
+    """Return what a Flower app waits for: approvals, the end of its replay, more sites, or replies."""
     reports = session.execute(
         select(Site.id, Site.report)
         .where(_is_online(now_s), Site.report.contains(json.dumps(run.name), autoescape=True))
         .order_by(Site.id)
     )
     sites = [site for site, report in reports if run.name in report_of(report).pending]
-    return _for_approval(run, sites, run.changed_s, None) if sites else _for_replies(session, now_s, run, 0.0)
+    if sites:
+        return _for_approval(run, sites, run.changed_s, None)
+    if not (wait := run.app_summary.get("waiting")):
+        return _for_replies(session, now_s, run, 0.0)
+    if wait["cause"] == "replay":
+        replaying = _held_up(run, "replaying its recorded rounds", (), wait["since_s"], None)
+        return dataclasses.replace(replaying, is_held_up=False)
+    needs = f"needs {counted(wait['needed'], 'site')}" if wait["needed"] else "keeps listing its nodes"
+    return _held_up(run, f"waits for more sites: the app {needs} and sees {wait['online']}", (), wait["since_s"], None)
 
 
 def _waits(session: Session, now_s: float, run: Run) -> Waits | None:

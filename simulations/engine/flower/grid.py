@@ -173,6 +173,14 @@ class InProcessGrid(AppGrid):
         deadline = math.inf if timeout is None else time.time() + timeout
         return self._replies(message_ids, deadline, deadline)
 
+    def _peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
+        with self._lock:
+            sent = {key: self._sent[key] for key in message_ids if key in self._sent}
+            if timeout_s:
+                due = {key for key, each in sent.items() if each.reply is None and not each.has_expired(time.time())}
+                self._run_nodes(due, time.time() + timeout_s)
+        return ((key, each.reply) for key, each in sent.items() if each.reply)
+
     def _replies(self, message_ids: Iterable[str], deadline: float, cutoff: float) -> Iterator[Message]:
         """Run nodes until the deadline, and yield the replies that arrive before the cutoff.
 

@@ -7,6 +7,7 @@ import functools
 import logging
 import multiprocessing
 import os
+import pickle
 import sys
 import threading
 import time
@@ -20,6 +21,7 @@ from flwr.serverapp import Grid, ServerApp
 
 from fl.errors import BusyError, ConfigError, RunError, StorageError
 from fl.flower.apps._exits import handling_exit
+from fl.flower.apps._waiting import on_too_few_nodes
 from fl.flower.apps.seed import seeded
 from fl.flower.wire import legacy
 from fl.flower.wire.messages import identity
@@ -39,7 +41,7 @@ from simulations.engine.flower.result import AppResult
 from simulations.engine.flower.seeding import preserve_global_state, seed_all
 from simulations.engine.flower.sequential import SequentialDispatcher
 from simulations.engine.process import FORK_IS_UNSAFE, is_fork_safe
-from simulations.engine.ray.connection import LOCAL, RayOptions, check_installed, connected
+from simulations.engine.ray.connection import LOCAL, RayOptions, check_installed, connected, last_line
 
 _app_lock = threading.Lock()  # Flower stores the sender's identity in a process-wide global
 
@@ -77,6 +79,8 @@ def run_app(
         what = "node config" if node_config else "journal"
         raise ConfigError(f"Flower's Ray backend supports no {what}", hint="use the default backend, in-process")
     with _exclusive(), contextlib.ExitStack() as stack:
+        # Flower's Ray backend registers its nodes after the ServerApp has started.
+        stack.enter_context(on_too_few_nodes(lambda _, needed: _check_nodes(sites, needed, "nodes")))
         if not with_ray:
             stack.enter_context(legacy.without_threads(_has_enough_nodes))
         if isinstance(app, Path):
@@ -117,7 +121,7 @@ def _run(
         errors = site_log.SiteLog(journal and journal / site_log.NAME)
         grid = InProcessGrid(run, node_ids, dispatcher, errors, has_names=site_keys is not None)
         context = Context(run.run_id, SUPERLINK_NODE_ID, {}, RecordDict(), dict(run_config))
-        serve = functools.partial(_serve, app, context=context, seed=client.seed)
+        serve = functools.partial(_serve, app, sites=grid, context=context, seed=client.seed)
         began = time.perf_counter()
         if journal is None:
             serve(grid)
@@ -137,12 +141,17 @@ def _has_enough_nodes(count_nodes: Callable[[], int], required: int, timeout_s: 
         TooFewClientsError: Instead of waiting for a day, as Flower does by default.
     """
     available = count_nodes()
-    if available < required and timeout_s >= legacy.DEFAULT_WAIT_S:
-        raise TooFewClientsError(
-            f"the strategy waits for {required} clients, but the simulation has {available}",
-            hint=f"pass --sites {required} (sites={required} in Python), or lower the strategy's min_available_clients",
-        )
+    if timeout_s >= legacy.DEFAULT_WAIT_S:
+        _check_nodes(available, required, "clients")
     return available >= required
+
+
+def _check_nodes(available: int, required: int, noun: str) -> None:
+    if available < required:
+        raise TooFewClientsError(
+            f"the strategy waits for {required} {noun}, but the simulation has {available}",
+            hint=f"pass --sites {required} (sites={required} in Python), or lower the strategy's min_available_{noun}",
+        )
 
 
 def _dispatcher(app: App, client: Client, contexts: Contexts, workers: int, sites: int) -> Dispatcher:
@@ -172,7 +181,7 @@ def _has_xla() -> bool:
     return any(name.startswith("tf_") for name in thread_names())
 
 
-def _serve(app: App, grid: Grid, context: Context, seed: int) -> Context:
+def _serve(app: App, grid: Grid, sites: InProcessGrid, context: Context, seed: int) -> Context:
     """Run the ServerApp to its end, and return its context."""
     with identity(context.run_id, SUPERLINK_NODE_ID), preserve_global_state(), handling_exit():
         seed_all(derive(seed, "server"))
@@ -182,7 +191,11 @@ def _serve(app: App, grid: Grid, context: Context, seed: int) -> Context:
             raise
         except Exception as err:
             log.exception("the ServerApp raised:")
-            raise RunError(f"the ServerApp raised {type(err).__name__}: {err}") from err
+            reason = f"the ServerApp raised {type(err).__name__}: {err}"
+            if 0 < sites.answered == sum(map(len, sites.errors.values())):
+                site = sites.site_of(sites.get_node_ids()[partition := min(sites.errors)])
+                reason = f"every site failed; {site}: {sites.errors[partition][0]}; then {reason}"
+            raise RunError(reason) from err
     return context
 
 
@@ -199,6 +212,7 @@ def _run_with_ray(
     with connected(options.address, cpus=workers, runtime_env=_runtime_env(app, options)) as ray:
         resources = Resources(1, options.gpus or 0.0)
         resources.check_capacity(ray, "add worker nodes first, because Flower sizes its pool of actors at the start")
+        _check_client_loads(ray, app.client, resources.gpus)
         context = run_with_ray(
             (app.server, app.client),
             sites=sites,
@@ -209,6 +223,28 @@ def _run_with_ray(
             gpus=resources.gpus,
         )
     return AppResult(context.state, time.perf_counter() - began)
+
+
+def _check_client_loads(ray: Any, client: ClientApp, gpus: float) -> None:
+    """Load the ClientApp in a Ray worker, because Flower would go through all rounds with error replies."""
+
+    def load(pickled: bytes) -> str:  # local, so that the worker need not import this module
+        try:
+            pickle.loads(pickled)  # noqa: S301  # from the driver
+        except (Exception, SystemExit) as err:
+            return f"{type(err).__name__}: {err}"
+        return ""
+
+    task = ray.remote(num_gpus=gpus, max_retries=0)(load)
+    try:
+        reason = ray.get(task.remote(ray.cloudpickle.dumps(client)))
+    except (TypeError, pickle.PicklingError, ray.exceptions.RayError) as err:
+        reason = last_line(err)
+    if reason:
+        raise ConfigError(
+            f"a Ray worker cannot load the ClientApp: {reason}",
+            hint="every node needs the packages and files that it imports; or use the default backend, in-process",
+        )
 
 
 def _runtime_env(app: App, options: RayOptions) -> dict[str, Any]:
