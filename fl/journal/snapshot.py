@@ -8,6 +8,7 @@ such an event was appended meanwhile. An open file stays readable after it is de
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import math
 import os
@@ -166,14 +167,19 @@ def _remaining(directory: Path, done: set[Path], committed: int) -> Iterator[Pat
 def _open_app_file(path: Path, directory: Path) -> BinaryIO | None:
     """Open a file of a Flower app, whatever its name, unless its path has a link or it cannot be read."""
     try:
-        if Path(os.path.realpath(path)) != directory.resolve() / path.relative_to(directory) or not path.is_file():
+        if path.is_symlink() or not path.is_file():
+            return None
+        if Path(os.path.realpath(path)) != directory.resolve() / path.relative_to(directory):
             return None
         return path.open("rb")
-    except FileNotFoundError:
-        return None
     except PermissionError:
         log.warning("%.200r is left out, because it is not readable", str(path))
-        return None
+    except RecursionError:  # the app has just replaced it with a chain of links
+        pass
+    except OSError as err:
+        if err.errno not in (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.ENAMETOOLONG):
+            raise
+    return None
 
 
 def _open(path: Path) -> BinaryIO | None:

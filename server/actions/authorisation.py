@@ -92,7 +92,7 @@ def resolve(home: Home, path: str | Path) -> Path | None:
     """The file that a path refers to, following symbolic links; ``None`` if the text cannot be a path."""
     try:
         return Path(os.path.realpath(_absolute(home, path)))
-    except ValueError:  # a null byte or a lone surrogate
+    except (ValueError, RecursionError):  # a null byte, a lone surrogate, or an app's long chain of links
         return None
 
 

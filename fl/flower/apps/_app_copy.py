@@ -28,7 +28,7 @@ _UNPACKED = ".unpacked"
 def serve(bundle: bytes, directory: Path, grid: Grid, context: Context) -> Context:
     """Unpack a bundle over any earlier copy, and run its ServerApp in this process."""
     with writing(directory):
-        with zipfile.ZipFile(io.BytesIO(bundle)) as archive:  # Flower's installer needs chmod
+        with zipfile.ZipFile(io.BytesIO(bundle)) as archive:
             archive.extractall(directory)
         (directory / _UNPACKED).write_bytes(b"\n")
     reference = apps.read_project(directory).serverapp
@@ -53,7 +53,11 @@ def remove_sources(bundle: bytes, files: Path) -> None:
     with zipfile.ZipFile(io.BytesIO(bundle)) as archive:
         for member in archive.infolist():
             path = directory / member.filename
-            if Path(os.path.realpath(path)) != path or not path.is_relative_to(directory):
+            if (
+                ".." in path.parts
+                or any(map(os.path.islink, (path, *path.parents)))
+                or not path.is_relative_to(directory)
+            ):
                 continue
             folders.update(folder for folder in path.parents if folder.is_relative_to(directory))
             with contextlib.suppress(OSError):
