@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import threading
 from collections.abc import Callable, Iterator
 
 from fl.journal import events
@@ -38,15 +39,22 @@ class Waiting:
     """Appends a ``RunWaiting`` event whenever the cause changes. It is not thread-safe."""
 
     def __init__(self, journal: Journal) -> None:
-        self.is_replaying: Callable[[], bool] = lambda: False
+        self._is_replaying: Callable[[], bool] = lambda: False
         self._journal, self._last = journal, events.RunWaiting()
         self._online = self._needed = self._polls = 0
         self._first_poll_s = self._last_poll_s = 0.0
+        self._thread: int | None = None
+
+    def follow(self, is_replaying: Callable[[], bool]) -> None:
+        """Record that the app is replaying, from now until it has caught up."""
+        self._is_replaying = is_replaying
+        self._update()
 
     def listed(self, online: int) -> None:
         """Note that the app has listed its nodes."""
         now_s = self._journal.clock.monotonic()
-        if online > self._online:  # that may be enough for an app that does not say how many it needs
+        # A further node may be enough, and a thread that makes no other calls only monitors the nodes.
+        if online > self._online or self._thread not in (None, threading.get_ident()):
             self._polls = 0
         if not self._polls:
             self._first_poll_s = now_s
@@ -63,11 +71,12 @@ class Waiting:
     def continued(self) -> None:
         """Note any other call of the app."""
         self._needed = self._polls = 0
+        self._thread = threading.get_ident()
         self._update()
 
     def _update(self) -> None:
         is_polling = self._polls >= MIN_POLLS and self._last_poll_s - self._first_poll_s >= MIN_POLLING_S
-        if self.is_replaying():
+        if self._is_replaying():
             event = events.RunWaiting(cause="replay")
         elif self._online < self._needed if self._needed else is_polling:
             event = events.RunWaiting(cause="sites", needed=self._needed, online=self._online)

@@ -224,9 +224,7 @@ class Recorder(GridLayer):
                 self._store(*found, is_final=False)
 
     def _report_replay(self, is_replaying: Callable[[], bool]) -> None:
-        """Record that the app is replaying, from now until it has caught up."""
-        self._waiting.is_replaying = is_replaying
-        self._waiting.continued()
+        self._waiting.follow(is_replaying)
 
     def _check_storage(self) -> None:
         """Fail every call after a failed write, so that an app that catches the error never continues unrecorded."""

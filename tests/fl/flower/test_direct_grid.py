@@ -395,3 +395,13 @@ def test_an_app_without_a_journal_fails_if_every_site_failed(gateway, superlink,
     superlink.answer = fail
     with pytest.raises(RunError, match=f"every site failed; site-{OLD}: no data"):
         serverapp_process._run(app, superlink, context, "app:app")
+
+
+def test_peeking_leaves_a_reply_for_the_app_on_both_routes(grid, gateway):
+    content = RecordDict({"arrays": ArrayRecord([np.ones(200_000)])})
+    ids = grid.push_messages([Message(content, node, "train") for node in (DIRECT, OLD)])
+    gateway.reply(gateway.next("messages")[0])
+    peeked = dict(grid._peek(ids, WAIT_S))
+    assert list(peeked) == ids
+    replies = [*peeked.values(), *grid.pull_messages(ids)]
+    assert [reply.content["arrays"]["0"].numpy().sum() for reply in replies] == [200_000] * 4

@@ -19,6 +19,7 @@ from server.settings.server import AppsConfig
 from server.store import audit
 from server.store.tables import Run, Site
 from server.views.run.runs import run_row
+from server.views.run.waits import waits
 from tests.support import control_planes
 from tests.support.app_runs import open_play, submit
 from tests.support.play import ADA
@@ -370,3 +371,21 @@ def test_an_app_survives_a_superlink_outage_and_with_a_journal_also_the_loss_of_
     play.superlink.known = dict.fromkeys([5], dataclasses.replace(play.superlink.known[1], run_id=5))
     play.tick()
     assert (play.run(name).state, play.run(later).state) == (state, "starting")
+
+
+def test_the_status_says_what_an_app_waits_for(play):
+    name, app = running(play)
+
+    def row_after(**fields):
+        app.journal.append(events.RunWaiting(**fields))
+        play.tick()
+        run = play.run(name)
+        with play.store.read() as session:
+            return run_row(run, play.at_s, waits(session, play.at_s, [run]).get(run.number))
+
+    row = row_after(cause="sites", needed=20, online=3)
+    assert row.words.endswith("the app needs 20 sites and sees 3")
+    assert (row.condition, row.advice) == ("waiting_for_sites", f"connect more sites, or: fl run stop {name}")
+    row = row_after(cause="replay")
+    assert (row.level, row.words.partition(", ")[2]) == ("good", "replaying its recorded rounds")
+    assert row_after().waits is None

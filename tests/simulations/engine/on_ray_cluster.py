@@ -346,8 +346,17 @@ def test_a_sweep_returns_its_journals_even_if_it_is_interrupted(cluster, work, c
     assert load_state(interrupted).sessions == 2
 
 
+def test_a_client_app_that_a_worker_cannot_load_ends_the_run(cluster, app):
+    (needed := cluster.private / "vocabulary.txt").touch()
+    (app / "ray_test_app" / "main.py").write_text(f"{APP}\nopen({str(needed)!r}).close()\n")
+    with pytest.raises(ConfigError, match=r"cannot load the ClientApp: FileNotFoundError.*vocabulary"):
+        simulate_app(app, sites=2, backend="ray", ray_address=ADDRESS)
+
+
 def test_a_flower_app_runs_on_an_existing_cluster(cluster, app, monkeypatch):
     monkeypatch.setenv("RAY_ADDRESS", ADDRESS)
+    # Flower's loader does not find an annotated assignment.
+    (app / "ray_test_app" / "main.py").write_text(APP.replace("client = ", "client: object = "))
     result = simulate_app(app, sites=2, run_config={"step": 2}, workers=2, backend="ray")
     np.testing.assert_array_equal(result.state["model"]["0"].numpy(), [(2 + 4) * 1.5] * 3)
 

@@ -278,6 +278,40 @@ def test_a_legacy_app_is_recorded(tmp_path, main):
     assert asked == (["other"] if main is server_fn else [])
 
 
+def test_a_metric_that_is_aggregated_to_a_dictionary_is_kept(tmp_path):
+    strategy = legacy_strategy(evaluate_metrics_aggregation_fn=lambda _: {"accuracy": {"MNIST": 0.125}})
+    app = ServerApp(server_fn=lambda _: ServerAppComponents(strategy=strategy, config=ServerConfig(num_rounds=1)))
+    metrics = run(tmp_path, app, legacy_grid()).rounds[1].evaluated["sites"].metrics
+    assert metrics == pytest.approx({"loss": STEP, "accuracy": 0.5, "accuracy.MNIST": 0.125})
+
+
+def own_wait(grid, context):
+    while len(grid.get_node_ids()) < 3:
+        pass
+
+
+@pytest.mark.parametrize(("main", "needed"), [(fedavg, 2), (server_fn, 2), (own_wait, 0)])
+def test_a_wait_for_nodes_is_recorded_until_they_connect(tmp_path, monkeypatch, main, needed):
+    monkeypatch.setattr("fl.flower.apps._waiting.MIN_POLLING_S", 0.0)
+    grid = legacy_grid() if main is server_fn else FunctionGrid()
+    nodes, waits = grid.get_nodes(), []
+    grid.get_nodes = lambda: nodes if waits else nodes[:1]
+    run(tmp_path, main, grid, listener=lambda it: it.event.kind == "run_waiting" and waits.append(it.event))
+    assert waits == [events.RunWaiting(cause="sites", needed=needed, online=1), events.RunWaiting()]
+
+
+def test_a_replay_is_recorded_until_the_app_has_caught_up(tmp_path):
+    def main(grid, context):
+        grid._report_replay(grid.inner._is_replaying)
+        fedavg(grid, context)
+
+    with pytest.raises(Killed):
+        run(tmp_path, main, listener=kill_after(8))
+    later = []
+    run(tmp_path, main, listener=lambda it: later.append(it.event))
+    assert later[:2] == [events.RunWaiting(cause="replay"), events.RunWaiting()]
+
+
 def test_flowers_own_secure_aggregation_records_nothing_about_one_site(tmp_path):
     workflow = SecAggPlusWorkflow(num_shares=3, reconstruction_threshold=2)
     state = run(tmp_path, lambda *arguments: default_workflow(*arguments, workflow), legacy_grid([secaggplus_mod]))
