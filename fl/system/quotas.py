@@ -10,6 +10,7 @@ import contextlib
 import itertools
 import os
 import stat
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -64,6 +65,18 @@ def exceeds(directories: Sequence[Path], *, max_bytes: int, max_entries: int) ->
                 if entries > max_entries or size_bytes > max_bytes or depth > MAX_DEPTH:
                     return True
     return False
+
+
+def _trim(directory: Path, *, max_bytes: int, max_entries: int) -> None:
+    """Keep the oldest files that fit, after their process has ended. A tree too large to walk is cleared."""
+    if exceeds([directory], max_bytes=sys.maxsize, max_entries=max_entries):
+        clear(directory)
+    paths = [Path(parent, name) for parent, _, names in os.walk(directory) for name in names]
+    for path in sorted(paths, key=lambda path: path.lstat().st_mtime_ns):
+        if (size_bytes := path.lstat().st_size) > max_bytes:
+            path.unlink()
+        else:
+            max_bytes -= size_bytes
 
 
 def clear(directory: Path) -> None:

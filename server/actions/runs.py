@@ -285,6 +285,12 @@ class RunActions:
                     return run.project
         return only_project(visible)
 
+    def _record_download(self, actor: Actor, run: Run, **facts: object) -> None:
+        """Audit a download of a run's files. Call it before sending the first byte."""
+        with self._context.store.write() as session:
+            audit.append(session, actor, "run.download", run.name, after={"project": run.project, **facts})
+        self._context.live.publish("audit", run.name)
+
     def _enqueue_app(
         self,
         actor: Actor,

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 
 from fl.console import human_bytes
 from fl.errors import FLError
-from fl.journal.app_run import FILES, REPLAY, AppRun
+from fl.journal.app_run import REPLAY, AppRun, _output_directory
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import EVENTS
 from fl.runfile.sections import JournalConfig
@@ -104,7 +104,7 @@ def _output_bytes_per_round(session: Session, run: Run, journal: Path) -> int:
     if end <= 2 or len(times_s := session.scalars(query).all()) < 2:
         return 0
     try:
-        files = itertools.islice(_files.walk(journal / FILES), _MAX_FILES)
+        files = itertools.islice(_files.walk(_output_directory(journal)), _MAX_FILES)
         return sum(file.size_bytes for file in files if times_s[0] <= file.modified_s < times_s[1]) // (end - 2)
     except OSError:
         return 0

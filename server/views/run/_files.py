@@ -21,7 +21,7 @@ from typing import Any, BinaryIO
 
 from fl.config.names import printable
 from fl.errors import BusyError, InputError
-from fl.journal.app_run import FILES
+from fl.journal.app_run import _output_directory
 from server.home import Home
 from server.store.tables import Run
 from server.views.page import NotFoundError, Page, check_limit
@@ -53,7 +53,7 @@ def directory_of(home: Home, run: Run) -> Path:
             f"run {run.name} is not a Flower app, so it has no files",
             hint="fl model download returns its model, and fl run export its results",
         )
-    return home.runs / run.name / FILES
+    return _output_directory(home.runs / run.name)
 
 
 def is_safe(path: str) -> bool:

@@ -165,7 +165,7 @@ class _Supervisor:
             for thread in threads:
                 thread.join()
         if self._exceeds_disk_quota():
-            quotas.clear(self._directories[0])
+            quotas._trim(self._directories[0], max_bytes=self._limits.disk_bytes, max_entries=self._limits.files)
             raise self._disk_error()
         outcome = self._errors[0] if self._errors else self._service.outcome
         if status is None and not self._errors and outcome is not None:
@@ -244,6 +244,6 @@ class _Supervisor:
     def _disk_error(self) -> RunError:
         return RunError(
             f"the app wrote more than {self._limits.disk_bytes:,} bytes, {self._limits.files:,} files or "
-            f"{quotas.MAX_DEPTH} levels of directories, the limits of an uploaded app, so its files were deleted",
-            hint="keep fewer checkpoints; the final model is in the registry without being saved",
+            f"{quotas.MAX_DEPTH} levels of directories, the limits of an uploaded app, so files were deleted",
+            hint="keep fewer checkpoints; fl run files RUN lists the files that were kept",
         )

@@ -473,6 +473,13 @@ def test_an_app_that_breaks_a_rule_fails_instead_of_being_restarted(tmp_path, bo
 
 
 @needs_confinement
+def test_an_app_over_its_disk_quota_keeps_the_files_that_fit(tmp_path):
+    with pytest.raises(RunError, match="wrote more than"):
+        run(tmp_path, "for name in 'cba': Path(name).write_bytes(bytes(400_000)); time.sleep(0.05)", disk_bytes=2**20)
+    assert {path.name for path in (tmp_path / "run" / FILES).iterdir()} == {"c", "b"}
+
+
+@needs_confinement
 def test_files_next_to_the_source_and_in_the_home_directory_outlast_a_failure(tmp_path):
     body = """
         for path in (Path(__file__).with_name("history.json"), Path(__file__), Path.home() / "plot.svg"):
