@@ -1,8 +1,9 @@
-"""An unmodified Flower app observes the same behaviour on the direct route and on the SuperLink route.
+"""The conformance suite: an unmodified Flower app observes the same behaviour on every Grid.
 
-One federation per route runs ``apps/contract`` three times at once: ``queued`` goes through the centre's queue and gets
-the Grid that records and resumes; ``bare`` is submitted to SuperLink and gets the route's own Grid; ``bystander`` only
-shares the sites with them. The expected values are the SuperLink route's.
+``apps/contract`` runs on plain Flower, as the reference, in the simulator, and on one federation per route. There,
+``queued`` gets all layers of the Grid; ``uploaded`` is also confined; ``bare`` is submitted to SuperLink and gets only
+``DirectGrid``; ``bystander`` only shares the sites. Each expectation that depends on the Grid is a difference that
+``docs/coming-from-flower.md`` lists.
 """
 
 import json
@@ -13,29 +14,52 @@ import pytest
 from flwr.common.constant import SUPERLINK_NODE_ID, ErrorCode
 from flwr.server.superlink.linkstate.utils import MESSAGE_UNAVAILABLE_ERROR_REASON
 
+from server.client import Client
 from server.flower import fab
+from simulations.app import simulate_app
+from tests.support.plain_flower import run_on_flower
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.routes import ROUTES, SuperLinkMessages
+from tests.support.uploads import needs_confinement
 
 pytestmark = pytest.mark.federation
 
 APP = Path(__file__).parent / "apps" / "contract"
 SITES = ("site-1", "site-2")
-SITE_OF = {"queued": "site-1", "bare": "site-2", "bystander": "site-2"}
+SITE_OF = {"queued": "site-1", "bare": "site-2", "bystander": "site-2", "uploaded": "site-2"}
+GRIDS = [
+    "flower-flower",
+    "simulator-simulated",
+    "direct-queued",
+    "direct-bare",
+    pytest.param("direct-uploaded", marks=needs_confinement),
+    "superlink-queued",
+]
+"""The fixture that runs the app, and the run's label."""
 UNAVAILABLE = {"code": ErrorCode.MESSAGE_UNAVAILABLE, "reason": MESSAGE_UNAVAILABLE_ERROR_REASON}
 
 
-@pytest.fixture(scope="module", params=ROUTES)
-def runs(request, tmp_path_factory):
-    """The observations of the three runs on one route."""
-    centre, folder = (
-        RealCentre(tmp_path_factory.mktemp("contract"), sites=0, route=request.param),
-        tmp_path_factory.mktemp("out"),
-    )
+def config_of(label, folder, labels=(), skip=""):
+    site = SITE_OF.get(label, SITES[0])
+    return {"folder": str(folder), "label": label, "labels": " ".join(labels), "site": site, "skip": skip}
 
-    def config(label):
-        return {"folder": str(folder), "label": label, "labels": " ".join(SITE_OF), "site": SITE_OF[label]}
+
+def result_of(config, folder):
+    label = config["label"]
+    observed = json.loads((folder / f"{label}.json").read_text())
+    executed = (folder / f"{label}.executed").read_text().splitlines()
+    return types.SimpleNamespace(label=label, config=config, observed=observed, executed=executed)
+
+
+def deploy(route, bare_labels, tmp_path_factory, *, uploads=False):
+    centre = RealCentre(tmp_path_factory.mktemp("contract"), sites=0, route=route)
+    folder, labels = tmp_path_factory.mktemp("out"), ("queued", *bare_labels)
+    configs = {label: config_of(label, folder, labels) for label in labels}
+
+    def complete(client, name):
+        centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run", timeout_s=800)
+        assert client.run(name).row.state == "completed", client.log(name).text
 
     try:
         for site in SITES:
@@ -43,29 +67,69 @@ def runs(request, tmp_path_factory):
         centre.wait(lambda: online_nodes(centre.home) == set(SITES), "the sites")
         counter = SuperLinkMessages(centre.home)
         with centre.client() as client, centre.home.connect() as control:
-            name = client.start_app(APP, config("queued"))
-            ids = [control.start_run(fab.from_directory(APP), config(label)) for label in ("bare", "bystander")]
+            name = client.start_app(APP, configs["queued"])
+            ids = [control.start_run(fab.from_directory(APP), configs[label]) for label in bare_labels]
             centre.wait(lambda: all(control.run(run_id).is_finished for run_id in ids), "the runs", timeout_s=800)
-            centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the queued run")
-            assert client.run(name).row.state == "completed", client.log(name).text
-        through_superlink = counter.take()
+            complete(client, name)
+            runs = {label: result_of(config, folder) for label, config in configs.items()}
+            if uploads:
+                config = config_of("uploaded", ".")
+                complete(client, name := upload(centre, client, config))
+                runs["uploaded"] = result_of(config, centre.home.runs / name / "files")
+        return types.SimpleNamespace(runs=runs, through_superlink=counter.take())
     finally:
         centre.end()
-    observed = {label: json.loads((folder / f"{label}.json").read_text()) for label in SITE_OF}
-    return types.SimpleNamespace(
-        route=request.param, folder=folder, observed=observed, config=config, through_superlink=through_superlink
-    )
 
 
-@pytest.fixture(params=["queued", "bare"])
-def label(request):
-    return request.param
+def upload(centre, admin, config):
+    admin.add_user("bob", "operator", ["xray"])
+    admin.set_permission("bob", "submit-code", is_granted=True)
+    ca = centre.home.path / json.loads((centre.home.path / "control.json").read_text())["ca"]
+    with Client(admin.url, token=admin.add_token("bob", "laptop", 1).secret, ca=ca) as bob:
+        return bob.start_app(APP, config, project="xray")
+
+
+@pytest.fixture(scope="module")
+def flower(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("flower")
+    config = config_of("flower", folder, skip="exit crash none sizes")  # each of them takes Flower very long
+    run_on_flower(APP, config, ['ward="east"'] * 2, folder)
+    return types.SimpleNamespace(runs={"flower": result_of(config, folder)})
+
+
+@pytest.fixture(scope="module")
+def simulator(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("simulator")
+    config = config_of("simulated", folder)
+    simulate_app(APP, sites=2, workers=2, run_config=config, node_config={"ward": "east"}, journal=folder / "journal")
+    return types.SimpleNamespace(runs={"simulated": result_of(config, folder)})
+
+
+@pytest.fixture(scope="module")
+def direct(tmp_path_factory):
+    return deploy("direct", ("bare", "bystander"), tmp_path_factory, uploads=not needs_confinement.args[0])
+
+
+@pytest.fixture(scope="module")
+def superlink(tmp_path_factory):
+    return deploy("superlink", ("bystander",), tmp_path_factory)
+
+
+@pytest.fixture(params=GRIDS)
+def run(request):
+    fixture, label = request.param.split("-")
+    return request.getfixturevalue(fixture).runs[label]
 
 
 @pytest.fixture
-def observed(runs, label):
+def label(run):
+    return run.label
+
+
+@pytest.fixture
+def observed(run):
     def of(check):
-        found = runs.observed[label][check]
+        found = run.observed[check]
         assert "exception" not in found, found["exception"]
         return found
 
@@ -73,22 +137,26 @@ def observed(runs, label):
 
 
 @pytest.fixture
-def executed(runs, label):
+def executed(run):
     """The words of the messages that the ClientApp executed, in order."""
-    return (runs.folder / f"{label}.executed").read_text().splitlines()
+    return run.executed
 
 
-def test_messages_take_the_configured_route(runs):
-    if runs.route == "direct":
-        assert runs.through_superlink == {}
+@pytest.mark.parametrize("route", ROUTES)
+def test_messages_take_the_configured_route(request, route):
+    counts = request.getfixturevalue(route).through_superlink
+    if route == "direct":
+        assert counts == {}
     else:
-        assert len(runs.through_superlink) == len(SITES)
-        assert min(runs.through_superlink.values()) > 40
+        assert len(counts) == len(SITES)
+        assert max(counts.values()) > 40
 
 
-def test_each_run_has_its_own_state_at_each_site(runs):
-    for label, observed in runs.observed.items():
-        assert observed["interleaved"] == {site: {"words": [f"{label} {site} {n}" for n in (0, 1)]} for site in SITES}
+@pytest.mark.parametrize("fixture", ["flower", "simulator", *ROUTES])
+def test_each_run_has_its_own_state_at_each_site(request, fixture):
+    for label, run in request.getfixturevalue(fixture).runs.items():
+        expected = {site: {"words": [f"{label} {site} {n}" for n in (0, 1)]} for site in SITES}
+        assert run.observed["interleaved"] == expected
 
 
 def test_arrays_stay_in_the_state_until_the_app_removes_them(observed):
@@ -96,19 +164,23 @@ def test_arrays_stay_in_the_state_until_the_app_removes_them(observed):
     assert found["returned"] == [[], found["sent"], []]
 
 
-def test_the_client_app_gets_the_run_config_and_the_node_config(runs, label, observed):
-    found, site = observed("metadata"), SITE_OF[label]
+def test_the_client_app_gets_the_run_config_and_the_node_config(run, label, observed):
+    found, site = observed("metadata"), run.config["site"]
     at_site = found["at_site"]
     assert (at_site["run_id"], at_site["node_id"]) == (found["run_id"], found["node_id"])
-    assert at_site["run_config"] == {**runs.config(label), "rate": 0.25, "nested.flag": True}
+    assert at_site["run_config"] == {**run.config, "rate": 0.25, "nested.flag": True}
+    if label not in SITE_OF:
+        partition = {"partition-id": 0, "num-partitions": 2} if label == "simulated" else {}
+        assert at_site["node_config"] == {"ward": "east", **partition}
+        return
     paths = {key: Path(at_site["node_config"][key]) for key in ("data-dir", "secagg-dir")}
     assert [path.parts[-2:] for path in paths.values()] == [(site, "data"), (site, "secagg")]
     rest = {key: value for key, value in at_site["node_config"].items() if key not in (*paths, "run-name")}
     assert rest == {"site": site, "ward": f"ward of {site}", "partition-id": 0, "num-partitions": 1}
-    assert ("run-name" in at_site["node_config"]) == (label == "queued")
+    assert ("run-name" in at_site["node_config"]) == (label != "bare")
 
 
-def test_metadata_reaches_the_site_and_the_reply_refers_to_its_message(label, observed):
+def test_metadata_reaches_the_site_and_the_reply_refers_to_its_message(observed):
     found = observed("metadata")
     sent, at_site, reply = found["sent"], found["at_site"]["metadata"], found["reply"]
     common = {"run_id": found["run_id"], "group_id": "group 7", "message_type": "query.inspect"}
@@ -121,8 +193,8 @@ def test_metadata_reaches_the_site_and_the_reply_refers_to_its_message(label, ob
         "created_at": sent["created_at"],
         "ttl": 600.0,
     }
-    # A queued app's ids are those of its recording, which the site does not see.
-    assert at_site == (sent if label == "bare" else {**sent, "message_id": at_site["message_id"]})
+    assert at_site == sent
+    assert found["id"] == found["object_id"]
     assert reply == {
         **common,
         "message_id": reply["message_id"],
@@ -153,22 +225,29 @@ def test_mods_wrap_the_function_in_order_and_may_change_or_replace_its_reply(obs
     assert found["blocked"] == {"code": ErrorCode.MOD_FAILED_PRECONDITION, "reason": "blocked by a mod"}
 
 
-def test_each_failure_of_the_app_is_an_error_reply_and_only_a_crash_loses_its_state_change(observed):
-    found, raised, crashed = observed("errors"), ErrorCode.CLIENT_APP_RAISED_EXCEPTION, ErrorCode.CLIENT_APP_CRASHED
-    assert (found["raise"]["code"], found["crash"]["code"]) == (raised, crashed)
-    assert found["raise"]["reason"].startswith("ValueError: see the site's log")
-    assert "patient" not in found["raise"]["reason"]
-    assert "killed by SIGKILL" in found["crash"]["reason"]
+def test_an_exception_is_an_error_reply_and_keeps_its_state_change(label, observed):
+    found = observed("errors")
+    assert found["raise"]["code"] == ErrorCode.CLIENT_APP_RAISED_EXCEPTION
+    assert found["raise"]["reason"].startswith("ValueError: see the site's log") == (label != "flower")
+    assert ("patient" in found["raise"]["reason"]) == (label == "flower")
     assert found["error"] == {"code": 42, "reason": "the app's own reason"}
-    assert found["exit"] == {"code": crashed, "reason": "the app exited: sys.exit(3)"}
-    assert found["none"] == {"code": raised, "reason": "the app returned a NoneType, not a Message"}
+    assert found["succeed"]["words"][2:4] == ["raise", "error"]
+
+
+@pytest.mark.parametrize("run", GRIDS[1:], indirect=True)
+def test_each_failure_of_the_app_is_an_error_reply_and_only_a_crash_loses_its_state_change(label, observed):
+    found, raised, crashed = observed("errors"), ErrorCode.CLIENT_APP_RAISED_EXCEPTION, ErrorCode.CLIENT_APP_CRASHED
+    assert [found[way]["code"] for way in ("crash", "exit", "none")] == [crashed, crashed, raised]
     assert found["succeed"]["words"][2:] == ["raise", "error", "exit", "none", "succeed"]
+    if label != "simulated":
+        assert "killed by SIGKILL" in found["crash"]["reason"]
+        assert found["exit"]["reason"] == "the app exited: sys.exit(3)"
+        assert found["none"]["reason"] == "the app returned a NoneType, not a Message"
 
 
-@pytest.mark.parametrize(("check", "cases"), [("records", 4), ("sizes", 7)])
-def test_content_of_every_type_and_size_returns_unchanged(observed, check, cases):
-    found = observed(check)
-    assert len(found) == cases
+def test_content_of_every_type_and_size_returns_unchanged(label, observed):
+    found = observed("records") | ({} if label == "flower" else observed("sizes"))
+    assert len(found) == (4 if label == "flower" else 11)
     assert {case: it["returned"] for case, it in found.items()} == {case: it["sent"] for case, it in found.items()}
 
 
@@ -182,14 +261,18 @@ def test_pushing_does_not_wait_and_a_node_executes_its_messages_in_order(observe
     assert observed("queue") == {"early": 0, "words": words, "rest": words[:2], "distinct ids": 3}
 
 
-def test_a_reply_is_returned_once(label, observed):
-    missing = [UNAVAILABLE] if label == "bare" else []  # a queued app's Grid ignores ids that it does not know
-    assert observed("unknown_ids") == {"pulled": missing, "unknown": missing, "none": []}
+def test_a_reply_is_returned_once(observed):
+    missing = [UNAVAILABLE]
+    assert observed("unknown_ids") == {"pulled": missing, "unknown": missing, "empty": missing, "none": []}
 
 
-def test_a_message_to_an_unknown_node_does_not_affect_the_others(label, observed):
-    is_accepted = label == "queued"  # its Grid waits for the node, which may be reconnecting
-    assert observed("unknown_node") == {"accepted": [is_accepted, True], "other": {"handler": "query.default"}}
+def test_a_message_to_an_unknown_node_does_not_affect_the_others(observed):
+    assert observed("unknown_node") == {"accepted": [False, True], "other": {"handler": "query.default"}}
+
+
+def test_a_refused_message_is_not_awaited_and_an_invalid_one_raises(label, observed):
+    replies = [UNAVAILABLE] if label == "flower" else []
+    assert observed("refused") == {"unknown node": replies, "negative TTL": "ValueError"}
 
 
 def test_a_timeout_returns_without_the_reply_and_does_not_cancel_the_message(observed):
@@ -206,5 +289,6 @@ def test_a_message_that_expires_while_running_or_queued_is_unavailable_and_the_n
     assert "expires in the queue" not in executed
 
 
-def test_no_message_is_executed_twice(executed):
-    assert len(executed) == len(set(executed)) >= 17
+def test_no_message_is_executed_twice(label, executed):
+    retries = 2 if label == "simulated" else 0  # of the message that kills its worker
+    assert len(executed) - retries == len(set(executed)) >= (14 if label == "flower" else 17)

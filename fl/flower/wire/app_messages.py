@@ -111,7 +111,7 @@ def resend_copy(message: Message, created_at: float) -> Message:
     return resent
 
 
-def check_ttls(messages: Iterable[Message]) -> None:
+def _check_ttls(messages: Iterable[Message]) -> None:
     """Raise ``ValueError``, as Flower's Grid does, if a message's TTL is not positive."""
     for message in messages:
         if not message.metadata.ttl > 0:

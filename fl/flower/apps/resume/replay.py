@@ -136,7 +136,7 @@ class Replay(GridLayer):
         """See ``Grid``. There is one id for each message, which is empty if the message was not accepted."""
         if not (messages := list(messages)):
             return []
-        app_messages.check_ttls(messages)  # before the recording, so that a replay raises too
+        app_messages._check_ttls(messages)  # before the recording, so that a replay raises too
         described = describe(messages)
         with self._turn():
             if entry := self._replay_send("push", described):

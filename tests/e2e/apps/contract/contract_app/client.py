@@ -69,7 +69,8 @@ def blocked(message, context):
 @app.query("append")
 def append(message, context):
     """Append a word to a list in the state, and then wait or fail if the message asks for it."""
-    config, folder = message.content["config"], Path(context.run_config["folder"])
+    config = message.content["config"]
+    folder = Path(config["folder"])
     words = [*context.state.config_records.get("words", {"all": []})["all"], config["word"]]
     context.state["words"] = ConfigRecord({"all": words})
     with (folder / f"{context.run_config['label']}.executed").open("a") as log:

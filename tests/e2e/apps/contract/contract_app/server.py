@@ -28,16 +28,19 @@ def outcome(reply):
 class Checks:
     def __init__(self, grid, context):
         self.grid, self.context = grid, context
-        self.folder, self.label = Path(context.run_config["folder"]), context.run_config["label"]
+        self.folder, self.label = Path(context.run_config["folder"]).absolute(), context.run_config["label"]
         wait_for(lambda: len(list(grid.get_node_ids())) == 2)
-        self.nodes = {node.name: node.node_id for node in grid.get_nodes()}
+        self.nodes = {node.name or f"site-{n}": node.node_id for n, node in enumerate(grid.get_nodes(), 1)}
+        self.skipped = context.run_config["skip"].split()
         self.node = self.nodes[context.run_config["site"]]
 
     def message(self, kind, node=None, ttl=None, group_id=None, **records):
         return Message(RecordDict(records), node or self.node, kind, ttl=ttl, group_id=group_id)
 
     def word(self, word, node=None, ttl=None, **config):
-        return self.message("query.append", node, ttl, config=ConfigRecord({"word": word, **config}))
+        return self.message(
+            "query.append", node, ttl, config=ConfigRecord({"word": word, "folder": str(self.folder), **config})
+        )
 
     def held(self, word, ttl=None):
         """A message whose execution waits for ``release``."""
@@ -91,6 +94,7 @@ class Checks:
         (reply,) = self.collect([key])
         return {
             "id": key,
+            "object_id": message.object_id,
             "run_id": self.context.run_id,
             "node_id": self.node,
             "sent": metadata_of(message),
@@ -119,7 +123,7 @@ class Checks:
 
     def check_errors(self):
         ways = ("raise", "error", "exit", "crash", "none", "succeed")
-        return dict(zip(ways, self.outcomes(*(self.word(way, then=way) for way in ways)), strict=True))
+        return {way: self.outcomes(self.word(way, then=way))[0] for way in ways if way not in self.skipped}
 
     def check_records(self):
         same = Array(np.arange(6, dtype=np.float16).reshape(2, 3))
@@ -163,9 +167,9 @@ class Checks:
     def check_queue(self):
         ids = self.push(self.held("first"), self.word("second"))
         self.await_execution("first")
-        content = RecordDict({"config": ConfigRecord({"word": "third"})})
-        ids += self.push(Message(content, self.node, "query.append"))
-        content["config"]["word"] = "changed after the push"
+        third = self.word("third")
+        ids += self.push(third)
+        third.content["config"]["word"] = "changed after the push"
         early = list(self.grid.pull_messages(ids))
         self.release("first")
         last = outcome(self.collect(ids[2:])[0])  # replies may be pulled in any order
@@ -175,12 +179,21 @@ class Checks:
     def check_unknown_ids(self):
         (key,) = self.push(self.message("query"))
         self.collect([key])
-        cases = {"pulled": [key], "unknown": ["0" * 64], "none": []}
+        cases = {"pulled": [key], "unknown": ["0" * 64], "empty": [""], "none": []}
         return {name: [outcome(reply) for reply in self.grid.pull_messages(ids)] for name, ids in cases.items()}
 
     def check_unknown_node(self):
         ids = self.push(self.message("query", node=4711), self.message("query"))
         return {"accepted": [bool(key) for key in ids], "other": outcome(self.collect(ids[1:])[0])}
+
+    def check_refused(self):
+        replies = self.grid.send_and_receive([self.message("query", node=4711)], timeout=60)
+        found = {"unknown node": [outcome(reply) for reply in replies]}
+        try:
+            self.push(self.message("query", ttl=-1.0))
+        except ValueError:
+            found["negative TTL"] = "ValueError"
+        return found
 
     def check_send_and_receive(self):
         (reply,) = self.grid.send_and_receive([self.message("train")])
@@ -200,10 +213,9 @@ class Checks:
         while True:  # a busy machine may need a longer TTL to start the execution in time
             word = f"expires while running {ttl_s}"
             running = self.held(word, ttl_s)
-            ids = self.push(running, self.word("expires in the queue", ttl=ttl_s / 2))
-            time.sleep(max(0.0, running.metadata.created_at + ttl_s + 0.1 - time.time()))
+            queued = self.word("expires in the queue", ttl=ttl_s / 2)
+            replies = self.grid.send_and_receive([running, queued], timeout=ttl_s + 60)
             has_started = (self.folder / f"{self.label}-{word}.reached").exists()
-            replies = self.collect(ids)
             self.release(word)
             if has_started:
                 break
@@ -215,7 +227,7 @@ class Checks:
 @app.main()
 def main(grid, context):
     checks, observed = Checks(grid, context), {}
-    names = [name for name in vars(Checks) if name.startswith("check_")]
+    names = [name for name in vars(Checks) if name.startswith("check_") and name[6:] not in checks.skipped]
     for name in names[:1] if checks.label == "bystander" else names:
         began = time.monotonic()
         try:
