@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.flwr_cli import Flwr
 from tests.support.up import FL, Up, fl
 
 pytestmark = pytest.mark.federation
@@ -65,6 +66,16 @@ def changed(tmp_path, file, old, new, name="app"):
     assert old in text
     (app / "mean_app" / file).write_text(text.replace(old, new))
     return app
+
+
+def test_flwr_run_needs_only_the_printed_command(running, tmp_path):
+    variable, _, *arguments = running.log.read_text().partition("run a Flower app with: ")[2].split()[:5]
+    flwr = Flwr(tmp_path, "", "")
+    flwr.home = Path(variable.removeprefix("FLWR_HOME="))
+    assert (flwr.home / "credentials.yaml").stat().st_mode & 0o777 == 0o600
+    output = flwr.run(*arguments)
+    assert "hello 1.0\n" in output
+    assert "is completed" in output
 
 
 def test_each_run_writes_to_its_own_directory(running, tmp_path):

@@ -3,16 +3,22 @@
 import json
 import os
 import shutil
+import signal
+import ssl
 import subprocess
 import sys
 from pathlib import Path
 
+import httpx
+import numpy as np
 import pytest
+from PIL import Image
 from safetensors.numpy import load
 
 from fl.journal.app_run import FILES
 from fl.journal.event_log import load_state
 from tests.support import ending_app
+from tests.support.flwr_cli import Flwr
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.uploads import needs_confinement
@@ -22,7 +28,7 @@ pytestmark = [pytest.mark.federation, needs_confinement]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "secagg_app"
 ADDITION = """
-import os
+import os, shutil, time
 for path in {secrets!r}:
     try:
         open(path, "rb")
@@ -30,13 +36,24 @@ for path in {secrets!r}:
         continue
     raise RuntimeError(f"the ServerApp can read {{path}}")
 
+os.mkdir("checkpoints")
 aggregate = FedAvg.aggregate_train
-def crash_once(self, number, replies):
-    if number == 2 and not Path("crashed").exists():
-        Path("crashed").touch()
-        os.kill(os.getpid(), 9)
-    return aggregate(self, number, replies)
-FedAvg.aggregate_train = crash_once
+def aggregate_and_save(self, number, replies):
+    arrays, metrics = aggregate(self, number, replies)
+    np.save("last.npy", arrays.to_numpy_ndarrays())
+    shutil.copy("last.npy", f"checkpoints/{{number}}.npy")
+    with open("rounds.txt", "a") as file:
+        print(number, file=file)
+    if number == 2:
+        (gate := Path(f"gate-{{os.getpid()}}")).touch()
+        while gate.exists():
+            time.sleep(0.05)
+    if number == 3:
+        from matplotlib import pyplot
+        pyplot.plot([np.load(f"checkpoints/{{each}}.npy") for each in (1, 2, 3)])
+        pyplot.savefig("line.png")
+    return arrays, metrics
+FedAvg.aggregate_train = aggregate_and_save
 """
 
 
@@ -55,34 +72,72 @@ def centre(tmp_path_factory):
         made.end()
 
 
-def start(centre, app, config, *, is_uploaded=True):
+def remote_access(centre):
     control = json.loads((centre.home.path / "control.json").read_text())
     ca, token = str(centre.home.path / control["ca"]), str(centre.folder / "token")
-    remote = {"FEDFLEET_SERVER": control["url"], "FEDFLEET_TOKEN_FILE": token, "FEDFLEET_CA_FILE": ca}
+    return {"FEDFLEET_SERVER": control["url"], "FEDFLEET_TOKEN_FILE": token, "FEDFLEET_CA_FILE": ca}
+
+
+def start(centre, app, config, *, is_uploaded=True):
     argv = [sys.executable, "-P", "-m", "fl.cli", "run", "start", app.name, "-c", config, "--json"]
     argv += [] if is_uploaded else ["--home", str(centre.home.path)]
-    env = {**os.environ, **(remote if is_uploaded else {})}
+    env = {**os.environ, **(remote_access(centre) if is_uploaded else {})}
     done = subprocess.run(argv, cwd=app.parent, env=env, capture_output=True, text=True, check=False)
     assert done.stdout, done.stderr
     return done, json.JSONDecoder().raw_decode(done.stdout)[0]["run"]
 
 
 def test_an_uploaded_app_runs_confined_and_resumes_after_its_process_is_killed(centre, tmp_path):
-    laptop = tmp_path / "laptop"
-    home = centre.home
+    home, access = centre.home, remote_access(centre)
+    url, ca = access["FEDFLEET_SERVER"], access["FEDFLEET_CA_FILE"]
+    flwr = Flwr(tmp_path / "laptop", url.removeprefix("https://"), ca)
+    with httpx.Client(base_url=url, verify=ssl.create_default_context(cafile=ca), trust_env=False, timeout=120) as web:
+        web.post("/sign-in", data={"token": (centre.folder / "token").read_text()})
+        flwr.login(web)
     keys = [path for folder in (home.ca, home.secagg) for path in folder.rglob("*") if path.is_file()]
     assert keys
-    shutil.copytree(EXAMPLE, laptop / "app")
-    with (laptop / "app" / "secagg_app" / "server.py").open("a") as file:
+    app = shutil.copytree(EXAMPLE, tmp_path / "app")
+    with (app / "secagg_app" / "server.py").open("a") as file:
         file.write(ADDITION.format(secrets=[*map(str, (*keys, home.store, home.path / "control.json"))]))
-    done, name = start(centre, laptop / "app", "receipts=receipts")
-    assert done.returncode == 0, done.stderr
-    state, files = load_state(home.runs / name), home.runs / name / FILES
+    assert "Successfully started" in flwr.run("run", str(app), "-c", "receipts='receipts'")
+    with centre.client() as client:
+        name = max(client.runs(), key=lambda row: row.number).name
+    files = home.runs / name / FILES
+
+    def next_gate(last=None):
+        def find():
+            assert not (ended := load_state(files.parent).ended), ended.reason
+            return next((path for path in files.glob("gate-*") if path != last), None)
+
+        return centre.wait(find, "the second round")
+
+    gate = next_gate()
+    os.kill(int(gate.name.removeprefix("gate-")), signal.SIGKILL)
+    gate = next_gate(gate)
+    centre.kill()
+    centre.start()
+    gate = next_gate(gate)
+    centre.wait(lambda: len(online_nodes(home)) == 3, "the sites")
+    gate.unlink()
+    with centre.client() as client:
+        centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run")
+    state = load_state(files.parent)
+    assert not state.ended.reason
     assert (state.status, state.committed_rounds, bool(state.final_model)) == ("completed", 3, True)
-    assert {path.name for path in files.rglob("*")} == {"crashed", "receipts", *(f"round-{n}.json" for n in (1, 2, 3))}
+
+    out = tmp_path / "out"
+    argv = [sys.executable, "-P", "-m", "fl.cli", "run", "download", name, "--out", out]
+    subprocess.run(argv, env=os.environ | remote_access(centre), check=True)
+    found = {str(path.relative_to(out)): path.read_bytes() for path in out.rglob("*") if path.is_file()}
+    by_round = [path for n in (1, 2, 3) for path in (f"checkpoints/{n}.npy", f"receipts/round-{n}.json")]
+    assert found == {path: (files / path).read_bytes() for path in ("last.npy", "line.png", "rounds.txt", *by_round)}
+    assert found["rounds.txt"] == b"1\n2\n3\n"
+    with Image.open(out / "line.png") as plot:
+        plot.verify()
     with centre.client() as client:
         assert client.run(name).row.project == "xray"
-        assert "the line has slope" in client.log(name).text
+        slope, offset = np.load(out / "checkpoints" / "3.npy")
+        assert f"the line has slope {slope:.2f} and offset {offset:.2f}" in client.log(name).text
 
 
 @pytest.mark.parametrize("is_uploaded", [False, True])
@@ -102,7 +157,8 @@ def test_an_app_that_exits_or_raises_ends_at_once_and_keeps_its_output(
 
 
 def test_the_exit_that_flower_makes_on_a_signal_does_not_complete_the_run(centre, tmp_path):
-    once = "None if n != 1 or os.path.exists('sent') else (os.mkdir('sent'), signal.raise_signal(signal.SIGTERM))"
+    sent = tmp_path / "sent"
+    once = f"None if n != 1 or os.path.exists('{sent}') else (os.mkdir('{sent}'), signal.raise_signal(signal.SIGTERM))"
     _, name = start(centre, ending_app.write(tmp_path / "app"), f'code="fit(lambda n: {once})"', is_uploaded=False)
     state = load_state(centre.home.runs / name)
     assert (state.status, state.sessions, state.committed_rounds) == ("completed", 2, 3)

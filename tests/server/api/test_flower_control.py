@@ -9,7 +9,7 @@ from flwr.proto import control_pb2 as pb
 from flwr.proto.fab_pb2 import Fab
 from sqlalchemy import func, select
 
-from fl.errors import UnreachableError
+from fl.errors import ConfigError, UnreachableError
 from fl.journal.app_run import AppRun
 from server import web
 from server.actions import Actions, device_logins
@@ -357,3 +357,12 @@ def test_the_number_of_a_users_log_streams_is_limited(centre, monkeypatch):
     )
     assert log_of(client, 1) == log_of(client, 1) == ["fedfleet: run 1 is paused\n"]
     assert statuses == [429]
+
+
+@needs_confinement
+def test_fl_up_refuses_the_app_of_anyone_but_its_local_operator(centre, monkeypatch):
+    monkeypatch.setattr("server.scheduler.uploaded_tasks._is_local_federation", lambda home: True)
+    browser_of(centre, "root", "admin", None)
+    runs = centre.app.state.context.actions.runs
+    with pytest.raises(ConfigError, match="the sites of fl up"):
+        runs.submit_bundle(audit.Actor(who="root", via="api"), fab.from_files(APP_FILES), {})

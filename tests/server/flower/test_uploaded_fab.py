@@ -1,15 +1,18 @@
 import hashlib
 import io
+import shutil
 import struct
 import warnings
 import zipfile
 from pathlib import Path
 
 import pytest
+from flwr.cli.build import build_fab_from_disk
 
 from fl.errors import ConfigError
 from fl.flower.wire import bundles
 from server.flower import fab
+from server.local._flower_cli import exclude_from_app
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "flower_app"
 PROJECT = """
@@ -128,3 +131,18 @@ def test_damage_at_any_byte_is_harmless_or_a_config_error():
             except ConfigError:
                 refused += 1
     assert refused > len(bundle)
+
+
+def test_the_state_directory_of_fl_up_stays_out_of_the_app_that_contains_it(tmp_path):
+    app, messages = shutil.copytree(EXAMPLE, tmp_path / "app"), []
+    (app / ".gitignore").write_text("*.log")
+    expected, home = build_fab_from_disk(app), app / ".fedfleet"
+    (home / "server").mkdir(parents=True)
+    for name in ("federation.json", "server/control.json"):
+        (home / name).write_text("{}")
+    with pytest.raises(ConfigError, match="state directory of fl up"):
+        fab.uploaded(build_fab_from_disk(app), {})
+    for _ in range(2):
+        exclude_from_app(home, messages.append)
+    assert (len(messages), (app / ".gitignore").read_text()) == (1, "*.log\n/.fedfleet/\n")
+    assert build_fab_from_disk(app) == fab.from_directory(app) == expected

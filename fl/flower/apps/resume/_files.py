@@ -7,6 +7,7 @@ snapshot are not repeated, so each snapshot has a copy of the files. Every ``run
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 import os
 import stat
@@ -16,7 +17,7 @@ from pathlib import Path
 from fl.journal.app_run import _DISCARDED_FILES, _EARLIER_FILES, FILES, REPLAY
 from fl.system import quotas
 from fl.system._file_errors import writing
-from fl.system.files import sync_directory
+from fl.system.files import sync_directory, write_atomic
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +59,12 @@ def discard_earlier(run: Path) -> None:
             _remove(run / _DISCARDED_FILES)
 
 
+def note_start(run: Path, start: int) -> None:
+    """Record which paths exist when a strategy starts, so that ``restore`` can repeat their deletion."""
+    if (run / FILES).exists():
+        write_atomic(run / REPLAY / f"paths-{start}", json.dumps([path for path, _ in _walk(run / FILES)]))
+
+
 @contextlib.contextmanager
 def saving(run: Path, start: int, calls: int) -> Iterator[None]:
     """Copy the files for the snapshot that the block writes, and then delete the copy for the one that it replaces.
@@ -91,7 +98,21 @@ def restore(run: Path, start: int, calls: int) -> None:
     copy = _copy_of(run, start, calls)
     if (copy := copy if copy.exists() else run / _EARLIER_FILES).exists():
         with writing(run / FILES), _opened(copy) as source, _opened(run / FILES) as target:
+            listing = run / REPLAY / f"paths-{start}"
+            initial = set(json.loads(listing.read_bytes())) if listing.exists() else set()
+            deleted = initial - {path for path, _ in _walk(copy)}
+            for path, parent in _walk(run / FILES):  # other paths stay: they may be named after the time of the restart
+                for remove in (os.unlink, os.rmdir) if path in deleted else ():
+                    with contextlib.suppress(OSError):
+                        remove(Path(path).name, dir_fd=parent)
             _copy_tree(source, target, None)
+
+
+def _walk(directory: Path) -> Iterator[tuple[str, int]]:
+    """Yield each relative path with its open parent, children first."""
+    with contextlib.suppress(OSError, RecursionError):
+        for folder, folders, names, parent in os.fwalk(directory, topdown=False):
+            yield from ((str(Path(folder, name).relative_to(directory)), parent) for name in (*folders, *names))
 
 
 def _copy_of(run: Path, start: int, calls: int) -> Path:
@@ -108,7 +129,9 @@ def _copy_tree(source: int, target: int, previous: Path | None) -> None:
         found, before = os.lstat(name, dir_fd=source), previous and previous / name
         before = before if before and not before.is_symlink() and before.exists() else None
         with contextlib.suppress(FileNotFoundError):
-            if stat.S_ISLNK(found.st_mode) or stat.S_ISLNK(os.lstat(name, dir_fd=target).st_mode):
+            present = os.lstat(name, dir_fd=target)
+            is_reusable = stat.S_ISREG(found.st_mode) and stat.S_ISREG(present.st_mode) and present.st_nlink == 1
+            if not is_reusable and not stat.S_ISDIR(present.st_mode):
                 os.unlink(name, dir_fd=target)
         if stat.S_ISLNK(found.st_mode):
             os.symlink(os.readlink(name, dir_fd=source), name, dir_fd=target)

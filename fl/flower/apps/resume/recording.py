@@ -147,6 +147,8 @@ class Recording:
             self._log.truncate(0)
             return
         self._log.append(pieces)
+        if kind == "start":
+            _files.note_start(self._directory, self._log.size)
         self._advance(header, self._log.size)
 
     def wants_snapshot(self) -> bool:
