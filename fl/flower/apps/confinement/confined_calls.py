@@ -10,7 +10,7 @@ import typing
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 
-from flwr.app import Message, RecordDict
+from flwr.app import Message, Metadata, RecordDict
 
 from fl.config.names import printable
 from fl.errors import FLError, RunError
@@ -98,17 +98,17 @@ class GridService:
             with contextlib.suppress(ValueError):  # another thread is waiting in it
                 replies.close()
 
-    def _push_messages(self, call: Call) -> tuple[list[str], list[str]]:
+    def _push_messages(self, call: Call) -> tuple[list[Metadata], list[str]]:
         messages = call.messages()
         accepted = list(self._grid.push_messages(messages))
-        return [message.metadata.message_id for message in messages], accepted
+        return [message.metadata for message in messages], accepted
 
-    def _send_and_receive(self, call: Call) -> tuple[list[str], int]:
+    def _send_and_receive(self, call: Call) -> tuple[list[Metadata], int]:
         """Hand the replies over one by one, so that the two processes do not both hold all of them."""
         messages = call.messages()
         replies = collections.deque(self._grid.send_and_receive(messages, timeout=_timeout(call)))
         handle = self._open(replies.popleft() for _ in range(len(replies)))
-        return [message.metadata.message_id for message in messages], handle
+        return [message.metadata for message in messages], handle
 
     def _open(self, replies: Iterator[Message]) -> int:
         """Return a handle for ``next_reply``."""

@@ -26,8 +26,8 @@ from fl.flower.apps import _app_copy
 from fl.flower.apps.confinement import confined_secagg, confined_wire
 from fl.flower.apps.grid import AppGrid, Observation, SecureRound, SecureSum
 from fl.flower.apps.process import failure_reason, run_app
-from fl.flower.wire.app_messages import content_to_bytes
-from fl.flower.wire.messages import identify, set_id
+from fl.flower.wire.app_messages import _check_ttls, content_to_bytes
+from fl.flower.wire.messages import identify
 from fl.system._confined import stdlib
 
 _ERROR_NUMBER = "_fedfleet_error_number"
@@ -112,16 +112,17 @@ class ProxyGrid(AppGrid):
         return list(self._replies(self._send("send_and_receive", list(messages), timeout=_seconds(timeout))))
 
     def _send(self, name: str, messages: Sequence[Message], **fields: Any) -> Any:
-        """Make a call with messages, and give them the ids of the parent's copies."""
+        """Make a call with messages, and give them the metadata, and so the object ids, of the parent's copies."""
+        _check_ttls(messages)
         encoded, blobs = confined_wire.encode_messages(messages)
-        ids, result = self.call(name, blobs, messages=encoded, **fields)
-        for message, message_id in zip(messages, ids, strict=True):
-            set_id(message, message_id)
+        sent, result = self.call(name, blobs, messages=encoded, **fields)
+        for message, metadata in zip(messages, sent, strict=True):
+            vars(message.metadata).update(vars(metadata))
         return result
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
         """See ``Grid``."""
-        return list(self.call("pull_messages", ids=list(filter(None, message_ids))))
+        return list(self.call("pull_messages", ids=[key or "" for key in message_ids]))
 
     def wait(self, message_ids: Collection[str], timeout: float | None) -> Iterator[Message]:
         """See ``AppGrid``."""

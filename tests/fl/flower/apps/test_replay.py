@@ -2,10 +2,13 @@ import concurrent.futures
 import itertools
 import logging
 import os
+import pickle
 import random
 import resource
 import secrets
 import stat
+import subprocess
+import sys
 import time
 
 import numpy as np
@@ -22,6 +25,7 @@ from fl.flower.apps.grid import Observation, SecureSum
 from fl.flower.apps.resume.replay import DivergenceError
 from fl.journal.app_run import discard_replay
 from fl.journal.event_log import load_state
+from tests.support.old_release import ROOT
 from tests.support.resumed_apps import AppUnderTest, Crash, Network, Sites, check_every_crash, model, outcome, train
 
 
@@ -192,6 +196,39 @@ def test_an_unanswered_message_is_resent_as_it_was_under_the_id_that_the_app_kno
     (second,) = app.network.pushed
     assert (second.metadata.created_at, second.content["config"]["step"]) == (first.metadata.created_at, 1)
     assert second.metadata.ttl > first.metadata.ttl
+
+
+def test_a_message_that_is_sent_again_after_its_reply_resumes(tmp_path):
+    def main(grid):
+        messages = ask([2], model())
+        return [len(grid.send_and_receive(messages, timeout=1)) for _ in range(3)]
+
+    assert check_every_crash(tmp_path, main).run() == [1, 1, 1]
+
+
+RECORD_WITH_OLD_RELEASE = """
+import pathlib, pickle, fl
+from flwr.serverapp.strategy import FedAvg
+from tests.support.resumed_apps import AppUnderTest, model
+assert pathlib.Path(fl.__file__).is_relative_to(pathlib.Path.cwd())
+app = AppUnderTest(pathlib.Path("run"), lambda grid: FedAvg(fraction_train=0.7).start(grid, model(), 2))
+assert app.crash(19)
+pathlib.Path("sites").write_bytes(pickle.dumps(app.sites))
+"""
+
+
+def test_a_recording_of_release_0_2_0_resumes(tmp_path):
+    command = ["git", "archive", "9738fb56", "fl", "tests/support/resumed_apps.py"]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip("needs the repository's history")
+    subprocess.run(["tar", "x"], input=archive.stdout, cwd=tmp_path, check=True)
+    subprocess.run([sys.executable, "-c", RECORD_WITH_OLD_RELEASE], cwd=tmp_path, check=True)
+    app = AppUnderTest(tmp_path / "whole", fedavg)
+    expected, processed = app.run(), app.sites.processed
+    app.directory, app.sites = tmp_path / "run", pickle.loads((tmp_path / "sites").read_bytes())
+    assert (app.run(), app.sites.processed) == (expected, processed)
+    assert 0 < len(app.network.pushed) < processed.total()
 
 
 def test_a_last_message_whose_reply_the_app_ignores_is_still_delivered(tmp_path):

@@ -160,6 +160,20 @@ def test_messages_that_flower_rejects_are_rejected(make_app, flower_log):
     assert "Invalid destination node ID for Message: 12345" in flower_log.text
 
 
+def test_a_message_has_its_object_id_also_after_its_model_has_changed(make_app):
+    app = make_app(
+        """
+        content = RecordDict({"arrays": ArrayRecord([np.zeros(3)])})
+        for value in range(3):
+            content["arrays"]["0"].data = ArrayRecord([np.full(3, float(value))])["0"].data
+            messages = ask(content=content)
+            assert grid.push_messages(messages) == [message.object_id for message in messages]
+        """,
+        ECHO,
+    )
+    simulate_app(app, sites=2)
+
+
 def test_node_ids_and_the_deprecated_create_message(make_app):
     app = make_app(
         """
