@@ -79,8 +79,8 @@ def explain(reason: str, err: BaseException | None) -> str:
     while err is not None and id(err) not in seen:
         seen.add(id(err))
         rule = None
-        # Some downloaders, such as torchvision's, keep only the text of the original error.
-        if type(err).__name__ in _NETWORK_ERRORS or _NO_LOOKUP in reason:
+        # Some downloaders, such as those of torchvision and datasets, keep only the text or name of the original error.
+        if type(err).__name__ in _NETWORK_ERRORS or any(text in reason for text in (_NO_LOOKUP, *_NETWORK_ERRORS)):
             rule = _NETWORK
         elif isinstance(err, OSError) and err.errno in (errno.EPERM, errno.EACCES, errno.EXDEV):
             modules = ["", *(frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(err.__traceback__))]

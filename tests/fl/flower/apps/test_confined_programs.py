@@ -85,7 +85,7 @@ from fl.system._confined.stdlib import explain
 try:
     {statement}
 except OSError as err:
-    os.write(3, explain("failed", err).encode())
+    os.write(3, explain(str(err), err).encode())
 os._exit(0)
 """
     return confinement.call("builtins:exec", f"exec({code!r}, {{}})", timeout_s=120, **options).decode()
@@ -96,6 +96,7 @@ os._exit(0)
     [
         ("subprocess.run([sys.executable, '-c', ''])", "other processes"),
         ("socket.socketpair(type=socket.SOCK_DGRAM)", "no network"),
+        ("raise ConnectionError('cannot reach the Hub (OfflineModeIsEnabled)')", "no network"),
         ("open('{}/data', 'w')", "own directories"),
         ("os.link('{}/link', 'link', follow_symlinks=False)", "own directories"),
         ("posix.symlink('a', 'b')", "own directories"),
@@ -115,7 +116,7 @@ def test_native_code_neither_changes_a_mode_nor_locks_a_granted_file(tmp_path):
         f"fd = os.open('{data}', os.O_RDONLY); posix.chmod('{data}', 0o777); posix.fchmod(fd, 0o777); "
         "assert ctypes.CDLL(None).flock(fd, fcntl.LOCK_EX) == -1; open('missing')"
     )
-    assert outcome(statement, readable=[data]) == "failed"  # a missing file is not blamed on confinement
+    assert outcome(statement, readable=[data]).endswith("'missing'")  # confinement is not blamed for this
     assert data.stat().st_mode & 0o777 == 0o600
 
 
