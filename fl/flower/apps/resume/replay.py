@@ -184,6 +184,15 @@ class Replay(GridLayer):
         if waiting:
             yield from self._wait_live(waiting, timeout)
 
+    def _peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
+        own_ids = {inner_id: key for key in message_ids if (inner_id := self._inner_ids.get(key))}
+        with self._live():
+            for inner_id, reply in self.inner._peek(own_ids, timeout_s):
+                yield own_ids[inner_id], reply
+
+    def _is_replaying(self) -> bool:
+        return bool(self._recording.remaining)
+
     def observe(self, observation: Observation) -> None:
         """See ``AppGrid``. Models are compared like messages. Metrics are not, because they often include timings."""
         if observation.arrays is not None:

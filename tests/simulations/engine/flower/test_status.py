@@ -60,14 +60,14 @@ def test_many_metrics_do_not_displace_the_loss_and_the_accuracy(make_app, tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("project", "cause"), [('name = "my_app!"', "name"), ('name = "a"\nlicense = {file = "LICENSE"}', "LICENSE")]
+    ("project", "cause"), [('name = "my_app!"', "name"), ('name = "a"\nlicense = {file = "LICENSE"}', "license")]
 )
 def test_an_app_that_cannot_be_built_is_simulated_with_a_warning(make_app, tmp_path, capsys, project, cause):
     file = make_app("pass", CLIENT) / "pyproject.toml"
     text = file.read_text().replace('name = "written"', f'{project}\ndependencies = ["flwr>=1.41.0"]')
     file.write_text(
         text.replace("publisher", 'fab-format-version = 1\nflwr-version-target = "1.41.0"\npublisher')
-        if cause == "LICENSE"
+        if cause == "license"
         else text
     )
     with pytest.raises(ConfigError, match=f"^cannot build the Flower app in .*: .*{cause}"):
