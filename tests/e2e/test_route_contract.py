@@ -55,7 +55,7 @@ def result_of(config, folder):
 def deploy(route, bare_labels, tmp_path_factory, *, uploads=False):
     centre = RealCentre(tmp_path_factory.mktemp("contract"), sites=0, route=route)
     folder, labels = tmp_path_factory.mktemp("out"), ("queued", *bare_labels)
-    configs = {label: config_of(label, folder, labels) for label in labels}
+    configs = {label: config_of(label, folder, labels, "sent_again" if label == "bare" else "") for label in labels}
 
     def complete(client, name):
         centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run", timeout_s=800)
@@ -264,6 +264,11 @@ def test_pushing_does_not_wait_and_a_node_executes_its_messages_in_order(observe
 def test_a_reply_is_returned_once(observed):
     missing = [UNAVAILABLE]
     assert observed("unknown_ids") == {"pulled": missing, "unknown": missing, "empty": missing, "none": []}
+
+
+@pytest.mark.parametrize("run", [grid for grid in GRIDS if grid != "direct-bare"], indirect=True)
+def test_a_message_that_is_sent_again_after_its_reply_is_executed_again(observed):
+    assert observed("sent_again") == [[], ["stored"]]
 
 
 def test_a_message_to_an_unknown_node_does_not_affect_the_others(observed):

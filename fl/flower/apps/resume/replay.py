@@ -33,7 +33,7 @@ from fl.flower.apps.resume.divergence import Description, DivergenceError, descr
 from fl.flower.apps.resume.recording import Recording
 from fl.flower.apps.seed import unaffected
 from fl.flower.wire import app_messages
-from fl.flower.wire.messages import NODE_UNAVAILABLE, cached_object_ids, set_id
+from fl.flower.wire.messages import NODE_UNAVAILABLE, set_id
 from fl.journal.app_run import REPLAY
 from fl.journal.event_log import Journal
 
@@ -342,10 +342,13 @@ class Replay(GridLayer):
         self._append(kind, messages=described, created_at=created_at, sites=sites, round=round_of(messages), **fields)
 
     def _new_ids(self, messages: Sequence[Message]) -> list[str]:
-        """A settled message that is sent again gets a random id, because the recording has one outcome for each id."""
-        with cached_object_ids():
-            ids = [message.object_id for message in messages]
-        ids = [secrets.token_hex(32) if key in self._used_ids and key not in self._open else key for key in ids]
+        """Return the object ids. No settled id is reused, because the recording has one outcome for each."""
+        ids = []
+        for message in messages:
+            while (key := message.object_id) in self._used_ids and key not in self._inner_ids:
+                message.metadata.created_at += 1e-6  # or else the site would answer from its stored reply
+            has_timed_out = key in self._used_ids and key not in self._open
+            ids.append(secrets.token_hex(32) if has_timed_out else key)
         self._used_ids.update(ids)
         return ids
 

@@ -198,12 +198,12 @@ def test_an_unanswered_message_is_resent_as_it_was_under_the_id_that_the_app_kno
     assert second.metadata.ttl > first.metadata.ttl
 
 
-def test_a_message_that_is_sent_again_after_its_reply_resumes(tmp_path):
+def test_a_message_that_is_sent_again_after_its_reply_is_executed_again(tmp_path):
     def main(grid):
         messages = ask([2], model())
         return [len(grid.send_and_receive(messages, timeout=1)) for _ in range(3)]
 
-    assert check_every_crash(tmp_path, main).run() == [1, 1, 1]
+    assert check_every_crash(tmp_path, main).sites.processed == {2: 3}
 
 
 RECORD_WITH_OLD_RELEASE = """

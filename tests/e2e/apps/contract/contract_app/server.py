@@ -182,6 +182,10 @@ class Checks:
         cases = {"pulled": [key], "unknown": ["0" * 64], "empty": [""], "none": []}
         return {name: [outcome(reply) for reply in self.grid.pull_messages(ids)] for name, ids in cases.items()}
 
+    def check_sent_again(self):
+        message = self.message("query.swap", stored=ConfigRecord({"a": 1}))
+        return [list(self.ask(message)[0].content) for _ in range(2)]
+
     def check_unknown_node(self):
         ids = self.push(self.message("query", node=4711), self.message("query"))
         return {"accepted": [bool(key) for key in ids], "other": outcome(self.collect(ids[1:])[0])}
