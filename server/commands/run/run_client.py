@@ -541,9 +541,9 @@ def _rounds(run: RunRow, journals: Path) -> dict[str, Any]:
 
 def _files(run: RunRow, journals: Path | None) -> Path | None:
     """Return the directory of the files that a Flower app's ServerApp wrote, if any."""
-    from fl.journal.app_run import FILES
+    from fl.journal.app_run import _output_directory
 
-    folder = journals / run.name / FILES if journals and run.is_app else None
+    folder = _output_directory(journals / run.name) if journals and run.is_app else None
     return folder if folder and folder.is_dir() and any(folder.iterdir()) else None
 
 

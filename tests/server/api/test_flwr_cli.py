@@ -12,6 +12,7 @@ import uvicorn
 from sqlalchemy import select
 
 from server import web
+from server.client import Client
 from server.store import audit
 from server.store.tables import Run
 from tests.support import browser as chromium
@@ -100,6 +101,12 @@ def test_a_large_app_is_queued_listed_and_stopped_as_the_user(centre, flwr):
     with centre.store.read() as session:
         entries = [(row.action, row.who) for row in audit.rows(session) if row.subject == run.name]
     assert entries == [("run.start", "ada"), ("run.stop", "ada")]
+
+    assert f"https://{centre.address}/runs/{run.name}/files.zip" in flwr.run("pull", run_id)
+    (files := centre.actions.home.runs / run.name / "files").mkdir(exist_ok=True)
+    (files / "a%20b").write_bytes(b"output")  # needs a real server: Starlette's test client decodes a path twice
+    with Client(f"https://{centre.address}", control_planes.LOCAL_TOKEN, ca=centre.ca) as client:
+        assert b"".join(client.download_run_file(run.name, "a%20b")) == b"output"
 
 
 def test_the_log_is_shown_once_or_streamed_across_a_restart_until_the_run_ends(centre, flwr):

@@ -28,7 +28,7 @@ from tests.support import control_planes
 
 API = "/api/v1/runs/app/files"
 CONTENT = {
-    '<b>"é #?%20.html': b"<script>alert(1)</script>",
+    '<b>"é #?%.html': b"<script>alert(1)</script>",
     "empty": b"",
     "plots/a/loss.svg": b"<svg/>",
     "plots/b.svg": b"<svg></svg>",
