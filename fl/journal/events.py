@@ -34,7 +34,7 @@ class Event:
 
 def kind_of(cls: type[Event]) -> str:
     """``RoundOpened`` → ``round_opened``."""
-    return _snake_case(cls.__name__)
+    return _snake_case(cls.__name__.lstrip("_"))
 
 
 @functools.cache
@@ -93,7 +93,7 @@ class RunSuspended(Event):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class RunWaiting(Event):
+class _RunWaiting(Event):
     """A running Flower app waits for more ``sites``, or is in a ``replay``; without a ``cause``, it has continued."""
 
     cause: str = ""
