@@ -1,7 +1,6 @@
 """Runs a ServerApp's main function with a journal, over sites that are functions in this process."""
 
 import contextlib
-import copy
 import dataclasses
 import io
 
@@ -14,6 +13,7 @@ from fl.flower.apps import process
 from fl.flower.apps.grid import AppGrid
 from fl.flower.apps.recorder import Recorder
 from fl.flower.apps.resume.replay import Replay
+from fl.flower.wire import app_messages
 from fl.flower.wire import messages as wire
 from fl.journal import events
 from fl.journal.app_run import AppRun
@@ -37,6 +37,10 @@ def train_or_evaluate(message):
         return RecordDict({"metrics": MetricRecord({"eval_loss": float(weights[0]) * number, "num-examples": 10})})
     metrics = MetricRecord({"loss": float(number), "num-examples": 10 * number})
     return RecordDict({"arrays": ArrayRecord({"w": Array(weights + number)}), "metrics": metrics})
+
+
+def transmitted(message):
+    return app_messages.from_bytes(b"".join(app_messages.to_pieces(message)))
 
 
 class FunctionGrid(AppGrid):
@@ -70,7 +74,7 @@ class FunctionGrid(AppGrid):
 
     def pull_messages(self, message_ids):
         keys = sorted(self._waiting.keys() & set(message_ids), key=lambda key: self._waiting[key].metadata.dst_node_id)
-        answers = [(key, self.answer(copy.deepcopy(self._waiting[key]))) for key in keys]
+        answers = [(key, self.answer(transmitted(self._waiting[key]))) for key in keys]
         return [Message(answer, reply_to=self._waiting.pop(key)) for key, answer in answers if answer is not None]
 
 
