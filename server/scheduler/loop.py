@@ -102,6 +102,8 @@ class _Watched:
     """Number of completed rounds at the last crash."""
     restart_at_s: float = 0.0
     """Earliest time of the next restart (crash backoff)."""
+    inherited: str | None = None
+    """The Flower run from before this controller, until it is seen alive. A centre stops such runs when it starts."""
 
 
 class Controller:
@@ -269,6 +271,7 @@ class Controller:
         elif found.is_finished:
             reason = f"its ServerApp {found.details.removeprefix('ServerApp ') or found.state}"
         else:
+            watched.inherited = None
             return
         # The ServerApp may have recorded a regular end since the last read, which takes precedence.
         self._ingest(run, watched)
@@ -280,7 +283,7 @@ class Controller:
     def _end_app(self, run: Run, watched: _Watched, found: FlowerRun) -> bool:
         """End a Flower app's run if SuperLink shows that it did not crash, and return whether it does."""
         has_begun = watched.ingest.seen.started_line >= run.from_line
-        if found.state == "stopped" and watched.asked_to_end != run.flower_run:
+        if found.state == "stopped" and run.flower_run not in (watched.asked_to_end, watched.inherited):
             self.transitions.move(run, "stop", "it was stopped in SuperLink")
         elif not has_begun and found.details.startswith(FLOWER_EXCEPTION) and "cannot write" not in found.details:
             self.transitions.move(run, "fail", found.details)  # the same bundle would fail in the same way again
@@ -433,7 +436,7 @@ class Controller:
             ingest = Ingest(run.number, journal, run.lines, is_secure=bool(config.get("secagg")))
             answer = journal / RESULT if run.run_kind.is_query else None
             app = AppRun.load(journal) if run.is_app else None
-            watched = self._watched[run.number] = _Watched(ingest, answer, app)
+            watched = self._watched[run.number] = _Watched(ingest, answer, app, inherited=run.flower_run)
         return watched
 
     def _ingest(self, run: Run, watched: _Watched) -> None:

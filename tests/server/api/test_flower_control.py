@@ -363,6 +363,7 @@ def test_the_number_of_a_users_log_streams_is_limited(centre, monkeypatch):
 def test_fl_up_refuses_the_app_of_anyone_but_its_local_operator(centre, monkeypatch):
     monkeypatch.setattr("server.scheduler.uploaded_tasks._is_local_federation", lambda home: True)
     browser_of(centre, "root", "admin", ["*"])
+    centre.users.set_permission(control_planes.OPERATOR, "root", "submit-code", is_granted=True)
     runs = centre.app.state.context.actions.runs
     with pytest.raises(ConfigError, match="the sites of fl up"):
         runs.submit_bundle(audit.Actor(who="root", via="api"), fab.from_files(APP_FILES), {})
