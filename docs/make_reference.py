@@ -61,7 +61,7 @@ FIELDS: Mapping[str, str] = {
     "base": "SHA-256 of the frozen tensors, which stay at the sites",
     "base_bytes": "size of the frozen tensors",
     "because": "why the round closed",
-    "cause": "what a suspended run waits for: `training_window`, `approval` or `sites`",
+    "cause": "what a run waits for: `training_window`, `approval`, `sites` or `replay`",
     "clipped": "number of update elements that were clipped at `secagg.clip`",
     "next_clips": "the ranges above `secagg.clip` that the next round proposes, by tensor or strategy variable",
     "code": "machine-readable failure code; see below",
