@@ -298,14 +298,12 @@ ALWAYS = {
     "measure": "question models metrics cohort quorum model_options wait_for_sites counts count_sites selected_sites",
     "strategy": "server_learning_rate server_momentum tau second_moment_start beta_1 beta_2 bias_correction "
     "trimmed_fraction control_clip num_malicious_sites num_selected_sites max_iterations smoothing weighted",
-    "task": "network centred classes size channels window ground group frames exclude label_file "
-    "analyses "
+    "task": "network centred classes size channels window ground group frames exclude label_file analyses "
     "file_column label_column columns categories dates yes_no separator decimal header value_map censored totals_row "
-    "scale missing base text prompt prompt_template chat max_tokens rank alpha lora_factors target_modules dtype ridge "
-    "weights trials firth "
-    "entry times complete_cases "
-    "robust stratified family offset exposure site_effects by step until time event trees depth learning_rate bins "
-    "contrasts by_site min_leaf l2 growth",
+    "scale missing base text prompt prompt_template chat max_tokens rank alpha lora_factors target_modules dtype "
+    "ridge weights trials firth entry times complete_cases robust stratified family offset exposure site_effects by "
+    "step until time event trees depth learning_rate bins contrasts by_site min_leaf l2 growth filter formula strata "
+    "ties ph_test",
 }
 """By table, the keys that are used wherever loading accepts them, although their effect may depend on the data."""
 

@@ -71,6 +71,7 @@ ELSEWHERE = {
     "tests/fl/worker/test_holdout_policy.py": "data.holdouts",
     "tests/fl/worker/test_analyses.py": "analyses.allow analyses.max_terms_per_row analyses.min_time_step "
     "analyses.max_depth analyses.max_sums analyses.min_cell",
+    "tests/fl/analyses/test_inference.py": "analyses.site_estimates",
     "tests/fl/tasks/test_access.py": "data.model_dirs",
     "tests/fl/privacy": "privacy.epsilon_per_run privacy.delta privacy.modes privacy.protects privacy.group",
 }
