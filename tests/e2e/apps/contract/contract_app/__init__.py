@@ -9,11 +9,12 @@ TIMEOUT_S = 120
 
 
 def wait_for(condition):
-    deadline = time.monotonic() + TIMEOUT_S
+    deadline, pause_s = time.monotonic() + TIMEOUT_S, 0.02
     while not (found := condition()):
         if time.monotonic() > deadline:
             raise TimeoutError
-        time.sleep(0.02)
+        time.sleep(pause_s)
+        pause_s = min(2 * pause_s, 0.5)  # each poll costs SuperLink CPU time
     return found
 
 
