@@ -21,7 +21,7 @@ from typing import BinaryIO
 from fl.config import plugins, uploads
 from fl.errors import BusyError
 from fl.journal import events, spool
-from fl.journal.app_run import _DISCARDED_FILES, _EARLIER_FILES, FILES, REPLAY
+from fl.journal.app_run import _EARLIER_FILES, _KEPT_FILES, FILES, REPLAY
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BROADCAST
 from fl.journal.event_log import EVENTS, Journal, Reader, load_config, round_directory
@@ -29,7 +29,7 @@ from fl.journal.state import RunState
 
 log = logging.getLogger(__name__)
 
-_APP_FILES = (FILES, _EARLIER_FILES, _DISCARDED_FILES)
+_APP_FILES = (_EARLIER_FILES, _KEPT_FILES, FILES)
 CHECKPOINT_EVENTS = (
     events.ModelInitialised,
     events.SumRecorded,
@@ -151,8 +151,8 @@ def mark_restored(directory: Path, restored_s: float) -> None:
 
 def _remaining(directory: Path, done: set[Path], committed: int) -> Iterator[Path]:
     """Yield the other paths: earlier rounds, the open round's updates, a custom task's module, and an app's files."""
-    yield from all_paths(directory / _EARLIER_FILES)
-    yield from all_paths(directory / FILES)
+    for name in _APP_FILES:
+        yield from all_paths(directory / name)
     for folder, subfolders, names in os.walk(directory):
         parent = Path(folder)
         if parent == directory:

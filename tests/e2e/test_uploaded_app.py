@@ -111,9 +111,9 @@ def test_an_uploaded_app_runs_confined_and_resumes_after_its_process_is_killed(c
 
         return centre.wait(find, "the second round")
 
-    gate = next_gate()
+    gate = first_gate = next_gate()
     os.kill(int(gate.name.removeprefix("gate-")), signal.SIGKILL)
-    gate = next_gate(gate)
+    gate = second_gate = next_gate(gate)
     centre.kill()
     centre.start()
     gate = next_gate(gate)
@@ -129,6 +129,7 @@ def test_an_uploaded_app_runs_confined_and_resumes_after_its_process_is_killed(c
     argv = [sys.executable, "-P", "-m", "fl.cli", "run", "download", name, "--out", out]
     subprocess.run(argv, env=os.environ | remote_access(centre), check=True)
     found = {str(path.relative_to(out)): path.read_bytes() for path in out.rglob("*") if path.is_file()}
+    assert found.pop(f"files.kept/1/{first_gate.name}") == found.pop(f"files.kept/2/{second_gate.name}") == b""
     by_round = [path for n in (1, 2, 3) for path in (f"checkpoints/{n}.npy", f"receipts/round-{n}.json")]
     assert found == {path: (files / path).read_bytes() for path in ("last.npy", "line.png", "rounds.txt", *by_round)}
     assert found["rounds.txt"] == b"1\n2\n3\n"

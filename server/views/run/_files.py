@@ -21,7 +21,7 @@ from typing import Any, BinaryIO
 
 from fl.config.names import printable
 from fl.errors import BusyError, InputError
-from fl.journal.app_run import _output_directory
+from fl.journal.app_run import _KEPT_FILES, _output_directory
 from server.home import Home
 from server.store.tables import Run
 from server.views.page import NotFoundError, Page, check_limit
@@ -77,11 +77,15 @@ def walk(root: Path, folder: tuple[str, ...] = (), after: tuple[str, ...] = ()) 
     with contextlib.ExitStack() as stack:
         try:
             stack.callback(os.close, descriptor := _open(root, folder, os.O_DIRECTORY))
-            names = sorted(os.listdir(descriptor))
+            names = os.listdir(descriptor)
         except (FileNotFoundError, NotADirectoryError):  # the app has not started, or has just removed it
             return
-        for name in names:
+        kept = [_KEPT_FILES] if not folder and (root.parent / _KEPT_FILES).is_dir() else []
+        for name in sorted({*names, *kept}):
             if (parts := (*folder, name)) < after[: len(parts)]:
+                continue
+            if name in kept:
+                yield from walk(root, parts, after)
                 continue
             try:
                 found = os.lstat(name, dir_fd=descriptor)
@@ -106,6 +110,8 @@ def _skip_reason(parts: Sequence[str], mode: int, parent: int) -> str:
 
 def _open(root: Path, parts: Sequence[str], flags: int = 0) -> int:
     flags |= os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK  # opening a named pipe would block
+    if parts and parts[0] == _KEPT_FILES and (root.parent / _KEPT_FILES).is_dir():
+        root = root.parent  # shown among the app's files, but stored outside its reach and its quota
     descriptor = os.open(root, flags)
     for part in parts:
         parent = descriptor

@@ -1,12 +1,13 @@
 """Gives a restarted app the working directory that it had at the same point before the restart.
 
-A replay begins in an empty directory, and the earlier one is kept until the replay has caught up. The rounds in a
+A replay begins in an empty directory, and the earlier one loses only what the app has written again. The rounds in a
 snapshot are not repeated, so each snapshot has a copy of the files. Every ``run`` here is the journal's directory.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import logging
 import os
@@ -14,7 +15,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from fl.journal.app_run import _DISCARDED_FILES, _EARLIER_FILES, FILES, REPLAY
+from fl.journal.app_run import _EARLIER_FILES, _KEPT_FILES, FILES, REPLAY
 from fl.system import quotas
 from fl.system._file_errors import writing
 from fl.system.files import sync_directory, write_atomic
@@ -42,21 +43,58 @@ def starting_empty(run: Path) -> Iterator[None]:
         with contextlib.suppress(OSError):  # they then stay aside, where readers also look
             if earlier.exists():
                 is_inside = Path.cwd().is_relative_to(files)
-                quotas.clear(files)
+                _keep(files)
                 earlier.rename(files)
                 if is_inside:
                     os.chdir(files)
+        _prune(run, is_complete=False)
         raise
-    discard_earlier(run)
+    discard_earlier(run, is_complete=True)
 
 
-def discard_earlier(run: Path) -> None:
-    """Delete the files that were set aside. They are renamed first, so that a crash never puts back half of them."""
-    with writing(run / _EARLIER_FILES):
-        _remove(run / _DISCARDED_FILES)
+def discard_earlier(run: Path, *, is_complete: bool = False) -> None:
+    """Delete the earlier files that the app has written again, and keep the others.
+
+    Until the app is complete, a file counts as written again only if the new one starts with its whole content.
+    """
+    with writing(run / _KEPT_FILES):
         if (run / _EARLIER_FILES).exists():
-            (run / _EARLIER_FILES).rename(run / _DISCARDED_FILES)
-            _remove(run / _DISCARDED_FILES)
+            _keep(run / _EARLIER_FILES)
+    _prune(run, is_complete=is_complete)
+
+
+def _keep(directory: Path) -> None:
+    (kept := directory.with_name(_KEPT_FILES)).mkdir(exist_ok=True)
+    directory.rename(next(path for number in itertools.count(1) if not (path := kept / str(number)).exists()))
+
+
+def _prune(run: Path, *, is_complete: bool) -> None:
+    for kept in list((run / _KEPT_FILES).glob("*")):
+        with contextlib.suppress(OSError, RecursionError), _opened(kept) as old, _opened(run / FILES) as new:
+            _remove_rewritten(old, new, is_complete=is_complete)
+            kept.rmdir()
+            kept.parent.rmdir()
+
+
+def _remove_rewritten(earlier: int, current: int, *, is_complete: bool) -> None:
+    """Compare two open directories without following links. Whatever is missing or cannot be compared stays."""
+    for name in os.listdir(earlier):
+        with contextlib.suppress(OSError):
+            kinds = {stat.S_IFMT(os.lstat(name, dir_fd=parent).st_mode) for parent in (earlier, current)}
+            if kinds == {stat.S_IFDIR}:
+                with _opened(name, earlier) as old, _opened(name, current) as new:
+                    _remove_rewritten(old, new, is_complete=is_complete)
+                os.rmdir(name, dir_fd=earlier)
+            elif len(kinds) == 1 and (is_complete or kinds != {stat.S_IFREG} or _is_prefix(name, earlier, current)):
+                os.unlink(name, dir_fd=earlier)
+
+
+def _is_prefix(name: str, earlier: int, current: int) -> bool:
+    with _opened(name, earlier, os.O_RDONLY) as old, _opened(name, current, os.O_RDONLY) as new:
+        while chunk := os.read(old, _CHUNK_BYTES):
+            if chunk != os.read(new, len(chunk)):
+                return False
+    return True
 
 
 def note_start(run: Path, start: int) -> None:

@@ -121,7 +121,7 @@ class Recording:
             _files.restore(self._directory, self._start, entry.header["calls"])
         self._advance(entry.header, entry.end)
         if not self.remaining:
-            self._discard_earlier_files()
+            _files.discard_earlier(self._directory)
             log.info("replayed the recorded Grid calls; the app has caught up")
         return entry, payload
 
@@ -137,7 +137,9 @@ class Recording:
         """
         if not self.is_enabled:
             return
-        self._discard_earlier_files()
+        if self._has_earlier_files:  # by now, the app has also rewritten what followed its last recorded call
+            _files.discard_earlier(self._directory)
+            self._has_earlier_files = False
         header = self._header(kind, fields)
         pieces = frame(header, payload, self._log.size)
         if self._log.size + sum(map(len, pieces)) > self._limit_bytes:
@@ -176,11 +178,6 @@ class Recording:
             self._log.replace_from(self._start, pieces)
         self._advance(header, size)
         return True
-
-    def _discard_earlier_files(self) -> None:
-        if self._has_earlier_files:
-            _files.discard_earlier(self._directory)
-            self._has_earlier_files = False
 
     def _header(self, kind: str, fields: dict[str, Any]) -> dict[str, Any]:
         elapsed_s = round(self._elapsed_s + time.monotonic() - self._last_entry_at, 3)

@@ -32,6 +32,7 @@ from fl.flower.apps.confinement.confined_child import ProxyGrid
 from fl.flower.apps.grid import AppGrid, GridLayer, Observation
 from fl.flower.apps.process import run_app
 from fl.flower.apps.recorder import Recorder
+from fl.flower.apps.resume._files import starting_empty
 from fl.flower.apps.resume.recording import Recording
 from fl.flower.apps.resume.replay import Replay
 from fl.flower.gateway_client import SOCKET_ENV_VAR
@@ -260,24 +261,28 @@ def test_a_killed_app_continues_from_a_snapshot(tmp_path, monkeypatch):
         from flwr.serverapp.strategy import FedAvg
         def evaluate(number, arrays):
             print("evaluated", number)
-            if number == 3 and Path("crash").exists():
-                os.unlink("crash")
+            with open("log", "a") as log:
+                log.write(str(number))
+            if number == 3 and context.run_config["crash"]:
+                Path("crashed").touch()
                 os.kill(os.getpid(), 9)
         FedAvg(fraction_evaluate=0.0).start(grid, ArrayRecord([np.random.rand(20_000)]), 4, evaluate_fn=evaluate)
     """
     whole, killed = (new_run(tmp_path / name, bundle_of(body)) for name in ("whole", "killed"))
-    (killed / FILES).mkdir(exist_ok=True)
-    (killed / FILES / "crash").touch()
 
-    def start(directory):
-        recorded(directory, Sites(), lambda grid: run_confined(grid, context_with(), directory, SEED))
+    def start(directory, crash=False):
+        context = Context(7, 1, {}, RecordDict(), {"crash": crash})
+        with starting_empty(directory):
+            recorded(directory, Sites(), lambda grid: run_confined(grid, context, directory, SEED))
 
     start(whole)
     with pytest.raises(ProcessError):
-        start(killed)
+        start(killed, crash=True)
     with contextlib.redirect_stdout(io.StringIO()) as output:
         start(killed)
     assert re.findall(r"evaluated (\d)", output.getvalue()) == ["0", "3", "4"]
+    assert {path.name: path.read_text() for path in (killed / FILES).iterdir()} == {"log": "01234"}
+    assert [path.name for path in (killed / "files.kept/1").iterdir()] == ["crashed"]
     assert load_state(killed).final_model.model_digest == load_state(whole).final_model.model_digest
 
 

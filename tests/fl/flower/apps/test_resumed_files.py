@@ -9,6 +9,7 @@ from fl.flower.apps.resume._files import starting_empty
 from fl.flower.apps.resume.replay import DivergenceError
 from fl.journal import snapshot
 from fl.journal.app_run import FILES, REPLAY, _output_directory
+from server.views.run import _files
 from tests.support.resumed_apps import AppUnderTest, Crash, model
 
 ROUNDS = 6
@@ -88,6 +89,36 @@ def test_the_earlier_files_survive_replays_that_crash_or_diverge(tmp_path):
     with pytest.raises(DivergenceError):
         app.run()
     assert contents(app.files) == EXPECTED
+
+
+def test_files_that_a_replay_does_not_write_again_can_be_downloaded_and_are_backed_up(tmp_path):
+    app = Writer(tmp_path / "run")
+    app.run()
+    for text in ("first", "second"):
+        (app.files / "checkpoints/once").write_text(text)
+        app.run()
+    kept = {"files.kept/1/checkpoints/once": b"first", "files.kept/2/checkpoints/once": b"second"}
+    assert contents(app.files) == EXPECTED
+    assert [file.path for file in _files.walk(app.files)] == sorted({*EXPECTED, *kept})
+    for path, content in kept.items():
+        assert b"".join(_files.chunks(*_files.open_file(app.files, path))) == content
+        assert app.directory / path in snapshot._remaining(app.directory, set(), ROUNDS)
+
+
+def test_a_result_survives_a_replay_that_catches_up_but_ends_before_it_has_saved(tmp_path):
+    app = Writer(tmp_path / "run")
+    app.run()
+    (app.files / "result").write_text("final")
+
+    def main(grid):
+        (app.files / "result").touch()
+        app.train(grid)
+        raise MemoryError
+
+    app.main = main
+    with pytest.raises(MemoryError):
+        app.run()
+    assert contents(app.directory / "files.kept") == {"1/result": "final"}
 
 
 def test_a_snapshot_of_an_earlier_release_gets_the_latest_files_and_writes_through_no_link(tmp_path):
