@@ -10,7 +10,6 @@ import contextlib
 import itertools
 import os
 import stat
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -67,16 +66,32 @@ def exceeds(directories: Sequence[Path], *, max_bytes: int, max_entries: int) ->
     return False
 
 
-def _trim(directory: Path, *, max_bytes: int, max_entries: int) -> None:
-    """Keep the oldest files that fit, after their process has ended. A tree too large to walk is cleared."""
-    if exceeds([directory], max_bytes=sys.maxsize, max_entries=max_entries):
-        clear(directory)
-    paths = [Path(parent, name) for parent, _, names in os.walk(directory) for name in names]
-    for path in sorted(paths, key=lambda path: path.lstat().st_mtime_ns):
-        if (size_bytes := path.lstat().st_size) > max_bytes:
+def _trim(directory: Path, *, max_bytes: int, max_entries: int, max_depth: int = MAX_DEPTH) -> None:
+    """Keep the oldest files that fit the limits of ``exceeds``, and their directories. The process must have ended."""
+    folders: dict[Path, int] = {}
+    files = []
+    pending = [(directory, 0)]
+    while pending:
+        folder, depth = pending.pop()
+        if depth > max_depth:
+            clear(folder)
+        for path in folder.iterdir():
+            if stat.S_ISDIR((found := _correct_mode(path)).st_mode):
+                folders[path] = found.st_size
+                pending.append((path, depth + 1))
+            else:
+                files.append((found.st_mtime_ns, path, found.st_size))
+    for _, path, size_bytes in sorted(files):
+        parents = [parent for parent in path.parents if parent in folders]
+        needed_bytes, needed_entries = size_bytes + sum(folders[parent] for parent in parents), 1 + len(parents)
+        if needed_bytes > max_bytes or needed_entries > max_entries:
             path.unlink()
-        else:
-            max_bytes -= size_bytes
+            continue
+        max_bytes, max_entries = max_bytes - needed_bytes, max_entries - needed_entries
+        for parent in parents:
+            del folders[parent]
+    for folder in reversed(folders):  # those without a kept file, children first
+        folder.rmdir()
 
 
 def clear(directory: Path) -> None:

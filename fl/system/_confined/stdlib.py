@@ -10,9 +10,11 @@ import errno
 import fcntl
 import functools
 import mimetypes
+import multiprocessing.context
 import os
 import socket
 import struct
+import threading
 import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -50,6 +52,9 @@ def install(own: Sequence[Path]) -> None:
     vars(os).update(chmod=ignore, utime=ignore)
     vars(fcntl).update(flock=_flock)
     vars(socket).update(getaddrinfo=lookup)
+    # ThreadPool needs this lock, which is otherwise a semaphore in /dev/shm.
+    context: Any = multiprocessing.context.BaseContext
+    context.Lock = staticmethod(threading.Lock)
     mimetypes.knownfiles = []  # they exist, but cannot be read
 
 

@@ -28,7 +28,7 @@ from fl.flower.apps import _app_copy
 from fl.flower.apps.confinement import confined_child, confined_wire
 from fl.flower.apps.confinement.confined_calls import _SCRATCH, GridService
 from fl.flower.apps.grid import AppGrid
-from fl.journal.app_run import BUNDLE, FILES
+from fl.journal.app_run import _KEPT_FILES, BUNDLE, FILES
 from fl.system import confinement, quotas
 from fl.system._file_errors import reading, writing
 from fl.workflows.confined import _load_cpu_limit, load_grants
@@ -78,6 +78,10 @@ def run_confined(
     directory = journal_directory.resolve()
     with reading(directory / BUNDLE, JournalError, hint="submit the app again"):
         bundle = (directory / BUNDLE).read_bytes()
+    limits = limits or Limits()
+    if (kept := directory / _KEPT_FILES).exists():  # an app could otherwise gain another quota with each crash
+        with writing(kept):
+            quotas._trim(kept, max_bytes=limits.disk_bytes, max_entries=limits.files, max_depth=quotas.MAX_DEPTH + 1)
     readable, service = load_grants(directory), GridService(grid, directory)
     with _directories(directory) as (files, scratch), contextlib.ExitStack() as stack:
         stack.callback(_app_copy.remove_sources, bundle, files)  # after the child has ended
@@ -111,7 +115,7 @@ def run_confined(
                 variables=_VARIABLES,
                 cpu_limit_s=_load_cpu_limit(directory),
             )
-            supervisor = _Supervisor(stack.enter_context(child), service, (files, scratch), limits or Limits())
+            supervisor = _Supervisor(stack.enter_context(child), service, (files, scratch), limits)
             parent_ends.pop_all()  # from here on, the thread that uses a pipe closes it
         try:
             context.state = supervisor.run([(calls[0], answers[1]) for calls, answers in pipes], output[0])
@@ -244,6 +248,6 @@ class _Supervisor:
     def _disk_error(self) -> RunError:
         return RunError(
             f"the app wrote more than {self._limits.disk_bytes:,} bytes, {self._limits.files:,} files or "
-            f"{quotas.MAX_DEPTH} levels of directories, the limits of an uploaded app, so files were deleted",
+            f"{quotas.MAX_DEPTH} levels of directories, the limits of an uploaded app; any excess was deleted",
             hint="keep fewer checkpoints; fl run files RUN lists the files that were kept",
         )

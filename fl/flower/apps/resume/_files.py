@@ -7,6 +7,7 @@ snapshot are not repeated, so each snapshot has a copy of the files. Every ``run
 from __future__ import annotations
 
 import contextlib
+import errno
 import itertools
 import json
 import logging
@@ -23,6 +24,28 @@ from fl.system.files import sync_directory, write_atomic
 log = logging.getLogger(__name__)
 
 _CHUNK_BYTES = 1024**2
+_MAX_COPIED_BYTES = 12 * 1024**3
+"""Limit of a run's copies together, which an uploaded app's quota does not see. One copy of a full quota fits."""
+_ENTRY_BYTES = 64 * 1024
+"""Counted for each file or directory, so that their number is limited too."""
+_MAX_DEPTH = 64
+
+
+class _Budget:
+    """The room for a new copy. It is checked while copying, because the app can add huge sparse files at any time."""
+
+    def __init__(self, replay: Path, replaced: Path) -> None:
+        self._left_bytes = _MAX_COPIED_BYTES
+        for listing in replay.glob("paths-*"):
+            self.spend(listing.stat())
+        for copies in set(replay.glob("files-*")) - {replaced}:
+            for path, parent in _walk(copies):
+                self.spend(os.lstat(Path(path).name, dir_fd=parent))
+
+    def spend(self, found: os.stat_result, depth: int = 0) -> None:
+        self._left_bytes -= found.st_size + _ENTRY_BYTES
+        if self._left_bytes < 0 or depth > _MAX_DEPTH:
+            raise OSError(errno.EDQUOT, f"the copies would exceed {_MAX_COPIED_BYTES:,} bytes or {_MAX_DEPTH} levels")
 
 
 @contextlib.contextmanager
@@ -99,6 +122,10 @@ def _is_prefix(name: str, earlier: int, current: int) -> bool:
 
 def note_start(run: Path, start: int) -> None:
     """Record which paths exist when a strategy starts, so that ``restore`` can repeat their deletion."""
+    for listing in (run / REPLAY).glob("paths-*"):
+        if not listing.with_name(listing.name.replace("paths", "files")).exists():  # its strategy left no copy
+            with writing(listing):
+                listing.unlink()
     if (run / FILES).exists():
         write_atomic(run / REPLAY / f"paths-{start}", json.dumps([path for path, _ in _walk(run / FILES)]))
 
@@ -119,7 +146,7 @@ def saving(run: Path, start: int, calls: int) -> Iterator[None]:
             _remove(partial)
             partial.mkdir()
             with _opened(run / FILES) as source, _opened(partial) as target:
-                _copy_tree(source, target, older[0] if older else None)
+                _copy_tree(source, target, older[0] if older else None, _Budget(run / REPLAY, copy.parent))
             copy.parent.mkdir(exist_ok=True)
             partial.rename(copy)
             sync_directory(copy.parent)
@@ -157,7 +184,7 @@ def _copy_of(run: Path, start: int, calls: int) -> Path:
     return run / REPLAY / f"files-{start}" / str(calls)
 
 
-def _copy_tree(source: int, target: int, previous: Path | None) -> None:
+def _copy_tree(source: int, target: int, previous: Path | None, budget: _Budget | None = None, depth: int = 0) -> None:
     """Copy between open directories, with hard links to the unchanged files of a previous copy.
 
     A confined app's threads can replace any entry meanwhile, so each is opened relative to its parent, never through
@@ -165,6 +192,8 @@ def _copy_tree(source: int, target: int, previous: Path | None) -> None:
     """
     for name in os.listdir(source):
         found, before = os.lstat(name, dir_fd=source), previous and previous / name
+        if budget:
+            budget.spend(found, depth)
         before = before if before and not before.is_symlink() and before.exists() else None
         with contextlib.suppress(FileNotFoundError):
             present = os.lstat(name, dir_fd=target)
@@ -177,7 +206,7 @@ def _copy_tree(source: int, target: int, previous: Path | None) -> None:
             with contextlib.suppress(FileExistsError):
                 os.mkdir(name, dir_fd=target)
             with _opened(name, source) as inner_source, _opened(name, target) as inner_target:
-                _copy_tree(inner_source, inner_target, before)
+                _copy_tree(inner_source, inner_target, before, budget, depth + 1)
         elif before and (before.stat().st_size, before.stat().st_mtime_ns) == (found.st_size, found.st_mtime_ns):
             os.link(before, name, dst_dir_fd=target)
         elif stat.S_ISREG(found.st_mode):

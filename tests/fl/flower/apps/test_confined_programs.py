@@ -6,11 +6,11 @@ import socket
 import pytest
 
 from fl.errors import RunError
-from fl.flower.apps.confinement.confined import run_confined
+from fl.flower.apps.confinement.confined import Limits, run_confined
 from fl.flower.wire.messages import identity
 from fl.journal import snapshot
 from fl.journal.app_run import FILES
-from fl.system import confinement
+from fl.system import confinement, quotas
 from fl.workflows.confined import _load_cpu_limit, _save_cpu_limit
 from server.settings.projects import grants_of
 from tests.fl.flower.apps.test_confined import SEED, Sites, bundle_of, context_with, new_run, run
@@ -20,6 +20,7 @@ pytestmark = needs_confinement
 
 PROGRAM = """
 import asyncio, mimetypes, shutil, sqlite3, tempfile, urllib.request, zoneinfo
+from multiprocessing.pool import ThreadPool
 import filelock
 from matplotlib.figure import Figure
 os.mkdir("round-1")
@@ -44,6 +45,8 @@ with filelock.FileLock("lock"):
         pass
 filelock.FileLock("lock").acquire(timeout=0)
 assert asyncio.run(asyncio.to_thread(int, "7")) == 7
+with ThreadPool(2) as pool:
+    assert pool.map(abs, [-7]) == [7]
 database = sqlite3.connect("results.db")
 database.executescript("pragma journal_mode=wal; create table t(a); insert into t values (7); vacuum")
 assert database.execute("select a from t").fetchall() == [(7,)]
@@ -95,6 +98,7 @@ os._exit(0)
     ("statement", "rule"),
     [
         ("subprocess.run([sys.executable, '-c', ''])", "other processes"),
+        ("multiprocessing.get_context('fork').Pool(1)", "other processes"),
         ("socket.socketpair(type=socket.SOCK_DGRAM)", "no network"),
         ("raise ConnectionError('cannot reach the Hub (OfflineModeIsEnabled)')", "no network"),
         ("open('{}/data', 'w')", "own directories"),
@@ -128,3 +132,26 @@ def test_an_app_over_its_projects_cpu_limit_fails_instead_of_being_restarted(tmp
         run_confined(Sites(), context_with(), directory, SEED)
     _save_cpu_limit(directory, grants_of(projects, "free").cpu_limit_s)
     assert _load_cpu_limit(directory) == 0
+
+
+@pytest.mark.parametrize(("max_entries", "kept"), [(2, 1), (4, 3), (12, 3), (13, 4), (100, 4)])
+def test_too_many_or_too_deep_files_lose_only_the_excess(tmp_path, max_entries, kept):
+    paths = [tmp_path / name for name in ("model", "plots/b", "plots/a", "d/" * 8 + "fits", "d/" * 9 + "deep")]
+    for age, path in enumerate(paths):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+        os.utime(path, (age, age))
+    (tmp_path / "latest").symlink_to("plots")
+    quotas._trim(tmp_path, max_bytes=2**20, max_entries=max_entries)
+    assert [path for path in paths if path.exists()] == paths[:kept]
+    assert not quotas.exceeds([tmp_path], max_bytes=2**20, max_entries=max_entries)
+
+
+def test_the_files_of_earlier_starts_share_one_quota(tmp_path):
+    directory = new_run(tmp_path / "run", bundle_of("pass"))
+    paths = [directory / f"files.kept/{start}" / ("d/" * 8) / "model" for start in (1, 2, 3)]
+    for path in paths:
+        path.parent.mkdir(parents=True)
+        path.write_bytes(bytes(400_000))
+    run_confined(Sites(), context_with(), directory, SEED, Limits(disk_bytes=2**20))
+    assert [path for path in paths if path.exists()] == paths[:2]

@@ -5,6 +5,7 @@ import shutil
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
+from fl.flower.apps.resume import _files as copies
 from fl.flower.apps.resume._files import starting_empty
 from fl.flower.apps.resume.replay import DivergenceError
 from fl.journal import snapshot
@@ -141,3 +142,19 @@ def test_a_snapshot_of_an_earlier_release_gets_the_latest_files_and_writes_throu
         app.run()
     assert contents(files) == dict.fromkeys("0123456", "saved")
     assert outside.read_text() == "kept"
+
+
+def test_the_copies_of_all_strategies_share_one_limit(tmp_path, monkeypatch, caplog):
+    caplog.set_level(logging.WARNING)
+    monkeypatch.setattr(copies, "_MAX_COPIED_BYTES", 3_000_000)
+    (tmp_path / FILES).mkdir()
+    (tmp_path / REPLAY).mkdir()
+    (tmp_path / FILES / "model").write_bytes(bytes(1_000_000))
+    for start in range(5):
+        copies.note_start(tmp_path, start)
+        for calls in (1, 2):
+            with copies.saving(tmp_path, start, calls):
+                pass
+    assert set(contents(tmp_path / REPLAY)) == {"files-0/2/model", "files-1/2/model", "paths-0", "paths-1", "paths-4"}
+    assert "the copies would exceed" in caplog.text
+    assert (tmp_path / FILES / "model").stat().st_size == 1_000_000
