@@ -1,9 +1,8 @@
 """The conformance suite: an unmodified Flower app observes the same behaviour on every Grid.
 
 ``apps/contract`` runs on plain Flower, as the reference, in the simulator, and on one federation per route. There,
-``queued`` gets all layers of the Grid; ``uploaded`` is also confined; ``bare`` is submitted to SuperLink and gets only
-``DirectGrid``; ``bystander`` only shares the sites. Each expectation that depends on the Grid is a difference that
-``docs/coming-from-flower.md`` lists.
+``queued`` gets all layers of the Grid; ``uploaded`` is also confined; ``bystander`` is submitted to SuperLink and only
+shares the sites. Each expectation that depends on the Grid is a difference that ``docs/coming-from-flower.md`` lists.
 """
 
 import json
@@ -27,12 +26,11 @@ pytestmark = pytest.mark.federation
 
 APP = Path(__file__).parent / "apps" / "contract"
 SITES = ("site-1", "site-2")
-SITE_OF = {"queued": "site-1", "bare": "site-2", "bystander": "site-2", "uploaded": "site-2"}
+SITE_OF = {"queued": "site-1", "bystander": "site-2", "uploaded": "site-2"}
 GRIDS = [
     "flower-flower",
     "simulator-simulated",
     "direct-queued",
-    "direct-bare",
     pytest.param("direct-uploaded", marks=needs_confinement),
     "superlink-queued",
 ]
@@ -52,10 +50,10 @@ def result_of(config, folder):
     return types.SimpleNamespace(label=label, config=config, observed=observed, executed=executed)
 
 
-def deploy(route, bare_labels, tmp_path_factory, *, uploads=False):
+def deploy(route, tmp_path_factory, *, uploads=False):
     centre = RealCentre(tmp_path_factory.mktemp("contract"), sites=0, route=route)
-    folder, labels = tmp_path_factory.mktemp("out"), ("queued", *bare_labels)
-    configs = {label: config_of(label, folder, labels, "sent_again" if label == "bare" else "") for label in labels}
+    folder, labels = tmp_path_factory.mktemp("out"), ("queued", "bystander")
+    configs = {label: config_of(label, folder, labels) for label in labels}
 
     def complete(client, name):
         centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run", timeout_s=800)
@@ -68,8 +66,8 @@ def deploy(route, bare_labels, tmp_path_factory, *, uploads=False):
         counter = SuperLinkMessages(centre.home)
         with centre.client() as client, centre.home.connect() as control:
             name = client.start_app(APP, configs["queued"])
-            ids = [control.start_run(fab.from_directory(APP), configs[label]) for label in bare_labels]
-            centre.wait(lambda: all(control.run(run_id).is_finished for run_id in ids), "the runs", timeout_s=800)
+            run_id = control.start_run(fab.from_directory(APP), configs["bystander"])
+            centre.wait(lambda: control.run(run_id).is_finished, "the bystander", timeout_s=800)
             complete(client, name)
             runs = {label: result_of(config, folder) for label, config in configs.items()}
             if uploads:
@@ -107,12 +105,12 @@ def simulator(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def direct(tmp_path_factory):
-    return deploy("direct", ("bare", "bystander"), tmp_path_factory, uploads=not needs_confinement.args[0])
+    return deploy("direct", tmp_path_factory, uploads=not needs_confinement.args[0])
 
 
 @pytest.fixture(scope="module")
 def superlink(tmp_path_factory):
-    return deploy("superlink", ("bystander",), tmp_path_factory)
+    return deploy("superlink", tmp_path_factory)
 
 
 @pytest.fixture(params=GRIDS)
@@ -177,7 +175,7 @@ def test_the_client_app_gets_the_run_config_and_the_node_config(run, label, obse
     assert [path.parts[-2:] for path in paths.values()] == [(site, "data"), (site, "secagg")]
     rest = {key: value for key, value in at_site["node_config"].items() if key not in (*paths, "run-name")}
     assert rest == {"site": site, "ward": f"ward of {site}", "partition-id": 0, "num-partitions": 1}
-    assert ("run-name" in at_site["node_config"]) == (label != "bare")
+    assert "run-name" in at_site["node_config"]
 
 
 def test_metadata_reaches_the_site_and_the_reply_refers_to_its_message(observed):
@@ -266,7 +264,6 @@ def test_a_reply_is_returned_once(observed):
     assert observed("unknown_ids") == {"pulled": missing, "unknown": missing, "empty": missing, "none": []}
 
 
-@pytest.mark.parametrize("run", [grid for grid in GRIDS if grid != "direct-bare"], indirect=True)
 def test_a_message_that_is_sent_again_after_its_reply_is_executed_again(observed):
     assert observed("sent_again") == [[], ["stored"]]
 
