@@ -87,7 +87,7 @@ class Delivery(AppGrid):
 
     def push_messages(self, messages: Iterable[Message], *, prefetch: link.FileRef | None = None) -> Iterable[str]:
         """See ``DirectGrid``. As for a node that does not exist, the id is empty for a site that is not permitted."""
-        messages = [_snapshot(message) for message in messages]
+        messages = list(_snapshots(messages))
         with self._calling_superlink():
             if any(message.metadata.dst_node_id not in self._names for message in messages):
                 self.get_nodes()
@@ -221,9 +221,16 @@ class Delivery(AppGrid):
         return replies
 
 
-def _snapshot(message: Message) -> Message:
-    """Copy a message without its arrays' data, because strategies change their records after sending them."""
-    records = {name: type(record)(dict(record)) for name, record in message.content.items()}  # type: ignore[arg-type]
-    copied = copy.copy(message)
-    copied.content = RecordDict(records)
-    return copied
+def _snapshots(messages: Iterable[Message]) -> Iterator[Message]:
+    """Copy messages without their arrays' data, because strategies change their records after sending them.
+
+    The copies share the records that have the same values, so that Flower hashes a model once for all sites.
+    """
+    shared: dict[object, app_messages.Record] = {}
+    for message in messages:
+        copied = copy.copy(message)
+        copied.content = RecordDict()
+        for name, record in message.content.items():
+            owned = app_messages._copy_record(record)
+            copied.content[name] = shared.setdefault(app_messages._identity(owned), owned)
+        yield copied

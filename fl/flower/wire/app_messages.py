@@ -12,7 +12,7 @@ import json
 import struct
 import time
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
 from flwr.app.message import make_message
@@ -111,6 +111,48 @@ def resend_copy(message: Message, created_at: float) -> Message:
     return resent
 
 
+class _Hashed(NamedTuple):
+    """Stands for a record while its message is hashed. It keeps the values alive, so their addresses stay unique."""
+
+    object_id: str
+    record: object
+
+
+class _ObjectIds:
+    """Computes object ids, and hashes a record only once for all messages that share its values.
+
+    It hashes copies, because Flower leaves memory views in a hashed array, which can then not be pickled.
+    """
+
+    def __init__(self) -> None:
+        self._hashed: dict[object, _Hashed] = {}
+        self._latest: dict[object, _Hashed] = {}
+
+    def of(self, message: Message) -> str:
+        """Return the object id of a message with content. No array's buffer may change between calls."""
+        content, self._latest = message.content.copy(), {}
+        for name, record in message.content.items():
+            key = _identity(record)
+            if key not in self._hashed:
+                owned = _copy_record(record)
+                self._hashed[key] = _Hashed(owned.object_id, owned)
+            vars(content)["_data"][name] = self._latest[key] = self._hashed[key]
+        return make_message(message.metadata, content=content).object_id
+
+    def release(self) -> None:
+        """Keep only the latest message's records, for an app that pushes its messages one by one."""
+        self._hashed = dict(self._latest)
+
+
+def _identity(value: object) -> object:
+    """Return a key that is equal for records which share all their values, and is valid while those are alive."""
+    if isinstance(value, Record):
+        return type(value), *((name, _identity(each)) for name, each in value.items())
+    if isinstance(value, Array):
+        return value.dtype, tuple(value.shape), value.stype, id(value.data)
+    return tuple(map(id, value)) if isinstance(value, list) else id(value)
+
+
 def _check_ttls(messages: Iterable[Message]) -> None:
     """Raise ``ValueError``, as Flower's Grid does, if a message's TTL is not positive."""
     for message in messages:
@@ -141,7 +183,8 @@ def node_from_bytes(data: bytes) -> NodeInfo:
 
 
 def _copy_record(record: Any) -> Any:
-    return type(record)({key: copy.copy(value) for key, value in record.items()})
+    """Copy only the mutable parts, so that the copy has the record's ``_identity``."""
+    return type(record)({key: copy.copy(it) if isinstance(it, Array | list) else it for key, it in record.items()})
 
 
 def _digest(description: Iterable[Any]) -> str:

@@ -17,11 +17,12 @@ from flwr.app import Message, Metadata
 
 from fl.flower.apps.grid import AppGrid
 from fl.flower.wire import objects
+from fl.flower.wire.app_messages import _ObjectIds
 from fl.flower.wire.messages import set_id
 from fl.flower.wire.simulation import SUPERLINK_NODE_ID, NodeInfo, Run, set_source
 from fl.protocol.site_names import NumberedSiteNames
 from simulations.engine.flower.client import Answer, Job
-from simulations.engine.flower.records import _ObjectIds, copy_message
+from simulations.engine.flower.records import copy_message
 from simulations.engine.flower.seeding import preserve_global_state
 from simulations.engine.flower.site_log import SiteLog
 
@@ -151,6 +152,8 @@ class InProcessGrid(AppGrid):
         for message in messages:  # outside the lock, because a generator may call the Grid
             with self._lock:
                 pushed.append(self._push(message))
+        with self._lock:
+            self._object_ids.release()
         return pushed
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:

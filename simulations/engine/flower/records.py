@@ -48,26 +48,6 @@ def copy_context(context: Context) -> Context:
     )
 
 
-class _ObjectIds:
-    """Computes object ids, and hashes a model only once while consecutive messages share its data.
-
-    It hashes copies, because Flower leaves memory views in a hashed array, which can then not be pickled.
-    """
-
-    def __init__(self) -> None:
-        self._hashed: dict[object, ArrayRecord] = {}
-
-    def of(self, message: Message) -> str:
-        content, hashed = message.content.copy(), dict[object, ArrayRecord]()
-        for name, record in message.content.items():
-            if isinstance(record, ArrayRecord):
-                key = tuple((part, a.dtype, tuple(a.shape), a.stype, id(a.data)) for part, a in record.items())
-                owned = self._hashed.get(key) or ArrayRecord({part: _own_array(a) for part, a in record.items()})
-                content[name] = hashed[key] = owned
-        self._hashed = hashed
-        return make_message(message.metadata, content=content).object_id
-
-
 def _own_array(array: Any) -> Array:
     # Bypass the argument validation in ``Array.__init__``. bytes(…) does not copy a bytes object.
     owned = Array.__new__(Array)

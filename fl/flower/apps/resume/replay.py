@@ -343,9 +343,9 @@ class Replay(GridLayer):
 
     def _new_ids(self, messages: Sequence[Message]) -> list[str]:
         """Return the object ids. No settled id is reused, because the recording has one outcome for each."""
-        ids = []
+        ids, object_ids = [], app_messages._ObjectIds()
         for message in messages:
-            while (key := message.object_id) in self._used_ids and key not in self._inner_ids:
+            while (key := object_ids.of(message)) in self._used_ids and key not in self._inner_ids:
                 message.metadata.created_at += 1e-6  # or else the site would answer from its stored reply
             has_timed_out = key in self._used_ids and key not in self._open
             ids.append(secrets.token_hex(32) if has_timed_out else key)

@@ -1,5 +1,6 @@
 """The layer that limits a Flower app to its sites and resends lost messages, over a Grid whose faults a test sets."""
 
+import pickle
 import types
 
 import httpx
@@ -9,8 +10,11 @@ from flwr.app import ConfigRecord, Error, Message, RecordDict
 from fl.errors import ProcessError
 from fl.flower.apps import delivery
 from fl.flower.apps.delivery import Delivery
+from fl.flower.apps.resume.replay import Replay
 from fl.flower.wire import messages as wire
+from fl.journal.app_run import AppRun
 from server.gateway.superlink.uploads import RESTARTED as GATEWAY_RESTARTED
+from tests.support.recorded_apps import model
 
 
 class FaultyGrid:
@@ -45,6 +49,18 @@ def test_an_app_neither_sees_nor_reaches_another_site():
     assert grid.site_of(9) == "node-9"
     assert [bool(key) for key in grid.push_messages([message(9), message(7)])] == [False, True]
     assert [sent.metadata.dst_node_id for sent in flower.received.values()] == [7]
+
+
+def test_sites_share_one_copy_of_a_model_and_the_app_can_still_pickle_and_change_it(tmp_path):
+    flower, arrays = FaultyGrid(), model()
+    with AppRun(app="tests/app", run_config={}).create_journal(tmp_path, durable=False) as journal:
+        grid = Replay(Delivery(flower), journal, limit_bytes=2**20)
+        for value in (1, 2):
+            arrays["w"].data = model(value)["w"].data
+            ids = grid.push_messages(Message(RecordDict({"arrays": arrays}), node, "train") for node in (7, 9))
+            first, second = (flower.received[key].content["arrays"] for key in ids)
+            assert first is second
+            assert first["w"].numpy()[0] == pickle.loads(pickle.dumps(arrays))["w"].numpy()[0] == value
 
 
 def test_a_message_for_an_offline_node_is_sent_only_once_its_site_is_known(monkeypatch):

@@ -174,6 +174,31 @@ def test_a_message_has_its_object_id_also_after_its_model_has_changed(make_app):
     simulate_app(app, sites=2)
 
 
+def test_shared_records_are_hashed_once_and_can_be_pickled_after_sending(make_app):
+    app = make_app(
+        """
+        import pickle
+        from unittest.mock import patch
+        from flwr.app import ConfigRecord
+        config = ConfigRecord({"trees": bytes(100), "steps": [0]})
+        clusters = [RecordDict({"arrays": ArrayRecord([np.full(3, n)]), "config": config}) for n in range(2)]
+        messages = [Message(clusters[node % 2], node, "train") for node in grid.get_node_ids()]
+        with (
+            patch.object(ArrayRecord, "deflate", autospec=True, side_effect=ArrayRecord.deflate) as models,
+            patch.object(ConfigRecord, "deflate", autospec=True, side_effect=ConfigRecord.deflate) as configs,
+        ):
+            grid.push_messages(messages)
+        assert (models.call_count, configs.call_count) == (2, 1)
+        assert pickle.loads(pickle.dumps(clusters))[1]["arrays"]["0"].numpy().sum() == 3
+        for equal in (1, 1.0, True):
+            config["steps"][0] = equal
+            assert grid.push_messages(messages) == [message.object_id for message in messages]
+        """,
+        ECHO,
+    )
+    simulate_app(app, sites=4, workers=1)
+
+
 def test_node_ids_and_the_deprecated_create_message(make_app):
     app = make_app(
         """
