@@ -450,6 +450,7 @@ REQUIRED = {
     "task:cox": {"task": {"columns": ["x"], "time": "t", "event": "e"}},
     "task:kaplan_meier": {"task": {"time": "t", "event": "e", "step": 1, "until": 10}},
     "task:study": {"task": {"analyses": [{"id": "a", "name": "glm", "formula": "y ~ x"}]}},
+    "task:table_one": {"task": {"columns": ["x"]}},
     "task:tabular": {"task": {"columns": ["x"], "target": "y", "classes": ["a", "b"]}},
     "task:text": {"task": {"base": "../data/sepsis/base"}},
     "measure": {"measure": {"question": "evaluation"}},
