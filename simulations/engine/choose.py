@@ -51,6 +51,9 @@ MARGIN = 0.9
 SAMPLE_S = 2.0
 """Time budget for one measurement."""
 
+_MAX_TRIED_MODEL_BYTES = 128 << 20
+"""On a CPU, a larger model is vectorised only on request, because that trial needs over 20 times its size in memory."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Choice:
@@ -262,6 +265,9 @@ class _Trial:
         try:
             if reason := self._jobs[0].needs_worker:
                 raise TaskError(reason)
+            is_large = executors.device.type == "cpu" and self._model.layout.size_bytes > _MAX_TRIED_MODEL_BYTES
+            if is_large and config.mode == "auto" and not (config.width or config.compile):
+                raise TaskError("the trial of so large a model needs too much memory")
             executors.vectorised(1, False)  # inspecting the model takes no training
             if not self._comparison.expected():
                 self._notes.append("not vectorised, because no site could train in the trial")

@@ -131,3 +131,5 @@ def test_ten_sites_train_a_model_of_a_hundred_million_parameters(tmp_path: Path)
     state = simulate(Scenario.from_dict(tables), tmp_path / "run", search_path=root)
     assert state.status == "completed"
     assert len(model_of(tmp_path / "run", 1)) > 99_999_000
+    timed = json.loads((tmp_path / "run" / FILE).read_text())["seconds_a_site"]
+    assert not [name for name in timed if "vectorised" in name]
