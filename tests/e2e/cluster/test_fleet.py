@@ -13,7 +13,6 @@ import psutil
 import pytest
 
 from edge.runner.pods.spec import MANAGED_BY
-from fl.policy.templates import _STRICT_POLICY
 from fl.privacy import ledger
 from tests.support import proxies
 from tests.support.cluster.held_run import HeldRun, app_digest
@@ -279,13 +278,21 @@ def test_the_egress_log_and_the_policy_survive_an_upgrade_and_a_restart(hospital
     log = egress_log(hospitals)
     assert '"sepsis"' in json.dumps(upgrade["log"])
     assert log[: len(upgrade["log"])] == upgrade["log"]
-    assert policy_of(hospitals, "berlin") == (hospitals.folder / "policy.toml").read_text()
+    policy = (hospitals.folder / "policy.toml").read_text()
+    assert policy_of(hospitals, "berlin") == policy
     kube.wait(lambda: "egress-head.json" in kube.get("Secret", "fl-site-identity", namespace)["data"], "the log's head")
 
     kube.delete("ConfigMap", "fl-site-policy", namespace)
     kube.delete("Pod", hospitals.ready_pod("berlin"), namespace)
     assert egress_log(hospitals) == log
-    assert policy_of(hospitals, "berlin") == _STRICT_POLICY
+    with pytest.raises(AssertionError, match=r"has\s+had\s+a\s+version\s+3"):
+        hospitals.as_owner("berlin", "policy", "check")
+
+    metadata = {"name": "fl-site-policy", "namespace": namespace}
+    kube.core.create_namespaced_config_map(namespace, {"metadata": metadata, "data": {"policy.toml": policy}})
+    kube.delete("Pod", hospitals.ready_pod("berlin"), namespace)
+    assert policy_of(hospitals, "berlin") == policy
+    log = egress_log(hospitals)
 
     assert "run completed: 2 of 2 rounds" in hospitals.run("fl run start secure.toml")
     assert len(egress_log(hospitals)) > len(log)
