@@ -19,7 +19,7 @@ CODE = """
     from fl.tasks.trainer.loop import centralised, evaluate, initial_arrays, train
     from fl.data.partitioning import split
 
-    assert len(available()) == 8
+    assert len(available()) == 10
     split(np.arange(10) % 2, 2, "dirichlet", 1)
     tasks = {
         "digits": create("digits", {}),
