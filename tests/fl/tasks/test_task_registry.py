@@ -62,6 +62,7 @@ def test_each_built_in_task_says_in_one_line_what_it_is():
         "glm",
         "images",
         "kaplan_meier",
+        "study",
         "table_one",
         "tabular",
         "text",
@@ -78,7 +79,7 @@ def test_a_misspelt_task_names_the_right_one():
 def test_the_hint_for_an_unknown_task_lists_built_in_tasks_and_the_custom_syntax():
     with pytest.raises(ConfigError) as caught:
         create("protein", {})
-    known = "cox, digits, gbdt, glm, images, kaplan_meier, table_one, tabular, text"
+    known = "cox, digits, gbdt, glm, images, kaplan_meier, study, table_one, tabular, text"
     assert caught.value.hint == f"known: {known}; a custom task is written as my_module:MyTask"
 
 
