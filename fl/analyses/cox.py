@@ -19,6 +19,7 @@ import numpy.typing as npt
 
 from fl.analyses import distributions
 from fl.analyses._cells import ALL, Cell, of_columns, where
+from fl.analyses._formulas.task import UNSET
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Moments, Reals
 from fl.analyses.estimates import Estimates
@@ -60,10 +61,10 @@ class Cox(_inference.Regression, TimeToEvent):
 
     kind: ClassVar[str] = "cox"
 
-    time: str = ""
+    time: str = UNSET
     """The column with the time to the event or to censoring: a number from 0, in the same unit at all sites."""
 
-    event: str = ""
+    event: str = UNSET
     """The column that says whether the event was observed, as yes and no or 1 and 0. Other codes need ``value_map``."""
 
     ridge: NonNegative = 0.0

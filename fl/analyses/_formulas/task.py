@@ -36,12 +36,15 @@ from fl.tasks.builtin._filter import built_in_option
 
 SCALES, POWERS, CONSTANTS = "scales", "powers", "constants"
 
+UNSET: Any = None
+"""The default of a key that a formula can supply. ``_apply_formula`` replaces it, or raises."""
+
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class FormulaAnalysis(Analysis):
     """Base class of ``glm`` and ``cox``. Their ``__post_init__`` starts with ``_apply_formula``."""
 
-    columns: tuple[str, ...] = ()
+    columns: tuple[str, ...] = UNSET
     """The covariates. They are numeric unless ``categories``, ``dates`` or ``yes_no`` lists them."""
 
     formula: str | None = None
@@ -56,6 +59,7 @@ class FormulaAnalysis(Analysis):
 
     def _apply_formula(self, *required: str) -> None:
         text = built_in_option(self, "formula")
+        object.__setattr__(self, "columns", self.columns or ())
         for key, value in ({} if text is None else Formula.of(text).options()).items():
             if not hasattr(self, key):
                 raise ConfigError(

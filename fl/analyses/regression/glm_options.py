@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Annotated, Literal
 
+from fl.analyses._formulas.task import UNSET
 from fl.analyses.regression._inference import Regression
 from fl.analyses.rows import Rows, TableSource
 from fl.arrays import F64
@@ -16,7 +17,7 @@ from fl.errors import ConfigError
 class GLMOptions(Regression):
     """The model's specification, which the sites' and the centre's parts of ``glm`` share."""
 
-    target: str = ""
+    target: str = UNSET
     """The outcome column."""
 
     family: Literal["binomial", "gaussian", "poisson", "quasipoisson"] = "binomial"
