@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import hmac
+import re
 import urllib.parse
 from collections.abc import Callable
 from typing import Annotated
@@ -19,6 +20,7 @@ from server.actions import device_logins
 from server.actions.users import LOCAL, Person, digest
 from server.api.context import Context, context_of
 from server.api.errors import ForbiddenError, SignInError
+from server.api.security import ARTIFACT_PATH
 from server.settings.access import ROLES, Role
 from server.store.audit import Actor, Via
 from server.views.page import NotFoundError, Visible
@@ -109,9 +111,15 @@ def current_user(request: Request) -> CurrentUser:
     """
     context = context_of(request)
     found = _authenticate(request, context)
-    if request.method not in SAFE_METHODS:
+    if request.method not in SAFE_METHODS and not _continues_upload(request):
         context.writes.check(found.name, what=f"changes by {found.name}")
     return found
+
+
+def _continues_upload(request: Request) -> bool:
+    """Return whether this is a later part of an artifact. An upload counts as one change, when it starts."""
+    is_part = request.method == "PATCH" and ARTIFACT_PATH.fullmatch(request.scope["path"])
+    return bool(is_part and re.fullmatch("[1-9][0-9]*", request.query_params.get("offset", "")))
 
 
 def flower_cli_user(request: Request) -> CurrentUser:

@@ -16,7 +16,7 @@ import functools
 import json
 import os
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, Unpack
 from urllib.parse import urlsplit
@@ -36,6 +36,7 @@ from server.client._parameters import EventQuery, SiteQuery
 from server.client._runs import Log as Log
 from server.client._runs import RunMethods
 from server.client._runs import RunState as RunState
+from server.client._upload import Upload
 from server.client.events import Event, parse_events
 from server.client.forecasts import ForecastMethods
 from server.client.pipelines import PipelineMethods
@@ -177,23 +178,14 @@ class Client(RunMethods, ModelMethods, AdminMethods, ForecastMethods, PipelineMe
         project: str | None = None,
         progress: Callable[[int], None] = lambda sent_bytes: None,
     ) -> None:
-        """Stream an ONNX file to the centre, which verifies its SHA-256 ``digest``."""
+        """Upload an ONNX file in parts, and continue an interrupted upload. The centre verifies its SHA-256 ``digest``.
 
-        def chunks() -> Iterator[bytes]:
-            while chunk := source.read(1 << 20):
-                yield chunk
-                progress(source.tell())
-
-        with Path(file).open("rb") as source, self._errors():
-            size_bytes = os.fstat(source.fileno()).st_size
-            response = self._http.put(
-                _artifact_path(alias, digest),
-                params=_scope(project),
-                content=chunks(),
-                headers={"Content-Type": "application/octet-stream", "Content-Length": str(size_bytes)},
-                timeout=UPLOAD_TIMEOUT_S,
-            )
-            self._check(response)
+        Raises:
+            UnreachableError: If six attempts in a row fail. Another call continues after the last part received.
+        """
+        with Path(file).open("rb") as source:
+            upload = Upload(self, _artifact_path(alias, digest), _scope(project), source, progress)
+            upload.run(UPLOAD_TIMEOUT_S)
 
 
 def _time_range(last: str, from_s: float | None, to_s: float | None) -> dict[str, object]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 import time
 from collections.abc import Iterator
 from typing import Annotated
@@ -16,7 +17,8 @@ from starlette.requests import ClientDisconnect
 
 from fl.errors import InputError
 from fl.serving import signing
-from fl.serving.release import MAX_NUMBER, SignedRelease
+from fl.serving.release import MAX_MODEL_BYTES, MAX_NUMBER, SignedRelease
+from server.actions._artifact_parts import receive_part
 from server.actions.releases import MAX_SOAK_S
 from server.api.auth import CurrentUser, Operator, Viewer
 from server.api.context import context_of
@@ -90,6 +92,23 @@ def upload_artifact(
     """Upload an ONNX file of up to 2 GiB as the request's body. It must match the digest."""
     project = _project(request, current, name, project)
     context_of(request).actions.releases.upload(current.actor, name, project, digest, _body(request))
+
+
+@router.patch("/releases/{name}/artifacts/{digest}", name="upload_part", openapi_extra={"requestBody": _BINARY_BODY})
+def _upload_part(
+    request: Request,
+    current: Operator,
+    name: AliasName,
+    digest: Digest,
+    offset: Annotated[int, Query(ge=0, description="The position of the body in the file.")],
+    size_bytes: Annotated[int, Query(ge=1, le=MAX_MODEL_BYTES, description="The length of the whole file.")],
+    project: Project = "",
+) -> dict[str, int]:
+    """Upload up to 2 MiB of an ONNX file. Send the next part from `received_bytes`, until that is `size_bytes`."""
+    context, project = context_of(request), _project(request, current, name, project)
+    store = functools.partial(context.actions.releases.upload, current.actor, name, project, digest)
+    artifact, part = context.home.artifact(project, digest), b"".join(_body(request))
+    return {"received_bytes": receive_part(artifact, part, offset=offset, size_bytes=size_bytes, store=store)}
 
 
 @router.post("/releases/{name}", status_code=201)

@@ -246,6 +246,11 @@ ROUTES = {
             ("POST", "{number}/withdraw"),
         )
     },
+    f"PATCH {API}/releases/{{name}}/artifacts/{{digest}}": [
+        Rule("operator", f"offset={offset}&size_bytes=9{scope}")
+        for offset in (0, 1)
+        for scope in ("", "&project=<project>")
+    ],
     f"GET {API}/pipelines": [READ, Rule("viewer", "project=<project>")],
     f"POST {API}/pipelines": [Rule("operator", body={"pipelines": {"new": PIPELINE}, "project": "<project>"})],
     f"PUT {API}/pipelines/{{name}}": [Rule("operator", "project=<project>", PIPELINE)],
