@@ -211,7 +211,17 @@ def read(file: Path) -> Mapping[str, Any]:
     return facts
 
 
-def _extract(tar: tarfile.TarFile, directory: Path, file: Path) -> None:
+@contextlib.contextmanager
+def _inspected(file: Path) -> Iterator[tuple[Home, Store]]:
+    """Yield a temporary state directory with only a backup's CA, and its store at the current revision."""
+    with tempfile.TemporaryDirectory() as folder:
+        with _opened(file) as tar, writing(Path(folder)):
+            _extract(tar, Path(folder).resolve(), file, only=(STORE, "ca"))
+        with contextlib.closing(Store(Path(folder, STORE), directories=())) as store:
+            yield Home(Path(folder)), store
+
+
+def _extract(tar: tarfile.TarFile, directory: Path, file: Path, *, only: Container[str] = ()) -> None:
     """Unpack files, directories and internal links. Debian 12's Python 3.11.2 lacks tarfile's extraction filters."""
 
     def inside(path: Path) -> Path:
@@ -223,6 +233,8 @@ def _extract(tar: tarfile.TarFile, directory: Path, file: Path) -> None:
         return path
 
     for member in tar:
+        if only and member.name.partition("/")[0] not in only:
+            continue
         target = inside(directory / member.name)
         (target if member.isdir() else target.parent).mkdir(mode=0o700, parents=True, exist_ok=True)
         if member.issym():

@@ -1,6 +1,7 @@
 """Run a released commit of fedfleet from the repository's history, with the current environment's dependencies."""
 
 import io
+import re
 import subprocess
 import sysconfig
 import tarfile
@@ -12,6 +13,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 COMMIT = "47a502a"
+PAGE = "docs/how-to/upgrade.md"
 FOR_CONDA = """\
 import ctypes, os; vars(os).setdefault("pidfd_open", lambda pid, call=ctypes.CDLL(None).syscall: call(434, pid, 0))
 import os; vars(os).setdefault("RWF_NOWAIT", 0)
@@ -19,12 +21,12 @@ import os; vars(os).setdefault("RWF_NOWAIT", 0)
 """Adds the two names that the release needs and conda-forge's Python 3.11 lacks."""
 
 
-def install(folder):
+def install(folder, commit=COMMIT):
     """Create an environment with the release, and return its interpreter. Skips the test in a shallow clone."""
-    argv = ["git", "archive", COMMIT, "fl", "server", "edge", "simulations", "pyproject.toml"]
+    argv = ["git", "archive", commit, "fl", "server", "edge", "simulations", "pyproject.toml"]
     archive = subprocess.run(argv, cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip(f"the repository does not have commit {COMMIT}")
+        pytest.skip(f"the repository does not have commit {commit}")
     venv.create(folder, with_pip=False, symlinks=True)
     packages = next(folder.glob("lib/python*/site-packages"))
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
@@ -51,3 +53,8 @@ def install(folder):
         (folder / "bin" / script.name).write_text(f"#!{python}\n" + script.read_text().partition("\n")[2])
         (folder / "bin" / script.name).chmod(0o755)
     return str(python)
+
+
+def documented_step(name):
+    """Return the shell commands that the upgrade page gives under this name."""
+    return re.search(rf"```sh {name}\n(.*?)```", (ROOT / PAGE).read_text(), re.DOTALL)[1]

@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
+from fl import __version__, console
 from fl import config as configs
-from fl import console
 from fl.config.toml import parse_toml, read_text
 from fl.errors import ConfigError, FLError
 from fl.secagg.storage import read_public_key
@@ -27,6 +27,8 @@ app = typer.Typer()
 
 BACKUPS = "fedfleet-*.backup"
 """The names that the chart's CronJob gives its backups; they sort by time."""
+_RELEASE = "prepared-by"
+"""The file in the state directory that names the release of its last start."""
 
 
 @app.command()
@@ -40,7 +42,7 @@ def prepare(
     ] = False,
     home: HomeOption = None,
     backups: Annotated[
-        Path | None, typer.Option(help="A directory of backups. A first backup is written if it has none.")
+        Path | None, typer.Option(help="A directory of backups; gets one if it has none, and one before an upgrade.")
     ] = None,
     restore: Annotated[
         str, typer.Option(help="If there is no state yet: latest, a file name in --backups, or none for a new centre.")
@@ -62,6 +64,8 @@ def prepare(
     ControlPlaneConfig.of(config)  # validates the control plane's tables too
     if restore and backups is None:
         raise ConfigError("--restore needs --backups DIR")
+    if backups and where.config_file.exists():
+        _back_up_before_upgrade(where, backups)
     if backups and not where.config_file.exists() and (file := _chosen_backup(backups, restore, where)):
         _restore(file, where, text)
     elif restore and where.config_file.exists():
@@ -74,12 +78,32 @@ def prepare(
     if where.config_file.read_text(encoding="utf-8") != text:
         write_atomic(where.config_file, text)
         console.say(f"wrote {where.config_file}")
+    if _last_release(where) != __version__:
+        write_atomic(where.path / _RELEASE, __version__)
     if backups and not any(backups.glob(BACKUPS)):
-        name = BACKUPS.replace("*", time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()))
-        try:
-            server.backup(backups / name, where.path, journals=journals)
-        except FLError as err:  # a full or read-only backup volume must not keep the centre down
-            console.warn(f"the first backup failed: {err.message}")
+        _try_backup(where, backups / BACKUPS.replace("*", _timestamp()), journals)
+
+
+def _last_release(home: Home) -> str:
+    """Return the release that last prepared the state directory; empty for one up to 0.2.0."""
+    return read_text(file) if (file := home.path / _RELEASE).exists() else ""
+
+
+def _back_up_before_upgrade(home: Home, directory: Path) -> None:
+    """Keep the state as another release has left it. The CronJob never deletes this file."""
+    if _last_release(home) != __version__:
+        _try_backup(home, directory / f"before-{__version__}-{_timestamp()}.backup", "unfinished")
+
+
+def _try_backup(home: Home, file: Path, journals: str) -> None:
+    try:
+        server.backup(file, home.path, journals=journals)
+    except FLError as err:  # a full or read-only backup volume must not keep the centre down
+        console.warn(f"the backup {file.name} failed: {err.message}")
+
+
+def _timestamp() -> str:
+    return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
 
 
 def _chosen_backup(directory: Path, restore: str, home: Home) -> Path | None:

@@ -333,6 +333,29 @@ def confirm(
         console.say(line)
 
 
+@app.command("revocations")
+def _revocations(
+    file: Annotated[Path, typer.Argument(help="The backup that will be restored.")],
+    home: HomeOption = None,
+    as_json: AsJson = False,
+) -> None:
+    """Export what was revoked since a backup.
+
+    Prints a shell script for the release that restores the backup. Run it once the restored centre has started: it
+    repeats the revocations, and then confirms the restore.
+    """
+    from server.actions import _revocations
+
+    with contextlib.closing(Registrar(choose(home))) as centre:
+        found = _revocations.since(file, centre)
+    if as_json:
+        console.print_json(dataclasses.asdict(found))
+    else:
+        sys.stdout.write(found.script())
+    for note in found.manual:
+        console.warn(note)
+
+
 @app.command()
 def notify(
     is_trial: Annotated[

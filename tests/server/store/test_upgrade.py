@@ -1,7 +1,6 @@
 """An upgrade keeps the way back: a copy precedes each migration, and an older centre is left undisturbed."""
 
 import contextlib
-import re
 import stat
 import subprocess
 import sys
@@ -19,7 +18,7 @@ from server.settings.server import ServerConfig
 from server.store._upgrade import revision_lock
 from server.store.backends import VARIABLE, SqliteFile, select_backend
 from server.store.database import REVISION
-from tests.support import old_release, schemas
+from tests.support import old_release, pages, schemas
 
 
 @pytest.fixture(params=["sqlite", "postgres"])
@@ -139,8 +138,7 @@ def test_the_real_older_release_opens_the_backup_and_the_copy(new_database, tmp_
     assert "store-0005.db is a copy" in "".join(log)
 
     new_database()
-    page = (old_release.ROOT / "docs/how-to/back-up-and-restore.md").read_text()
-    sqlite, postgres = re.findall(r"```\w+\n(.*?)```", page.partition("## Upgrade, and go back")[2], re.DOTALL)[:2]
+    sqlite, (postgres,) = old_release.documented_step("sqlite"), pages.fences(old_release.PAGE, "python")
     argv = ["sh", "-ec", sqlite] if Path("centre/store.db").exists() else [old, "-c", postgres]
     subprocess.run(argv, cwd="centre", check=True)
     assert "north" in fl(old, "site", "list")
