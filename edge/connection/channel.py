@@ -29,7 +29,7 @@ from edge.connection.dial import target as target
 from edge.egress import ledger_guard
 from edge.home import Home, SiteFile
 from fl.errors import FLError, RefusedError, UnreachableError
-from fl.link import flow_control, keepalive, link_pb2, link_pb2_grpc, windows
+from fl.link import flow_control, keepalive, link_pb2, link_pb2_grpc, waits, windows
 from fl.link.chunks import stub_of
 from fl.system._backoff import backoff_s
 
@@ -194,6 +194,8 @@ class Channel:
 
     def apply_reply(self, reply: link_pb2.HelloReply | link_pb2.ReportReply) -> None:
         """Record the centre's message, versions, marks, renewal time and quarantine state."""
+        if reply.message != self.message and reply.message.startswith(waits._DUPLICATE):
+            log.warning("%s", reply.message)
         self.message = reply.message
         self.roster_version = reply.roster_version
         self.releases_version = reply.releases_version
@@ -260,7 +262,8 @@ class Channel:
         )
         sent_s = time.time()
         try:
-            call = stub.Hello(request, timeout=HELLO_S, wait_for_ready=False)
+            metadata = ((waits._DUPLICATE_KEY, "1"),) if self.refused.startswith(waits._DUPLICATE) else None
+            call = stub.Hello(request, timeout=HELLO_S, metadata=metadata, wait_for_ready=False)
             hello, trailer = await call, await call.trailing_metadata()
         except BaseException:
             await channel.close()

@@ -14,9 +14,10 @@ import asyncio
 import contextlib
 import ipaddress
 import logging
+import math
 import socket
 import struct
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -64,16 +65,42 @@ def sweep(*, local_ports: Collection[int], peer_ports: Collection[int]) -> float
 
 def connected_peers() -> set[tuple[str, int]]:
     """Return the remote addresses of this process's TCP connections."""
-    peers = set()
+    return {peer for peer, _ in _connections()}
+
+
+def _silence_s(peers: Collection[tuple[str, int]]) -> float:
+    """Return the seconds since data last arrived from any of these addresses; infinite if none is connected."""
+    shortest_s = math.inf
+    for peer, connection in _connections():
+        if peer in peers:
+            with contextlib.suppress(OSError):
+                shortest_s = min(shortest_s, _silent_s(connection))
+    return shortest_s
+
+
+def _close_connections(peers: Collection[tuple[str, int]]) -> None:
+    """Close the connections with these addresses."""
+    for peer, connection in _connections():
+        if peer in peers:
+            with contextlib.suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+
+
+def _connections() -> Iterator[tuple[tuple[str, int], socket.socket]]:
+    """Yield the remote address of each TCP connection, and its socket, which is borrowed until the next one."""
     for descriptor in _descriptors():
         with contextlib.suppress(OSError):  # not a connected socket, or closed meanwhile
             connection = socket.socket(fileno=descriptor)
             try:
                 if connection.family in (socket.AF_INET, socket.AF_INET6):
-                    peers.add(_normalise(*connection.getpeername()[:2]))
+                    yield _normalise(*connection.getpeername()[:2]), connection
             finally:
                 connection.detach()
-    return peers
+
+
+def _silent_s(connection: socket.socket) -> float:
+    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECV.size)
+    return float(_LAST_DATA_RECV.unpack(info)[0]) / 1000
 
 
 def parse_peer(peer: str) -> tuple[str, int]:
@@ -114,9 +141,7 @@ def _close_if_silent(descriptor: int, local_ports: Collection[int], peer_ports: 
         if port not in peer_ports and connection.getsockname()[1] not in local_ports:
             return 0.0
         tcp_buffers.warn_if_limited(connection)
-        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECV.size)
-        silent_s: float = _LAST_DATA_RECV.unpack(info)[0] / 1000
-        if silent_s < SILENT_S:
+        if (silent_s := _silent_s(connection)) < SILENT_S:
             return silent_s
         log.info("closing the connection with %s port %d: nothing received for %.0f s", host, port, silent_s)
         connection.shutdown(socket.SHUT_RDWR)  # gRPC then fails its calls and closes the descriptor

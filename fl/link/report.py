@@ -146,6 +146,8 @@ class SiteReport:
     """The version that the policy has had, if the file is now missing or has no version; otherwise 0."""
     has_policy_file: bool | None = dataclasses.field(default=None, kw_only=True)
     """Whether ``policy.toml`` exists; ``None`` from a site that does not report it."""
+    duplicate: tuple[str, float] | None = dataclasses.field(default=None, kw_only=True)
+    """Added by the gateway: the address of a second machine with this site's identity, and since when it is refused."""
 
     def to_json(self) -> str:
         """Serialise the report."""
@@ -182,6 +184,11 @@ def from_json(text: str) -> SiteReport:
         if values.get("disk_bytes") is not None:
             free_bytes, total_bytes = (max(0, min(int(size), 2**63)) for size in values["disk_bytes"])
             values["disk_bytes"] = free_bytes, total_bytes
+        if values.get("duplicate") is not None:
+            host, since_s = values["duplicate"]
+            values["duplicate"] = printable(str(host), MAX_TEXT_CHARS), float(since_s)
+            if not 0 <= float(since_s) < MAX_UNIX_TIME_S:
+                raise ValueError("the time of a duplicate is out of range")
         if values.get("pending_studies") is not None:
             values["pending_studies"] = tuple(map(str, values["pending_studies"]))
         values["policy_changed_s"] = float(values.get("policy_changed_s", 0.0))

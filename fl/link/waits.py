@@ -8,19 +8,27 @@ from __future__ import annotations
 import re
 from typing import Literal
 
-Wait = Literal["", "limits", "upload", "supernode", "centre", "blocked"]
+Wait = Literal["", "limits", "upload", "supernode", "centre", "space", "blocked"]
 """``limits``: the owner's hours or budget. ``upload``: replies in transit. ``supernode``: the SuperNode's first call.
-``centre``: a reconnection, or the end of a quarantine. ``blocked``: something that the owner must fix."""
+``centre``: a reconnection, or the end of a quarantine. ``space``: a full disk. ``blocked``: something else that the
+owner must fix."""
 
 LIMITS = "the owner's limits: "
 """Prefix of the text that a link reports while its owner's policy blocks work."""
 RUN_OVER = "the run is over"
 """The reason for abandoning a reply whose run has finished, which is not the site's fault."""
 ROUTE_CLOSED = "the centre and this site no longer use the direct route"
+_SPACE = "disk space: "
+"""Prefix of the text that a link reports while its state directory is full."""
+_DUPLICATE = "another machine uses this site's identity"
+"""The start of the gateway's messages to both machines."""
+_DUPLICATE_KEY = "fl-duplicate"
+"""gRPC metadata of the ``Hello`` of a link that was last refused as a duplicate."""
 
 _WAITS: dict[Wait, re.Pattern[str]] = {
     "limits": re.compile(LIMITS),
     "upload": re.compile(r"\d+ KiB of replies to reach the centre"),
+    "space": re.compile(_SPACE),
     "supernode": re.compile("the SuperNode to call"),
     "centre": re.compile("the centre(: | to accept this site| to let it in)"),
 }

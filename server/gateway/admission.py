@@ -11,7 +11,7 @@ import functools
 import logging
 import ssl
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any, NoReturn, TypeVar
 
@@ -103,12 +103,19 @@ class Admission:
         return self.registry.site_of_certificate(der)
 
     @asynccontextmanager
-    async def admit(self, context: Context, *, renews_lease: bool = True) -> AsyncIterator[tuple[Admitted, Node]]:
+    async def admit(
+        self,
+        context: Context,
+        *,
+        renews_lease: bool = True,
+        check: Callable[[Admitted], tuple[grpc.StatusCode, str] | None] = lambda admitted: None,
+    ) -> AsyncIterator[tuple[Admitted, Node]]:
         """Admit a site's call for the duration of the block, or abort it with a gRPC status.
 
         Args:
             context: The call.
             renews_lease: False for calls that a link makes also while its SuperNode is down.
+            check: Returns the status with which to refuse the call, which then is no contact with the site.
         """
         der = certificate(context)
         try:
@@ -129,6 +136,10 @@ class Admission:
         except RefusedError as err:
             self._counters.refused += 1
             await abort(context, grpc.StatusCode.RESOURCE_EXHAUSTED, err.message)
+        if refusal := check(admitted):
+            limits.leave()
+            self._counters.refused += 1
+            await abort(context, *refusal)
         node = self._nodes.of(admitted, der)
         node.open_calls += 1
         node.peer, node.connected_at, node.is_offline = context.peer(), time.monotonic(), False

@@ -67,6 +67,8 @@ class Node:
     is_deactivated: bool = False
     """Whether the node has deactivated itself."""
     is_quarantined: bool = False
+    is_disk_full: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether the site has reported that it waits for disk space. Its node is then offline, so that runs wait too."""
     instance: str = ""
     """Instance ID of the site's link."""
     protocol: int = 0
@@ -245,6 +247,10 @@ class Nodes:
     def by_id(self, node_id: int) -> Node | None:
         """Return the node with an ID, if it has called."""
         return self._by_id.get(node_id)
+
+    def by_site(self, site: str) -> Node | None:
+        """Return a site's node, if it has called."""
+        return self._nodes.get(site)
 
     def mailbox(self, node_id: int) -> Mailbox:
         """Return a node's mailbox, creating it on first use."""

@@ -128,7 +128,7 @@ class Gateway:
                 raise BusyError(f"cannot listen on {address}", hint="set gateway.listen to another address") from err
         async with asyncio.TaskGroup() as tasks:
             loops = [self._calls.polls.run(), self._calls.leases.run(), self._count(), self._sweep(), self._recheck()]
-            loops += [self._calls.router.run(), Presence(self.nodes, self._admission).run()]
+            loops += [self._calls.router.run(), Presence(self.nodes, self._admission).run(), service.duplicates.run()]
             loops.append(keepalive.close_silent_connections(local_ports=self.ports))
             if self._config.health:
                 loops.append(serve_health(self._config.health, self.status))

@@ -16,11 +16,12 @@ import grpc
 
 from fl.errors import FLError, RefusedError, StorageError
 from fl.link import link_pb2 as link
-from fl.link import link_pb2_grpc, report
+from fl.link import link_pb2_grpc, report, waits
 from fl.link.chunks import Piece
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.files import FORBIDDEN, UNAVAILABLE
 from server.gateway import files, store_access
+from server.gateway._duplicates import Duplicates, Refusal
 from server.gateway.admission import INTERNAL_ERROR, Admission, Context, abort, certificate
 from server.gateway.counters import Counters
 from server.gateway.direct.exchange import Exchange
@@ -59,11 +60,17 @@ class LinkService(link_pb2_grpc.LinkServicer):
         self._version, self._flower = version, flower
         self._releases = releases or ReleaseDelivery()
         self._exchange = Exchange(config, admission, calls.router, counters)
+        self.duplicates = Duplicates(admission._nodes, admission.registry)
         self._protocol = PROTOCOL if config.route == "direct" else DIRECT_PROTOCOL - 1
 
     async def Hello(self, request: link.HelloRequest, context: Context) -> link.HelloReply:
         """Negotiate the protocol version and compare clocks. This is the first call on a connection."""
-        async with self._admission.admit(context) as (admitted, node):
+
+        def check(admitted: Admitted) -> Refusal | None:
+            was_refused = any(key == waits._DUPLICATE_KEY for key, _ in context.invocation_metadata() or ())
+            return self.duplicates.check(admitted, request.instance[:64], context.peer(), was_refused=was_refused)
+
+        async with self._admission.admit(context, check=check) as (admitted, node):
             node.instance = request.instance[:64]
             protocol = min(self._protocol, request.protocol or 1)
             if protocol != node.protocol:
@@ -188,12 +195,13 @@ class LinkService(link_pb2_grpc.LinkServicer):
 
     async def Report(self, request: link.SiteReport, context: Context) -> link.ReportReply:
         """Store a site's status report."""
-        async with self._admission.admit(context) as (admitted, _):
+        async with self._admission.admit(context) as (admitted, node):
             try:
-                self._admission.registry.seen(admitted.site, request.json)
+                self.duplicates.store_report(admitted.site, request.json)
             except RefusedError as err:
                 await abort(context, grpc.StatusCode.INVALID_ARGUMENT, err.message)
             parsed = report.from_json(request.json)
+            node.is_disk_full = waits.kind_of(parsed.waits_for) == "space"
             self._calls.notices.set_training_windows(admitted.site, parsed.hours)
             self._calls.notices.set_has_approvals(admitted.site, bool(parsed.has_approvals))
             self._calls.notices.set_checks_requirements(admitted.site, parsed.checks_requirements)
@@ -201,6 +209,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 state=admitted.state,
                 roster_version=self._admission.registry.roster_version(),
                 renew_after_s=admitted.renew_after_s,
+                message=self.duplicates.message(admitted.site) if admitted.state == "active" else "",
                 ledger_marks=self._admission.registry.keep_marks(admitted.number, parsed.ledger_marks),
                 releases_version=await self._releases.version(admitted) if parsed.serving else 0,
             )
