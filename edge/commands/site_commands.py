@@ -49,14 +49,15 @@ def status(
     """Show the site's connection, certificate, budgets and GPUs.
 
     Also shows what the site is waiting for, pending studies, served models, the recommended requests of task
-    pods, and warnings about its policy and ledgers. Exits with status 0 if connected and 4 otherwise, for use in
-    probes.
+    pods, and warnings about its policy and ledgers. Exits with status 0 if connected, and 4 otherwise or if its disk
+    is full, for use in probes.
     """
     from edge.link._site_status import SiteStatus
     from edge.link.show import rows, status_now
     from edge.serving import owner
     from edge.serving._summary import serving_summary
     from fl.config._records import as_record
+    from fl.link.waits import kind_of
 
     document = status_now(home_of(home))  # the JSON output has exactly the keys that the link wrote
     report = as_record(SiteStatus, document)
@@ -64,7 +65,7 @@ def status(
     facts = document | {"serving": serving.as_dict() if serving else None}
     cells = [] if as_json else rows(report, time.time()) + owner.summary_rows(serving)
     print_rows(facts, ("", ""), cells, as_json=as_json)
-    return 0 if report.state == "connected" else 4
+    return 0 if report.state == "connected" and kind_of(report.waits_for) != "space" else 4
 
 
 def selftest(

@@ -7,12 +7,13 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
 from edge.link.status import Status
+from fl.system import disk
 
 Scope = MutableMapping[str, Any]
 
 
 class Health:
-    """An ASGI application: ``/livez`` (the link runs), ``/readyz`` (connected and not refused), ``/status``.
+    """An ASGI application: ``/livez`` (the link runs), ``/readyz`` (connected, and has disk space), ``/status``.
 
     Args:
         status: The link's status.
@@ -31,7 +32,7 @@ class Health:
         code = 200
         channel = self._status.centre.channel
         if scope["path"] == "/readyz":
-            if channel.connection is None or channel.refused:
+            if channel.connection is None or channel.refused or disk._is_full(self._status.home.path):
                 payload, code = {"status": "waiting", "waits_for": self._status.waits_for()}, 503
         elif scope["path"] == "/status":
             payload = self._status.as_dict()

@@ -9,12 +9,13 @@ from typing import Any
 
 from edge.home import Home
 from edge.link._site_status import SiteStatus
-from edge.link.status import read
+from edge.link.status import _NO_SPACE, read
 from edge.reports import policy_report
 from edge.status import crashes, devices, pod_usage, probe
 from fl.config import to_dict
 from fl.config._records import as_record
 from fl.console import human_bytes, human_seconds
+from fl.system import disk
 from fl.system.text import counted
 
 # The link writes its status at least every 30 s, so an older file means that it has stopped.
@@ -34,14 +35,17 @@ def status_now(home: Home, now_s: float | None = None) -> dict[str, Any]:
     now_s = datetime.datetime.now().timestamp() if now_s is None else now_s
     in_cluster = devices.read(home, site)
     gpus, problem = probe.nvidia_gpus() if in_cluster is None else (in_cluster.gpus, in_cluster.no_gpus)
+    is_full = disk._is_full(home.path)  # the link then cannot update its status
     if status is None:
         status = {
             "site": site.id,
             "state": "stopped",
             "waits_for": "fl site run: no link is running in this state directory",
         }
-    elif now_s - float(status["at_s"]) > STALE_S or not Path("/proc", str(status["pid"])).exists():
+    elif (now_s - float(status["at_s"]) > STALE_S and not is_full) or not Path("/proc", str(status["pid"])).exists():
         status = {**status, "state": "stopped", "waits_for": "fl site run: the link has stopped"}
+    if is_full:
+        status = {**status, "waits_for": f"{_NO_SPACE}; free some space in {home.path}"}
     if site.pods is not None:
         status = {**status, "pod_usage": [to_dict(run) for run in pod_usage.read(home)]}
     return {**status, "gpus": gpus, "gpu_problem": problem, "warnings": policy_report.warnings(home)}

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import json
+import logging
 import math
 import os
 import shutil
@@ -25,17 +26,22 @@ from edge.link._site_status import Failure, LinkStatus, OutboxStatus, UsageToday
 from edge.link.outbox import Outbox
 from edge.status import crashes, devices
 from fl.errors import FLError
-from fl.link import link_pb2
+from fl.link import link_pb2, waits
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.identity import describe_clock_skew
 from fl.link.report import Crash, OfferedDataset, Refused, SiteReport, within_limit
 from fl.link.serving_report import ServedModel
 from fl.policy.reloading import _lost_version
 from fl.policy.site_tables import MIB
+from fl.system import disk
 from fl.system.files import write_atomic
+
+log = logging.getLogger(__name__)
 
 VERSION = 1
 WRITE_EVERY_S, REPORT_EVERY_S, TICK_S = 30.0, 60.0, 1.0
+_DUPLICATE_REPORT_S = 5.0
+"""The interval while the centre warns of a duplicate, because only the reply to a report withdraws the warning."""
 ROUTINE_WRITE_S = 5.0
 """Minimum interval between writes for the direct route's replies in transit, which cause no report."""
 RUN_LINGER_S = 30.0
@@ -43,6 +49,7 @@ RUN_LINGER_S = 30.0
 STUDIES_CACHED_S = 10.0
 """How long the pending studies are cached between reports, unless the owner makes a decision."""
 REFUSALS_KEPT, FAILURES_KEPT, PENDING_REPORTED = 50, 10, 20
+_NO_SPACE = f"{waits._SPACE}the disk of the state directory is full"
 URGENT_KEYS = (
     "state",
     "waits_for",
@@ -190,6 +197,8 @@ class Status:
             return f"the centre to accept this site: {channel.refused}"
         if channel.wait_reason:
             return f"the centre: {channel.wait_reason}"
+        if disk._is_full(self.home.path):
+            return _NO_SPACE
         policy = self.centre.limits.policy
         policy.now()
         if policy.error:
@@ -318,16 +327,19 @@ class Status:
 
     async def write_forever(self) -> None:
         """Keep ``status.json`` up to date until cancelled."""
-        before, wrote_at, wrote_outbox = "", 0.0, None
+        before, wrote_at, wrote_outbox, was_full = "", 0.0, None, False
         while True:
             status, outbox = self.as_dict(), self.outbox
+            if was_full != (status["waits_for"] == _NO_SPACE):
+                was_full = not was_full
+                log.warning(f"waiting for {_NO_SPACE}" if was_full else "the state directory has space again")
             news = [len(outbox.waiting), outbox.sent, outbox.delayed, outbox.given_up]
             shape = json.dumps([news, *(status[key] for key in URGENT_KEYS)])
             interval_s = WRITE_EVERY_S if status["outbox"] == wrote_outbox else ROUTINE_WRITE_S
             if shape != before or time.monotonic() - wrote_at > interval_s:
                 self.centre.limits.flush()
                 status = self.as_dict()
-                with contextlib.suppress(FLError):  # the operations that need the disk report that it is full
+                with contextlib.suppress(FLError):  # ``fl site status`` detects a full disk itself
                     write_atomic(self.home.status, json.dumps(status, indent=2, ensure_ascii=False), mode=0o600)
                 if shape != before:
                     self.change()
@@ -338,7 +350,8 @@ class Status:
         """Report to the centre after each change and every minute, until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._changed.wait(), REPORT_EVERY_S)
+                has_duplicate = self.centre.channel.message.startswith(waits._DUPLICATE)
+                await asyncio.wait_for(self._changed.wait(), _DUPLICATE_REPORT_S if has_duplicate else REPORT_EVERY_S)
             self._changed.clear()
             try:
                 async with self.centre.channel.calling() as stub:

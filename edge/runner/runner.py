@@ -116,7 +116,7 @@ class Runner:
     def __init__(self, home: Home, runtime_api: str, executor: TaskExecutor, say: Callable[[str], None]) -> None:
         self._home, self._site = home, home.site()
         self._work = home.path / "runner"
-        self._say = say
+        self._log_line = say
         self._events = TaskEvents(home.path / TASKS_LOG, home.path / PRIVATE_LOG)
         self._has_raised = False
         """Whether the current task has logged an error."""
@@ -133,7 +133,11 @@ class Runner:
         self._executor = executor
         self._notifications = Notifications(home)
         self._inbox = InboxSource(home, self._site, self._notifications)
-        self._supernode = SuperNodeSource(home, runtime_api, self._notifications, self._record, say)
+        self._supernode = SuperNodeSource(home, runtime_api, self._notifications, self._record, self._say)
+
+    def _say(self, line: str) -> None:
+        with contextlib.suppress(OSError):  # a full disk must not crash the runner
+            self._log_line(line)
 
     def run(self, *, prepare: bool) -> NoReturn:
         """Run tasks forever.

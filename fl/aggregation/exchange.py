@@ -8,6 +8,9 @@ the decisions of all such sites, so that its result does not depend on which own
 them only if it has too few sites.
 
 Under the scheduler, each of these waits suspends the run instead; see ``suspension``.
+
+A site with a full disk is waited for like an offline site. The gateway takes its node offline as soon as the site
+reports that; ``await_space`` covers the time until then, and the sites that report nothing.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 import math
+import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
@@ -67,6 +71,15 @@ started knows no windows, and sites report theirs within a minute."""
 MAX_WARNINGS = 100
 """How many warnings, and how many fingerprints, the journal keeps for one site."""
 
+_DISK_FULL = "disk_full"
+"""The failure code of a site that could not write."""
+_NO_SPACE = re.compile(
+    r"be written to the site's disk|files to the site's disk|the site cannot write the reply"
+    r"|a disk is full or is not writable|the round needs .* of disk, and"
+)
+"""How the sites of all releases report that. Flower's error codes cannot express it."""
+_MAX_SPACE_RETRY_S = 60.0
+
 
 class Window:
     """A timeout on the monotonic clock, during which replies are accepted."""
@@ -74,7 +87,7 @@ class Window:
     def __init__(self, clock: Clock, length_s: float) -> None:
         self._clock, self._opened = clock, clock.monotonic()
         self._closes = self._opened + length_s
-        self.shortened = False
+        self.shortened = self._has_started = False
 
     @property
     def passed_s(self) -> float:
@@ -85,6 +98,12 @@ class Window:
     def left_s(self) -> float:
         """Seconds until it closes, never below 0."""
         return max(0.0, self._closes - self._clock.monotonic())
+
+    def start_once(self) -> None:
+        """Open the window again from now, with its full length, unless this method has been called before."""
+        if not self._has_started:
+            late_s, self._has_started = self._clock.monotonic() - self._opened, True
+            self._opened, self._closes = self._opened + late_s, self._closes + late_s
 
     def end_after(self, seconds: float) -> None:
         """Close the window ``seconds`` from now if that is sooner. It is shortened at most once."""
@@ -125,6 +144,8 @@ class Exchange:
         self.approvals = Approvals(journal, sites)
         self._start_timeout: Window | None = None
         """Limits the total wait for approvals before the first round."""
+        self._lacking_space: set[str] = set()
+        """The sites whose latest reply was a failure to write."""
         self._suspender, last = Suspender(journal), journal.state.last_suspension
         self._offline_until_s = last.resume_by_s if last and last.cause == "sites" else 0.0
 
@@ -277,6 +298,9 @@ class Exchange:
                         f"no approval by {', '.join(pending)}",
                         hint="ask the owners to decide (fl site study list), then fl run resume",
                     )
+                absent = self.journal.state.training.absent
+                if full := sorted(site for site in absent.keys() - set(online) if absent[site].code == _DISK_FULL):
+                    reasons += f"; no disk space at {', '.join(full[:3])}"
                 if opens_at:
                     until, sites_are = format_utc(opens_at[0]), counted(len(opens_at), "site is", "sites are")
                     reasons += f"; {sites_are} outside the training window until {until}"
@@ -519,6 +543,31 @@ class Exchange:
             self.refresh_windows()
         return True
 
+    def await_space(self, sites: Iterable[str], patience: Window, *, needed: int = 1) -> bool:
+        """Pause before a failed request is repeated, if at least ``needed`` of these sites could not write.
+
+        Returns:
+            False if fewer are in that state, or if ``patience``, which the first pause restarts, has ended.
+        """
+        full = sorted(self._lacking_space.intersection(sites))
+        if len(full) < max(1, needed):
+            return False
+        patience.start_once()
+        if not patience.left_s:
+            return False
+        log.info("waiting for disk space at %s", ", ".join(full))
+        self.journal.clock.sleep(min(patience.left_s, _MAX_SPACE_RETRY_S, max(MIN_RETRY_S, patience.passed_s)))
+        self._lacking_space.difference_update(full)
+        return True
+
+    def _classify(self, reply: Reply) -> Reply:
+        """Give a failure to write its own code, so that it counts neither as a refusal nor as a crash."""
+        if reply.failure is None or not _NO_SPACE.search(reply.failure.reason):
+            self._lacking_space.discard(reply.site)
+            return reply
+        self._lacking_space.add(reply.site)
+        return dataclasses.replace(reply, failure=dataclasses.replace(reply.failure, code=_DISK_FULL))
+
     def _await_any_decision(self, sites: Collection[str], patience: Window) -> bool:
         if self._is_starting and self._start_timeout and not self._start_timeout.left_s:
             return False
@@ -539,6 +588,7 @@ class Exchange:
         until_s: Callable[[], float | None] = lambda: None,
         *,
         needs_all: bool = False,
+        on_poll: Callable[[Collection[str]], None] = lambda waiting: None,
     ) -> Iterator[tuple[Reply, float]]:
         """Yield each reply to a request with its latency, until all sites have replied or the window closes.
 
@@ -550,6 +600,7 @@ class Exchange:
             window: The timeout.
             until_s: If it returns a Unix time, replies are read until exactly then, regardless of the window.
             needs_all: Stop waiting once a site that has not replied has been offline for ``round.rejoin_s``.
+            on_poll: Called with the sites that have not replied, before each wait for replies.
         """
         waiting, clock = set(asked), self.journal.clock
         checked_s = online_s = clock.monotonic()
@@ -562,6 +613,7 @@ class Exchange:
             left_s = (window.left_s if waiting else 0.0) if read_until_s is None else read_until_s - clock.unix_time()
             if left_s <= 0:
                 return
+            on_poll(waiting)
             for reply in map(self._unless_outdated, map(self.screen, self.sites.replies(min(clock.poll_s, left_s)))):
                 if reply.request is not request and reply.request != request:
                     if self._handle_other(reply) and request.phase == "train":
@@ -572,7 +624,7 @@ class Exchange:
                         self.approvals.decided(reply.site)
                     if reply.warnings or reply.fingerprint or HASH_SPLIT not in reply.capabilities:
                         self._check_data(reply)
-                    yield reply, window.passed_s
+                    yield self._classify(reply), window.passed_s
             self.journal.flush()  # one sync for the replies that arrived together
 
     def process_reply(self, reply: Reply, waited_s: float, use: Callable[[Reply], T]) -> T | None:

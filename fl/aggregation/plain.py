@@ -35,6 +35,10 @@ class Collected:
 
     because: str
     survivors: tuple[str, ...]
+    answered: int = dataclasses.field(default=0, kw_only=True)
+    """For a failed attempt at secure aggregation, which has no survivors: the replies to its last stage."""
+    stage: str = dataclasses.field(default="", kw_only=True)
+    """That stage."""
 
 
 class Collector(Protocol):

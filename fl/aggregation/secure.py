@@ -36,7 +36,7 @@ from fl.aggregation.transport import PortTransport
 from fl.aggregation.variables import Broadcast
 from fl.arrays import Layout
 from fl.errors import ConfigError, RunError
-from fl.journal import events, spool
+from fl.journal import _live, events, spool
 from fl.journal.checkpoint import BlockAggregator
 from fl.metrics import pooled, undefined_in
 from fl.metrics.diagnostic import Tables
@@ -59,6 +59,8 @@ log = logging.getLogger(__name__)
 
 DURABLE_FROM = "agree"
 """The first stage in which a restarted server resumes the attempt instead of starting a new one."""
+_PUBLISH_EVERY_S = 0.25
+"""The least interval between two saves of a stage's replies for the status. A shorter stage is never saved."""
 
 
 def check_strategy(strategy: BlockAggregator, name: str) -> None:
@@ -138,7 +140,7 @@ class SecureCollector:
             for site in err.missing if isinstance(err, RestartError) else ():
                 self._exclude(opened, site, "no_shares", NO_SHARES)
             log.warning("round %d: %s", opened.round, err.message)
-            return Collected(err.message, ())
+            return Collected(err.message, (), answered=len(attempt._latency_s), stage=attempt.stage)
         self._store_sum(opened, session, result, self.journal.clock.monotonic() - started)
         return Collected("every site had answered", result.survivors)
 
@@ -358,6 +360,9 @@ class _Attempt(SessionCallbacks):
         """The reply that the session is processing, with its latency in seconds."""
         self._latency_s: dict[str, float] = {}
         """The latency of each accepted reply of this stage, in order of arrival."""
+        self.stage = ""
+        """The stage whose requests were sent last."""
+        self._published: tuple[float, _live.OpenStage | None] = 0.0, None
 
     def replies(self, request: Request, asked: Collection[str]) -> Iterator[Reply]:
         """Yield a stage's successful replies, until all sites have replied or the deadline has passed."""
@@ -366,7 +371,8 @@ class _Attempt(SessionCallbacks):
         stage_s = self._collector.section.stage_deadline_s
         window = exchange.window(opened.deadline_s if is_mask_stage else min(opened.deadline_s, stage_s))
         linger_s = exchange.config.linger_s
-        for reply, waited_s in exchange.replies(request, asked, window):
+        self.stage, self._published = request.stage, (exchange.journal.clock.monotonic(), None)
+        for reply, waited_s in exchange.replies(request, asked, window, on_poll=self._publish):
             if reply.failure:
                 self._collector._record_failure(reply, reply.failure, waited_s)
             else:
@@ -380,6 +386,25 @@ class _Attempt(SessionCallbacks):
             ):
                 window.end_after(linger_s)
         self._reply = None  # its vector is as large as the model
+        if self._published[1]:
+            _live.save_stage(exchange.journal.directory, None)
+
+    def _publish(self, waiting: Collection[str]) -> None:
+        """Save the replies to the open stage for the status of a centre's run."""
+        journal, (saved_at, saved) = self._collector.journal, self._published
+        now = journal.clock.monotonic()
+        if not self._collector.exchange._suspender.is_enabled or now - saved_at < _PUBLISH_EVERY_S:
+            return
+        if saved is None or len(saved.waiting) != len(waiting):
+            stage = _live.OpenStage(
+                round=self._opened.round,
+                attempt=self._opened.attempt,
+                stage=self.stage,
+                answered=len(self._latency_s),
+                waiting=sorted(waiting),
+            )
+            _live.save_stage(journal.directory, stage)
+            self._published = now, stage
 
     def on_reply(self, site: str, fault: Fault | None) -> None:
         """Journal a rejected reply, and store an accepted one before the next is read."""

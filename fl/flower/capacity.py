@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import shutil
+import time
+from collections.abc import Callable
 from pathlib import Path
 
 from fl.arrays import ArrayFile
 from fl.console import human_bytes
 from fl.errors import RunError
+from fl.journal import _live
+
+log = logging.getLogger(__name__)
 
 MIB = 1 << 20
+_POLL_S = 1.0
 
 
 def check_reply_size(number: int, reply_bytes: int, most_bytes: int | None) -> None:
@@ -50,3 +57,22 @@ def check_disk(number: int, model: ArrayFile, sites: int, gateway: Path | None, 
                 f"and the disk of {directory} has {human_bytes(free)} free",
                 hint="free space, then fl run resume; or lower round.cohort or journal.keep_models for the next run",
             )
+
+
+def _await_space(journal: Path, wait_s: float, check: Callable[[], None]) -> None:
+    """Repeat a ``check_disk`` until it passes, and raise its error after ``wait_s``."""
+    ends_at, is_waiting = time.monotonic() + wait_s, False
+    while True:
+        try:
+            check()
+            break
+        except RunError as err:
+            if time.monotonic() >= ends_at:
+                raise
+            if not is_waiting:
+                is_waiting = True
+                log.warning("waiting for disk space: %s", err.message)
+                _live.mark_full(journal)
+        time.sleep(_POLL_S)
+    if is_waiting:
+        _live.unmark_full(journal)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -83,6 +84,7 @@ class GridSites:
         deadline_of: Returns when the reply to a request is due; ``None`` for Flower's default TTL.
         state_of: Returns the version of its state that a site must use; ``None`` for a run without site state.
         min_cell: The output control of an analysis, sent with each request.
+        await_space: Calls the check of the centre's disk space, and may repeat it while it fails.
     """
 
     mixes_releases = True
@@ -98,8 +100,9 @@ class GridSites:
         deadline_of: Callable[[Request], Deadline | None] = lambda request: None,
         state_of: Callable[[str, Request], StateRef | None] | None = None,
         min_cell: int | None = None,
+        await_space: Callable[[Callable[[], None]], None] = lambda check: check(),
     ) -> None:
-        self._state_of, self._min_cell = state_of, min_cell
+        self._state_of, self._min_cell, self._await_space = state_of, min_cell, await_space
         self._rounding, self._digest_of, self._deadline_of = rounding, digest_of, deadline_of
         self.grid, self._task, self._training = DirectGrid.of(grid), task, training
         self._owns_grid = self.grid is not grid
@@ -222,8 +225,8 @@ class GridSites:
             file_group = with_file(with_sizes(file_group, down_bytes, up_bytes), digest)
             if up_bytes:
                 capacity.check_reply_size(request.round, up_bytes, self.grid.max_file_bytes)
-                spare_bytes = self._blob_store.spare_bytes()
-                capacity.check_disk(request.round, model, len(sites), self.grid.directory.parent, spare_bytes)
+                space = self.grid.directory.parent, self._blob_store.spare_bytes()
+                self._await_space(partial(capacity.check_disk, request.round, model, len(sites), *space))
         packed = None
         if model is not None and len(file_capable_nodes) < len(sites):
             # Release the mapped pages after each pack, so that only one copy is in memory.

@@ -26,9 +26,10 @@ from fl.aggregation.secure import Credentials
 from fl.aggregation.site_state import state_ref_for
 from fl.config import plugins, to_dict, uploads
 from fl.errors import BudgetError, ConfigError, InputError, RunError, TaskError
+from fl.flower import capacity
 from fl.flower.grid import GridSites
 from fl.flower.strategy_factory import create_aggregator
-from fl.journal import checkpoint, events, spool
+from fl.journal import _live, checkpoint, events, spool
 from fl.journal.event_log import Journal, load_config
 from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig, _effects
@@ -52,6 +53,7 @@ def main(grid: Grid, context: Context) -> None:
     plugin_directory = directory / plugins.MODULES_DIRECTORY
     with (
         _log_to_centre(directory.name, context.run_id),
+        _live.marking_full(directory),
         Journal(directory) as journal,
         _record_failure(journal),
         _complete_if_budget_spent(),
@@ -72,6 +74,7 @@ def main(grid: Grid, context: Context) -> None:
             digest_of=partial(_digest, journal),
             deadline_of=partial(deadline_for, config, journal),
             min_cell=config.analysis.min_cell if config.analysis else None,
+            await_space=partial(capacity._await_space, directory, config.round.wait_s),
         )
         journal.recycle = sites.recycle
         ENGINES.get(config.kind, Engine)(

@@ -83,6 +83,8 @@ class Participation:
         for site in self.selected - cohort if is_full else ():
             if site not in failed and site not in unavailable and site not in self.absent:
                 self._mark_absent(site, closed.round, "site_lost", OFFLINE)
+            elif site in self.absent and self.absent[site].code == "silent":  # it was not slow, but has gone offline
+                self.absent[site] = dataclasses.replace(self.absent[site], code="site_lost")
 
     def _mark_absent(self, site: str, number: int, code: str, reason: str) -> None:
         earlier = self.absent.get(site)

@@ -20,7 +20,7 @@ from typing import BinaryIO
 
 from fl.config import plugins, uploads
 from fl.errors import BusyError
-from fl.journal import events, spool
+from fl.journal import _live, events, spool
 from fl.journal.app_run import _EARLIER_FILES, _KEPT_FILES, FILES, REPLAY
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BROADCAST
@@ -183,8 +183,8 @@ def _open_app_file(path: Path, directory: Path) -> BinaryIO | None:
 
 
 def _open(path: Path) -> BinaryIO | None:
-    is_transient = path.name in ("lock", BROADCAST) or path.name.endswith(".part") or path.name.startswith("secagg-")
-    if is_transient or path.is_symlink() or not path.is_file():
+    is_transient = path.name in ("lock", BROADCAST, _live.STAGE, _live.SPACE) or path.name.startswith("secagg-")
+    if is_transient or path.name.endswith(".part") or path.is_symlink() or not path.is_file():
         return None
     try:
         return path.open("rb")

@@ -24,6 +24,7 @@ LEVELS: dict[str, Level] = {
     "running": "good",
     "running_without_sites": "warn",
     "waiting_for_sites": "warn",
+    "waiting_for_space": "warn",
     "waiting_for_approval": "warn",
     "waiting_for_hours": "idle",
     "interrupted": "warn",
@@ -46,6 +47,7 @@ FIRST_STEPS = {
     "app_not_loaded": "install the missing packages at the sites",
     "not_on_roster": "add the sites to the roster",
     "no_examples": "add data at the sites",
+    "disk_full": "free up disk space at the sites",
     "task_crashed": "check the sites' logs and memory",
 }
 """What makes a resumed run succeed, by the sites' failure code."""
@@ -83,7 +85,7 @@ def condition_of(state: str, summary: RunSummary | None, waiting_for: str | None
     Args:
         state: The scheduler's state, or the journal's status.
         summary: The findings so far; ``None`` if there are none.
-        waiting_for: What blocks the run, if anything: ``hours``, ``approval`` or ``sites``.
+        waiting_for: What blocks the run, if anything: ``hours``, ``approval``, ``sites`` or ``space``.
 
     Example:
         >>> from fl.report.summary import RunSummary

@@ -11,6 +11,18 @@ GIB = 1024**3
 WARN_BYTES, WARN_SHARE = 5 * GIB, 0.10
 BAD_BYTES, BAD_SHARE = 1 * GIB, 0.02
 """Each threshold is the smaller of a size and a share of the file system, so that it suits small and large disks."""
+_FULL_BYTES = 1024**2
+"""With less free space than this, a disk counts as full: a step of a run cannot expect to write its files."""
+
+
+def _is_full(path: Path) -> bool:
+    """Return whether the file system of a path has run out of space or of inodes; false if the path is missing."""
+    try:
+        status = os.statvfs(path)
+    except OSError:
+        return False
+    has_no_space = status.f_blocks > 0 and status.f_bavail * status.f_frsize < _FULL_BYTES
+    return has_no_space or (status.f_files > 0 and not status.f_favail)  # a total of 0 means that it is unlimited
 
 
 def level(free_bytes: int, total_bytes: int, needed_bytes: int = 0) -> Literal["good", "warn", "bad"]:

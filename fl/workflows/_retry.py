@@ -30,10 +30,11 @@ class CohortPolicy:
     def retry(self, exchange: Exchange, attempt: Callable[[Sequence[str]], T]) -> T:
         """Call ``attempt`` until it does not raise ``TooFewSitesError``, or the policy gives up."""
         failures, max_wait = 0, exchange.training_window_timeout()
+        space_wait = exchange.window(exchange.config.wait_s)
         while True:
             sites = self.choose()
             try:
                 return attempt(sites)
             except TooFewSitesError as err:
-                failures += not self.is_excused(sites, max_wait)
+                failures += not (self.is_excused(sites, max_wait) or exchange.await_space(sites, space_wait))
                 self.on_failure(sites, err, exchange.config.attempts if exchange._is_retry_futile() else failures)

@@ -37,7 +37,7 @@ from fl.arrays import ArrayFile, Arrays, FileArrays, Layout
 from fl.config import load, share_or_count
 from fl.data.holdout import holdout_of
 from fl.errors import RunError, TooFewSitesError
-from fl.journal import checkpoint, events, spool
+from fl.journal import _live, checkpoint, events, spool
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BlockAggregator
 from fl.journal.event_log import Journal
@@ -241,6 +241,7 @@ class Engine(BaseEngine):
         request = operation.request(round=0, attempt=1, seed=seed)
         candidates: list[tuple[Layout, str, str]] = []
         refused, max_wait = set[str](), self.exchange.training_window_timeout()
+        space_wait = self.exchange.window(self.config.round.wait_s)
         while True:
             online = self.exchange.await_sites("initial parameters")  # possibly millions; one is needed
             site = next((site for site in online if site not in refused), None)
@@ -248,6 +249,9 @@ class Engine(BaseEngine):
                 if candidates:
                     return candidates[-1]
                 if self.exchange.await_hours("initial parameters", self.exchange.online(), max_wait):
+                    continue
+                if self.exchange.await_space(refused, space_wait):
+                    refused.clear()
                     continue
                 raise TooFewSitesError(
                     f"no site could create the initial parameters{list_reasons(self.state.never_trained)}",
@@ -280,13 +284,15 @@ class Engine(BaseEngine):
         log.info("round %d committed: %s", number, _format_metrics(committed.metrics))
 
     def _collect_updates(self, number: int) -> None:
-        """Make attempts until one reaches its quorum. One that lacked a training window or approval is not counted."""
+        """Make attempts until one reaches its quorum. Those that lack a window, approval or space are not counted."""
         entry, failed, max_wait = self.state.round(number), 0, None
+        space_wait = self.exchange.window(self.config.round.wait_s)
         while failed < self.config.round.attempts:
             resumed = entry.current
             opened = resumed or self._open_round(number)
             collected = self.collect(opened, resumed=resumed is not None)
             reason, survivors = collected.because, collected.survivors
+            answered = len(survivors) or collected.answered
             if len(survivors) >= opened.quorum:
                 missing = tuple(site for site in opened.cohort if site not in survivors)
                 self.journal.append(
@@ -304,7 +310,7 @@ class Engine(BaseEngine):
                     round=number,
                     attempt=opened.attempt,
                     because=reason,
-                    landed=len(survivors),
+                    landed=answered,
                     quorum=opened.quorum,
                 )
             )
@@ -315,11 +321,14 @@ class Engine(BaseEngine):
             max_survivors = len(survivors) + sum(site in closed for site in opened.cohort)
             max_wait = max_wait or self.exchange.training_window_timeout()
             is_waiting = max_survivors >= opened.quorum or self.exchange.approvals.pending(opened.cohort)
-            failed += not (is_waiting and max_wait.left_s)
+            if not (is_waiting and max_wait.left_s):
+                shortfall = opened.quorum - max(answered, max_survivors)
+                failed += not self.exchange.await_space(entry.failed, space_wait, needed=shortfall)
+        stage = f" ({_live.STAGE_NAMES[collected.stage]})" if collected.stage else ""
         reasons = "".join(f"; {site}: {failed.reason}" for site, failed in sorted(entry.failed.items())[:1])
         raise TooFewSitesError(
-            f"round {number}: {len(survivors)} of {opened.quorum} needed sites answered "
-            f"in {counted(len(entry.opened), 'attempt')}{reasons}",
+            f"round {number}: {answered} of {opened.quorum} needed sites answered "
+            f"in {counted(len(entry.opened), 'attempt')}{stage}{reasons}",
             hint="fl report shows each site's reason; fix it, then fl run resume",
         )
 

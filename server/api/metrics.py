@@ -351,7 +351,7 @@ def _active(session: Session, now_s: float, active: Any, current: Mapping[int, R
     for run in active:
         names = [run.name, run.project]
         wait, condition = current[run.number].waits, current[run.number].condition
-        is_late = condition in ("waiting_for_sites", "waiting_for_approval")
+        is_late = condition in ("waiting_for_sites", "waiting_for_space", "waiting_for_approval")
         families["waits_seconds"].add_metric(names, now_s - wait.since_s if wait and is_late else 0.0)
         if wait and wait.is_held_up and wait.until_s:
             families["waits_until_seconds"].add_metric(names, wait.until_s)

@@ -63,13 +63,15 @@ def _show(found: Status, *, as_json: bool, clears: bool) -> None:
     console.out.print(found.sentence, markup=False, style="bold", soft_wrap=True)
     in_queue = {entry.row.name for entry in found.queue[:MAX_ROWS]}  # their wait is shown there
     problems = [
-        one for one in found.troubles if not (one.is_of_run and one.level == "idle" and one.subject in in_queue)
+        one
+        for one in found.grouped or found.troubles
+        if not (one.is_of_run and one.level == "idle" and one.subject in in_queue)
     ]
     if problems:
         rows = [(problem.subject, problem.cause, problem.command) for problem in problems[:MAX_ROWS]]
         console.out.print()
         console.print_table(["subject", "problem", "action"], rows, prose=True)
-        if more := max(len(problems) - MAX_ROWS, 0) + found.more:
+        if more := max(len(problems) - MAX_ROWS, 0) + (0 if found.grouped else found.more):
             console.out.print(f"and {more} more: fl site list", markup=False)
     if found.runs:
         progress = [(run.name, headline(run.label, run.words)) for run in found.runs[:MAX_ROWS]]

@@ -32,8 +32,10 @@ KINDS: dict[str, Kind] = {
     "away": "site.away",
     "gateway_down": "site.away",
     "failing": "site.fails",
+    "waiting": "site.fails",  # only a full disk is bad enough
     "run_waits": "run.waits",
     "release_warning": "model.warning",
+    "release_stranded": "model.warning",
 }
 """Notification kind by problem kind. The ends of runs and release events come from the audit log (``outbox``)."""
 

@@ -6,7 +6,7 @@ get ``RECONNECT_S`` to reconnect, and their state is unknown meanwhile.
 
 from __future__ import annotations
 
-from sqlalchemy import func, select, update
+from sqlalchemy import ColumnElement, func, select, update
 from sqlalchemy.orm import Session
 
 from fl.link import waits
@@ -81,6 +81,11 @@ def report_of(text: str) -> SiteReport:
         return SiteReport()
 
 
+def _waits_for_space() -> ColumnElement[bool]:
+    """Select the sites that have reported a full disk, which are offline for runs."""
+    return Site.report.contains(f'"waits_for":"{waits._SPACE}', autoescape=True)
+
+
 def is_disk_low(report: SiteReport) -> bool:
     """Return whether the disk of a site's state directory is nearly full."""
     return report.disk_bytes is not None and disk.level(*report.disk_bytes) != "good"
@@ -97,6 +102,6 @@ def _has_new_failure(before: SiteReport, report: SiteReport) -> bool:
 
 def _condition_fields(report: SiteReport) -> tuple[object, ...]:
     """Return the fields of a report that a site's condition depends on."""
-    activity = report.waits_for, bool(report.run_id), report.transfer_ends_s
+    activity = report.waits_for, bool(report.run_id), report.transfer_ends_s, report.duplicate
     policy = report.policy_version, report.lost_policy_version, report.has_policy_file
     return activity, policy, report.refused, report.given_up, report.crashes, is_disk_low(report)

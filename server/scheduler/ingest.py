@@ -23,7 +23,7 @@ from sqlalchemy.orm import Session
 from fl.config.names import printable
 from fl.journal import events
 from fl.journal.event_log import Reader
-from fl.journal.state import Record, RoundState, RunState
+from fl.journal.state import PROGRESS_EVENTS, Record, RoundState, RunState
 from fl.protocol.port import EVALUATION
 from fl.report.facts._outcomes import STORED_OUTCOME, Change
 from fl.report.facts.history import History
@@ -90,9 +90,13 @@ class JournalSummary:
     """The phases with which a Flower app has opened rounds."""
     waiting: dict[str, Any] | None = dataclasses.field(default=None, kw_only=True)
     """The fields of a Flower app's current ``run_waiting`` event, with its time as ``since_s``."""
+    progress_line: int = dataclasses.field(default=-1, kw_only=True)
+    """Line of the latest event after which a wait has a new timeout."""
 
     def apply(self, record: Record) -> None:
         """Process the next journal record."""
+        if isinstance(record.event, PROGRESS_EVENTS):
+            self.progress_line = record.seq
         match record.event:
             case events.RunCreated():
                 self.created_s = record.time.timestamp()
@@ -229,6 +233,8 @@ class Ingest:
         if run.is_app:
             summary |= {key: getattr(self.seen, key) for key in APP_SUMMARY}
             run.category = "query" if self.seen.phases == {"query"} else "training"
+        elif run.run_kind.step == "sum":  # every further sum needs the sites of the first
+            summary["cohort"] = next((sums[0].survivors for sums in self._state.sums.values() if sums), ())
         run.summary = json.dumps(summary)
         run.lines = records[-1].seq + 1
         session.flush()

@@ -24,6 +24,7 @@ Invariants:
 * No run state exists only in memory. It is all in the store and the journals, so the controller can be killed at any
   time.
 * A crash fails a run only if it happens ``MAX_CRASHES`` times without a round completing in between.
+* A full disk is not a crash. The run is restarted when there is space, and fails after ``round.wait_s`` without any.
 """
 
 from __future__ import annotations
@@ -43,14 +44,14 @@ from sqlalchemy.orm import Session
 
 from fl.errors import BusyError, FLError, InputError, JournalError, StorageError, UnreachableError
 from fl.flower.wire.control import Control, FlowerRun
-from fl.journal import events
+from fl.journal import _live, events
 from fl.journal.app_run import AppRun, discard_replay
 from fl.journal.event_log import Journal
 from fl.system._backoff import backoff_s
 from fl.workflows.analytics import RESULT
 from server.events.hub import EventHub
 from server.home import Home
-from server.scheduler import journal_lock, models, queue
+from server.scheduler import _space, journal_lock, models, queue
 from server.scheduler.audit_watch import AuditWatch
 from server.scheduler.flower_apps import Apps
 from server.scheduler.ingest import Ingest
@@ -104,6 +105,8 @@ class _Watched:
     """Earliest time of the next restart (crash backoff)."""
     inherited: str | None = None
     """The Flower run from before this controller, until it is seen alive. A centre stops such runs when it starts."""
+    full: tuple[int, float] | None = None
+    """The journal's ``progress_line`` when the run last lacked disk space, and since when it did at that line."""
 
 
 class Controller:
@@ -297,6 +300,11 @@ class Controller:
         if disabled := watched.ingest.seen.resume_disabled:
             self._abort(run, watched, "fail", f"{reason}, and the run cannot be resumed: {disabled}")
             return
+        if _live.full_since_s(self._journal(run)) is not None or _space.is_full(self.home.path):
+            self.transitions.move(run, "died", _space.DISK_FULL)  # first, because it fails while the store is full
+            log.warning("run %s waits for space: %s", run.name, _space.DISK_FULL)
+            self._await_space(run, watched)
+            return
         done = watched.ingest.seen.committed.round if watched.ingest.seen.committed else 0
         crashes = 1 if done > watched.rounds else watched.crashes + 1
         if crashes >= MAX_CRASHES:
@@ -308,6 +316,19 @@ class Controller:
         watched.crashes, watched.rounds = crashes, done
         delay_s = 0.0 if crashes == 1 else backoff_s(crashes - 2, FIRST_DELAY_S, LONGEST_DELAY_S)
         watched.restart_at_s = self.now() + delay_s
+
+    def _await_space(self, run: Run, watched: _Watched) -> None:
+        """Delay the restart of a run that lacks disk space, or fail it after ``round.wait_s`` without progress."""
+        now_s, line = self.now(), watched.ingest.seen.progress_line
+        if watched.full is None or watched.full[0] != line:
+            watched.full = line, now_s
+        waited_s = now_s - watched.full[1]
+        if waited_s >= _space.wait_s(run):
+            self._abort(run, watched, "fail", f"cannot write for {waited_s:.0f} s: {_space.DISK_FULL}")
+            return
+        _live.mark_full(self._journal(run), watched.full[1])
+        if not _space.is_full(self.home.path):
+            watched.restart_at_s = now_s + min(_space.LONGEST_RETRY_S, max(_space.FIRST_RETRY_S, waited_s))
 
     def _end(self, run: Run, watched: _Watched) -> None:
         """Stop a run's ServerApp, and record the stop in the journal once the lock is free."""
@@ -385,6 +406,11 @@ class Controller:
             self._wait_for_journal(run, watched)
             return
         watched.busy_since_s = None
+        if _space.is_full(self.home.path):
+            if run.state == "interrupted":
+                self._await_space(run, watched)
+            return
+        _live.unmark_full(journal)
         control = self._superlink()
         for flower_run in self._submissions.unfinished(run):  # Flower may still list the run as running or pending
             with contextlib.suppress(InputError):
@@ -409,7 +435,7 @@ class Controller:
             self._handle_crash(run, watched, err.message)
             return
         except FLError as err:
-            if watched.app and isinstance(err, StorageError):
+            if isinstance(err, StorageError) and (watched.app or _space.is_full(self.home.path)):
                 self._handle_crash(run, watched, err.message)
             else:
                 self.transitions.move(run, "fail", err.message)

@@ -64,6 +64,8 @@ class Store:
         self._writer = self.engine.execution_options(**options(self.place, writes=True))
         if directories is None:
             directories = [self.place.path.parent] if isinstance(self.place, SqliteFile) else []
+        self._info = {"directory": directories[0]} if directories else {}
+        """For ``Session.info``, so that views find the state directory."""
         with ExitStack() as on_error:
             on_error.callback(self.close)
             try:
@@ -115,7 +117,8 @@ class Store:
             return
         engine = self._writer if writes else self._reader
         try:
-            with translated_errors(self.place), Session(engine, expire_on_commit=False) as session, session.begin():
+            session = Session(engine, expire_on_commit=False, info=self._info)
+            with translated_errors(self.place), session, session.begin():
                 self._thread_state.session = session if writes else None
                 yield session
         finally:

@@ -22,7 +22,7 @@ from fl.flower.apps.delivery import Delivery
 from fl.flower.apps.recorder import Recorder
 from fl.flower.apps.resume._files import starting_empty
 from fl.flower.apps.resume.replay import Replay
-from fl.journal import app_run, app_sites, events
+from fl.journal import _live, app_run, app_sites, events
 from fl.journal.event_log import Journal
 
 MAX_REASON_CHARS = 2000
@@ -47,7 +47,7 @@ def run_with_journal(
     settings = app_run.AppRun.load(directory)
     if settings is None:
         raise RunError(f"{directory} is the journal of a run file, not of a Flower app")
-    with Journal(directory) as journal:
+    with _live.marking_full(directory), Journal(directory) as journal:
         if journal.state.status == "completed":
             return context
         delivery = Delivery(grid, _permitted_sites(directory, settings.sites))

@@ -13,6 +13,9 @@ from fl.journal.participation import NO_REPLY, OFFLINE, Absence
 from fl.journal.state import RunState
 from fl.protocol.approval import DECIDED, is_pending
 
+_OUTAGES = frozenset({"site_lost", "session_lost", "message_lost", "reply_lost", "disk_full"})
+"""The failure codes that no longer apply once a site works again, unlike those of a slow site or a failing task."""
+
 
 def missing_sites(state: RunState, config: Mapping[str, Any], journal: Path) -> dict[str, Absence]:
     """Return the sites that are absent (see ``fl.journal.participation``), or were expected but never took part.
@@ -40,6 +43,10 @@ def missing_sites(state: RunState, config: Mapping[str, Any], journal: Path) -> 
         waiting = {site for site, wait in state.waits.items() if wait.reason != DECIDED}
         for site in set(named or expected_sites.load(journal)).difference(found.selected, waiting):
             missing.setdefault(site, Absence(1, "site_lost", OFFLINE))
+    entry = state.rounds.get(state.committed_rounds + 1)
+    if entry and entry.current and not state.ended:
+        working = set(entry.current.cohort).difference(entry.failed)
+        return {site: it for site, it in missing.items() if site not in working or it.code not in _OUTAGES}
     return missing
 
 

@@ -264,7 +264,8 @@ class Calls:
 
     async def _end(self, node: Node) -> None:
         """Deactivate a node at SuperLink, using the last signature that the node sent."""
-        log.info("site %s is not responding; marking its node offline", node.site)
+        cause = "has a full disk" if node.is_disk_full else "is not responding"
+        log.info("site %s %s; marking its node offline", node.site, cause)
         await self._superlink.call("deactivate-node", fleet.deactivate(node.node_id), node.signature)
 
     # ---- messages and replies ----

@@ -46,9 +46,10 @@ def of(run: Run, now_s: float, waits: Waits | None = None) -> RunCondition:
     summary = summary_of(run)
     condition = _condition(run, now_s, waits, summary)
     words = _progress(run, now_s, summary)
-    if waits and run.state == "queued":  # suspended until its sites are available
+    if waits and run.state != "running":  # until its sites are available, or the centre has space
         words = f"after {progress(run.rounds_done, run.rounds_wanted)}, " * bool(run.rounds_done) + waits.words
     elif waits:
+        words += f", {waits.stage}" if waits.stage else ""
         words += f", {waits.answered} of {plural(waits.asked, 'site')} answered" if waits.asked else ""
         words += f", {waits.words}"
     if run.state == "completed" and summary is None and run.lines:
@@ -78,6 +79,7 @@ def _condition(run: Run, now_s: float, waits: Waits | None, summary: RunSummary 
     cause = None
     if waits and waits.is_held_up:
         cause = "approval" if waits.is_for_approval else "hours" if waits.is_for_hours else "sites"
+        cause = "space" if waits.is_for_space else cause
     return condition_of(run.state, summary, cause)
 
 
@@ -129,6 +131,8 @@ def _advice(run: Run, condition: Condition, summary: RunSummary | None) -> str:
         return resume
     if condition.name == "waiting_for_sites" and run.state == "running" and run.app_summary.get("waiting"):
         return f"connect more sites, or: fl run stop {run.name}"
+    if condition.name == "waiting_for_space":
+        return "enlarge the volume, or delete finished runs: fl run delete RUN"
     if condition.name == "interrupted":
         return log
     return f"fl run show {run.name}" if condition.level == "warn" else ""

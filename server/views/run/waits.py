@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
-from sqlalchemy import ColumnElement, func, select, true
+from sqlalchemy import ColumnElement, false, func, select, true
 from sqlalchemy.orm import Session
 
 from fl.config import load
+from fl.journal import _live
 from fl.protocol.approval import is_pending
 from fl.system.text import counted
+from server.registry.presence import _waits_for_space
+from server.scheduler import _space
 from server.scheduler.states import ACTIVE
 from server.scheduler.stored_wait import StoredWait, wait_of
 from server.store.tables import Round, RoundReply, Run, Site
 from server.store.tables.runs import OUTSTANDING
 from server.views.site.condition import OFFLINE_AFTER_S, clock, report_of
+from server.views.site.fleet import gateway_down_since
 
 ACTIVE_OR_SUSPENDED = Run.state.in_(sorted(ACTIVE)) | ((Run.state == "queued") & (Run.wait != ""))
 """Selects the runs that may be waiting for sites."""
@@ -28,7 +34,7 @@ MAX_NAMED_SITES = 3
 MAX_SITES_IN_QUERY = 1000
 
 MAX_ROUND_GAP_S = 30.0
-"""The longest gap between two rounds that does not count as waiting for sites."""
+"""The longest time without a round that does not count as waiting, if the run may be busy with something else."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,43 +46,84 @@ class Waits:
     round: int
     answered: int
     asked: int
-    """Size of the round's cohort; 0 while the run is waiting for sites to come online."""
+    """Size of the round's cohort, or of the rest of it in a secure round; 0 while the run waits for offline sites."""
     sites: tuple[str, ...]
     """The sites that have not replied yet, at most 100."""
     since_s: float
     until_s: float | None
     """When the run continues without them, or fails."""
     is_held_up: bool
-    """Whether none of these sites can currently reply."""
+    """Whether none of these sites can currently reply, or too few for the quorum."""
     is_for_hours: bool = False
     """Whether that is because they are outside their training windows."""
     is_for_approval: bool = False
     """Whether that is because their owners have not approved the run."""
     transfer_words: str = ""
     """At which of these sites the owner's limits delay a transfer, and until when; empty if at none."""
+    stage: str = ""
+    """The open stage of a secure round, such as ``key exchange``. ``answered`` and ``sites`` then refer to it."""
+    is_for_space: bool = False
+    """Whether the run waits for disk space at the centre, instead of for sites."""
 
 
 def waits(session: Session, now_s: float, runs: Iterable[Run]) -> Mapping[int, Waits]:
     """Return the waiting state of each running or suspended run that is waiting, by run number."""
     found: dict[int, Waits | None] = {}
     for run in runs:
-        if run.state == "running":
+        if stored := wait_of(run):
+            found[run.number] = _suspended(session, now_s, run, stored)
+        elif for_space := _for_space(session, now_s, run):
+            found[run.number] = for_space
+        elif run.state == "running":
             found[run.number] = _app_waits(session, now_s, run) if run.is_app else _waits(session, now_s, run)
-        elif stored := wait_of(run):
-            found[run.number] = _suspended(now_s, run, stored)
     return {number: wait for number, wait in found.items() if wait is not None}
 
 
-def _suspended(now_s: float, run: Run, wait: StoredWait) -> Waits:
+def _journal(session: Session, run: Run) -> Path | None:
+    directory: Path | None = session.info.get("directory")
+    return directory / "runs" / run.name if directory else None
+
+
+def _for_space(session: Session, now_s: float, run: Run) -> Waits | None:
+    """Return the wait of a run that cannot write at the centre. Its stored state may be outdated for that reason."""
+    is_due = run.state in ("starting", "running", "interrupted") or (run.state == "queued" and run.start_s <= now_s)
+    if not is_due or (journal := _journal(session, run)) is None:
+        return None
+    since_s = None if run.state == "queued" else _live.full_since_s(journal)
+    until_s = since_s and since_s + _space.wait_s(run)
+    if since_s is None:
+        if not _space.is_full(journal.parents[1]):
+            return None
+        since_s = run.changed_s
+        with contextlib.suppress(OSError):  # its last successful write
+            since_s = max(since_s, journal.stat().st_mtime)
+    words = f"waits for disk space at the centre{_until(until_s, now_s)}"
+    return dataclasses.replace(_held_up(run, words, (), since_s, until_s), is_for_space=True)
+
+
+def _suspended(session: Session, now_s: float, run: Run, wait: StoredWait) -> Waits:
     if wait.cause == "approval":
         return _for_approval(run, wait.sites, wait.since_s, wait.until_s, wait.num_sites)
     if wait.cause == "training_window":
         return _for_windows(now_s, run, wait.sites, wait.since_s, wait.until_s, wait.num_sites)
-    return _for_offline_sites(now_s, run, wait.since_s, wait.until_s)
+    return _for_offline_sites(now_s, run, wait.since_s, wait.until_s, _without_space(session, now_s, run))
 
 
 def _is_online(now_s: float) -> ColumnElement[bool]:
     return (Site.seen_s > now_s - OFFLINE_AFTER_S) & Site.disconnected_s.is_(None)
+
+
+def _is_available(session: Session, now_s: float) -> ColumnElement[bool]:
+    """Select the sites that can work for a run."""
+    if gateway_down_since(session, now_s) is not None:
+        return false()
+    return (Site.state == "active") & _is_online(now_s) & ~_waits_for_space()
+
+
+def _without_space(session: Session, now_s: float, run: Run) -> set[str]:
+    """Return those of a run's sites that report a full disk."""
+    full = set(session.scalars(select(Site.id).where(Site.state == "active", _is_online(now_s), _waits_for_space())))
+    return full.intersection(run.run_file.get("round", {}).get("sites") or full)
 
 
 def _held_up(run: Run, words: str, sites: Sequence[str], since_s: float, until_s: float | None) -> Waits:
@@ -151,22 +198,33 @@ def _for_replies(session: Session, now_s: float, run: Run, released_s: float) ->
     common: dict[str, Any] = {"round": newest.number, "answered": outcomes.get("landed", 0), "since_s": newest.opened_s}
     if outcomes.get("asked"):
         asked = session.execute(
-            select(RoundReply.site, RoundReply.phase, _is_online(now_s))
+            select(RoundReply.site, RoundReply.phase, _is_available(session, now_s))
             .join(Site, Site.id == RoundReply.site, isouter=True)
             .where(*of_round, OUTSTANDING)
             .order_by(RoundReply.site)
         ).all()
-        sites = tuple(site for site, _, _ in asked)
-        is_evaluating = asked[0].phase == "evaluate"
-        until_s = None if is_evaluating else newest.until_s
+        phase, available = asked[0].phase, {site for site, _, is_available in asked if is_available}
+        sites, size = tuple(site for site, _, _ in asked), newest.cohort
+        if phase == "secagg":
+            common["stage"], common["answered"], sites = _open_stage(session, run, newest, sites)
+            size = 0 if run.is_app else common["answered"] + len(sites)  # an app's replies are not recorded
+        possible = common["answered"] + len(available.intersection(sites))
+        lacks_quorum = phase != "evaluate" and not run.is_app and possible < newest.quorum
+        # The later stages of a secure round need only a threshold of the sites.
+        lacks_quorum &= newest.stage not in ("mask", "agree", "unmask")
+        if lacks_quorum and available.issuperset(sites):  # the attempt is lost, because others have failed
+            if for_sites := _for_sites(session, now_s, run, newest, released_s):
+                return for_sites
+            lacks_quorum = False
+        until_s = None if phase == "evaluate" else newest.until_s
         transfers = _slow_transfers(session, now_s, sites)
         return Waits(
             words=f"waits for {format_site_names(sites)}{_until(until_s, now_s)}{'; ' * bool(transfers)}{transfers}",
             transfer_words=transfers,
-            asked=0 if is_evaluating else newest.cohort,
+            asked=0 if phase == "evaluate" else size,
             sites=sites[:100],
             until_s=until_s,
-            is_held_up=not any(is_online for _, _, is_online in asked),
+            is_held_up=lacks_quorum or available.isdisjoint(sites),
             **common,
         )
     if newest.state == "open" and (closed := _for_closed_sites(session, now_s, run, newest)):
@@ -174,6 +232,18 @@ def _for_replies(session: Session, now_s: float, run: Run, released_s: float) ->
     if newest.state not in ("committed", "abandoned"):
         return None
     return _for_closed_sites(session, now_s, run, newest) or _for_sites(session, now_s, run, newest, released_s)
+
+
+def _open_stage(session: Session, run: Run, newest: Round, sites: tuple[str, ...]) -> tuple[str, int, tuple[str, ...]]:
+    """Return the name of a secure round's open stage, its replies, and those of ``sites`` that it waits for."""
+    if run.is_app:
+        return "secure aggregation", 0, sites
+    stages = list(_live.STAGE_NAMES)
+    stage = stages[min(stages.index(newest.stage) + 1, len(stages) - 1) if newest.stage in stages else 0]
+    saved = _live.load_stage(journal) if (journal := _journal(session, run)) else None
+    if saved and saved.waiting and (saved.round, saved.attempt, saved.stage) == (newest.number, newest.attempts, stage):
+        return _live.STAGE_NAMES[stage], saved.answered, tuple(saved.waiting)
+    return _live.STAGE_NAMES[stage], 0, sites
 
 
 def _for_closed_sites(session: Session, now_s: float, run: Run, newest: Round | None) -> Waits | None:
@@ -222,24 +292,37 @@ def _until(until_s: float | None, now_s: float) -> str:
 
 def _for_sites(session: Session, now_s: float, run: Run, newest: Round | None, released_s: float) -> Waits | None:
     """Return the waiting state of a run that has no open round because too few sites are online."""
-    since_s = max(run.changed_s, released_s, (newest.committed_s or newest.until_s or 0.0) if newest else 0.0)
-    if now_s - since_s < MAX_ROUND_GAP_S or run.is_app:  # an app may compute for any time between rounds
+    if run.is_app or 0 < run.rounds_wanted <= run.rounds_done:  # an app may compute for any time between rounds
         return None
+    since_s, full = max(run.changed_s, released_s), set[str]()
+    if newest:
+        rows = (RoundReply.run == run.number, RoundReply.round == newest.number)
+        last_s = session.scalar(select(func.max(RoundReply.at_s)).where(*rows))
+        since_s = max(since_s, newest.committed_s or last_s or 0.0)
+        if newest.state == "abandoned":  # a site may lack the space for this round without having a full disk
+            failed = (RoundReply.attempt == newest.attempts, RoundReply.code == "disk_full")
+            full.update(session.scalars(select(RoundReply.site).where(*rows, *failed)))
+    if now_s - since_s < MAX_ROUND_GAP_S and not run.run_kind.has_rounds and run.run_kind.step != "sum":
+        return None  # a query may need fewer sites than a round
     from fl.aggregation.cohort import min_sites_online  # imported late: clients do not need the engine
     from fl.runfile import RoundConfig
+    from fl.secagg.parameters import MIN_SITES
 
     config = load(RoundConfig, run.run_file.get("round", {}), table="round")
-    available = select(Site.id).where(Site.state == "active", _is_online(now_s))
-    online = set(session.scalars(available))
-    count = len(online & set(config.sites) if config.sites else online)
-    if count >= min_sites_online(config, count):  # it is busy outside a round: with a query, say, or an evaluation
+    online = set(session.scalars(select(Site.id).where(_is_available(session, now_s)))) - full
+    cohort = json.loads(run.summary or "{}").get("cohort", ())  # of an analysis
+    count = len(online.intersection(cohort or config.sites or online))
+    needed = min_sites_online(config, count, minimum=MIN_SITES if run.run_file.get("secagg") is not None else 1)
+    needed = len(cohort) or max(needed, newest.quorum if newest and full else 0)
+    if count >= needed:  # it is busy outside a round: with a query, say, or an evaluation
         return None
-    return _for_offline_sites(now_s, run, since_s, since_s + config.wait_s)
+    return _for_offline_sites(now_s, run, since_s, since_s + config.wait_s, full | _without_space(session, now_s, run))
 
 
-def _for_offline_sites(now_s: float, run: Run, since_s: float, until_s: float | None) -> Waits:
+def _for_offline_sites(now_s: float, run: Run, since_s: float, until_s: float | None, full: set[str]) -> Waits:
     words = f"waits for enough sites since {clock(since_s, now_s)}{_until(until_s, now_s)}"
-    return dataclasses.replace(_held_up(run, words, (), since_s, until_s), round=run.rounds_done + 1)
+    words += f"; no disk space at {format_site_names(sorted(full))}" if full else ""
+    return dataclasses.replace(_held_up(run, words, sorted(full), since_s, until_s), round=run.rounds_done + 1)
 
 
 def format_site_names(sites: Sequence[str], total: int = 0) -> str:

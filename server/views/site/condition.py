@@ -102,6 +102,8 @@ class Facts:
     """Time of its last successful reply; needed only if ``needs_last_success``."""
     has_heartbeat: bool = False
     """Whether the gateway records its heartbeat, and therefore also which sites are offline."""
+    is_store_full: bool = False
+    """Whether the store's disk is full, so that the gateway may be unable to record contacts."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -205,7 +207,8 @@ def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
     if not is_offline(site, now_s):
         return None
     if site.disconnected_s is None and facts.has_heartbeat:
-        description = f"no contact since {clock(site.seen_s, now_s)}, because the centre's gateway was down"
+        cause = "disk is full" if facts.is_store_full else "gateway was down"
+        description = f"no contact since {clock(site.seen_s, now_s)}, because the centre's {cause}"
         return SiteCondition("waiting", "idle", description, label="unknown")
     since_s = site.disconnected_s or site.seen_s
     return SiteCondition("away", "bad", f"offline since {clock(since_s, now_s)}", AT_THE_SITE, since_s=since_s)
@@ -215,6 +218,15 @@ def _connected(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
     """Return the condition of a connected site: its problem if it has one, otherwise its activity."""
     report, work, failures = facts.report, facts.work, facts.failures
     run, wait = _visible_run_name(work, visible), waits.kind_of(report.waits_for)
+    waiting_since_s = facts.site.waiting_since_s
+    if report.duplicate:  # not a condition of its own, because the clients of 0.2.0 reject an unknown one
+        host, since_s = report.duplicate
+        description = f"runs on two machines since {clock(since_s, now_s)}; the second, at {host}, is refused"
+        advice = f"stop the copy, and enrol it with fl site add; if it is unknown: fl site revoke {facts.site.id}"
+        return SiteCondition("failing", "bad", description, advice, run=run, since_s=since_s, label="duplicate")
+    if wait == "space":
+        description = "waiting for disk space: its state directory is full"
+        return SiteCondition("waiting", "bad", description, FREE_SPACE, since_s=waiting_since_s, label="disk full")
     if loops := [crash for crash in _recent_crashes(report, now_s) if crash.count >= CRASH_LOOP]:
         crash = max(loops, key=lambda entry: entry.at_s)
         description, since_s = _describe_crash(crash, now_s), crash.since_s or crash.at_s
@@ -227,7 +239,7 @@ def _connected(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
         return SiteCondition("limited", "idle", f"outside its owner's limits: {report.waits_for.removeprefix(LIMITS)}")
     if wait and now_s >= _overdue_s(facts):
         description, advice = f"waiting for {report.waits_for}", WAIT_ADVICE.get(wait, AT_THE_SITE)
-        return SiteCondition("waiting", "warn", description, advice, run=run, since_s=facts.site.waiting_since_s)
+        return SiteCondition("waiting", "warn", description, advice, run=run, since_s=waiting_since_s)
     if failures and (failures.count > 1 or now_s - failures.since_s < REFUSED_LATELY_S):
         return _failing(failures, now_s, visible)
     if (last := _recent_refusal(facts, now_s)) and work is None:
@@ -317,7 +329,7 @@ def _notes(facts: Facts, now_s: float) -> dict[str, str]:
         ends_s, issued_s = facts.certificate
         if 0 < ends_s - now_s < OVERDUE * (ends_s - issued_s):
             notes[f"certificate expires at {clock(ends_s, now_s)} and was not renewed"] = READ_LINK_LOG
-    if report.disk_bytes and is_disk_low(report):
+    if report.disk_bytes and is_disk_low(report) and waits.kind_of(report.waits_for) != "space":
         notes[f"only {human_bytes(report.disk_bytes[0])} of disk space left"] = FREE_SPACE
     if refused := _recent_refusal(facts, now_s):
         notes[_describe_refusal(refused)] = f"fl site show {site.id}, and ask its owner"
@@ -385,7 +397,7 @@ def clock(at_s: float, now_s: float) -> str:
     at, now = (datetime.datetime.fromtimestamp(value, datetime.UTC) for value in (at_s, now_s))
     if at.date() == now.date():
         return f"{at:%H:%M}"
-    return f"{at.day} {at:%b %H:%M}" if abs(now_s - at_s) < 300 * DAY_S else f"{at:%Y-%m-%d}"
+    return f"{at.day} {at:%b %H:%M}" if abs(now_s - at_s) < 300 * DAY_S else f"{at.day} {at:%b %Y}"
 
 
 def ago(seconds: float) -> str:

@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 
 from fl.config.names import LABEL
 from fl.link.report import Refused, SiteReport
+from fl.system import disk
 from server.registry.presence import GATEWAY_DOWN_AFTER_S
 from server.scheduler.states import ACTIVE
 from server.store.tables import (
@@ -241,7 +242,13 @@ def counts(session: Session, now_s: float) -> tuple[dict[str, int], dict[str, in
 def gateway_down_since(session: Session, now_s: float) -> float | None:
     """Return the time of the gateway's last heartbeat if it is overdue; ``None`` if it is not, or there was none."""
     at_s = session.scalar(select(GatewayHeartbeat.at_s))
-    return at_s if at_s is not None and now_s - at_s > GATEWAY_DOWN_AFTER_S else None
+    return at_s if at_s is not None and now_s - at_s > GATEWAY_DOWN_AFTER_S and not _is_store_full(session) else None
+
+
+def _is_store_full(session: Session) -> bool:
+    """Return whether the store is a file on a full disk, in which case a missing heartbeat proves nothing."""
+    directory = session.info.get("directory")
+    return directory is not None and session.get_bind().dialect.name == "sqlite" and disk._is_full(directory)
 
 
 def count_unhealthy(session: Session, now_s: float) -> tuple[Count[str], dict[str, int]]:
@@ -372,6 +379,7 @@ def facts_of(
     by_sum = {site: (int(up or 0), int(down or 0)) for site, up, down in session.execute(sums)}
     work, failures = _work(session, ids), _failures(session, ids)
     has_heartbeat = session.scalar(select(GatewayHeartbeat.number)) is not None
+    is_store_full = _is_store_full(session)
     for site, report in zip(sites, _reports(session, sites, visible), strict=True):
         facts = condition.Facts(
             site=site,
@@ -383,6 +391,7 @@ def facts_of(
             failures=failures.get(site.id),
             succeeded_s=_last_success_s(session, site.id) if condition.needs_last_success(report) else 0.0,
             has_heartbeat=has_heartbeat,
+            is_store_full=is_store_full,
         )
         yield facts, by_sum.get(site.number, (0, 0))
 

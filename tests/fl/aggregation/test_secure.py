@@ -255,7 +255,7 @@ def test_sites_erase_an_abandoned_attempt(tmp_path: Path) -> None:
     for name in ("site-1", "site-2"):
         sites[name].silent_at = {(0, 0, "agree")}
     credentials, simulator = secure_simulator(tmp_path / "keys", sites)
-    with pytest.raises(TooFewSitesError, match=r"round 1: 0 of 3 needed sites answered in 1 attempt"):
+    with pytest.raises(TooFewSitesError, match=r"round 1: 2 of 3 needed sites answered in 1 attempt \(agreement"):
         run_securely(tmp_path / "run", simulator, secure_config(1, round={"attempts": 1, "quorum": 3}), credentials)
     assert simulator.secure["site-3"].memory, "it holds its keys until it receives forget"
     while list(simulator.replies(60)):

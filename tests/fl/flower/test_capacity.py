@@ -11,6 +11,7 @@ from fl.arrays import ArrayFile, FileArrays, Layout, write_arrays
 from fl.errors import RunError, StorageError
 from fl.flower import capacity
 from fl.flower.files import ServerBlobStore
+from fl.journal import _live
 from fl.system.digests import is_intact
 
 
@@ -25,6 +26,20 @@ def test_a_round_that_exceeds_the_disk_space_is_refused(model, tmp_path):
     sites = shutil.disk_usage(tmp_path).total >> 20
     with pytest.raises(RunError, match=rf"round 3 needs .* for {sites + 1} files .* disk of {tmp_path} has"):
         capacity.check_disk(3, model, sites, None)
+
+
+def test_a_round_waits_for_space_and_fails_without_it(model, tmp_path, monkeypatch):
+    monkeypatch.setattr(capacity, "_POLL_S", 0.0)
+    too_many, marked = shutil.disk_usage(tmp_path).total >> 20, []
+
+    def check():
+        marked.append(_live.full_since_s(tmp_path) is not None)
+        capacity.check_disk(3, model, too_many if len(marked) < 3 else 2, None)
+
+    capacity._await_space(tmp_path, 600.0, check)
+    assert (marked, _live.full_since_s(tmp_path)) == ([False, True, True], None)
+    with pytest.raises(RunError, match="round 3 needs"):
+        capacity._await_space(tmp_path, 0.01, lambda: capacity.check_disk(3, model, too_many, None))
 
 
 def test_an_update_above_the_gateways_limit_names_the_required_value():

@@ -92,6 +92,20 @@ def test_a_lost_site_is_waited_for(tmp_path, secure, at):
     assert study.sites.asked() == sorted([1, 2, 3, at])
 
 
+@BOTH
+def test_a_site_with_a_full_disk_is_waited_for(tmp_path, secure):
+    study, full = (
+        Study(tmp_path, secure=secure),
+        Failure(code="task_failed", reason="a disk is full or is not writable"),
+    )
+    study.sites.failure = lambda site, request: (
+        full if (site, number_of(request)) == ("site-2", 2) and study.sites.time.now_s < 200 else None
+    )
+    study.serve()
+    study.check_result([1, 2, 3])
+    assert study.sites.time.now_s >= 200
+
+
 def test_a_site_that_is_lost_without_a_reply_is_not_waited_for_until_the_deadline(tmp_path):
     study = Study(tmp_path)
     lose(study, "site-2", at=2, for_s=math.inf)

@@ -17,7 +17,7 @@ from sqlalchemy import select
 
 from fl.config import load
 from fl.errors import RunError
-from fl.journal import events
+from fl.journal import _live, events
 from fl.journal.event_log import Journal
 from fl.report.condition import LEVELS
 from fl.report.facts.gather import gather
@@ -65,6 +65,7 @@ CASES = {
     "running": Case("running", "running", "good"),
     "running_without_sites": Case("running", "running without oslo", "warn", failing=("oslo",)),
     "waiting_for_sites": Case("queued", "waiting for sites", "warn", "run.waits", wait="sites"),
+    "waiting_for_space": Case("interrupted", "waiting for space", "warn", "run.waits", is_in_journal=False),
     "waiting_for_approval": Case("queued", "waiting for approval", "warn", "run.waits", wait="approval"),
     "waiting_for_hours": Case("queued", "waiting for hours", "idle", wait="training_window"),
     "interrupted": Case("interrupted", "interrupted", "warn"),
@@ -120,6 +121,8 @@ def client(tmp_path_factory):
     """A centre with one run in each condition."""
     control_plane, now_s = control_planes.create(tmp_path_factory.mktemp("centre")), time.time()
     web.install(control_plane.app)
+    with control_plane.store.write() as session:
+        session.add_all(control_planes.a_site(site, seen_s=now_s + 3600) for site in SITES)
     outbox = Outbox(control_plane.store, [recipient := load(NotifyConfig, {"email": EMAIL, "run_waits_minutes": 1})])
     with contextlib.ExitStack() as stack:
         stack.callback(control_plane.store.close)
@@ -137,6 +140,8 @@ def client(tmp_path_factory):
                     events.RunSuspended(cause=case.wait, reasons={"oslo": ""}, opens_s={}, needed=1, **times)
                 )
                 columns["wait"] = StoredWait(cause=case.wait, sites=("oslo",), num_sites=1, **times).to_json()
+            if condition == "waiting_for_space":
+                _live.mark_full(journal.directory, now_s - 600)
             if case.state != "running":
                 journal.close()
             add_run(

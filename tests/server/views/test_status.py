@@ -112,6 +112,46 @@ def test_a_run_reports_the_sites_it_waits_for_and_its_deadline(store, journal):
     assert found.sentence == f"1 site is offline since {since}, run 20261126-digits waits for berlin until {until}."
 
 
+def change(store, journal, *happened, offline=()):
+    """Journal events, set which sites are offline, and return the run."""
+    for event in happened:
+        journal.append(event)
+    take_all(store, journal.directory)
+    with store.write() as session:
+        for site in SITES:
+            disconnected_s = time.time() if site in offline else None
+            session.execute(update(Site).where(Site.id == site).values(disconnected_s=disconnected_s))
+    return now(store).runs[0]
+
+
+def attempt(number):
+    plan = {"seed": 1, "online": 3, "cohort": SITES, "wanted": 3, "quorum": 3, "model_digest": "d"}
+    return events.RoundOpened(round=1, attempt=number, **plan, deadline_s=600.0)
+
+
+def test_a_run_waits_as_soon_as_too_few_sites_remain_and_a_site_that_works_again_is_not_missing(store, journal):
+    with store.write() as session:
+        session.execute(update(Run).values(config=json.dumps({"round": {"quorum": 3}})))
+    assert change(store, journal, attempt(1)).condition == "running"
+    assert change(store, journal, offline=["oslo"]).condition == "waiting_for_sites"  # while the others still train
+    lost = events.ReplyFailed(round=1, attempt=1, phase="train", site="oslo", code="site_lost", reason="", waited_s=1.0)
+    assert change(store, journal, lost, offline=["oslo"]).condition == "waiting_for_sites"
+    abandoned = events.RoundAbandoned(round=1, attempt=1, because="", landed=0, quorum=3)
+    run = change(store, journal, abandoned, offline=["oslo"])
+    assert (run.condition, run.waits.until_s - run.waits.since_s) == ("waiting_for_sites", pytest.approx(300))
+    assert run.waits.since_s <= time.time()
+    run = change(store, journal, attempt(2))
+    assert (run.condition, run.missing_sites) == ("running", ())
+
+
+def test_an_analysis_waits_for_any_site_of_its_first_sum(store, journal):
+    with store.write() as session:
+        session.execute(update(Run).values(config=json.dumps({"task": {"name": "glm"}, "analysis": {}})))
+    first = events.SumRecorded(workflow="fit", step=1, query_digest="q", survivors=SITES, digest="d")
+    assert change(store, journal, first).condition == "running"
+    assert change(store, journal, offline=["oslo"]).condition == "waiting_for_sites"
+
+
 def test_a_transfer_that_the_owners_limits_delay_is_shown_with_its_end(store, journal):
     play(store, journal, 1, 1, silent=["berlin"])
     ends_s = time.time() + 3 * 86_400
@@ -171,8 +211,30 @@ def test_a_thousand_offline_sites_give_one_sentence_and_a_hundred_rows(store):
     with store.write() as session:
         session.add_all([control_planes.a_site(f"clinic-{number}", seen_s=1.0) for number in range(1000)])
     found = now(store)
-    assert found.sentence.startswith("1000 sites are offline since ")
+    assert found.sentence.startswith("1,000 sites are offline since ")
     assert (len(found.troubles), found.more) == (100, 900)
+
+
+def test_sites_that_went_offline_together_are_one_row_with_their_own_time(store):
+    at_s = time.time() - 600
+    with store.write() as session:
+        session.add(control_planes.a_site("yesterday", seen_s=at_s - 86_400))
+        session.add_all([control_planes.a_site(f"clinic-{n:03}", seen_s=at_s + n / 4) for n in range(121)])
+    found = now(store)
+    assert found.sentence == "122 sites are offline."
+    outage, single = found.grouped
+    assert (outage.subject, outage.sites, outage.since_s) == ("121 sites", 121, at_s)
+    when = clock(at_s, time.time())
+    assert outage.cause == f"went offline at {when}: clinic-000, clinic-001, clinic-002 and 118 more"
+    assert "gateway" in outage.command
+    assert single.subject == "yesterday"
+
+
+def test_sites_that_fail_alike_are_one_row(store, journal):
+    play(store, journal, 1, 2, failing=SITES)
+    (row,) = (problem for problem in now(store).grouped if not problem.is_of_run)
+    assert (row.subject, row.kind, row.level) == ("3 sites", "failing", "bad")
+    assert row.cause.startswith("are failing: berlin, madrid, oslo; berlin: failed 2 times")
 
 
 def test_the_summary_also_counts_sites_that_are_not_listed(store, journal):

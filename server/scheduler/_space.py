@@ -1,0 +1,27 @@
+"""Whether a run lacks disk space at the centre, for the run controller and the views.
+
+The answer comes from the file systems, because on a full disk the store may be unable to record it.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from fl.system import disk
+from server.store.tables import Run
+
+DISK_FULL = "the centre's disk is full"
+FIRST_RETRY_S, LONGEST_RETRY_S = 2.0, 60.0
+"""Limits of the delay before a run tries again, on a disk that has some space but had too little."""
+
+
+def is_full(state_directory: Path) -> bool:
+    """Return whether a file system is full that every run writes to."""
+    return any(disk._is_full(state_directory / name) for name in ("runs", "files", "superlink"))
+
+
+def wait_s(run: Run) -> float:
+    """Return how long a run waits for space: ``round.wait_s``, whose default also applies to a Flower app."""
+    from fl.aggregation.exchange import OFFLINE_WAIT_S  # imported late: clients do not need the engine
+
+    return float(run.run_file.get("round", {}).get("wait_s", OFFLINE_WAIT_S))

@@ -1,0 +1,83 @@
+"""A run whose journal's disk is full is restarted when there is space, and fails after ``round.wait_s`` without."""
+
+import errno
+import os
+import subprocess
+
+import pytest
+
+from fl.errors import StorageError
+from fl.journal import _live
+from fl.system.files import storage_error
+from server.scheduler.loop import MAX_CRASHES
+from server.views.run.runs import run_row
+from server.views.run.waits import waits
+from tests.support.play import Play
+
+
+@pytest.fixture
+def play(tmp_path):
+    """A centre whose journals are on a file system of 4 MiB."""
+    play = Play(tmp_path)
+    (runs := play.centre.home.runs).mkdir(exist_ok=True)
+    argv = ["mount", "-t", "tmpfs", "-o", "size=4m", "none", runs]
+    if os.geteuid() != 0 or subprocess.run(argv, capture_output=True).returncode:
+        pytest.skip("only root mounts a small file system")
+    play.ballast = runs / "ballast"
+    yield play
+    subprocess.run(["umount", "--lazy", runs], check=True)
+
+
+def started(play):
+    name = play.submit()
+    play.tick()
+    app = play.app(name)
+    play.tick()
+    return name, app
+
+
+def condition(play, name):
+    run, now_s = play.run(name), play.controller.now()
+    with play.store.read() as session:
+        return run_row(run, now_s, waits(session, now_s, [run]).get(run.number)).condition
+
+
+def test_runs_start_and_continue_when_there_is_space(play):
+    name, app = started(play)
+    queued = play.submit()
+    play.ballast.write_bytes(bytes(7 << 19))
+    app.die()
+    play.tick(20, every_s=10.0)
+    assert [(play.run(run).state, play.run(run).lives) for run in (name, queued)] == [("interrupted", 1), ("queued", 0)]
+    assert [condition(play, run) for run in (name, queued)] == ["waiting_for_space"] * 2
+    play.ballast.unlink()
+    play.tick()
+    assert [condition(play, run) for run in (name, queued)] == ["starting"] * 2
+
+
+def test_a_run_fails_when_the_disk_stays_full(play):
+    name, app = started(play)
+    play.ballast.write_bytes(bytes(7 << 19))
+    app.die()
+    play.tick(32, every_s=10.0)
+    assert (play.run(name).state, play.run(name).reason) == (
+        "failed",
+        "cannot write for 300 s: the centre's disk is full",
+    )
+
+
+def test_failed_writes_on_a_disk_with_too_little_space_are_not_crashes_but_time_out(play):
+    name, app = started(play)
+    failures = 0
+    while play.run(name).state != "failed":
+        with pytest.raises(StorageError), _live.marking_full(app.journal.directory):
+            raise storage_error(app.journal.directory, cause := OSError(errno.ENOSPC, "No space")) from cause
+        app.die()
+        play.tick()
+        while play.run(name).state == "interrupted":
+            assert condition(play, name) == "waiting_for_space"
+            play.tick()
+        app, failures = play.app(name), failures + 1
+    app.die()
+    assert failures > MAX_CRASHES
+    assert play.run(name).reason.endswith("the centre's disk is full")
