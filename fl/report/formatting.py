@@ -49,8 +49,8 @@ def size(value: float | None) -> str:
 
 
 def count(value: float | None) -> str:
-    """Format a count, with a narrow space as the thousands separator."""
-    return NOTHING if value is None else f"{value:,.0f}".replace(",", "\u202f")
+    """Format a count, with a comma as the thousands separator."""
+    return NOTHING if value is None else f"{value:,.0f}"
 
 
 def energy(value: float | None) -> str:

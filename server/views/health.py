@@ -16,7 +16,7 @@ from sqlalchemy import exists, func, select
 from sqlalchemy.orm import Session, aliased
 
 from fl.report.condition import headline
-from fl.report.formatting import plural
+from fl.report.formatting import count, plural
 from server.home import Home
 from server.scheduler.states import ACTIVE
 from server.store import Store
@@ -27,11 +27,14 @@ from server.views.page import Visible, restrict
 from server.views.run.queue import Queued, queue
 from server.views.run.runs import RunRow, counts, run_row
 from server.views.run.waits import ACTIVE_OR_SUSPENDED, waits
-from server.views.site import fleet
+from server.views.site import _groups, fleet
 from server.views.site.condition import Level, clock
 
 MAX_LISTED = 100
 """Maximum number of sites, of runs and of problems of releases that are listed."""
+
+_MAX_NAMED = 3
+"""Number of sites that a grouped problem names."""
 
 FAILED_RUN_LISTED_S = 7 * 86_400.0
 """How long a failed run is listed, unless a later run with the same title has completed; and a halted
@@ -46,6 +49,7 @@ RUN_PROBLEMS = {
     "waiting_for_sites": "run_waits",
     "waiting_for_approval": "run_waits",
     "waiting_for_hours": "run_waits",
+    "waiting_for_space": "run_waits",
     "running_without_sites": "run_without_sites",
     "completed_without_sites": "run_without_sites",
     "completed_with_warnings": "run_warning",
@@ -64,8 +68,8 @@ class Problem:
     kind: str
     """A site's condition, such as ``away``, ``failing`` or ``expired``; ``run_failed``, ``run_interrupted``,
     ``run_waits``, ``run_without_sites`` or ``run_warning``; ``release_halted``, ``release_failed``,
-    ``release_withdrawn``, ``release_waits``, ``release_warning`` or ``release_drift``; ``disk_low`` or
-    ``gateway_down``."""
+    ``release_withdrawn``, ``release_stranded``, ``release_behind``, ``release_waits``, ``release_warning`` or
+    ``release_drift``; ``disk_low`` or ``gateway_down``."""
     level: Level
     """``bad`` needs action, ``warn`` should be checked, ``idle`` is informational."""
     subject: str
@@ -80,6 +84,8 @@ class Problem:
     """The suggested command, and where to run it if not at the centre; empty if no action is needed."""
     until_s: float | None = None
     """When the problem resolves itself or times out."""
+    sites: int = 0
+    """In ``Status.grouped``, the number of sites that this row stands for; 0 if it is about its subject alone."""
 
     @property
     def is_of_run(self) -> bool:
@@ -117,6 +123,8 @@ class Status:
     """The first queued runs in start order, each with its reason."""
     without_policy: tuple[str, ...] = ()
     """The active sites whose policy is missing or has no version. They do not affect the level; empty for ``fl up``."""
+    grouped: tuple[Problem, ...] = ()
+    """All problems, worst first, with one row for the sites that share a cause. Empty from a centre before 0.3.0."""
 
     @property
     def level(self) -> Level:
@@ -180,11 +188,19 @@ def status(
     )
     of_runs = [_of_run(run) for run in runs if run.condition in RUN_PROBLEMS]
     of_releases = sorted(_of_releases(session, now_s, visible), key=_severity_key)[:most]
-    found = sorted([*_of_centre(session, now_s, home), *map(_of_site, rows), *of_runs, *of_releases], key=_severity_key)
+    others = [*_of_centre(session, now_s, home), *of_runs, *of_releases]
+    found = sorted([*map(_of_site, rows), *others], key=_severity_key)
+    kinds = Count[str]()  # counts all sites, not only the listed ones
+    for condition, number in conditions.items():
+        kinds[_groups.kind_of(condition)] += number
+    grouped = sorted([*_grouped(session, now_s, rows, kinds, visible), *others], key=_severity_key)
+    for row in rows:
+        if row.label in _LABELLED:
+            kinds.update({row.condition: -1, row.label: 1})
     total = sum(levels.values())
     is_deployed = home is not None and str(home.root) == os.path.abspath(home.path)  # not part of fl up
     return Status(
-        sentence=_sentence(now_s, found, conditions, total, len(active), queued),
+        sentence=_sentence(now_s, grouped, kinds, total, len(active), queued),
         troubles=tuple(found),
         more=levels.get("bad", 0) + levels.get("warn", 0) - len(rows),
         sites=total,
@@ -193,6 +209,7 @@ def status(
         queued=queued,
         queue=queue(session, now_s, visible=visible, weights=weights, limit=most) if queued else (),
         without_policy=fleet._without_policy(session, now_s) if is_deployed else (),
+        grouped=tuple(grouped),
     )
 
 
@@ -210,6 +227,46 @@ def _of_site(row: fleet.SiteRow) -> Problem:
         count=row.count,
         cause="; ".join(row.notes if is_healthy else (row.words, *row.notes)),
         command=row.advice,
+    )
+
+
+def _grouped(
+    session: Session, now_s: float, rows: Sequence[fleet.SiteRow], kinds: Mapping[str, int], visible: Visible
+) -> Iterator[Problem]:
+    """Yield the sites' problems, with one row for each outage and for each other group."""
+    groups = _groups.outages(session, now_s) if kinds.get("away") else []
+    in_outage = {site for group in groups for site in group.sites}
+    rest = [row for row in rows if row.id not in in_outage]
+    if in_outage and len(in_outage) + len(rest) < sum(kinds.values()):  # an outage has filled the list
+        rest = _groups.others(session, now_s, in_outage, most=MAX_LISTED, visible=visible)
+    groups += _groups.alike(rest, Count(kinds) - Count(away=len(in_outage)))
+    yield from (_of_group(group, now_s) for group in groups)
+    in_group = {site for group in groups for site in group.sites}
+    yield from (_of_site(row) for row in rest if row.id not in in_group)
+
+
+def _of_group(group: _groups.Group, now_s: float) -> Problem:
+    shown, unnamed = ", ".join(group.sites[:_MAX_NAMED]), group.size - len(group.sites[:_MAX_NAMED])
+    names = f"{shown} and {count(unnamed)} more" if shown and unnamed else shown
+    level: Level = "bad" if group.kind in ("away", "failing", "expired") else "warn"
+    phrase = SITE_PHRASES[group.kind][group.size > 1]
+    cause, command = phrase + f": {names}" * bool(names), "fl site list"
+    if group.since_s is not None:
+        cause = f"went offline at {clock(group.since_s, now_s)}: {names}"
+        command = "check the gateway, and the network that these sites share"
+    elif group.example:
+        example = _of_site(group.example)
+        level, cause = example.level, f"{cause}; {example.subject}: {example.cause}"
+        command = example.command.replace(example.subject, "ID")
+    return Problem(
+        kind=group.kind,
+        level=level,
+        subject=plural(group.size, "site"),
+        since_s=group.since_s,
+        count=group.size,
+        cause=cause,
+        command=command,
+        sites=group.size,
     )
 
 
@@ -268,7 +325,9 @@ def _of_run(row: RunRow) -> Problem:
     cause, since_s, until_s = headline(row.label, row.words), row.changed_s, None
     if (wait := row.waits) and wait.is_held_up:
         cause = f"is {wait.words}" if wait.is_for_approval else wait.words
-        cause += f"; {wait.answered} of {wait.asked} answered" if wait.asked else ""
+        cause += (
+            f"; {wait.stage}{', ' * bool(wait.stage)}{wait.answered} of {wait.asked} answered" if wait.asked else ""
+        )
         since_s, until_s = wait.since_s, wait.until_s
     return Problem(
         kind=RUN_PROBLEMS[row.condition],
@@ -285,6 +344,8 @@ def _of_run(row: RunRow) -> Problem:
 SITE_PHRASES = {
     "away": ("is offline", "are offline"),
     "failing": ("is failing", "are failing"),
+    "duplicate": ("runs on two machines", "run on two machines"),
+    "disk full": ("has a full disk", "have a full disk"),
     "expired": ("has an expired certificate", "have an expired certificate"),
     "refusing": ("refuses work", "refuse work"),
     "waiting": ("cannot work yet", "cannot work yet"),
@@ -294,6 +355,8 @@ SITE_PHRASES = {
     "noted": ("has a warning", "have warnings"),
 }
 """Singular and plural phrase for each kind of site problem, worst first."""
+_LABELLED = ("duplicate", "disk full")
+"""Labels that have a phrase of their own. They are not conditions, because older clients refuse an unknown one."""
 
 
 def _is_in_sentence(problem: Problem) -> bool:
@@ -302,7 +365,7 @@ def _is_in_sentence(problem: Problem) -> bool:
 
 
 def _sentence(
-    now_s: float, found: Sequence[Problem], conditions: Mapping[str, int], sites: int, active: int, queued: int
+    now_s: float, found: Sequence[Problem], kinds: Mapping[str, int], sites: int, active: int, queued: int
 ) -> str:
     """Summarise the problems in one sentence: sites by kind of problem, then runs and models by name."""
     found = list(filter(_is_in_sentence, found))
@@ -311,17 +374,15 @@ def _sentence(
             f", {plural(number, noun)}" for number, noun in ((active, "active run"), (queued, "queued run")) if number
         )
         return f"Healthy: {plural(sites, 'site')}{''.join(runs)}."
-    kinds = Count[str]()  # counts all sites, not only the listed ones
-    for condition, number in conditions.items():
-        kinds[condition if condition in SITE_PHRASES else "noted"] += number
     parts: list[str] = []
     for kind, (one, many) in SITE_PHRASES.items():
-        if not (number := kinds[kind]):
+        if not (number := kinds.get(kind)):
             continue
         noun = "" if parts else " site" if number == 1 else " sites"
-        starts = [problem.since_s for problem in found if problem.kind == kind and problem.since_s]
-        since = f" since {clock(min(starts), now_s)}" if starts and kind in ("away", "failing") else ""
-        parts.append(f"{number}{noun} {one if number == 1 else many}{since}")
+        starts = [problem.since_s or 0.0 for problem in found if problem.kind == kind] or [0.0]
+        began_together = kind in ("away", "failing") and 0 < min(starts) >= max(starts) - _groups.TOGETHER_S
+        since = f" since {clock(min(starts), now_s)}" if began_together else ""
+        parts.append(f"{count(number)}{noun} {one if number == 1 else many}{since}")
     for problem in [item for item in found if item.is_of_run][:3]:
         phrase = re.split("[:;] ", problem.cause)[0]
         parts.append(f"run {problem.subject} {'is ' * phrase.startswith('running')}{phrase}")

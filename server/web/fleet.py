@@ -36,6 +36,16 @@ LEVELS = {
     "idle": ("is inactive", "are inactive"),
 }
 """Singular and plural label of each level."""
+_TILES = {"good": "Healthy sites", "bad": "Need attention", "warn": "With warnings", "idle": "Inactive"}
+_DONE = {
+    "approve": "is approved",
+    "refuse": "is refused",
+    "quarantine": "is in quarantine",
+    "release": "is released from quarantine",
+    "revoke": "is revoked",
+}
+_MAX_PROBLEMS = 5
+"""Number of problems that are shown without a click, so that the sites start on the first screen."""
 
 
 @router.get("/")
@@ -70,6 +80,8 @@ def show_fleet(request: Request, text: str = "", state: str = "", label: str = "
         least_available=recorded.least_available,
         percent=percent,
         levels=LEVELS,
+        tiles=_TILES,
+        max_problems=_MAX_PROBLEMS,
     )
 
 
@@ -120,7 +132,7 @@ def change_site(
             raise InputError(
                 f"unknown site action {change[:40]!r}", hint="approve, refuse, quarantine, release, revoke"
             )
-    return redirect_with_message(f"/sites/{site}", f"{change}: done")
+    return redirect_with_message(f"/sites/{site}", f"Site {site} {_DONE[change]}.")
 
 
 def _format_facts(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

@@ -16,6 +16,7 @@ from server.views.site import time_range
 from server.views.site.condition import span
 from server.views.site.history import History, Period, SiteHistory, SitePeriod
 from server.views.site.time_range import TimeRange
+from server.web.page import when
 
 PARAMETERS = ("range", "from", "to")
 MAX_TICKS = 5
@@ -286,7 +287,7 @@ def _period_name(point: Period | SitePeriod, step_s: int) -> str:
 
 
 def _moment(at_s: float) -> str:
-    return f"{_utc(at_s):%Y-%m-%d %H:%M}"
+    return when(at_s).removesuffix(" UTC")
 
 
 def _utc(at_s: float) -> datetime.datetime:

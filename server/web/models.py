@@ -19,7 +19,7 @@ from server.views.model import model_card, releases
 from server.views.model import models as views
 from server.views.model.serving_status import PHASES, name_of
 from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
-from server.web.releases import MAX_SITES, panel
+from server.web.releases import MAX_SITES, _worst_level, panel
 
 router = APIRouter()
 
@@ -61,6 +61,7 @@ def show_model(request: Request, reference: str, project: str = "") -> Response:
         places={place: title for place, title in formatting.PLACES.items() if place in card.model.metrics},
         reported=formatting.reported,
         phases=PHASES,
+        worst_level=_worst_level,
         name_of=name_of,
         max_sites=MAX_SITES,
     )
@@ -92,7 +93,7 @@ def promote(request: Request, csrf: Field = "", model: Field = "", name: Field =
             session, context.home, str(number(model, "model", least=1, most=2**31 - 1)), visible=current.visible
         )
     context.actions.models.set_alias(current.actor, name, found.number)
-    return redirect_with_message("/models", f"{name} is model {found.number}")
+    return redirect_with_message("/models", f"Alias {name} is model {found.number}.")
 
 
 @router.post("/models/roll-back")
@@ -101,7 +102,7 @@ def roll_back(request: Request, csrf: Field = "", name: Field = "", project: Fie
     current = authenticate_form(request, csrf, role="operator")
     project = check_alias(request, current, name, must_exist=True, project=project)
     context_of(request).actions.models.roll_back_alias(current.actor, name, project)
-    return redirect_with_message("/models", f"{name} was rolled back")
+    return redirect_with_message("/models", f"Alias {name} was rolled back.")
 
 
 @router.get("/audit")

@@ -25,6 +25,7 @@ from server.api.context import context_of
 from server.api.errors import SignInError
 from server.settings.access import Role
 from server.views.site.condition import span
+from server.web import _text
 
 STATIC: Mapping[str, tuple[str, str, str]] = {
     "report.css": ("fl.report", "page.css", "text/css"),
@@ -127,6 +128,12 @@ def _environment() -> jinja2.Environment:
     environment.filters |= {
         "when": when,
         "span": span,
+        "milliseconds": lambda value: f"{value:,.{0 if value >= 1 else 1}f} ms",
+        "sentence": _text.sentence,
+        "label": _text.label,
+        "caption": _text.label,
+        "what_to_do": _text.advice,
+        "remaining_advice": _text.remaining_advice,
         "time": human_seconds,
         "pretty": lambda value: json.dumps(value, indent=2, sort_keys=True, ensure_ascii=False),
         "query": lambda value: urllib.parse.urlencode({k: v for k, v in value.items() if v not in ("", None)}),
@@ -135,11 +142,17 @@ def _environment() -> jinja2.Environment:
     return environment
 
 
-def when(time_s: float | None) -> str:
-    """Format a Unix time to the second, in UTC to match the logs."""
+def when(time_s: float | None, *, seconds: bool = False) -> str:
+    """Format a Unix time in UTC, to match the logs, and in the style of the status texts.
+
+    Example:
+        >>> when(56_000), when(56_000, seconds=True)
+        ('1 Jan 1970 15:33 UTC', '1 Jan 1970 15:33:20 UTC')
+    """
     if time_s is None:
         return formatting.NOTHING
-    return f"{datetime.datetime.fromtimestamp(time_s, datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
+    at = datetime.datetime.fromtimestamp(time_s, datetime.UTC)
+    return f"{at.day} {at:%b %Y %H:%M}{f':{at:%S}' if seconds else ''} UTC"
 
 
 def authenticate_view(request: Request, *, role: Role = "viewer") -> CurrentUser:

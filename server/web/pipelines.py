@@ -103,16 +103,16 @@ def change_pipeline(
         shown = number(execution, "execution", least=0, most=MAX_NUMBER)
         key = f"dashboard-after-{shown}" + "-forced" * bool(force)
         row, is_new = actions.trigger(current.actor, name, idempotency_key=key, force=bool(force), **scope)
-        return redirect_with_message(path, f"execution {row.number} {'has' if is_new else 'had already'} started")
+        return redirect_with_message(path, f"Execution {row.number} {'has' if is_new else 'had already'} started.")
     if verb == "cancel":
         shown = number(execution, "execution", least=1, most=MAX_NUMBER)
         actions.cancel(current.actor, name, number=shown, **scope)
-        return redirect_with_message(f"{path}/{shown}", f"execution {shown} is cancelled")
+        return redirect_with_message(f"{path}/{shown}", f"Execution {shown} is cancelled.")
     if verb == "suspend":
         actions.suspend(current.actor, name, reason=reason.strip(), **scope)
-        return redirect_with_message(path, f"{name} is suspended")
+        return redirect_with_message(path, f"Pipeline {name} is suspended.")
     actions.resume(current.actor, name, **scope)
-    return redirect_with_message(path, f"{name} is resumed")
+    return redirect_with_message(path, f"Pipeline {name} is resumed.")
 
 
 def _stages(found: views.ExecutionDetail) -> list[pipeline_status.Stage]:

@@ -14,6 +14,7 @@ from server.store.releases import CANARY_PHASE, ENDED
 from server.views.health import SEVERITY_ORDER
 from server.views.model import releases, serving_status
 from server.views.model.serving_status import SiteStatus
+from server.views.site.condition import Level
 from server.web.page import authenticate_form, number, redirect_with_message
 
 router = APIRouter()
@@ -33,6 +34,8 @@ class Panel:
     serving: releases.Serving
     name: str
     anchor: str
+    level: Level
+    """The worse of the rollout's level and its sites'."""
     rollout: str
     versions: str
     rows: Sequence[Row]
@@ -52,6 +55,7 @@ def panel(serving: releases.Serving, now_s: float) -> Panel:
         serving=serving,
         name=serving_status.name_of(serving.project, serving.alias),
         anchor=_anchor(serving),
+        level=_worst_level(serving.releases[0], sites),
         rollout=serving_status.describe_rollout(serving.releases[0], now_s),
         versions=serving_status.describe_versions(serving),
         rows=[(row.site, f"/sites/{row.site}", row) for row in sites[:MAX_SITES]],
@@ -59,6 +63,12 @@ def panel(serving: releases.Serving, now_s: float) -> Panel:
         live=live,
         can_continue=live is not None and live.state in CANARY_PHASE,
     )
+
+
+def _worst_level(release: releases.ReleaseRow, sites: Sequence[SiteStatus]) -> Level:
+    """Return the level of a release's badge, which is not green while one of its sites has a problem."""
+    levels = [serving_status.PHASES[release.state][0], *(site.level for site in sites if site.level != "idle")]
+    return min(levels, key=SEVERITY_ORDER.index)
 
 
 def site_rows(found: Sequence[releases.Serving], now_s: float) -> list[Row]:
@@ -92,7 +102,7 @@ def change_rollout(
     row = (actions.continue_rollout if change == "continue" else actions.withdraw)(
         current.actor, name, project, release
     )
-    return redirect_with_message("/models", f"{name} v{row.number} is {serving_status.PHASES[row.state][1]}")
+    return redirect_with_message("/models", f"Release {name} v{row.number} is {serving_status.PHASES[row.state][1]}.")
 
 
 def _anchor(serving: releases.Serving) -> str:

@@ -243,7 +243,7 @@ def change_run(request: Request, name: str, change: str, csrf: Annotated[str, Fo
     if change not in actions:
         raise InputError(f"unknown run action {change[:40]!r}", hint="pause, stop or resume")
     actions[change](current.actor, found)
-    return redirect_with_message(f"/runs/{found}", f"{change}: requested")
+    return redirect_with_message(f"/runs/{found}", f"The run is asked to {change}.")
 
 
 def _cards(

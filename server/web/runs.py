@@ -206,7 +206,7 @@ def start_run(
         form |= {"dataset": dataset, "purpose": purpose, "tags": tags, "note": note}
         return _run_form(request, current, form, err)
     return redirect_with_message(
-        f"/runs/{name}", "; ".join(filter(None, ["in the queue", _tables.ignored_note(tables)]))
+        f"/runs/{name}", "; ".join(filter(None, ["The run is in the queue", _tables.ignored_note(tables)]))
     )
 
 
@@ -242,7 +242,7 @@ def save_tags(
     except InputError as err:
         form = {"tags": tags, "note": note, "old_tags": old_tags, "old_note": old_note}
         return _tags_form(request, current, name, form, err)
-    return redirect_with_message(f"/runs/{urllib.parse.quote(saved.name)}", "tags and note saved")
+    return redirect_with_message(f"/runs/{urllib.parse.quote(saved.name)}", "The tags and the note are saved.")
 
 
 def _tags_form(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,9 +11,10 @@ from typing import Any
 
 from fl.console import Table
 from fl.report import diagnostics, formatting
+from fl.report.analysis.analysis_charts import MARGIN, PlotRow, RowPlot, _linear_ticks
 from fl.report.csv_format import table_csv
 from fl.report.render import page
-from fl.report.render.charts import Chart
+from fl.report.render.charts import Axis, Chart
 from fl.report.render.view import Tile
 from fl.system.files import write_atomic
 from simulations.baselines.intervals import Estimate
@@ -128,8 +130,41 @@ def _test_sets(result: Baselines, with_sites: bool) -> list[str]:
     return [*names[:1], *[SITE_MEAN] * has_mean, *names[1:]]
 
 
+def _first_metric(result: Baselines, scenario: Scenario, metric: str | None) -> str:
+    """Return the metric to lead with: the caller's, the first that the run file asks for, or the result's first."""
+    evaluation = scenario.config.evaluation
+    wanted = (metric, evaluation.best_by, *(evaluation.metrics or ()), *result.metrics)
+    return next((name for name in wanted if name in result.metrics), "")
+
+
+def _dot_plot(result: Baselines, metric: str) -> RowPlot | None:
+    """Lay out one metric of the main arms, with its interval, under a heading for each test set."""
+    found = [
+        (test_set, arm, estimate)
+        for test_set in _test_sets(result, len(result.sites) <= MAX_PAGE_SITES)
+        for arm, sets in result.arms.items()
+        if arm in SUMMARY_ARMS and (estimate := sets.get(test_set, {}).get(metric)) and math.isfinite(estimate.mean)
+    ]
+    if not found:
+        return None
+    factor = 100 if formatting.is_share(metric) else 1
+    ends = [factor * end for *_, estimate in found for end in estimate.interval or (estimate.mean,)]
+    padding = (max(ends) - min(ends)) / 20 or abs(ends[0]) / 20 or 1.0
+    x = Axis(min(ends) - padding, max(ends) + padding, MARGIN, 100 - MARGIN)
+    rows: list[PlotRow] = []
+    for test_set, entries in itertools.groupby(found, key=lambda entry: entry[0]):
+        rows.append(PlotRow(test_set, "", is_heading=True))
+        for _, arm, estimate in entries:
+            low, high = estimate.interval or (estimate.mean, estimate.mean)
+            span = x(factor * low), x(factor * high)
+            rows.append(PlotRow(f"  {arm}", cell(metric, estimate), x(factor * estimate.mean), span))
+    summary = f"Dot plot of {metric} by test set and arm. The tables have the values."
+    return RowPlot(metric, summary, tuple(rows), _linear_ticks(x))
+
+
 def _render(result: Baselines, scenario: Scenario, metric: str | None) -> str:
-    metrics = sorted(result.metrics, key=lambda name: name != metric)
+    first = _first_metric(result, scenario, metric)
+    metrics = sorted(result.metrics, key=lambda name: name != first)
     config = scenario.config.to_dict()
     return page._render(
         "baselines.html",
@@ -139,6 +174,7 @@ def _render(result: Baselines, scenario: Scenario, metric: str | None) -> str:
         task=config["task"]["name"],
         strategy=config["strategy"]["name"],
         tiles=_tiles(result, metrics),
+        plot=_dot_plot(result, first) if result.arms else None,
         overview=overview_table(result),
         by_metric=[
             (

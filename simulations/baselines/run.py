@@ -57,7 +57,7 @@ def compare_baselines(
         leave_one_site_out: Test at each site in turn, with models that have used none of its data.
         arms: The arms to train.
         baseline_settings: Dotted keys of ``[training]``, or ``run.rounds``, for the local and pooled arms only.
-        metric: The metric that the page shows first; by default the accuracy, if there is one.
+        metric: The metric that the page shows first; by default the first that ``[evaluation]`` names.
         search_path: Where to look for a custom task or strategy; by default the working directory.
         jobs: The number of parallel runs; by default one per CPU core.
         ray: Distribute the runs over a Ray cluster.

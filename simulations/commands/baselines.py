@@ -47,7 +47,9 @@ def baselines(
         bool, typer.Option("--leave-one-site-out", help="Test at each site with models that used none of its data.")
     ] = False,
     arms: Annotated[str, typer.Option(metavar="ARMS", help="The arms to train.")] = "federated,pooled,local",
-    metric: Annotated[str | None, typer.Option(help="Metric to show by site. [dim]default: accuracy[/]")] = None,
+    metric: Annotated[
+        str | None, typer.Option(help="Metric to show by site. [dim]default: the run file's first, else accuracy[/]")
+    ] = None,
     options: Overrides = None,
     baseline_options: Annotated[
         list[str] | None,
@@ -105,7 +107,7 @@ def baselines(
     if as_csv:
         sys.stdout.write(report.as_csv(result))
     elif result.arms:
-        _print(result, metric if metric in result.metrics else result.metrics[0])
+        _print(result, report._first_metric(result, scenario, metric))
     for note in result.notes:
         console.say(note)
     for warning in result.warnings[:MAX_WARNINGS]:

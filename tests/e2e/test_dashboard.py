@@ -251,7 +251,7 @@ def test_pages_work_without_scripts(chromium, centre, token):
     confirm(page, "Quarantine")
     page.locator("h1 .state", has_text="quarantined").wait_for()
     confirm(page, "Release")
-    page.get_by_text("release: done").wait_for()
+    page.get_by_text("is released from quarantine").wait_for()
     page.get_by_role("button", name="Sign out").click()
     page.get_by_label("Access token").wait_for()
     context.close()

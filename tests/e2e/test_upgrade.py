@@ -56,7 +56,8 @@ def test_a_federation_is_upgraded_during_a_secure_run_and_goes_back(tmp_path, mo
         wanted = load_state(journal).committed_rounds + 2
 
         def has_continued():
-            assert (run := load_state(journal)).ended is None, run.ended
+            run = load_state(journal)
+            assert run.ended is None, run.ended
             return run.committed_rounds >= wanted
 
         centre.wait(has_continued, "two rounds", timeout_s=900)

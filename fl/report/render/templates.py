@@ -36,6 +36,7 @@ def environment(package: str = "fl.report") -> jinja2.Environment:
         "names": formatting.names,
         "advice": advice.advice,
         "prose": _prose,
+        "caption": str,  # the dashboard replaces it
     }
     environment.globals |= {"metric": formatting.metric, "plural": formatting.plural, "slug": _slug}
     return environment

@@ -8,7 +8,8 @@
   addEventListener("beforeunload", () => { left = performance.now(); });
 
   const say = (text) => { if (pulse.textContent !== text) pulse.textContent = text; pulse.hidden = !text; };
-  const isOpen = (part) => part.querySelector(".act[open], :checked:not(option)") !== null || part.contains(document.activeElement);
+  const isOpen = (part) => part.querySelector(".act[open], :checked:not(option)") !== null
+    || (part.contains(document.activeElement) && !document.activeElement.matches(".more > summary"));
 
   // Replace the live regions that changed, except those that the user is interacting with.
   const swap = (fresh) => {
@@ -18,9 +19,11 @@
       part.lastHtml = found.innerHTML;
       const [left, sorted] = [part.querySelector(".scroll")?.scrollLeft, part.querySelector("[aria-sort]")];
       const by = sorted && [sorted.cellIndex, sorted.getAttribute("aria-sort")];
+      const top = part.querySelector(".scroll")?.scrollTop;
+      if (part.querySelector(".more[open]")) found.querySelector(".more")?.setAttribute("open", "");
       part.replaceChildren(...[...found.childNodes].map((node) => document.adoptNode(node)));
       part.dispatchEvent(new CustomEvent("fresh", { bubbles: true }));
-      if (left) part.querySelector(".scroll").scrollLeft = left;
+      if (left || top) part.querySelector(".scroll")?.scrollTo(left, top);
       if (by) for (let i = by[1] === "descending" ? 1 : 2; i > 0; i--) part.querySelectorAll("thead th")[by[0]]?.querySelector("button")?.click();
     }
     document.title = fresh.title;

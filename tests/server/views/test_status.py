@@ -1,6 +1,7 @@
 """The list of problems behind ``fl status``, the dashboard and notifications."""
 
 import json
+import re
 import time
 
 import pytest
@@ -246,7 +247,7 @@ def test_the_summary_also_counts_sites_that_are_not_listed(store, journal):
         found = status(session, time.time(), most=2)
     assert {problem.kind for problem in found.troubles} == {"away", "run_without_sites"}
     assert found.sentence.startswith("3 sites are offline")
-    assert ", 1 is failing, 1 has a warning, " in found.sentence
+    assert re.search(r", 1 is failing since \d\d:\d\d, 1 has a warning, ", found.sentence)
 
 
 @pytest.mark.parametrize(

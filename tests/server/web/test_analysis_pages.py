@@ -141,7 +141,7 @@ def test_lists_and_the_page_count_sums_while_the_fit_runs(centre, capsys):
     assert f"analysis, {sums} sums" in printed(capsys, run_list.list_runs, centre.client, **filters)
     with changed(centre, "logistic", state="running"):
         assert f"{sums} sums completed" in Page(centre.http.get("/runs/logistic").text).text
-        assert f"analysis, {sums} sums so far" in Page(centre.http.get("/runs?category=analysis").text).text
+        assert f"Analysis, {sums} sums so far" in Page(centre.http.get("/runs?category=analysis").text).text
     assert "Analyses 3" in Page(centre.http.get("/runs").text).text
 
 

@@ -68,7 +68,7 @@ def test_each_page_stays_small_and_shows_the_failing_site(control_plane, path):
     assert answer.status_code == 200
     assert len(answer.content) < 100_000
     if path in ("/", "/sites/site-3", "/api/v1/status"):
-        assert "failed 1000 times since" in answer.text
+        assert "failed 1000 times since" in answer.text.lower()
 
 
 def test_repeated_failures_are_one_problem(control_plane):

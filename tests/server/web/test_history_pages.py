@@ -45,7 +45,7 @@ def test_the_fleet_page_shows_the_three_charts_and_their_table(control_plane):
     assert [value for value in tooltips[0]["rows"][1][2] if value != "no data"] == ["50 %", "100 %"]
     assert len(tooltips) == 3
     assert "L" not in re.search(r'class="line k-answered" d="(.*?)"', text)[1], "the line bridges the outage"
-    assert re.findall(r'<th scope="row">[-\d]+ [:\d]+<td>(\d+ %)', text) == ["100 %", "50 %"]
+    assert re.findall(r'<th scope="row">\d+ \w+ \d+ [:\d]+<td>(\d+ %)', text) == ["100 %", "50 %"]
 
 
 def test_a_page_shows_only_the_rounds_of_the_users_projects(control_plane):

@@ -83,11 +83,13 @@ def test_signing_in_redirects_only_to_local_pages(control_plane):
     assert answer.headers["location"] == "/"
 
 
-def test_the_fleet_shows_each_sites_state_and_suggested_command(control_plane):
+def test_the_fleet_shows_each_sites_state_and_a_button_for_each_problem(control_plane):
     text = control_plane.client().get("/", headers=HTML).text
-    assert "outside its owner&#39;s limits: window 20:00–06:00" in text
-    assert "<code>fl site show clinic-0008</code>" in text
-    assert "training round 20 of " in text
+    assert "Outside its owner&#39;s limits: window 20:00–06:00" in text
+    assert '<a class="button" href="/sites/clinic-0008">Open the site</a>' in text
+    assert "At the site: <code>fl site status</code>" in text
+    assert "<code>fl site show" not in text
+    assert "Training round 20 of " in text
 
 
 @pytest.mark.parametrize(
@@ -100,19 +102,19 @@ def test_the_fleet_is_filtered(control_plane, query, number):
 
 def _sites_in(text):
     """Count the rows of the table of sites, which follows the list of problems."""
-    return text.partition('id="sites"')[2].count('<th scope="row">')
+    return text.partition('id="sites"')[2].partition('id="history"')[0].count('<th scope="row">')
 
 
 def test_the_fleet_page_starts_with_the_problems_regardless_of_the_filter(control_plane):
     text = control_plane.client().get("/?state=training", headers=HTML).text
-    assert re.search(r"<h1>\d+ sites? (is|are) offline since [^<]+</h1>", text)
-    assert text.index('<h2 id="wrong-title"') < text.index('id="sites"')
+    assert re.search(r"<h1>\d+ problems need attention</h1>", text)
+    assert text.index('<h2 id="wrong-title"') < text.index('id="sites"') < text.index('id="history"')
 
 
 def test_a_round_shows_dropout_reasons_and_each_metric_has_one_card(control_plane):
     text = control_plane.client().get("/runs/1", headers=HTML).text
     assert re.search(r"\d+ of 12 sites; .*failed: (disk is full|cuda out of memory|task hospital)", text)
-    assert text.count("<dt>loss</dt>") == 1
+    assert text.count("<dt>Loss</dt>") == 1
 
 
 def test_a_flower_app_run_shows_no_round_count(control_plane):
@@ -212,10 +214,10 @@ def test_probe_facts_are_formatted_and_empty_ones_omitted(control_plane):
     with control_plane.store.write() as session:
         session.get(Site, 2).report = SiteReport(facts=facts).to_json()
     text = control_plane.client().get("/sites/clinic-0002", headers=HTML).text
-    assert "<dt>memory</dt><dd>64.0 GiB</dd>" in text
-    assert "<dt>kubernetes</dt><dd>no</dd>" in text
-    assert "<dt>cores</dt><dd>8</dd>" in text
-    assert not any(name in text for name in ("memory limit", "gpu problem", "oddity"))
+    assert "<dt>Memory</dt><dd>64.0 GiB</dd>" in text
+    assert "<dt>Kubernetes</dt><dd>no</dd>" in text
+    assert "<dt>Cores</dt><dd>8</dd>" in text
+    assert not any(name in text.lower() for name in ("memory limit", "gpu problem", "oddity"))
 
 
 def test_a_404_is_html_for_a_browser_and_problem_json_for_a_program(control_plane):

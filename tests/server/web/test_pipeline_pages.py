@@ -96,10 +96,10 @@ def test_an_operator_triggers_cancels_suspends_and_resumes_and_a_repeated_form_c
         return browser.post(f"{SEPSIS}/{verb}", data={"csrf": csrf, **fields})
 
     assert post("trigger", execution="3", csrf="wrong").status_code == 403
-    assert "execution 4 has started" in post("trigger", execution="3").text
+    assert "Execution 4 has started" in post("trigger", execution="3").text
     assert "cancelled by ada" in post("cancel", execution="4").text
-    assert "execution 4 had already started" in post("trigger", execution="3").text
-    assert "execution 5 has started" in post("trigger", execution="4", force="on").text
+    assert "Execution 4 had already started" in post("trigger", execution="3").text
+    assert "Execution 5 has started" in post("trigger", execution="4", force="on").text
     assert post("cancel", execution="4").status_code == 409
     page = post("suspend", reason=HOSTILE).text
     assert "Suspended by ada: &lt;script&gt;" in page

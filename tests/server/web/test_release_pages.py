@@ -58,9 +58,12 @@ def test_the_pages_show_what_runs_where_and_escape_a_sites_text(fleet):
         browser.get(path).text for path in ("/", "/models", "/sites/berlin", "/sites/lyon")
     )
     for page in (models, berlin):
-        assert "v2 canary</td><td>41,202 requests, 3 errors, p95 3 ms, drift: crp, &lt;script&gt;" in page
+        cells = re.findall(r"<td[^>]*>([^<]*)</td>", page.partition("v2 canary</td>")[2])[:5]
+        assert cells[:4] == ["Serving", "41,202", "3", "3 ms"]
+        assert cells[4].startswith("crp, &lt;script&gt;")
+    assert '<span class="state l-warn">in its canary phase' in models  # a canary drifts
     for page in (models, lyon):
-        assert "v1 (stale)</td><td>offline since " in page
+        assert "v1 (stale)</td><td>Offline since " in page
     assert "v2 is in its canary phase" in models
     assert 'href="/models#release-production"' in overview
     assert 'id="release-production"' in models

@@ -119,10 +119,12 @@ def test_the_run_page_has_the_charts_and_the_grid_of_the_report(centre, name):
     report, shown = page.render(gather(centre.home.runs / name)), html_of(centre, f"/runs/{name}")
     assert grid(shown) == grid(report) != []
     for title in ("loss", "accuracy (per cent of examples)"):
-        assert figures(shown)[title] == figures(report)[title]
+        assert figures(shown)[title.capitalize()] == figures(report)[title].replace(title, title.capitalize(), 1)
     assert ('class="band' in shown) == (name == "plain")
     assert ("not their metrics or numbers of examples" in shown) == (name != "plain")
     assert "no stage yet" not in shown
+    heading = re.search("<h1>.*?</h1>", report, re.S)[0]
+    assert ("secure aggregation" in heading, "differential privacy" in heading) == (name != "plain", name == "private")
 
 
 def test_the_page_reads_no_journal_and_a_missing_breakdown_is_rebuilt(centre):

@@ -75,14 +75,14 @@ def link(text, label):
 
 def test_a_column_sorts_all_pages_and_a_second_click_reverses_it(control_plane):
     browser = control_plane.client()
-    first = browser.get(link(browser.get("/runs?project=default").text, "accuracy")).text
+    first = browser.get(link(browser.get("/runs?project=default").text, "Accuracy")).text
     second = browser.get(link(first, "Next page")).text
     ranked = [f"digits-{number}" for number in range(1, NUM_RUNS + 1) if number != 7]
     assert names_in(first) + names_in(second) == [*ranked, "digits-7"]
-    assert "accuracy last, at sites" in Page(first).text
+    assert "Accuracy last, at sites" in Page(first).text
     assert 'aria-sort="descending"' in first
     assert "not finite" in second
-    assert names_in(browser.get(link(second, "accuracy")).text) == ranked[::-1][:50]
+    assert names_in(browser.get(link(second, "Accuracy")).text) == ranked[::-1][:50]
 
 
 def test_tabs_separate_training_from_queries_but_a_search_finds_both(control_plane):

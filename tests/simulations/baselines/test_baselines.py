@@ -23,6 +23,7 @@ from fl.simulation import Scenario, compare_baselines, simulate
 from fl.workflows import standardisation
 from simulations.baselines.intervals import Estimate
 from simulations.baselines.plan import plan
+from simulations.baselines.report import cell, write
 from tests.fl.tasks.builtin.test_text import CLASSIFY, WRITE, options, place  # noqa: F401
 
 SITES, COLUMNS, ROUNDS = ("east", "north", "west"), ["age", "crp"], 2
@@ -210,6 +211,13 @@ def test_the_command_prints_tables_csv_and_json_and_writes_a_page(data, result, 
     assert "actual &lt;no&gt;" in page
     assert "<no>" not in page
     assert "Calibration: pooled" in page
+    plot = page.partition('<figure class="row-plot">')[2].partition("</figure>")[0]
+    assert f"federated: {cell('accuracy', accuracy)}</title>" in plot
+    assert all(f'title="{site}"' in plot for site in result.sites)
+
+    asked = data[2].changed({"evaluation.metrics": ["f1", "auroc"]})
+    write(result, asked, None)
+    assert "<figcaption>f1</figcaption>" in (result.directory / "baselines.html").read_text()
 
 
 def test_a_held_out_site_contributes_nothing(data, tmp_path):
