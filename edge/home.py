@@ -22,6 +22,7 @@
     site-state/          what the tasks of run files keep between rounds (edge.runner.site_state)
     serving/             rollout state, counters and drift baselines of the served models (edge.serving)
     models/              the model directory, unless serving.models_dir names another
+    serving-access.jsonl    the model server's access log
     status.json          written by the link, read by fl site status
     crashes.json         the latest crash of each process, for the link to report
     usage.json           today's traffic and GPU time
@@ -61,8 +62,8 @@ class ServingSettings:
     """Address, `host:port`, of the model server. With `servers`, it is only shown to the owner."""
 
     token_file: Path | None = None
-    """File with the bearer token that clients must send, readable by its owner only. Unset generates
-    `keys/serving.token`."""
+    """File with the bearer token that clients must send, or with one `NAME: TOKEN` per line, readable by its owner
+    only. Unset generates `keys/serving.token`."""
 
     tls_cert: Path | None = None
     """The model server's certificate chain, as PEM; unset serves plain HTTP."""

@@ -27,6 +27,7 @@ from fl.system.files import read_secret, write_atomic
 from fl.system.processes import Group, describe_status, last_lines, python
 
 NAME, LOG = "model server", "serving.log"
+_ACCESS_LOG = "serving-access.jsonl"
 MODULES = ("onnxruntime", "starlette", "uvicorn", "prometheus_client")
 QUICK_RESTARTS, FIRST_DELAY_S, LONGEST_DELAY_S, FORGET_AFTER_S = 5, 0.5, 30.0, 300.0
 CRASHES_KEPT = 10
@@ -165,6 +166,7 @@ def _arguments(home: Home, site: SiteFile, status_port: int) -> list[str]:
         "--status-token-file": home.serving / STATUS_TOKEN_FILE,
         "--tls-cert": settings.tls_cert and home.path / settings.tls_cert,
         "--tls-key": settings.tls_key and home.path / settings.tls_key,
+        "--access-log": home.path / _ACCESS_LOG,
         "--idle-unload-s": settings.idle_unload_s,
     }
     return [f"{option}={value}" for option, value in options.items() if value is not None]

@@ -7,7 +7,7 @@ import time
 
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
-from fl.serving.app import Message, Receive, Send, respond
+from fl.serving.app import _OVER_LIMIT
 from fl.serving.protocol import Response
 from fl.system._http import NoUpgradeProtocol
 
@@ -24,14 +24,23 @@ class BoundedProtocol(NoUpgradeProtocol):
     timeout_s: float
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Start the deadline. A connection over the limit gets a 503, or none if there are twice too many."""
+        """Start the deadline. Over the limit, only the liveness probe is answered, and other requests get a 503."""
         super().connection_made(transport)
         self._head_bytes, self._is_in_body = 0, False
         self._restart_deadline()
+        self.app_state = {_OVER_LIMIT: len(self.connections) > self.max_connections}
         if len(self.connections) > 2 * self.max_connections:
-            transport.abort()
-        elif len(self.connections) > self.max_connections:
-            self.app = _refuse
+            # The oldest connection over the limit makes room, so that idle ones cannot keep a probe out.
+            others = (other for other in self.connections if isinstance(other, BoundedProtocol))
+            excess = (other for other in others if other.app_state[_OVER_LIMIT] and not other.transport.is_closing())
+            min(excess, key=lambda other: other._deadline_s, default=self).transport.abort()
+
+    def eof_received(self) -> bool:  # type: ignore[override]
+        """Stay open for the response if the client has only finished sending. asyncio cannot do that with TLS."""
+        if not self.cycle or self.cycle.response_complete or self._is_in_body or self.scheme == "https":
+            return False
+        self.cycle.keep_alive = False
+        return True
 
     def data_received(self, data: bytes) -> None:
         """Parse data, unless the request line and headers are too long."""
@@ -90,12 +99,10 @@ class BoundedProtocol(NoUpgradeProtocol):
         self._deadline_s = time.monotonic() + self.timeout_s
 
     def _fail(self, code: int, message: str) -> None:
-        if not self.transport.is_closing():
+        if self.cycle and self.cycle.response_started and (self._is_in_body or not self.cycle.keep_alive):
+            self.transport.close()  # the request has its response
+        elif not self.transport.is_closing():
             body = Response.of({"error": message}).body
             head = b"content-type: application/json\r\ncontent-length: %d\r\nconnection: close\r\n\r\n" % len(body)
             self.transport.write(STATUS_LINE[code] + head + body)
             self.transport.close()
-
-
-async def _refuse(scope: Message, receive: Receive, send: Send) -> None:
-    await respond(send, Response.of({"error": "too many connections; retry later"}, 503), close=True)

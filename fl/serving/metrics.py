@@ -5,7 +5,7 @@ from __future__ import annotations
 import bisect
 import collections
 import itertools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from fl.serving.inference import Engine
@@ -32,8 +32,10 @@ VERSION_COUNTERS = {
 class Metrics:
     """Counts inference requests. Only the event loop calls it."""
 
-    def __init__(self, repository: Repository, engine: Engine) -> None:
-        self._repository, self._engine = repository, engine
+    def __init__(
+        self, repository: Repository, engine: Engine, *, problems: Callable[[], Mapping[str, str]] = dict
+    ) -> None:
+        self._repository, self._engine, self._problems = repository, engine, problems
         self._requests = collections.Counter[tuple[str, int, int]]()
         self._rows = collections.Counter[tuple[str, int]]()
         self._total_s: dict[tuple[str, int], float] = collections.defaultdict(float)
@@ -91,4 +93,10 @@ class Metrics:
                     family.add_metric(values, getattr(version.counters, key))
         yield from (requests, rows, durations, loaded, active, unknown, *counters.values())
         yield GaugeMetricFamily(f"{PREFIX}queue_length", "Requests that wait or run.", self._engine.queue_length)
+        unusable = GaugeMetricFamily(
+            f"{PREFIX}file_error", "Whether a file of the server is unusable.", labels=["file"]
+        )
+        for what, problem in self._problems().items():
+            unusable.add_metric([what], bool(problem))
+        yield unusable
         yield from PROCESS_COLLECTOR.collect()

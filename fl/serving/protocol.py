@@ -153,6 +153,7 @@ class Schema:
             offset += size_bytes
         if offset != len(binary):
             raise RequestError(f"the body has {len(binary) - offset} bytes of binary data that belong to no input")
+        columns |= {name: [None] * rows for name in self._inputs if name not in columns}
         request = Request(request_id, columns, rows, self._requested_outputs(document))
         if self._has_tensor_outputs:
             self._check_response_size(request, max(lengths))
@@ -209,10 +210,14 @@ class Schema:
         if len(given) == len(self._inputs) and unique == self._inputs.keys():
             return
         problems = []
-        if missing := [name for name in self._inputs if name not in unique]:
+        # A request without any input has no number of rows.
+        required = (name for name, spec in self._inputs.items() if not (spec.is_optional and given))
+        if missing := [name for name in required if name not in unique]:
             problems.append(f"missing input {_listed(missing)}")
         if extra := [name for name in given if name not in self._inputs]:
             problems.append(f"unknown input {_listed(extra)}")
+        if not problems and len(given) == len(unique):
+            return
         if not problems:
             given.sort()
             problems.append(f"input {next(a for a, b in itertools.pairwise(given) if a == b)!r} is given twice")

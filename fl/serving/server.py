@@ -13,11 +13,12 @@ import ssl
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from pathlib import Path
 
 import uvicorn
 
 from fl.errors import BusyError, ConfigError
+from fl.serving._access_log import AccessLog
+from fl.serving._credentials import Certificate, WatchedFiles, read_tokens
 from fl.serving.app import Api, Message, Receive, Send
 from fl.serving.connections import BoundedProtocol
 from fl.serving.inference import Engine
@@ -30,7 +31,7 @@ from fl.system.logs import log_records
 log = logging.getLogger(__name__)
 
 POLL_S = 0.5
-"""Interval between two reads of the model directory."""
+"""Interval between two reads of the model directory, and of the tokens and the certificate."""
 SHUTDOWN_TIMEOUT_S = 20
 """How long requests in progress may take after the server has stopped listening."""
 
@@ -47,27 +48,32 @@ class ModelServer:
         self.settings = settings
         self.repository = Repository(settings.models, threads=settings.threads, idle_unload_s=settings.idle_unload_s)
         self._engine = Engine(self.repository, max_queue=settings.max_queue, max_rows=settings.max_rows)
+        self._access_log = AccessLog(settings.access_log) if settings.access_log else None
         self._api = Api(
             self.repository,
             self._engine,
             max_body_bytes=settings.max_body_bytes,
-            token=_read_token(settings.token_file),
-            status_token=_read_token(settings.status_token_file),
+            token="",
+            status_token="",
+            access_log=self._access_log,
+            problems=self._problems,
         )
         self._stop_at_s = float("inf")
         self._has_stopped = threading.Event()
-        tls = _tls_context(settings.tls_cert, settings.tls_key) if settings.tls_cert else None
-        _check_exposure(settings)
-        if settings.file:
-            self.repository.add_file(settings.file_model_name, settings.file)
-        self._listeners = [_Listener(self._api.inference, settings.host, settings.port, settings, tls)]
-        if settings.status_port is not None:
-            host = settings.status_host or settings.host
-            try:
+        self._watched: list[WatchedFiles] = []
+        with contextlib.ExitStack() as on_error:
+            if self._access_log:
+                on_error.callback(self._access_log.close)
+            tls = self._read_credentials()
+            _check_exposure(settings)
+            if settings.file:
+                self.repository.add_file(settings.file_model_name, settings.file)
+            self._listeners = [_Listener(self._api.inference, settings.host, settings.port, settings, tls)]
+            on_error.callback(self._listeners[0].socket.close)
+            if settings.status_port is not None:
+                host = settings.status_host or settings.host
                 self._listeners.append(_Listener(self._api.monitoring, host, settings.status_port, settings, None))
-            except BaseException:
-                self._listeners[0].socket.close()
-                raise
+            on_error.pop_all()
         self.url = self._listeners[0].url
         self.status_url = self._listeners[1].url if settings.status_port is not None else None
 
@@ -76,17 +82,48 @@ class ModelServer:
         self._engine.start()
         if self.settings.models:
             threading.Thread(target=self._poll, name="repository", daemon=True).start()
+        if self._watched:  # on its own thread, so that loading a large model does not delay a revocation
+            threading.Thread(target=self._watch, name="credentials", daemon=True).start()
         try:
             with asyncio.Runner(loop_factory=self._listeners[0].config.get_loop_factory()) as runner:
                 runner.run(self._serve())
         finally:
             self._has_stopped.set()
             self._engine.stop()
+            if self._access_log:
+                self._access_log.close()
 
     def stop(self) -> None:
         """Report "not ready" and stop after the drain time; a second call ends that time. Safe in a signal handler."""
         self._stop_at_s = time.monotonic() + (0 if self._api.is_draining else self.settings.drain_s)
         self._api.is_draining = True
+
+    def _read_credentials(self) -> ssl.SSLContext | None:
+        """Give the API its tokens, and return the TLS context. The clients' tokens and TLS follow their files."""
+        settings, api = self.settings, self._api
+
+        def read_client_tokens() -> None:
+            assert settings.token_file
+            api._tokens = read_tokens(settings.token_file)
+
+        if settings.status_token_file:
+            api._status_tokens = read_tokens(settings.status_token_file)
+        if settings.token_file:
+            self._watched.append(WatchedFiles("tokens", settings.token_file, apply=read_client_tokens))
+        if not (settings.tls_cert and settings.tls_key):
+            return None
+        certificate = Certificate(settings.tls_cert, settings.tls_key)
+        self._watched.append(certificate.files)
+        return certificate.context
+
+    def _problems(self) -> dict[str, str]:
+        found = {files.what: files.problem for files in self._watched}
+        return found | ({"access_log": self._access_log.problem} if self._access_log else {})
+
+    def _watch(self) -> None:
+        while not self._has_stopped.wait(POLL_S):
+            for files in self._watched:
+                files.poll()
 
     async def _serve(self) -> None:
         tasks = [asyncio.create_task(listener.serve([listener.socket])) for listener in self._listeners]
@@ -199,31 +236,3 @@ def _listen(host: str, port: int) -> socket.socket:
         if err.errno == errno.EADDRINUSE:
             raise BusyError(f"port {port} is in use", hint="choose another port") from None
         raise ConfigError(f"cannot listen on {host}, port {port}: {str(err.strerror).split(' (')[0]}") from None
-
-
-def _read_token(path: Path | None) -> str:
-    """Read a token. Unlike ``read_secret`` this accepts a file that others can read, as in a Kubernetes Secret."""
-    if path is None:
-        return ""
-    try:
-        mode, token = path.stat().st_mode, path.read_text(encoding="utf-8-sig", errors="replace").strip()
-    except OSError as err:
-        raise ConfigError(f"cannot read the token in {path}: {err.strerror}") from None
-    if not (token and token.isascii() and token.isprintable()):
-        raise ConfigError(f"{path} must contain one line of ASCII text", hint=f"openssl rand -hex 32 > {path}")
-    if mode & 0o004:
-        log.warning("every user can read the token in %s; restrict it with chmod 600", path)
-    return token
-
-
-def _tls_context(certificate: Path, key: Path | None) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    try:
-        context.load_cert_chain(certificate, key, password=lambda: b"")
-    except OSError as err:
-        cause = "they are not a matching certificate and key" if isinstance(err, ssl.SSLError) else err.strerror
-        raise ConfigError(
-            f"cannot use {certificate} and {key} for TLS: {cause}", hint="give PEM files, with an unencrypted key"
-        ) from None
-    return context

@@ -30,13 +30,15 @@ class Settings:
     status_port: Annotated[int | None, Range(at_least=0, at_most=65535)] = None
     """A second port, without TLS, for health probes, metrics and the status document."""
     token_file: Path | None = None
-    """A file with the bearer token that clients must send."""
+    """A file with the bearer token that clients must send, or with one ``NAME: TOKEN`` per line."""
     status_token_file: Path | None = None
     """A file with the bearer token for the status document."""
     tls_cert: Path | None = None
     """The certificate chain, in PEM format."""
     tls_key: Path | None = None
     """Its private key, in PEM format."""
+    access_log: Path | None = None
+    """A file that receives one JSON line per request, without its inputs; ``-`` for stdout."""
     allow_unauthenticated: bool = False
     """Listen on a network address without a token."""
     threads: Annotated[int, Range(at_least=1, at_most=1024)] = 1

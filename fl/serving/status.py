@@ -98,10 +98,12 @@ class Status:
     Attributes:
         instance: A random ID of the process. A new ID means that the counters started from zero.
         models: Its models.
+        problems: Why a changed token file or certificate is not in use, or the access log is not written.
     """
 
     instance: str
     models: tuple[ModelStatus, ...] = ()
+    problems: tuple[str, ...] = ()
 
     def model(self, name: str) -> ModelStatus | None:
         """Return a model, or ``None`` if the server has not seen it yet."""

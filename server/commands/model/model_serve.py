@@ -15,7 +15,9 @@ def serve(
     ] = None,
     host: Annotated[str, typer.Option(help="The address to listen on.")] = "127.0.0.1",
     port: Annotated[int, typer.Option(help="The port; 0 selects a free one.")] = 8080,
-    token_file: Annotated[Path | None, typer.Option(help="File with the bearer token that clients must send.")] = None,
+    token_file: Annotated[
+        Path | None, typer.Option(help="File with the clients' bearer token, or with one NAME: TOKEN per line.")
+    ] = None,
     tls_cert: Annotated[Path | None, typer.Option(help="Certificate chain for HTTPS, in PEM format.")] = None,
     tls_key: Annotated[Path | None, typer.Option(help="Its private key.")] = None,
     allow_unauthenticated: Annotated[
@@ -27,10 +29,15 @@ def serve(
     max_queue: Annotated[int, typer.Option(help="Maximum number of requests that wait or run.")] = 64,
     max_connections: Annotated[int, typer.Option(help="Maximum number of open connections.")] = 256,
     read_timeout_s: Annotated[float, typer.Option(help="Time in which a client must send its request.")] = 30,
+    *,
+    access_log: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Log each request, without its inputs; - for stdout.")
+    ] = None,
 ) -> None:
     """Serve an exported model with the Open Inference Protocol.
 
-    Needs no centre. Ctrl+C stops the server after the requests in progress.
+    Needs no centre. Changed tokens and certificates need no restart. Ctrl+C stops the server after the requests in
+    progress.
     """
     from fl.serving import server
     from fl.serving.settings import Settings
@@ -43,6 +50,7 @@ def serve(
         token_file=token_file,
         tls_cert=tls_cert,
         tls_key=tls_key,
+        access_log=access_log,
         allow_unauthenticated=allow_unauthenticated,
         threads=threads,
         max_body_mib=max_body_mib,

@@ -3,7 +3,9 @@
 import concurrent.futures
 import contextlib
 import dataclasses
+import http.client
 import inspect
+import json
 import os
 import re
 import signal
@@ -12,17 +14,19 @@ import ssl
 import subprocess
 import sys
 import threading
+from pathlib import Path
 
 import httpx
 import pytest
 
-from fl.errors import BusyError
+from fl.errors import BusyError, ConfigError
 from fl.link import certificates
 from fl.serving import server as server_module
 from fl.serving.__main__ import main, parse_arguments
+from fl.serving._credentials import read_tokens
 from fl.serving.settings import Settings
 from server.commands.model import model_serve
-from tests.support.artifacts import tabular_artifact
+from tests.support.artifacts import INPUTS, tabular_artifact
 from tests.support.model_server import request, running, until
 
 INFER = "/v2/models/ward/infer"
@@ -214,3 +218,192 @@ def test_an_offer_to_upgrade_is_ignored_and_the_connection_stays_usable(model):
                     connection.sendall(stream[start : start + size])
                 received = responses.read()
             assert received.count(b"HTTP/1.1 ") == received.count(plain.content) == 3
+
+
+def answer_to(server, data, *, half_close=False):
+    """Send bytes, and return all that arrives until the server closes the connection."""
+    with connect(server) as connection, connection.makefile("rb") as responses:
+        connection.sendall(data)
+        if half_close:
+            connection.shutdown(socket.SHUT_WR)
+        return responses.read()
+
+
+@pytest.fixture(scope="module")
+def plain(model):
+    with running(file=model) as server:
+        yield server
+
+
+@pytest.mark.parametrize("version", [b"1.0", b"1.1\r\nConnection: close"])
+@pytest.mark.parametrize(("name", "code"), [(b"ward", b"413"), (b"other", b"404")])
+def test_a_refused_body_is_drained_before_the_connection_closes(plain, version, name, code):
+    head = b"POST /v2/models/%s/infer HTTP/%s\r\nContent-Length: 18000000\r\n\r\n" % (name, version)
+    assert answer_to(plain, head + bytes(18_000_000)).startswith(b"HTTP/1.1 " + code)
+
+
+def test_a_client_that_has_finished_sending_gets_its_responses(plain):
+    body = json.dumps(request()).encode()
+    assert answer_to(plain, (HEAD % len(body) + body) * 2, half_close=True).count(b"HTTP/1.1 200") == 2
+    assert answer_to(plain, HEAD % len(body) + body[:-1], half_close=True) == b""
+
+
+@pytest.mark.parametrize(("hosts", "code"), [(0, b"200"), (1, b"200"), (2, b"400")])
+def test_only_a_second_host_header_is_refused(plain, hosts, code):
+    head = b"GET /v2 HTTP/1.1\r\n" + b"Host: a\r\n" * hosts + b"Connection: close\r\n\r\n"
+    assert answer_to(plain, head).startswith(b"HTTP/1.1 " + code)
+
+
+def test_a_wrong_method_is_told_the_allowed_ones(plain):
+    responses = plain.http.get(INFER), plain.http.post("/v2"), plain.http.delete(f"{plain.status_url}/metrics")
+    found = [(response.status_code, response.headers["allow"]) for response in responses]
+    assert found == [(405, "POST"), (405, "GET, HEAD"), (405, "GET, HEAD")]
+
+
+def test_a_refused_expectation_closes_the_connection_and_an_accepted_one_does_not(plain):
+    head = b"POST /v2/models/%s/infer HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: %d\r\n\r\n"
+    following, body = b"GET /v2 HTTP/1.1\r\nConnection: close\r\n\r\n", json.dumps(request()).encode()
+    for size_bytes in (7, 1000):  # the following request is longer, or shorter, than the announced body
+        with connect(plain) as connection, connection.makefile("rb") as responses:
+            connection.sendall(head % (b"other", size_bytes))
+            assert responses.readline().startswith(b"HTTP/1.1 404")
+            connection.sendall(following)
+            rest = responses.read()
+        assert (b"connection: close" in rest, b"HTTP/1.1" in rest) == (True, False)
+    with connect(plain) as connection, connection.makefile("rb") as responses:
+        connection.sendall(head % (b"ward", len(body)))
+        assert responses.readline().startswith(b"HTTP/1.1 100")
+        connection.sendall(body + following)
+        assert responses.read().count(b"HTTP/1.1 200") == 2
+
+
+@pytest.mark.parametrize("idle", [3, 9])
+def test_the_liveness_probe_is_answered_however_many_connections_are_idle(model, idle):
+    with running(file=model, max_connections=2) as server, contextlib.ExitStack() as stack:
+        for _ in range(idle):
+            stack.enter_context(connect(server))
+        assert answer_to(server, b"GET /v2/health/live HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 200")
+        assert answer_to(server, b"GET /v2 HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 503")
+        assert len(server._listeners[0].server_state.connections) <= 5
+
+
+def test_an_optional_input_that_is_left_out_is_missing(tmp_path):
+    inputs = (INPUTS[0], dataclasses.replace(INPUTS[1], is_optional=True))
+    with running(file=tabular_artifact(tmp_path / "ward.onnx", inputs=inputs)) as server:
+        left_out = server.http.post(INFER, json=request({"age": [61.0, 18.0]}))
+        null = server.http.post(INFER, json=request({"age": [61.0, 18.0], "ward": [None, None]}))
+        assert (left_out.status_code, left_out.json()) == (200, null.json())
+        assert "missing input 'age';" in server.http.post(INFER, json=request({"ward": ["surgery"]})).json()["error"]
+        assert server.http.post(INFER, json={"inputs": []}).status_code == 400
+
+
+class MountedSecret:
+    """A directory that is updated as the kubelet does: each file is a link through ``..data``, which is replaced."""
+
+    def __init__(self, path, **files):
+        self.path, self.files, self.updates = path, {}, 0
+        self.update(**files)
+        for name in files:
+            (path / name).symlink_to(f"..data/{name}")
+
+    def update(self, **files):
+        self.files, self.updates = self.files | files, self.updates + 1
+        (directory := self.path / f"..{self.updates}").mkdir()
+        for name, content in self.files.items():
+            (directory / name).write_bytes(content)
+            (directory / name).chmod(0o440)
+            os.utime(directory / name, (0, 0))
+        (self.path / "..data_tmp").symlink_to(directory.name)
+        (self.path / "..data_tmp").replace(self.path / "..data")
+
+
+def test_tokens_and_certificates_change_without_a_restart_and_broken_ones_are_reported(model, tmp_path, monkeypatch):
+    monkeypatch.setattr(server_module, "POLL_S", 0.01)
+    (old_ca, old_cert, old_key), (new_ca, new_cert, new_key) = (certificates.for_loopback(name) for name in "ab")
+    secret = MountedSecret(tmp_path, token_file=b"first\nlab: second\n", tls_cert=old_cert, tls_key=old_key)
+
+    with running(file=model, **{name: tmp_path / name for name in secret.files}) as server:
+
+        def connection(authority):
+            trusted = ssl.create_default_context(cadata=authority.decode())
+            return contextlib.closing(http.client.HTTPSConnection(server.url[8:], context=trusted, timeout=60))
+
+        def code(token, authority, opened=None):
+            with contextlib.suppress(ssl.SSLCertVerificationError), connection(authority) as new:
+                (opened or new).request("GET", "/v2", headers={"Authorization": f"Bearer {token}"})
+                with (opened or new).getresponse() as response:
+                    return response.read() and response.status
+            return None
+
+        def problems():
+            return server.http.get(f"{server.status_url}/status").json()["problems"]
+
+        with connection(old_ca) as opened:
+            assert [code(token, old_ca, opened) for token in ("first", "second", "third")] == [200, 200, 401]
+            secret.update(token_file=b"# ehr: first\nlab: second\npacs: third\n", tls_cert=new_cert, tls_key=new_key)
+            until(lambda: code("third", new_ca) == 200)
+            assert [code(token, old_ca, opened) for token in ("first", "second")] == [401, 200]
+        assert code("second", old_ca) is None
+
+        secret.update(token_file=b"lab: second\nforgotten-name\n", tls_key=old_key)
+        tokens, certificate = until(lambda: len(found := problems()) == 2 and found)
+        assert ("previous tokens: line 2 of" in tokens, "forgotten" in tokens) == (True, False)
+        assert "not a matching certificate and key" in certificate
+        assert 'file_error{file="certificate"} 1.0' in server.http.get(f"{server.status_url}/metrics").text
+        assert code("third", new_ca) == 200
+
+        secret.update(token_file=b"lab: second\n", tls_cert=old_cert)
+        until(lambda: not problems())
+        assert [code(token, old_ca) for token in ("second", "third")] == [200, 401]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("#a:b=", {b"#a:b=": "default"}),
+        ("two words\n", {b"two words": "default"}),
+        ("ehr: one\n", {b"one": "ehr", b"ehr: one": "ehr"}),  # 0.2.0 read the line as one token
+        ("ehr: one\r\n\r\n#ehr: old\r\nehr:  two\r\n", {b"one": "ehr", b"two": "ehr"}),
+        ("ehr: \n", "line 1 of"),
+        ("ehr: one\nlab: one\n", "repeats a token"),
+        ("ehr: café\n", "line 1 of"),
+        ("# ehr: one\n", "must contain one line"),
+    ],
+)
+def test_the_format_of_a_token_file(tmp_path, text, expected):
+    (tmp_path / "tokens").write_bytes(text.encode())
+    if isinstance(expected, dict):
+        assert read_tokens(tmp_path / "tokens") == expected
+    else:
+        with pytest.raises(ConfigError, match=expected):
+            read_tokens(tmp_path / "tokens")
+
+
+def test_the_access_log_names_the_token_and_nothing_that_the_client_chose(model, tmp_path, monkeypatch):
+    monkeypatch.setattr("fl.serving._access_log.MAX_BYTES", 700)
+    (tmp_path / "tokens").write_text("ehr: s3cret\nlab: other\n")
+    with running(file=model, token_file=tmp_path / "tokens", access_log=tmp_path / "access") as server:
+        server.http.post(INFER, json=request(), headers={"Authorization": "Bearer Meier"})
+        server.http.headers["Authorization"] = "Bearer s3cret"
+        server.http.post(f"{INFER}?patient=Meier", json=request({"age": [1.0, 2.0], "ward": ["Meier"] * 2}, id="Meier"))
+        for path in ("/v2/health/live", "/v2/models/Meier", "/Meier", "/v2/models/ward/versions/Meier"):
+            server.http.get(path)
+    files = [tmp_path / "access.1", tmp_path / "access"]
+    text = "".join(path.read_text() for path in files)
+    keys = ("client", "token", "route", "model", "version", "status", "rows")
+    assert [tuple(map(json.loads(line).get, keys)) for line in text.splitlines()] == [
+        ("127.0.0.1", "", "infer", "ward", 0, 401, 0),
+        ("127.0.0.1", "ehr", "infer", "ward", 1, 200, 2),
+        ("127.0.0.1", "ehr", "metadata", "", 0, 404, 0),
+        ("127.0.0.1", "ehr", "", "", 0, 404, 0),
+        ("127.0.0.1", "ehr", "metadata", "ward", 0, 404, 0),
+    ]
+    assert not re.search("Meier|s3cret", text)
+    assert {path.stat().st_mode & 0o777 for path in files} == {0o600}
+
+
+def test_a_full_disk_is_reported_once_and_fails_no_request(model, caplog):
+    with running(file=model, access_log=Path("/dev/full")) as server:
+        assert [server.http.post(INFER, json=request()).status_code for _ in range(3)] == [200] * 3
+        assert "No space left" in server.http.get(f"{server.status_url}/status").json()["problems"][0]
+    assert caplog.text.count("cannot write the access log") == 1
