@@ -3,12 +3,14 @@
 Each model server has a ``Collector`` per version, and the site's link merges their histograms in one ``Monitor``.
 
 1. A collector reports the rounded values of its first rows, separately for each feature. Samples can be merged, so a
-   baseline is completed even if no single server process receives ``WINDOW_ROWS`` rows.
+   baseline is completed even if no single server process receives ``WINDOW_ROWS`` rows. If a request has more rows than
+   the sample needs, they are drawn at random, because a batch may be sorted.
 2. From ``WINDOW_ROWS`` rows, the monitor takes the deciles as bin edges. The link writes them to ``NAME/bins.json``.
 3. Collectors then report cumulative counts per bin, and the monitor compares each window with the baseline.
 
 A feature is one number per row: an input as the graph receives it, the mean of an image or tensor, a text's number of
 tokens, or the score. Its key includes its encoding, so that a baseline is shared by the versions that encode it alike.
+Dates are expected to advance, so their bins only tell whether one is missing, or earlier than all of the baseline.
 Shapes: ``N`` rows, ``F`` features, ``B`` bins.
 """
 
@@ -40,6 +42,7 @@ SCORE = "score"
 _MANTISSA_STEPS = 2.0**16
 _CURSORS_KEPT = 64
 _MAX_OUTPUTS = 16
+_DATE_SUFFIX = "-date"
 
 Floats = NDArray[np.float64]
 
@@ -78,6 +81,8 @@ class _Histogram:
             self.counts_B += _count(values_N, self.edges)
             return
         room = WINDOW_ROWS - len(self.sample)
+        if len(values_N) > room:  # both the sample and the backlog keep only a part
+            values_N = np.random.default_rng(0).permutation(values_N)
         self.sample = np.concatenate([self.sample, _round_down(values_N[:room])])
         if room:
             # Sorting removes the order of the rows, so that the values of one row cannot be matched across features.
@@ -187,14 +192,14 @@ class Feature:
         """The number of rows in the baseline so far."""
         return sum(self.baseline) + sum(sample.rows for sample in self.samples.values())
 
-    def add_sample(self, source: str, sample: Sample) -> None:
+    def add_sample(self, source: str, sample: Sample, *, is_date: bool = False) -> None:
         """Replace one collector's part of an incomplete baseline."""
         if self.edges is not None or not sample.rows:
             return
         self.samples[source] = sample
         if (rows := self.baseline_rows) >= WINDOW_ROWS:
             values_N = np.sort([float(value) for part in self.samples.values() for value in part.values.split()])
-            self.edges = _deciles(values_N)
+            self.edges = values_N[:1].tolist() if is_date else _deciles(values_N)
             self.baseline = _count(values_N, self.edges).tolist()
             self.baseline[-1] = rows - len(values_N)
             self.window, self.samples = [0] * len(self.baseline), {}
@@ -232,7 +237,8 @@ class Monitor:
         for key, found in snapshot["features"].items():
             feature = self.features.setdefault(key, Feature())
             if "values" in found:
-                feature.add_sample(found["id"], Sample(values=found["values"], rows=found["rows"]))
+                sample = Sample(values=found["values"], rows=found["rows"])
+                feature.add_sample(found["id"], sample, is_date=key.endswith(_DATE_SUFFIX))
             elif found["edges"] == feature.edges:
                 feature.add_counts(found["id"], found["counts"])
 
@@ -260,7 +266,8 @@ class Monitor:
 
 def _key(entry: Input) -> str:
     encoding = json.dumps([entry.kind, entry.values, entry.shape])
-    return f"{entry.name}@{hashlib.sha256(encoding.encode()).hexdigest()[:8]}"
+    suffix = _DATE_SUFFIX if entry.kind == "date" else ""
+    return f"{entry.name}@{hashlib.sha256(encoding.encode()).hexdigest()[:8]}{suffix}"
 
 
 def _origin(entry: Input) -> float:

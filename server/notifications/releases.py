@@ -1,15 +1,16 @@
 """Turns the audit log's rows about releases into notifications.
 
-A site's failure or drift is notified once per version and day, and for a limited number of sites, so that neither a
-large fleet nor a site whose drift comes and goes floods the recipients. The decision depends only on the audit log, so
-it is the same after a restart.
+A site's failure, and the drift of each input, is notified once per version and day, and for a limited number of sites,
+so that neither a large fleet nor a site whose drift comes and goes floods the recipients. Inputs that start to drift
+together share a notification. The decision depends only on the audit log, so it is the same after a restart.
 """
 
 from __future__ import annotations
 
 import json
+from typing import Any
 
-from sqlalchemy import ColumnElement, and_, select
+from sqlalchemy import ColumnElement, and_, func, select
 from sqlalchemy.orm import Session
 
 from server.settings.notify import Kind
@@ -29,6 +30,8 @@ KINDS: dict[str, Kind] = {
 MAX_SITES = 10
 """Maximum number of sites per release and kind that are notified within ``WINDOW_S``."""
 WINDOW_S = 86_400.0
+_MAX_INPUTS = 20
+"""After this many inputs of one site within ``WINDOW_S``, further ones are not notified."""
 
 
 def describe(session: Session, row: Audit) -> tuple[Kind | None, str, str]:
@@ -37,6 +40,9 @@ def describe(session: Session, row: Audit) -> tuple[Kind | None, str, str]:
     project, alias, number = facts["project"], facts["alias"], facts["number"]
     name, reason = f"{name_of(project, alias)} v{number}", f": {facts['reason']}" if facts.get("reason") else ""
     kind, action = KINDS[row.action], command("status", project, alias)
+    recent = _earlier(row, row.action, number) & (Audit.at_s > row.at_s - WINDOW_S)
+    earlier = session.scalars(select(Audit.after).where(recent, Audit.who == row.who)).all()
+    is_repeated = bool(earlier)
     match row.action:
         case "release.halt":
             return kind, f"the rollout of {name} is halted{reason}", action
@@ -50,13 +56,21 @@ def describe(session: Session, row: Audit) -> tuple[Kind | None, str, str]:
                 return None, "", ""  # the halt that follows names the site and its reason
             summary = f"{name}: site {row.who} {SITE_FAILURES[facts['state']]}{reason}"
         case _:
-            summary = f"{name}: drift at site {row.who} in {', '.join(facts['inputs'])}"
-    recent = _earlier(row, row.action, number) & (Audit.at_s > row.at_s - WINDOW_S)
-    notified = session.scalars(select(Audit.who).where(recent).distinct().limit(MAX_SITES)).all()
-    if row.who in notified or len(notified) == MAX_SITES:
+            known = {feature for after in earlier for feature in _started(json.loads(after or "{}"))}
+            inputs = [feature for feature in _started(facts) if feature not in known]
+            summary, is_repeated = f"{name}: drift at site {row.who} in {', '.join(inputs)}", not inputs
+            is_repeated |= len(known) >= _MAX_INPUTS
+    first_sites = select(Audit.who).where(recent).group_by(Audit.who).order_by(func.min(Audit.number)).limit(MAX_SITES)
+    notified = session.scalars(first_sites).all()
+    if is_repeated or (len(notified) == MAX_SITES and row.who not in notified):
         return None, "", ""
-    is_last = len(notified) == MAX_SITES - 1
+    is_last = len(notified) == MAX_SITES - 1 and not earlier
     return kind, summary + ("; further sites are not notified for a day" if is_last else ""), action
+
+
+def _started(facts: dict[str, Any]) -> list[str]:
+    """Return the inputs that started to drift in the same report as an event's. Before 0.3.0, one event had all."""
+    return list(facts.get("started", facts["inputs"]))
 
 
 def _is_in_canary_phase(session: Session, row: Audit, project: str, alias: str, number: int) -> bool:

@@ -110,5 +110,7 @@ def _audit_changes(session: Session, site: Site, old: Served | None, new: Served
             record("release.site_failed", new.latest, **facts)
         elif new.state in ("active", "withdrawn"):
             record(f"release.site_{new.state}", new.latest, **facts)
-    if new.drift and not (old and old.drift_since_s):
-        record("model.drift", new.active, inputs=list(new.drift))
+    before = json.loads(old.drift or "[]") if old else []
+    started = [name for name in dict.fromkeys(new.drift or ()) if name not in before]
+    for name in started:
+        record("model.drift", new.active, inputs=[name], started=started)

@@ -45,7 +45,8 @@ def test_the_index_is_the_symmetric_kullback_leibler_divergence():
 def test_the_bins_are_the_deciles_of_the_first_500_rows_and_later_rows_are_not_lost(tmp_path):
     site, random = Site(tmp_path, number("ph")), np.random.default_rng(1)
     first = random.normal(7.4, 0.03, 500)
-    assert site.send(ph=np.concatenate([first, first + 0.03])) == ()
+    site.collector.observe({"ph": first}, {"value": np.zeros(500)})
+    assert site.send(ph=first + 0.03) == ()
     feature = next(iter(site.monitor.features.values()))
     assert feature.edges == pytest.approx(np.quantile(first, np.arange(1, 10) / 10, method="higher"), abs=2e-4)
     assert feature.baseline[:10] == pytest.approx([50] * 10, abs=2)
@@ -53,6 +54,27 @@ def test_the_bins_are_the_deciles_of_the_first_500_rows_and_later_rows_are_not_l
     assert site.poll() == ("ph",)
     assert site.send(ph=first[:499]) == ("ph",)
     assert site.send(ph=first[499:]) == ()
+
+
+@pytest.mark.parametrize(("earlier", "rows"), [(0, 501), (0, 1500), (0, 10_000), (300, 1500), (499, 1500)])
+def test_a_sorted_batch_is_not_drift(tmp_path, earlier, rows):
+    site, random = Site(tmp_path, number("age")), np.random.default_rng(3)
+    batch = np.sort(random.normal(60, 15, rows))
+    if earlier:
+        site.send(age=random.normal(60, 15, earlier))
+    assert (site.send(age=batch), site.poll(), site.send(age=batch)) == ((), (), ())
+    assert site.send(age=random.normal(60, 15, 500)) == ()
+    assert site.send(age=batch + 20) == ("age",)
+
+
+def test_a_date_drifts_when_it_is_missing_or_goes_back_but_not_when_it_advances(tmp_path):
+    site, random = Site(tmp_path, Input(name="admitted", kind="date", origin="2026-01-01")), np.random.default_rng(4)
+    months = [30 * month + np.sort(random.integers(0, 30, 500)).astype(float) for month in range(24)]
+    assert {site.send(admitted=days) for days in months} == {()}
+    is_faulty = random.random(500) < 0.2
+    assert site.send(admitted=np.where(is_faulty, np.nan, months[-1])) == ("admitted",)
+    assert site.send(admitted=months[-1]) == ()
+    assert site.send(admitted=np.where(is_faulty, -20_454, months[-1])) == ("admitted",)  # 1970-01-01
 
 
 def test_a_sample_does_not_reveal_which_values_belong_to_one_row(tmp_path):

@@ -3,12 +3,14 @@
 import json
 
 import pytest
+from sqlalchemy import select
 
 from fl.config import load
 from server.notifications import notifier
 from server.notifications.notifier import Notifier
 from server.notifications.releases import MAX_SITES
 from server.settings.notify import KINDS, NotifyConfig
+from server.store.tables import Audit
 from tests.support.post import SECRET, Webhook, mail_server, secret_file
 from tests.support.releases import LABELS, NORTH, Fleet
 
@@ -73,13 +75,23 @@ def test_a_rollout_notifies_of_its_wait_its_completion_and_a_later_rollback_at_a
     ]
 
 
-def test_recurring_drift_is_notified_once_per_site_and_version(fleet):
+def test_recurring_drift_is_notified_once_per_site_version_and_input(fleet):
     for number in (1, 2):
         fleet.roll_out(number)
         fleet.received()
         for drift in (("crp", "score"), (), ("age",), ("age", "crp"), ()):
             fleet.report("lyon", number, "active", drift=drift)
-        assert fleet.received() == [("model.drift", f"production v{number}: drift at site lyon in crp, score")]
+        summaries = [f"production v{number}: drift at site lyon in {inputs}" for inputs in ("crp, score", "age")]
+        assert fleet.received() == [("model.drift", summary) for summary in summaries]
+
+
+def test_each_input_that_starts_to_drift_has_one_event(fleet):
+    fleet.roll_out()
+    for drift in (("age",), ("age",), ("age", "crp", "score"), ("crp", "score"), ("age", "crp")):
+        fleet.report("lyon", 1, "active", drift=drift)
+    with fleet.store.read() as session:
+        events = session.scalars(select(Audit.after).where(Audit.action == "model.drift").order_by(Audit.number))
+        assert [json.loads(event)["inputs"] for event in events] == [["age"], ["crp"], ["score"], ["age"]]
 
 
 def test_a_release_that_every_site_refuses_sends_a_bounded_number_of_notifications(fleet):
