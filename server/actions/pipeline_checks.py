@@ -28,6 +28,7 @@ from server.gates import _preflight, plan
 from server.gates.queries import TrainedModel
 from server.settings.gate import Gate
 from server.settings.pipeline import MAX_DEFINITION_BYTES, PipelineConfig, to_json
+from server.settings.schedule import Schedule
 from server.store.audit import Actor
 from server.store.tables import Model
 from server.views.model.models import find_alias
@@ -54,6 +55,8 @@ def check(context: ActionContext, author: Actor, project: str, definition: Mappi
     with located("gate"):
         gate = None if config.gate is None else Gate.from_dict(config.gate)
     run, warnings = config.run_config(), list[str]()
+    if config.schedule and (warning := Schedule(config.schedule, config.time_zone)._day_warning()):
+        warnings.append(warning)
     if run is not None:
         _check_supported(config, run, gate)
         runs = RunActions(context)

@@ -82,6 +82,17 @@ class Schedule:
                 due_s, upper_s = following_s, middle_s
         return due_s
 
+    def _day_warning(self) -> str:
+        """Warn if a step such as ``*/2`` makes a date match both day fields, although two lists need only one."""
+        days, weekdays = self._fields()[2::2]
+        if {days, weekdays} & {"*", "*/1"} or not (days.startswith("*") or weekdays.startswith("*")):
+            return ""
+        either = [*self._fields()[:2], days.replace("*", "1-31"), self._fields()[3], weekdays.replace("*", "0-6")]
+        return (
+            f"schedule: {self.expression!r} fires only on dates that match both day fields, because one of them starts "
+            f"with *; to fire on dates that match either, write {' '.join(either)!r}"
+        )
+
     def _fields(self) -> list[str]:
         """The fields in cronsim's syntax, which has no macros and no ``?``."""
         fields = MACROS.get(self.expression.strip().lower(), self.expression).split()

@@ -2,14 +2,17 @@
 
 import datetime
 import json
+import time
 
 import pytest
 from sqlalchemy import func, select, update
 
 from fl.errors import BusyError
+from server.actions import pipeline_checks
+from server.settings.schedule import Schedule
 from server.store import pipelines
 from server.store.tables import Execution, Pipeline, StageRun
-from tests.support.pipelines import ADA
+from tests.support.pipelines import ADA, PROJECT, RUN
 
 DAY_S = 86_400
 
@@ -123,3 +126,31 @@ def test_old_executions_and_deleted_pipelines_are_removed(centre, monkeypatch):
         with centre.store.read() as session:
             counts = [select(func.count()).select_from(table) for table in (Pipeline, Execution, StageRun)]
             assert list(map(session.scalar, counts)) == remaining
+
+
+@pytest.mark.parametrize(
+    ("schedule", "either"),
+    [
+        ("0 3 */2 * MON", "0 3 1-31/2 * MON"),
+        ("0 3 15 * */2", "0 3 15 * 0-6/2"),
+        *(
+            (schedule, "")
+            for schedule in ("0 3 1-31/2 * MON", "0 3 */2 * *", "0 3 ? * */2", "*/5 * 1 * MON", "@weekly")
+        ),
+    ],
+)
+def test_a_step_that_makes_both_day_fields_necessary_is_warned_of(centre, schedule, either):
+    checked = pipeline_checks.check(centre.actions.pipelines._context, ADA, PROJECT, {"run": RUN, "schedule": schedule})
+    warnings = [warning for warning in checked.warnings if warning.startswith("schedule")]
+    assert [warning.rpartition("write ")[2] for warning in warnings] == ([repr(either)] if either else [])
+
+
+def test_such_a_schedule_keeps_its_times():
+    def days(expression):
+        times_s = [1_798_761_600.0]  # 1 January 2027, a Friday
+        for _ in range(3):
+            times_s.append(Schedule(expression).next_after(times_s[-1]))
+        return [time.strftime("%m-%d", time.gmtime(time_s)) for time_s in times_s[1:]]
+
+    assert days("0 3 */2 * MON") == ["01-11", "01-25", "02-01"]
+    assert days("0 3 1-31/2 * MON") == ["01-01", "01-03", "01-04"]
