@@ -1,4 +1,4 @@
-"""``fl site model``: show the served models, roll one back, or reset its drift baseline."""
+"""``fl site model``: show the served models, accept a new schema, roll one back, or reset its drift baseline."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fl.commands._options import AsJson
 if TYPE_CHECKING:
     from edge.home import Home
 
-app = typer.Typer(help="Show or roll back the models that this site serves.", no_args_is_help=True)
+app = typer.Typer(help="Show, accept or roll back the models that this site serves.", no_args_is_help=True)
 
 AliasArgument = Annotated[str, typer.Argument(help="The model's alias, such as production.")]
 PENDING = "the request is recorded, and takes effect as soon as the site's link runs"
@@ -52,6 +52,31 @@ def status(
                 if rows:
                     typer.echo()
                     console.print_table(columns, rows)
+
+
+@app.command("accept")
+def _accept(
+    alias: AliasArgument,
+    version: Annotated[
+        int | None, typer.Option(help="Accept only this version; by default the one that waits.")
+    ] = None,
+    home: HomeOption = None,
+) -> None:
+    """Accept a release whose inputs or outputs have changed.
+
+    fl site model status lists the changes. Until you accept them, the previous version answers.
+    """
+    from edge.serving import owner
+    from fl.config.names import printable
+
+    site = home_of(home)
+    model = owner.find(site, alias)
+    if owner._request_acceptance(site, model, version or model.candidate, is_running=_is_running(site)):
+        typer.echo(
+            printable(f"accepted v{model.candidate} of {alias}: {model.served.reason.partition('): ')[2]}", 2000)
+        )
+    else:
+        console.warn(PENDING)
 
 
 @app.command()

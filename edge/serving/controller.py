@@ -27,7 +27,7 @@ from edge.serving.rollout import FINAL_STATES, Installed, Reason, Rollout
 from edge.serving.servers import Poll, Servers
 from fl.config import names, to_dict
 from fl.errors import FLError, RefusedError, StorageError
-from fl.link.serving_report import ServedModel, shortened, without_metrics
+from fl.link.serving_report import _SCHEMA_WAIT, ServedModel, shortened, without_metrics
 from fl.policy.loader import Policy
 from fl.policy.site_tables import ServingPolicy
 from fl.serving import directory, drift
@@ -166,7 +166,7 @@ class Controller:
             for other in self._entries.values():  # another project may have used the alias's directory
                 self._expire(other)
             self._volume.commit(release.alias, release.number, staged)
-            entry.model.advance(entry.model.rollout.install(release, key, time.time()))
+            entry.model._install(release, key, time.time())
             entry.model.monitoring.health.pop(str(release.number), None)
             entry.note = None
             self._publish(entry)
@@ -398,12 +398,16 @@ class Controller:
                 latest, state, since_s, reasons = note.number, note.state, note.since_s, [Reason(note.reason)]
             elif note.state == "refused" and not (note.number == latest and state in FINAL_STATES):
                 reasons.append(Reason(f"refused: {note.reason}"))
+        if rollout.candidate and rollout.candidate.number == latest and (difference := model._unaccepted(latest)):
+            state = "waiting"
+            reasons.insert(0, Reason(f"{_SCHEMA_WAIT} (fl site model accept {model.alias}): {difference}"))
         if state == "loading" and not self._poll.statuses:
             reasons.append(Reason("waiting for a model server"))
         reasons.append(model.warning)
         problem = model.damage or entry.storage_problem  # these name local paths
         public = "the site cannot read its rollout state" if model.damage else "a volume is full or is not writable"
         owner = [*(reason.text for reason in reasons), problem]
+        owner += dict.fromkeys(text for server in self._poll.statuses for text in server.problems)
         centre = [reason.text if shares_metrics else reason.without_metrics or reason.text for reason in reasons]
         active, previous, candidate = (
             version.number if version else 0 for version in (rollout.active, rollout.previous, rollout.candidate)

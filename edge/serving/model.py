@@ -4,6 +4,7 @@
 
     PROJECT@ALIAS/rollout.json    ``Rollout``; written before the model directory changes, which is derived from it
     PROJECT@ALIAS/monitor.json    ``Monitoring``; written every few seconds
+    PROJECT@ALIAS/schema.json     ``_SchemaChange``; not in ``rollout.json``, because 0.2.0 refuses unknown keys there
     PROJECT@ALIAS/request.*       empty files, through which the owner's commands reach the running link
 """
 
@@ -23,7 +24,9 @@ from edge.serving.rollout import Installed, Reason, Rollout
 from edge.serving.servers import Poll
 from fl.config import load, to_dict
 from fl.errors import ConfigError, FLError, StorageError
+from fl.link.serving_report import _SCHEMA_FAILURE
 from fl.serving import directory, drift
+from fl.serving.release import Release
 from fl.serving.status import VersionStatus
 from fl.system.digests import file_digest
 from fl.system.files import write_atomic
@@ -32,6 +35,7 @@ log = logging.getLogger(__name__)
 
 ROLLOUT_FILE, MONITOR_FILE = "rollout.json", "monitor.json"
 ROLLBACK_REQUEST, RESET_REQUEST = "request.rollback-", "request.reset-baseline"
+_SCHEMA_FILE, _ACCEPT_REQUEST = "schema.json", "request.accept-"
 SAVE_EVERY_S = 5.0
 LOAD_WITHIN_S = 600.0
 """Time after which a candidate fails if servers are still loading it, or refuse all connections."""
@@ -48,6 +52,21 @@ class Monitoring:
 
     health: dict[str, Health] = dataclasses.field(default_factory=dict)
     baselines: drift.Monitor = dataclasses.field(default_factory=drift.Monitor)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class _SchemaChange:
+    """The newest release that declares a new schema.
+
+    Attributes:
+        number: The release.
+        difference: What the servers have found to differ from the active version.
+        is_accepted: Whether the owner has accepted that.
+    """
+
+    number: int = 0
+    difference: str = ""
+    is_accepted: bool = False
 
 
 class Model:
@@ -75,7 +94,9 @@ class Model:
         self._saved, self.losses = self.rollout, 0
         self.monitoring = _read_monitoring(self._path / MONITOR_FILE)
         self._saved_monitoring, self._unsaved_s = "", SAVE_EVERY_S
-        self._loading_s = 0.0
+        self._loading_s, self._schema = 0.0, _SchemaChange()
+        with contextlib.suppress(OSError, ValueError, TypeError, AttributeError, ConfigError):  # then none is declared
+            self._schema = load(_SchemaChange, json.loads((self._path / _SCHEMA_FILE).read_bytes()))
         self._verified: set[int] = set()
         for leftover in self._path.glob(".*.part"):
             leftover.unlink(missing_ok=True)
@@ -83,6 +104,20 @@ class Model:
     def health(self, number: int) -> Health:
         """Return a version's counters."""
         return self.monitoring.health.setdefault(str(number), Health())
+
+    def _install(self, release: Release, key: str, now_s: float) -> None:
+        """Make a release the candidate.
+
+        Raises:
+            StorageError: If that cannot be stored.
+        """
+        if release.has_new_schema and self._schema.number != release.number:
+            self._write_schema(_SchemaChange(number=release.number))
+        self.advance(self.rollout.install(dataclasses.replace(release, has_new_schema=None), key, now_s))
+
+    def _unaccepted(self, number: int) -> str:
+        """Return the difference for which a candidate awaits the owner's acceptance; empty if it does not."""
+        return self._schema.difference if self._schema.number == number and not self._schema.is_accepted else ""
 
     def change(self, after: Rollout) -> None:
         """Enter a state, even if it cannot be stored: removing a version must not depend on free space."""
@@ -138,11 +173,17 @@ class Model:
     def apply_requests(self, now_s: float) -> list[Path]:
         """Carry out the owner's requests, and return their files, which are deleted once the result is visible."""
         requests = sorted(self._path.glob("request.*"))
-        for request in requests:
+        for request in list(requests):
             if request.name == RESET_REQUEST:
                 self.monitoring.baselines = drift.Monitor(epoch=secrets.token_hex(4))
                 self.flush_monitoring()
                 log.info("model %s: the owner reset the drift baseline", self.alias)
+            elif request.name == f"{_ACCEPT_REQUEST}{self._schema.number}":
+                try:
+                    self._write_schema(dataclasses.replace(self._schema, is_accepted=True))
+                    log.info("model %s v%d: the owner accepted its new schema", self.alias, self._schema.number)
+                except StorageError:
+                    requests.remove(request)  # it stays, and is repeated
             elif (number := request.name.removeprefix(ROLLBACK_REQUEST)).isdecimal():
                 self.change(self.rollout.reject(int(number), Reason("the owner's decision"), now_s))
         return requests
@@ -211,14 +252,19 @@ class Model:
         if allowed.state == "shadow":
             health.shadow_elapsed_s += elapsed_s
         is_over = not has_shadow or health.shadow_elapsed_s >= release.shadow_s
-        reason = _load_failure(statuses) or _incompatibility(statuses)
+        reason = _load_failure(statuses)
+        difference = next((found.schema_difference for found in statuses if found and found.schema_difference), "")
+        if self._schema.number != candidate.number:
+            reason = reason or (Reason(f"{_SCHEMA_FAILURE}: {difference}") if difference else None)
+        elif statuses and is_ready and not self._schema.is_accepted and difference != self._schema.difference:
+            self._write_schema(dataclasses.replace(self._schema, difference=difference))
         if reason is None and has_shadow:
             reason = health.shadow_breach(release.limits, is_over=is_over)
         if reason is None and self._loading_s > LOAD_WITHIN_S:
             reason = Reason(f"no model server loaded it within {LOAD_WITHIN_S:g} s")
         if reason is not None:
             self.change(allowed.reject(candidate.number, reason, now_s))
-        elif is_ready and (statuses or allowed.state == "shadow"):
+        elif is_ready and (statuses or allowed.state == "shadow") and not self._unaccepted(candidate.number):
             # After a shadow period it has passed its checks, so it is activated even if the servers are scaled to zero.
             if is_over:
                 self.advance(allowed.activate(now_s))
@@ -242,6 +288,11 @@ class Model:
                     self._verified.add(version.number)
         return version.number in self._verified
 
+    def _write_schema(self, schema: _SchemaChange) -> None:
+        storage.make_directory(self._path, 0o700)
+        write_atomic(self._path / _SCHEMA_FILE, json.dumps(to_dict(schema)), mode=0o600)
+        self._schema = schema
+
     def _write(self, rollout: Rollout) -> None:
         storage.make_directory(self._path, 0o700)
         write_atomic(self._path / ROLLOUT_FILE, json.dumps(to_dict(rollout), indent=1), mode=0o600)
@@ -251,11 +302,6 @@ class Model:
 def _load_failure(statuses: Sequence[VersionStatus | None]) -> Reason | None:
     errors = (found.error for found in statuses if found and found.state == "failed")
     return next((Reason(f"it cannot be loaded: {error}") for error in errors), None)
-
-
-def _incompatibility(statuses: Sequence[VersionStatus | None]) -> Reason | None:
-    differences = (found.schema_difference for found in statuses if found and found.schema_difference)
-    return next((Reason(f"its schema would break clients: {difference}") for difference in differences), None)
 
 
 def _read_monitoring(path: Path) -> Monitoring:

@@ -12,12 +12,12 @@ from typing import Any
 from edge.home import Home
 from edge.serving import overview
 from edge.serving._summary import ServingSummary, serving_summary
-from edge.serving.model import RESET_REQUEST, ROLLBACK_REQUEST, directory_of
+from edge.serving.model import _ACCEPT_REQUEST, RESET_REQUEST, ROLLBACK_REQUEST, directory_of
 from edge.serving.overview import ModelOverview
 from fl.config import names, unknown
 from fl.config._records import as_record
 from fl.errors import ConfigError
-from fl.link.serving_report import ServedModel
+from fl.link.serving_report import _SCHEMA_WAIT, ServedModel
 from fl.serving.drift import THRESHOLD, WINDOW_ROWS
 from fl.system._file_errors import writing
 from fl.system.files import sync_directory
@@ -124,6 +124,23 @@ def request_reset(home: Home, model: ModelOverview, *, is_running: bool) -> bool
     if not model.events:
         raise ConfigError(f"{model.served.alias} has no baseline, because no release was installed yet")
     return _request(home, model, RESET_REQUEST, is_running)
+
+
+def _request_acceptance(home: Home, model: ModelOverview, number: int, *, is_running: bool) -> bool:
+    """Accept a candidate's new schema. Return whether the link has stored that; otherwise the request stays.
+
+    Raises:
+        ConfigError: If that version does not await it.
+    """
+    alias = model.served.alias
+    if not model.served.reason.startswith(_SCHEMA_WAIT):
+        raise ConfigError(f"no version of {alias} awaits your acceptance", hint=f"fl site model status {alias}")
+    if number != model.candidate:
+        raise ConfigError(
+            f"v{model.candidate} of {alias} awaits your acceptance, not v{number}",
+            hint=f"review its changes with fl site model status {alias}",
+        )
+    return _request(home, model, f"{_ACCEPT_REQUEST}{number}", is_running)
 
 
 def _request(home: Home, model: ModelOverview, name: str, is_running: bool) -> bool:

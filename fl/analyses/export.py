@@ -20,7 +20,7 @@ import numpy as np
 from fl import seeding
 from fl.analyses import export_graphs
 from fl.analyses._formulas.export import derive, plausible_rows
-from fl.analyses._formulas.terms import columns_of
+from fl.analyses._manifest import manifest_of, offsets_of
 from fl.analyses.base import Analysis
 from fl.analyses.cox import Cox
 from fl.analyses.gbdt.task import BoostedTrees
@@ -30,10 +30,10 @@ from fl.analyses.regression.linear import NUMERIC, LinearModel
 from fl.analyses.rows import Rows, TableSource
 from fl.arrays import F64, Arrays
 from fl.data import data_warnings, tables
-from fl.data._expressions import Expression, apply
+from fl.data._expressions import Expression
 from fl.errors import TaskError
 from fl.predict.encoding import Encoder
-from fl.predict.manifest import Input, Manifest
+from fl.predict.manifest import Input
 from fl.predict.schema import Schema
 from fl.tasks import export_file
 from fl.tasks.site import Site
@@ -50,20 +50,8 @@ def export_analysis(
     """Export the model of a built-in analysis; see ``fl.tasks.export.export_task`` for the arguments and errors."""
     if not isinstance(analysis, GLM | Cox | BoostedTrees):
         raise TaskError(f"the analysis {name} has no model that can be exported")
-    source = analysis.source()
-    names = list(dict.fromkeys([*analysis.columns, *(name for it in _offsets(analysis) for name in columns_of(it))]))
-    target, classes = analysis._outcome()
-    manifest = export_file.describe(
-        Manifest(
-            task=name,
-            inputs=tuple(_input(analysis, source, column) for column in names),
-            target="" if isinstance(analysis, Cox) else target,
-            classes=classes,
-            output="log_hazard_ratio" if isinstance(analysis, Cox) else "value",
-            parser=source.parser_options(),
-            lineage=dict(lineage),
-        )
-    )
+    manifest = export_file.describe(dataclasses.replace(manifest_of(analysis, name), lineage=dict(lineage)))
+    source, names = analysis.source(), [spec.name for spec in manifest.inputs]
     graph, generator = export_graphs.Graph(), seeding.generator(0, "export", "table")
     if isinstance(analysis, BoostedTrees):
         forest = Forest.from_arrays(arrays)
@@ -85,34 +73,13 @@ def export_analysis(
     inputs = {column: np.concatenate([encoded[column], drawn[column]]) for column in names}
     rows = Rows(values={column: np.concatenate([read[column], drawn[column]]) for column in names})
     if isinstance(analysis, GLM) and analysis.offset:
-        rows = analysis._extend(rows, {analysis.offset: _offsets(analysis)[0]})
+        rows = analysis._extend(rows, {analysis.offset: offsets_of(analysis)[0]})
     predictions = analysis.predict(arrays, rows)
     if manifest.classes:
         predictions = np.stack([np.zeros(len(rows)), predictions], axis=1)
     expected = export_file.expected_outputs(predictions, manifest, len(rows))
     content = export_file.serialise(model, manifest, inputs, expected)
     return export_file.write_verified(content, out, inputs, expected, predictions, is_preprocessing_verified=True)
-
-
-def _input(analysis: Analysis, source: TableSource, column: str) -> Input:
-    (kind, values, origin), is_optional = source.feature(column), column in analysis.optional_columns()
-    return Input(
-        name=column,
-        kind=kind,
-        values=values,
-        origin=origin,
-        is_optional=is_optional,
-        is_strict=kind == "category" and not is_optional,
-        is_positive=isinstance(analysis, GLM) and column == analysis.exposure,
-    )
-
-
-def _offsets(analysis: Analysis) -> list[Expression]:
-    """Return the offset, if there is one."""
-    if not (isinstance(analysis, GLM) and (name := analysis.offset or analysis.exposure)):
-        return []
-    column = Expression("column", value=name)
-    return [apply("Log", column) if analysis.exposure else analysis._expansion.roles.get(name, column)]
 
 
 def _design_columns(analysis: GLM | Cox) -> list[Expression]:
@@ -133,7 +100,7 @@ def _linear_scores(
     scores = export_graphs.linear_predictor(graph, model, columns_NC=columns_NC)
     bounds = [(-1, len(spec.values)) if spec.kind == "category" else (-math.inf, math.inf) for spec in inputs]
     if isinstance(analysis, GLM):
-        if offsets := _offsets(analysis):
+        if offsets := offsets_of(analysis):
             scores = graph.add("Add", scores, derive(graph, offsets, names, constants))
         if analysis.exposure:
             bounds[-1] = (0, math.inf)
@@ -150,7 +117,7 @@ def _within_domain(
     generator: np.random.Generator,
 ) -> _Columns:
     """Draw rows for which the terms of a formula are defined, and near their centres."""
-    columns, offsets = _design_columns(analysis), _offsets(analysis)
+    columns, offsets = _design_columns(analysis), offsets_of(analysis)
 
     def contributions(drawn: _Columns) -> F64:
         values = [it.evaluate({**drawn, **constants}) for it in columns]

@@ -14,6 +14,8 @@ MAX_DRIFTED, MAX_INPUT_CHARS = 10, 48
 """With these limits, the served models take at most a third of a report."""
 MAX_VERSION, MAX_COUNT, MAX_UNIX_TIME_S = 2**31 - 1, 2**63 - 1, 1e11
 STATES = ("", "waiting", "downloading", "loading", "shadow", "active", "refused", "failed", "rolled_back", "withdrawn")
+_SCHEMA_FAILURE, _SCHEMA_WAIT = "its schema would break clients", "its new schema needs the owner's acceptance"
+"""The start of the reason for an undeclared change of the schema, and for a declared one."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,15 +7,23 @@ from fl.predict.manifest import Input, Manifest, _fits
 
 
 def difference(old: Manifest, new: Manifest) -> str:
-    """Return why the clients of ``old`` would break or misread the outputs of ``new``; empty if they would not."""
+    """Return why the clients of ``old`` would break or misread the outputs of ``new``; empty if they would not.
+
+    Every changed input is named, because an owner accepts a new schema on the basis of this text.
+    """
     before, after = ({spec.name: spec for spec in manifest.inputs} for manifest in (old, new))
+    found = [_output_difference(old, new)]
     if added := [name for name in after if name not in before]:
-        return f"the new model has the additional input {', '.join(added)}"
+        found.append(f"the new model has the additional input {', '.join(added)}")
     if removed := [name for name in before if name not in after]:
-        return f"the new model lacks the input {', '.join(removed)}"
+        found.append(f"the new model lacks the input {', '.join(removed)}")
     for name, spec in before.items():
-        if problem := _input_difference(spec, after[name]):
-            return f"input {name} {problem}"
+        if name in after and (problem := _input_difference(spec, after[name])):
+            found.append(f"input {name} {problem}")
+    return "; ".join(filter(None, found))
+
+
+def _output_difference(old: Manifest, new: Manifest) -> str:
     # By repr, because 1 and true are equal in Python but not in a response.
     if repr(tuple(old.classes)) != repr(tuple(new.classes)) or old.output != new.output:
         return f"the output changes from {_output(old)} to {_output(new)}"

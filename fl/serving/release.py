@@ -11,6 +11,8 @@ from fl.config._bounds import Positive, Range, Share, check_bounds
 from fl.errors import ConfigError
 
 FORMAT = 1
+_SCHEMA_FORMAT = 2
+"""Adds ``has_new_schema``. Only such a release has it, so that older sites can read all others."""
 DEFAULT_PROJECT = "default"
 MAX_MODEL_BYTES = 2 * 1024**3
 """The limit of a single ONNX file."""
@@ -51,6 +53,8 @@ class Release:
         size_bytes: Its size.
         shadow_s: How long each site scores copies of its requests with this version before it switches.
         limits: The rollback thresholds.
+        has_new_schema: ``True`` if the operator declares that its inputs or outputs may differ from those of the
+            version that it replaces. A site where they do waits for its owner's acceptance. Needs format 2.
     """
 
     format: int = FORMAT
@@ -61,11 +65,14 @@ class Release:
     size_bytes: Annotated[int, Range(at_least=1, at_most=MAX_MODEL_BYTES)]
     shadow_s: Annotated[float, Range(at_least=0, at_most=MAX_SHADOW_S)] = 0.0
     limits: Limits = dataclasses.field(default_factory=Limits)
+    has_new_schema: bool | None = None
 
     def __post_init__(self) -> None:
         names.PROJECT.check(self.project, key="project")
         names.MODEL.check(self.alias, key="alias")
         check_bounds(self)
+        if self.has_new_schema is not None and self.format < _SCHEMA_FORMAT:
+            raise ConfigError(f"has_new_schema needs format = {_SCHEMA_FORMAT}")
         if not HEX_256.fullmatch(self.digest):
             raise ConfigError(f"digest is {self.digest[:80]!r}, must be a SHA-256 in lower-case hexadecimal")
 

@@ -23,7 +23,7 @@ from fl.protocol.private_sum import BUDGET_SPENT
 from fl.runfile import RunConfig
 from fl.system.text import counted
 from server import journals
-from server.gates import plan, verdicts
+from server.gates import _schemas, plan, verdicts
 from server.gates._coverage import lacking
 from server.gates.queries import TrainedModel
 from server.pipelines import data_check
@@ -35,6 +35,7 @@ from server.store import pipelines
 from server.store.pipelines import EXECUTOR
 from server.store.tables import Execution, Model, Pipeline, RoundReply, Run, StageRun
 from server.views.model.models import find_alias
+from server.views.model.serving_status import command
 
 MAX_GATE_ATTEMPTS = 3
 """An execution fails if an alias moves during this many of its gates."""
@@ -208,6 +209,14 @@ class Stages:
         assert execution.model is not None
         author = author_of(self._session, execution, self._pipeline.project)
         if self._repeat_gate_if_outdated():
+            return
+        project, release = self._pipeline.project, self._config.release
+        if release and (
+            why := _schemas.refusal(self._session, self._home, project, alias, execution.model, release.sites)
+        ):
+            declare = command("release", project, alias, "--key FILE --new-schema")
+            fix = f"fl model promote {execution.model} {alias}, then {declare}"
+            self._finish("rejected", f"model {execution.model}: {why}; if that is intended, run {fix}")
             return
         if (current := self._alias(alias)) != execution.model:
             execution.previous_model = current

@@ -175,12 +175,15 @@ def _canary_step(
 
 
 def _fleet_step(release: Rollout, active: _Sites, pending: _Sites, absent: _Sites, failed: _Sites) -> _Step | None:
-    if failed and not (active or pending):
-        first = releases.failure_text(*failed[0], release.number)
-        return _Step("release.halt", "halted", first if len(failed) == 1 else f"{len(failed)} sites failed; {first}")
+    # A site that went on to a newer release, which has since been withdrawn, says nothing against this one.
+    rejected = [entry for entry in failed if entry[1].latest == release.number]
+    if rejected and not (active or pending):
+        first = releases.failure_text(*rejected[0], release.number)
+        reason = first if len(rejected) == 1 else f"{len(rejected)} sites failed; {first}"
+        return _Step("release.halt", "halted", reason)
     if release.state == "completed":
         return None
-    if pending or not active:
+    if pending or not (active or failed):
         return _Step("", "rolling_out", _waiting_for(pending, absent))
     notes = [f"{text} {_names(sites)}" for text, sites in (("failed at", failed), ("not yet at", absent)) if sites]
     return _Step("release.complete", "completed", "; ".join(notes))

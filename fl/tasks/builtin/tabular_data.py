@@ -23,6 +23,7 @@ from fl.data.holdout import holdout_of
 from fl.data.tables import _yes_no, holdout_rows
 from fl.data.tables.features import read_feature
 from fl.errors import ConfigError, TaskError
+from fl.predict.manifest import Input
 from fl.tasks import shards
 from fl.tasks.base import Site, Task
 from fl.tasks.builtin import _filter
@@ -272,6 +273,14 @@ class TabularData(TableOptions):
         if column in self.dates:
             return "date", (), datetime.date.fromisoformat(str(self.dates[column])).isoformat()
         return "yes_no" if column in self.yes_no else "number", (), ""
+
+    def _manifest_inputs(self) -> tuple[Input, ...]:
+        """Return the inputs of an exported model."""
+        features = ((column, *self.feature(column)) for column in self.columns)
+        return tuple(
+            Input(name=column, kind=kind, values=values, origin=origin, is_optional=self.missing == "mean")
+            for column, kind, values, origin in features
+        )
 
     def parser_options(self) -> dict[str, Any]:
         """Return the options with which an exported model reads tables."""

@@ -27,7 +27,7 @@ _SYNTHETIC_ROWS = 640
 
 def serving_module(task: TabularData, model: nn.Module) -> ServingModule:
     """See ``Task.serving_module``."""
-    inputs = tuple(_input(task, column) for column in task.columns)
+    inputs = task._manifest_inputs()
     return ServingModule(
         module=_Pipeline(task, model),
         inputs=inputs,
@@ -70,11 +70,6 @@ class _Pipeline(nn.Module):
             features_NF = torch.where(self.is_indicator_F, (values_NF == self.choice_F).float(), features_NF)
         outputs: Tensor = self.model(torch.where(values_NF.isnan(), self.imputed_F.float(), features_NF))
         return outputs.squeeze(1).double() * self.target_std + self.target_mean if self.is_regression else outputs
-
-
-def _input(task: TabularData, column: str) -> Input:
-    kind, values, origin = task.feature(column)
-    return Input(name=column, kind=kind, values=values, origin=origin, is_optional=task.missing == "mean")
 
 
 def _examples(task: TabularData, inputs: tuple[Input, ...], directory: Path) -> Examples:

@@ -97,7 +97,7 @@ def release(
     should_continue: Annotated[
         bool, typer.Option("--continue", help="End the canary phase now, and release to all sites.")
     ] = False,
-    retry: Annotated[bool, typer.Option("--retry", help="Release a halted or withdrawn model again.")] = False,
+    retry: Annotated[bool, typer.Option("--retry", help="Release a model again that failed or was withdrawn.")] = False,
     detach: Annotated[bool, typer.Option("--detach", "-d", help="Do not follow the rollout.")] = False,
     password_file: PasswordFile = None,
     code: Code = None,
@@ -106,6 +106,10 @@ def release(
     centre: Centre = Centre(),
     as_json: AsJson = False,
     project: Project = None,
+    *,
+    new_schema: Annotated[
+        bool, typer.Option("--new-schema", help="Declare changed inputs or outputs, which each owner must accept.")
+    ] = False,
 ) -> None:
     """Export, sign and roll out an alias's model to the sites.
 
@@ -138,6 +142,7 @@ def release(
         sites=tuple(sorted(set(parse_sites(sites or "")))),
         canary=_parse_labels(canary or ()),
         soak_s=parse_duration("--soak", soak or DEFAULT_SOAK) if canary else 0.0,
+        has_new_schema=new_schema,
     )
     if max_disagreement is not None and not plan.shadow_s:
         raise ConfigError("--max-disagreement is measured in shadow mode", hint="add --shadow 1h")

@@ -21,6 +21,8 @@ EXIT_STATUS = {
     "release_withdrawn": SitesError.exit_status,
     "release_waits": BusyError.exit_status,
     "release_warning": SitesError.exit_status,
+    "release_stranded": SitesError.exit_status,
+    "release_behind": SitesError.exit_status,
     "release_drift": 0,
 }
 """By kind of problem. The values match those of ``fl model release``."""
@@ -35,14 +37,21 @@ def status(
 ) -> None:
     """Show each rollout, and which version each site serves.
 
-    Exits with 3 if the newest release is halted, or a site reports a failure, a warning or a withdrawn version; with
-    1 if a rollout waits for an operator. Drift does not change the exit status.
+    Exits with 3 if the newest release is halted, or a site reports a warning or does not serve its release and is not
+    installing it; with 1 if a rollout waits for an operator. Drift does not change the exit status.
     """
     from server.commands.run.run_client import as_plain
     from server.views.model import serving_status
 
     with centre.client() as client:
         found = (client.serving(alias, project=project),) if alias else client.releases(project=project)
+        if not alias:  # after a restore, sites may serve an alias of which the centre has no release
+            known = {(serving.project, serving.alias) for serving in found}
+            others = (row for row in client.aliases() if project in (None, row.project))
+            rest = (
+                client.serving(row.name, project=row.project) for row in others if (row.project, row.name) not in known
+            )
+            found = (*found, *(serving for serving in rest if any(site.active for site in serving.sites)))
     now_s = time.time()
     problems = [list(serving_status.problems(serving, now_s)) for serving in found]
     if as_json:
@@ -62,7 +71,14 @@ def status(
 def _show(serving: Serving, now_s: float) -> None:
     from rich.text import Text
 
-    from server.views.model.serving_status import command, describe_rollout, describe_versions, name_of, site_status
+    from server.views.model.serving_status import (
+        _fixes,
+        command,
+        describe_rollout,
+        describe_versions,
+        name_of,
+        site_status,
+    )
 
     project, alias = serving.project, serving.alias
     newest = serving.releases[0] if serving.releases else None
@@ -74,6 +90,8 @@ def _show(serving: Serving, now_s: float) -> None:
         console.out.print()
         cells = [(row.site, row.version, row.details) for row in rows]
         console.print_table(["site", "serves", "status"], cells, prose=True)
+    for fix in _fixes(serving):
+        console.say(fix)
     if newest is None:
         console.say(f"to release it: {command('release', project, alias, '--key', 'FILE')}")
     elif newest.state == "waiting":

@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING
 from fl import console
 from fl.config.names import printable
 from fl.errors import BusyError, ConfigError, SitesError, StorageError, UnreachableError
+from fl.link.serving_report import _SCHEMA_FAILURE
 from fl.serving import signing
-from fl.serving.release import DEFAULT_PROJECT, MAX_MODEL_BYTES, Limits, Release
+from fl.serving.release import _SCHEMA_FORMAT, DEFAULT_PROJECT, MAX_MODEL_BYTES, Limits, Release
 from fl.system._formatting import join_names
 from fl.system.digests import file_digest
 
@@ -46,6 +47,7 @@ class Plan:
     sites: tuple[str, ...] = ()
     canary: Mapping[str, str] = dataclasses.field(default_factory=dict)
     soak_s: float = 0.0
+    has_new_schema: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,6 +81,9 @@ def release(
 ) -> ReleaseRow:
     """Release an alias's model, unless that release exists, and return the release.
 
+    An existing release is signed again under a new number if a site can no longer install it, or with ``retry`` if it
+    has failed at a site.
+
     Raises:
         ConfigError: If the file is not an export of the model, or the same release has ended and ``retry`` is false.
         BusyError: If another release of the alias is in its canary phase, or ``expected`` is outdated.
@@ -96,10 +101,12 @@ def release(
         wanted = (model.number, digest or row.digest, public, plan.shadow_s, plan.limits, plan.sites)
         if row.state in CANARY_PHASE and (row.canary_labels, row.soak_s) != (plan.canary, plan.soak_s):
             return False
+        if plan.has_new_schema and not row.has_new_schema:
+            return False
         return (row.model, row.digest, row.key, row.shadow_s, row.limits, row.sites) == wanted
 
     live = next((row for row in serving.releases if row.state not in ENDED), None)
-    existing = live if live and is_same(live) else None
+    existing = live if live and is_same(live) and not _needs_new_number(serving, live, retry) else None
     if existing and client.has_artifact(alias, existing.digest, project=project):
         console.say(f"{alias} v{existing.number} is already the release of model {model.number}")
         return existing
@@ -108,7 +115,8 @@ def release(
             from server.actions.releases import still_in_canary_phase
 
             raise still_in_canary_phase(live.alias, live.number)
-        if serving.releases and is_same(serving.releases[0]) and not retry:
+        is_repeated = serving.releases and is_same(serving.releases[0]) and not (live and is_same(live))
+        if is_repeated and not retry:
             _check_promoted_again(client, serving.releases[0])
     with _artifact(client, model, source) as path:
         digest, size_bytes = digest or file_digest(path), path.stat().st_size
@@ -125,10 +133,14 @@ def release(
         shadow_s=plan.shadow_s,
         limits=plan.limits,
     )
+    if plan.has_new_schema or _repeats_declaration(serving, plan):
+        document = dataclasses.replace(document, format=_SCHEMA_FORMAT, has_new_schema=True)
     signed = signing.sign(document, key)
     row = client.create_release(signed, model.number, canary=plan.canary, sites=plan.sites, soak_s=plan.soak_s)
     first = f", first to {join_names(row.canaries)}" if row.canaries else ""
     console.say(f"released model {model.number} as {alias} v{row.number}, {console.human_bytes(size_bytes)}{first}")
+    if document.has_new_schema:
+        console.say(f"where its schema differs, it waits until the owner runs fl site model accept {alias}")
     _warn_of_sites(serving, row)
     return row
 
@@ -210,6 +222,8 @@ def report_rollback(client: Client, before: Sequence[ReleaseRow], model: ModelRo
 
 def report_withdrawal(numbers: Collection[int], serving: Serving) -> None:
     """Print which releases were withdrawn, and what the sites do."""
+    from server.views.model import _convergence
+
     versions = ", ".join(f"v{number}" for number in numbers)
     console.say(f"withdrew {serving.alias} {versions}; sites return to the version they retained")
     affected = [site for site in serving.sites if site.active in numbers]
@@ -220,12 +234,31 @@ def report_withdrawal(numbers: Collection[int], serving: Serving) -> None:
         )
     if offline := [site.site for site in affected if site.is_stale]:
         console.warn(f"offline, and serving it until the next connection: {join_names(offline)}")
+    if stranded := [site for site in serving.sites if _convergence.is_stranded(serving, site)]:
+        console.warn(
+            f"{join_names([site.site for site in stranded])} cannot go back to a lower version that is not retained; "
+            f"release it under a new number: {' && '.join(_convergence.new_releases(serving, stranded))}"
+        )
 
 
 def policy_table(project: str, alias: str, public_key: str) -> str:
     """Return the lines of ``policy.toml`` with which an owner allows a model."""
     model = alias if project == DEFAULT_PROJECT else f"{project}/{alias}"
     return f'[serving]\nmodels = ["{model}"]\nkeys = ["{public_key}"]'
+
+
+def _needs_new_number(serving: Serving, live: ReleaseRow, retry: bool) -> bool:
+    from server.views.model.serving_status import site_problems
+
+    wanted = {"stranded", "failed"} if retry else {"stranded"}
+    sites = (site for site in serving.sites if site.assigned == live.number and site.latest < serving.next_number)
+    return any(wanted & set(site_problems(serving, site)) for site in sites)
+
+
+def _repeats_declaration(serving: Serving, plan: Plan) -> bool:
+    """Return whether a site has yet to accept an earlier new schema, so that it would otherwise fail this release."""
+    declared = next((row.number for row in serving.releases if row.has_new_schema and row.state not in ENDED), 0)
+    return any(0 < site.active < declared for site in serving.sites if not plan.sites or site.site in plan.sites)
 
 
 def _check_promoted_again(client: Client, ended: ReleaseRow) -> None:
@@ -340,6 +373,8 @@ def _site_line(site: ServingSite) -> str:
 
 def _check_result(serving: Serving, row: ReleaseRow) -> None:
     name, status = f"{row.alias} v{row.number}", f"fl model status {row.alias}"
+    if _SCHEMA_FAILURE in row.reason or any(_SCHEMA_FAILURE in site.reason for site in serving.sites):
+        status += "; if the change of the schema is intended, repeat the command with --new-schema"
     if row.state in ENDED:
         raise SitesError(f"{name} was {row.state}: {printable(row.reason)}", hint=status)
     if row.state == "waiting":

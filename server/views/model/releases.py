@@ -19,7 +19,7 @@ from server.views.page import NotFoundError, Visible
 
 State = Literal["canary", "waiting", "rolling_out", "completed", "halted", "withdrawn", "superseded"]
 MAX_RELEASES = 20
-"""Number of an alias's releases that are listed."""
+"""Number of an alias's newest releases that are listed. An older one is listed if it concerns a site."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,6 +53,8 @@ class ReleaseRow:
     created_s: float
     changed_s: float
     """When the state last changed."""
+    has_new_schema: bool = False
+    """Whether it declares that its inputs or outputs have changed, which each owner must accept."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,6 +100,8 @@ class Serving:
     next_number: int
     """The number that the next release must have."""
     sites: tuple[ServingSite, ...]
+    model: int = 0
+    """The model that the alias points at, which may not have been released."""
 
 
 def serving(
@@ -143,6 +147,7 @@ def release_row(release: Rollout, *, current: int = 0) -> ReleaseRow:
         size_bytes=document["size_bytes"],
         shadow_s=document.get("shadow_s", 0.0),
         limits=Limits(**document.get("limits", {})),
+        has_new_schema=bool(document.get("has_new_schema")),
         sites=release.site_ids,
         canary_labels=json.loads(release.canary_labels),
         canaries=release.canary_ids,
@@ -156,16 +161,21 @@ def _serving(session: Session, project: str, alias: str, now_s: float, site: str
     current = next((release.number for release in history if release.state in releases.ROLLED_OUT), 0)
     audiences = [(release.number, releases.audience(release)) for release in history]
     canaries = frozenset(history[0].canary_ids if history else ())
+    sites = tuple(
+        _site_row(row, served, audiences, row.id in canaries, now_s)
+        for row, served in releases.subscribers(session, project, alias, site=site)
+    )
+    in_use = {number for row in sites for number in (row.assigned, row.active, row.previous, row.latest)}
+    listed = [*history[:MAX_RELEASES], *(release for release in history[MAX_RELEASES:] if release.number in in_use)]
+    pointer = find_alias(session, alias, project=project)
     return Serving(
         project=project,
         alias=alias,
-        releases=tuple(release_row(release, current=current) for release in history[:MAX_RELEASES]),
+        releases=tuple(release_row(release, current=current) for release in listed),
         current=current,
         next_number=releases.next_number(session, project, alias),
-        sites=tuple(
-            _site_row(row, served, audiences, row.id in canaries, now_s)
-            for row, served in releases.subscribers(session, project, alias, site=site)
-        ),
+        sites=sites,
+        model=pointer.model if pointer else 0,
     )
 
 

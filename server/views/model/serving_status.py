@@ -12,17 +12,26 @@ from collections.abc import Iterator, Sequence
 from typing import Literal
 
 from fl.config.names import printable
+from fl.link.serving_report import _SCHEMA_FAILURE, _SCHEMA_WAIT
 from fl.serving.release import DEFAULT_PROJECT
 from fl.system._formatting import join_names
 from fl.system.text import counted
 from server.store.releases import CANARY_PHASE, ENDED, SITE_FAILURES
+from server.views.model import _convergence
 from server.views.model.releases import ReleaseRow, Serving, ServingSite
 from server.views.site.condition import Level, clock
 
 Kind = Literal[
-    "release_halted", "release_failed", "release_withdrawn", "release_waits", "release_drift", "release_warning"
+    "release_halted",
+    "release_failed",
+    "release_withdrawn",
+    "release_waits",
+    "release_drift",
+    "release_warning",
+    "release_stranded",
+    "release_behind",
 ]
-SiteProblem = Literal["failed", "withdrawn", "drift", "warning"]
+SiteProblem = Literal["failed", "withdrawn", "drift", "warning", "stranded", "behind"]
 MAX_LISTED = 5
 
 PHASES: dict[str, tuple[Level, str]] = {
@@ -58,6 +67,13 @@ class SiteStatus:
     version: str
     """The version that answers requests, such as ``v3 canary``."""
     details: str
+    summary: str = ""
+    """``details`` without the metrics."""
+    requests: int | None = None
+    errors: int | None = None
+    p95_ms: float | None = None
+    drift: tuple[str, ...] | None = None
+    """The inputs that have drifted. Like the figures, ``None`` if the site serves nothing or shares no metrics."""
 
 
 def name_of(project: str, alias: str) -> str:
@@ -99,14 +115,19 @@ def site_problems(serving: Serving, site: ServingSite) -> tuple[SiteProblem, ...
     ``failed``: it refused, failed or rolled back the release that it is still assigned. ``withdrawn``: it still serves
     a halted or withdrawn release. ``drift``: only while it is online, because drift describes current requests.
     ``warning``: its newest version is active, but it reports a problem, such as a breach with no version to return to.
+    ``stranded``: it has installed a higher version than it is assigned, so it needs a new release. ``behind``: it lacks
+    its release for another reason, such as being offline or waiting for its owner.
     """
     ended = {release.number for release in serving.releases if release.state in ENDED}
     is_assigned = 0 < site.assigned <= site.latest and site.latest not in ended
+    has_failed, is_stranded = site.state in SITE_FAILURES and is_assigned, _convergence.is_stranded(serving, site)
     checks: dict[SiteProblem, bool] = {
-        "failed": site.state in SITE_FAILURES and is_assigned,
+        "failed": has_failed and not is_stranded,
         "withdrawn": site.active in ended,
         "drift": bool(site.drift) and not site.is_stale,
-        "warning": site.state == "active" and bool(site.reason),
+        "warning": site.state == "active" and bool(site.reason) and not is_stranded,
+        "stranded": is_stranded,
+        "behind": not (has_failed or is_stranded or site.active in ended) and _convergence.is_behind(serving, site),
     }
     return tuple(name for name, applies in checks.items() if applies)
 
@@ -120,22 +141,27 @@ def site_status(serving: Serving, site: ServingSite, now_s: float) -> SiteStatus
     parts = [
         "in quarantine" if site.is_quarantined else "",
         f"still serves v{site.active}, which was withdrawn" if "withdrawn" in found else "",
-        _describe_latest(site),
+        _describe_stranded(serving, site) if "stranded" in found else _describe_latest(site),
         f"v{site.assigned} pending" if site.assigned > max(site.latest, site.active) else "",
-        _describe_metrics(site) if site.active else "",
     ]
-    details = "; ".join(filter(None, parts))
     if site.is_stale:
-        since = f" since {clock(site.reported_s, now_s)} UTC" if site.reported_s else ""
-        version, details = f"{version} (stale)", f"offline{since}" + (f"; last report: {details}" if details else "")
+        version += " (stale)"
     level: Level = "good" if site.active else "idle"
     if found or site.is_stale or site.state in SITE_FAILURES:
-        level = "bad" if "failed" in found else "warn"
-    return SiteStatus(site=site.site, level=level, version=version, details=printable(details))
+        level = "bad" if {"failed", "stranded"} & set(found) else "warn"
+    details = _as_reported(site, [*parts, _describe_metrics(site) if site.active else ""], now_s)
+    row = SiteStatus(
+        site=site.site, level=level, version=version, details=details, summary=_as_reported(site, parts, now_s)
+    )
+    if not site.active:
+        return row
+    drift = site.drift and tuple(map(printable, site.drift))
+    return dataclasses.replace(row, requests=site.requests, errors=site.errors, p95_ms=site.p95_ms, drift=drift)
 
 
 def problems(serving: Serving, now_s: float) -> Iterator[ReleaseProblem]:
     """Yield an alias's problems, at most one of each kind."""
+    yield from _stranded_problem(serving, now_s)
     if not serving.releases:
         return
     newest, project, alias = serving.releases[0], serving.project, serving.alias
@@ -173,6 +199,16 @@ def problems(serving: Serving, now_s: float) -> Iterator[ReleaseProblem]:
             cause=f"still has a withdrawn version at {_names(sites)}",
             command=show_status,
         )
+    if sites := affected["behind"]:
+        reason = next((f": {site.reason}" for site in sites if site.latest == site.assigned and site.reason), "")
+        yield ReleaseProblem(
+            kind="release_behind",
+            level="warn",
+            since_s=min(row.created_s for row in serving.releases if row.number in {site.assigned for site in sites}),
+            count=len(sites),
+            cause=printable(f"is not yet at {_names(sites)}{reason}"),
+            command=show_status,
+        )
     if sites := affected["warning"]:
         yield ReleaseProblem(
             kind="release_warning",
@@ -192,6 +228,59 @@ def problems(serving: Serving, now_s: float) -> Iterator[ReleaseProblem]:
             cause=printable(f"has drift at {_names(sites)}: {join_names(inputs, MAX_LISTED)}"),
             command=show_status,
         )
+
+
+def _fixes(serving: Serving) -> Iterator[str]:
+    """Yield what to do for the sites that do not serve the intended model."""
+    found = [(site, site_problems(serving, site)) for site in serving.sites]
+    stranded = [site for site, names in found if "stranded" in names]
+    for line in _convergence.new_releases(serving, stranded):
+        yield f"a new release is needed at {_names(stranded)}: {line}"
+    if failed := [site for site, names in found if "failed" in names]:
+        option = "--new-schema" if any(_SCHEMA_FAILURE in site.reason for site in failed) else "--retry"
+        for line in _convergence.new_releases(serving, failed, option):
+            yield f"to try again at {_names(failed)}: {line}"
+    waiting: dict[str, list[ServingSite]] = defaultdict(list)
+    for site in (site for site, names in found if {"behind", "withdrawn"} & set(names)):
+        fix = "the owner can see the cause with fl site status"
+        if site.is_stale:
+            fix = "restore the connection; see fl site list"
+        elif site.is_quarantined:
+            fix = "end the quarantine; see fl site list"
+        elif site.reason.startswith(_SCHEMA_WAIT):
+            fix = f"the owner runs fl site model accept {serving.alias}"
+        waiting[fix].append(site)
+    yield from (f"at {_names(sites)}, {fix}" for fix, sites in waiting.items())
+
+
+def _stranded_problem(serving: Serving, now_s: float) -> Iterator[ReleaseProblem]:
+    """This one can exist without any release, after a backup from before the first was restored."""
+    if sites := [site for site in serving.sites if _convergence.is_stranded(serving, site)]:
+        yield ReleaseProblem(
+            kind="release_stranded",
+            level="bad",
+            since_s=max((release.changed_s for release in serving.releases), default=now_s),
+            count=len(sites),
+            cause=f"needs a new release at {_names(sites)}: {_describe_stranded(serving, sites[0])}",
+            command=" && ".join(_convergence.new_releases(serving, sites)),
+        )
+
+
+def _describe_stranded(serving: Serving, site: ServingSite) -> str:
+    remaining = _convergence.remaining_version(serving, site)
+    if remaining and not _convergence.release_of(serving, remaining):
+        return f"v{remaining} is unknown to the centre, as after a restore"
+    if site.latest == site.assigned:
+        return f"v{site.assigned} was withdrawn at the site, which never installs it again"
+    return f"it cannot go back to v{site.assigned}, because it has installed v{site.latest}"
+
+
+def _as_reported(site: ServingSite, parts: Sequence[str], now_s: float) -> str:
+    text = "; ".join(filter(None, parts))
+    if site.is_stale:
+        since = f" since {clock(site.reported_s, now_s)} UTC" if site.reported_s else ""
+        text = f"offline{since}" + (f"; last report: {text}" if text else "")
+    return printable(text)
 
 
 def _describe_latest(site: ServingSite) -> str:

@@ -1,10 +1,15 @@
 """``fl site model``, and the served models in ``fl site status``."""
 
+import dataclasses
+
 import numpy as np
 import pytest
 
+from fl.serving._credentials import WatchedFiles, read_tokens
+from tests.support.artifacts import INPUTS
+from tests.support.model_server import request
 from tests.support.owner import Owner
-from tests.support.serving_site import ALIAS, ServingSite
+from tests.support.serving_site import ALIAS, KEY, ServingSite, artifact
 
 
 @pytest.fixture
@@ -59,6 +64,36 @@ def test_the_owner_rolls_back_without_the_centre(owner, site):
     assert "add --version 1" in owner.run("model", "rollback", ALIAS, status=2)
     assert "no version is active" in owner.run("model", "rollback", ALIAS, "--version", 1)
     assert site.answering() is None
+
+
+def test_the_owner_sees_every_change_of_a_declared_schema_and_accepts_it(owner, site):
+    assert "no version of production awaits" in owner.run("model", "accept", ALIAS, status=2)
+    release, file = artifact(site.directory, 3, inputs=INPUTS[:1], classes=("no", "yes"))
+    site.controller.install(dataclasses.replace(release, format=2, has_new_schema=True), file, key=KEY)
+    site.tick(3, elapsed_s=3600)
+    changes = (
+        "the output changes from the classes [0, 1] to the classes ['no', 'yes']; the new model lacks the input ward"
+    )
+    assert f"(fl site model accept production): {changes}" in owner.run("model", "status")
+    assert "v3 of production awaits your acceptance" in owner.run("model", "accept", ALIAS, "--version", 2, status=2)
+    response = site.servers["127.0.0.1"][0].http.post(f"/v2/models/{ALIAS}/infer", json=request())
+    assert (site.tick().state, response.json()["model_version"]) == ("waiting", "2")
+    assert owner.run("model", "accept", ALIAS) == f"accepted v3 of production: {changes}"
+    assert (site.tick().state, site.answering(columns={"age": [61.0]})) == ("active", 3)
+    assert owner.run("model", "rollback", ALIAS) == "rolled back v3 of production; v2 is active"
+    assert site.answering() == 2
+
+
+def test_only_the_owner_is_told_of_a_token_file_that_cannot_be_used(owner, site):
+    server = site.servers["127.0.0.1"][0]
+    (tokens := site.directory / "tokens").write_text("ehr: one\n")
+    server._watched.append(watched := WatchedFiles("tokens", tokens, apply=lambda: read_tokens(tokens)))
+    tokens.write_text("ehr:\n")
+    watched.poll()
+    assert not watched.problem  # the file may be half-written
+    watched.poll()
+    assert site.tick().reason == ""
+    assert "keeps its previous tokens: line 1 of" in owner.run("model", "status")
 
 
 def test_a_rollback_at_a_stopped_site_takes_effect_when_it_starts(owner, site):

@@ -53,7 +53,8 @@ def test_a_wrong_signature_is_refused(forged):
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        ({"format": 2}, "has the format 2"),
+        ({"format": 3}, "has the format 3"),
+        ({"has_new_schema": True}, "needs format = 2"),
         ({"alias": "../keys"}, "not valid as a model alias"),
         ({"project": ""}, "not valid as a project"),
         ({"number": 0}, "number is 0"),
