@@ -135,6 +135,24 @@ def test_alerts_and_dashboard_use_only_existing_metrics(control_plane):
         assert not unknown, (what, unknown)
 
 
+WITHOUT_PANEL = {
+    *("gateway_up", "disk_low", "disk_size_bytes", "budgets_ending_sites", "release_state_seconds", "queue_runs"),
+    *("run_attempts", "run_lives", "run_missing_sites", "run_rounds_wanted", "run_waits_seconds"),
+    *("run_waits_until_seconds", "serving_site_problem", "rounds", "received_bytes", "link_calls"),
+    *("info", "scrape_seconds"),
+}
+"""Families for alerts and queries. A new family needs a panel, or an entry here."""
+
+
+def test_every_metric_family_has_a_panel(control_plane):
+    panels = json.loads((FILES / "grafana.json").read_text())["panels"]
+    shown = {name for panel in panels for target in panel["targets"] for name in WORDS.findall(target["expr"])}
+    families = text_string_to_metric_families(control_plane.client().get("/metrics").text)
+    names = {family.name for family in families if family.name.startswith("fedfleet_")}
+    missing = {name for name in names if not shown & {name, f"{name}_total", f"{name}_bucket"}}
+    assert missing == {f"fedfleet_{name}" for name in WITHOUT_PANEL}
+
+
 def test_every_alert_has_an_action_and_a_test():
     rules = yaml.safe_load((FILES / "alerts.yaml").read_text())["groups"][0]["rules"]
     tests = (FILES / "alerts_test.yaml").read_text()
