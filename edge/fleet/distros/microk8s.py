@@ -43,8 +43,13 @@ OWN_IMAGES: Final = (
 )
 """System images that it needs with the default add-ons. The snap contains none."""
 
-IMAGE_TAGS: Final = {"1.34": ("v3.29.3", "v3.29.3", "v3.29.3", "1.12.3", "1.5.0", "1.28.4", "3.10")}
-"""The tags of ``OWN_IMAGES`` by track, from ``build-scripts/images.txt``."""
+IMAGE_TAGS: Final = {
+    "1.34": ("v3.29.3", "v3.29.3", "v3.29.3", "1.12.3", "1.5.0", "1.28.4", "3.10"),
+    "1.35": ("v3.29.3", "v3.29.3", "v3.29.3", "1.13.1", "1.6.0", "1.28.4", "3.10"),
+    "1.36": ("v3.29.3", "v3.29.3", "v3.29.3", "1.14.3", "1.6.0", "1.28.4", "3.10"),
+}
+"""The tags of ``OWN_IMAGES`` by track, from ``build-scripts/images.txt``. That file lags behind the add-ons: for 1.36
+it lists CoreDNS 1.13.1, but the add-on deploys 1.14.3 (canonical/microk8s#5578)."""
 
 
 def system_images(channel: str) -> tuple[str, ...]:

@@ -1,6 +1,6 @@
 """Constants and configuration for NVIDIA GPUs: the host's driver and container toolkit, and the device plugin.
 
-Checked against the chart of k8s-device-plugin 0.17.4 and its main branch, ``packaging/debian/control`` of
+Checked against the chart of k8s-device-plugin 0.17.4 and its changes up to 0.20.0, ``packaging/debian/control`` of
 nvidia-container-toolkit 1.18, and docs.nvidia.com.
 """
 
@@ -34,7 +34,7 @@ TOOLKIT_CHECKED_VERSION: Final = "1.18"
 PLUGIN: Final = "nvidia-device-plugin"
 """Name of the device plugin's release, namespace and chart."""
 
-PLUGIN_CHECKED_VERSION: Final = "0.17"
+PLUGIN_CHECKED_VERSION: Final = "0.20"
 """Newest chart version that this code was checked against."""
 
 PLUGIN_IMAGE: Final = "k8s-device-plugin"

@@ -119,10 +119,10 @@ def test_a_mig_profile_counts_by_its_own_name():
 
 
 def test_versions_of_cluster_components_are_reported():
-    plugin = {"revisions": [{"app_version": "0.19.0"}]}
+    plugin = {"revisions": [{"app_version": "0.21.0"}]}
     key = "HelmRelease(helm=helm, namespace=nvidia-device-plugin, release=nvidia-device-plugin)"
     one = found({key: plugin, NODES: node(version="")})["versions"]
-    assert (one.level, one.words.partition(":")[0]) == ("warning", "NVIDIA's device plugin 0.19.0, checked up to 0.17")
+    assert (one.level, one.words.partition(":")[0]) == ("warning", "NVIDIA's device plugin 0.21.0, checked up to 0.20")
 
 
 @pytest.mark.parametrize(("version", "level"), [("v1.34.3+k3s1", "ok"), ("v1.35.0+k3s1", "warning")])
