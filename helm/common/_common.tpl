@@ -38,6 +38,46 @@ helm.sh/chart: {{ printf "%s-%s" .root.Chart.Name .root.Chart.Version | replace 
 {{- end }}
 {{- end }}
 
+{{/*
+Refuse an upgrade that changes an immutable field of a claim, before Helm has changed anything. Such a claim has state,
+so it cannot get a new name. Argument: dict root, name, key (of its values), class, mode.
+*/}}
+{{- define "fl.checkClaim" -}}
+{{- with (lookup "v1" "PersistentVolumeClaim" .root.Release.Namespace .name).spec -}}
+{{- $fix := printf "keep the value, or copy the data to a new claim and set %s.existingClaim" $.key -}}
+{{- if and $.class (ne $.class (.storageClassName | default "")) -}}
+{{- fail (printf "%s.storageClassName is %s, but the claim %s has %q, which cannot change: %s" $.key $.class $.name (.storageClassName | default "") $fix) -}}
+{{- end -}}
+{{- if and $.mode (not (has $.mode .accessModes)) -}}
+{{- fail (printf "%s.accessMode is %s, but the claim %s has %s, which cannot change: %s" $.key $.mode $.name (first .accessModes) $fix) -}}
+{{- end -}}
+{{- end -}}
+{{- end }}
+
+{{/*
+Refuse an upgrade that changes the release's names. A Deployment's selector is immutable, and a claim with a new name
+would be empty. Argument: dict root, component, hasClaim (whether the chart creates the claim with the state).
+*/}}
+{{- define "fl.checkNames" -}}
+{{- $root := .root -}}
+{{- $wanted := dict "app.kubernetes.io/instance" $root.Release.Name "app.kubernetes.io/component" .component -}}
+{{- $label := "app.kubernetes.io/name" -}}
+{{- if $root.Release.IsUpgrade -}}
+{{- range (lookup "apps/v1" "Deployment" $root.Release.Namespace "").items -}}
+{{- $found := .spec.selector.matchLabels | default dict -}}
+{{- if deepEqual (omit $found $label) $wanted -}}
+{{- if ne .metadata.name (include "fl.fullname" $root) -}}
+{{- if $.hasClaim -}}
+{{- fail (printf "nameOverride or fullnameOverride renames %s, whose claim cannot change its name and would be replaced by an empty one: keep the value, or set storage.existingClaim: %s-home" .metadata.name .metadata.name) -}}
+{{- end -}}
+{{- else if ne (get $found $label) (include "fl.name" $root) -}}
+{{- fail (printf "nameOverride changes the selector of the Deployment %s, which cannot change: set nameOverride: %s" .metadata.name (get $found $label)) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- end }}
+
 {{/* An image reference; the tag latest is rejected. Argument: dict root, key, image. */}}
 {{- define "fl.image" -}}
 {{- $tag := default .root.Chart.AppVersion .image.tag -}}

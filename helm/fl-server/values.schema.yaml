@@ -84,7 +84,8 @@ properties:
           className: {type: string, default: "", description: "IngressClass; empty uses the cluster's default."}
           host: {type: string, default: "", description: "Host name of the dashboard."}
           tlsSecret: {type: string, default: "", description: "Secret with the certificate for that name; empty: the controller's own."}
-          annotations: {type: object, additionalProperties: {type: string}, default: {nginx.ingress.kubernetes.io/backend-protocol: HTTPS, nginx.ingress.kubernetes.io/proxy-body-size: 16m}, description: "Annotations that make the controller use HTTPS to the backend, and accept uploaded Flower apps of up to 16 MiB."}
+          caSecret: {type: string, default: "", description: "For Traefik: Secret with the centre's CA certificate (key `ca.crt`), which you create after the installation. Empty: the Deployment's name with `-ca`, if `className` or the cluster's APIs show Traefik."}
+          annotations: {type: object, additionalProperties: {type: string}, default: {nginx.ingress.kubernetes.io/backend-protocol: HTTPS, nginx.ingress.kubernetes.io/proxy-body-size: 16m}, description: "Annotations of the Ingress. The defaults make ingress-nginx use HTTPS to the backend, and accept uploaded Flower apps of up to 16 MiB."}
       gatewayApi:
         type: object
         description: Expose the dashboard through the Gateway API (HTTPRoute).

@@ -134,7 +134,11 @@ control:
     host: ""
     # Secret with the certificate for that name; empty: the controller's own.
     tlsSecret: ""
-    # Annotations that make the controller use HTTPS to the backend, and accept uploaded Flower apps of up to 16 MiB.
+    # For Traefik: Secret with the centre's CA certificate (key `ca.crt`), which you create after the installation.
+    # Empty: the Deployment's name with `-ca`, if `className` or the cluster's APIs show Traefik.
+    caSecret: ""
+    # Annotations of the Ingress. The defaults make ingress-nginx use HTTPS to the backend, and accept uploaded Flower
+    # apps of up to 16 MiB.
     annotations: {"nginx.ingress.kubernetes.io/backend-protocol": "HTTPS", "nginx.ingress.kubernetes.io/proxy-body-size": "16m"}
   # Expose the dashboard through the Gateway API (HTTPRoute).
   gatewayApi:

@@ -236,16 +236,17 @@ properties:
         description: "NetworkPolicy peers (`namespaceSelector`, `podSelector` or `ipBlock`) that may send requests; empty allows none."
       auth:
         type: object
-        description: The bearer token that clients must send.
+        description: The bearer tokens that clients must send.
         properties:
           enabled: {type: boolean, default: true, description: "Require the token. Otherwise only `clients` restricts access."}
-          existingSecret: {type: string, minLength: 1, default: fl-site-serving, description: "Secret with the token. The model servers do not start without it."}
+          existingSecret: {type: string, minLength: 1, default: fl-site-serving, description: "Secret with one token, or with one `NAME: TOKEN` per line. The model servers do not start without it, and follow its changes."}
           key: {type: string, minLength: 1, default: token, description: "Key in the Secret."}
       tls:
         type: object
         description: TLS on the inference port.
         properties:
-          existingSecret: {type: string, default: "", description: "Secret of type `kubernetes.io/tls`; empty serves plain HTTP."}
+          existingSecret: {type: string, default: "", description: "Secret of type `kubernetes.io/tls`; empty serves plain HTTP. A renewed certificate needs no restart."}
+      accessLog: {type: boolean, default: false, description: "Write one JSON line per request to the pod's log: client address, token name, model and status, but no inputs."}
       service:
         type: object
         description: The Service for inference requests, `FULLNAME-serving`.

@@ -296,18 +296,21 @@ serving:
     pullPolicy: "IfNotPresent"
   # NetworkPolicy peers (`namespaceSelector`, `podSelector` or `ipBlock`) that may send requests; empty allows none.
   clients: []
-  # The bearer token that clients must send.
+  # The bearer tokens that clients must send.
   auth:
     # Require the token. Otherwise only `clients` restricts access.
     enabled: true
-    # Secret with the token. The model servers do not start without it.
+    # Secret with one token, or with one `NAME: TOKEN` per line. The model servers do not start without it, and follow
+    # its changes.
     existingSecret: "fl-site-serving"
     # Key in the Secret.
     key: "token"
   # TLS on the inference port.
   tls:
-    # Secret of type `kubernetes.io/tls`; empty serves plain HTTP.
+    # Secret of type `kubernetes.io/tls`; empty serves plain HTTP. A renewed certificate needs no restart.
     existingSecret: ""
+  # Write one JSON line per request to the pod's log: client address, token name, model and status, but no inputs.
+  accessLog: false
   # The Service for inference requests, `FULLNAME-serving`.
   service:
     # Type of the Service.

@@ -20,7 +20,14 @@ from tests.support.charts import ANCIENT, CASES, HELM, NEWEST, OLDEST, VERSIONS,
 
 NEEDS_134 = {("fl-site", "dra"), ("fl-site", "dra-own-claims")}
 # Custom resources have no schema in Kubernetes.
-FOREIGN = ("gateway.networking.k8s.io/", "autoscaling.k8s.io/", "monitoring.coreos.com/", "keda.sh/", "http.keda.sh/")
+FOREIGN = (
+    "traefik.io/",
+    "gateway.networking.k8s.io/",
+    "autoscaling.k8s.io/",
+    "monitoring.coreos.com/",
+    "keda.sh/",
+    "http.keda.sh/",
+)
 OLD_CASES = [case for case in CASES if case not in NEEDS_134]
 
 
@@ -268,7 +275,7 @@ def test_every_option_of_the_site_is_rendered():
     assert [one.get("tolerationSeconds") for one in pods.tolerations] == [120, None]
     assert (pods.runtime_class, pods.priority_class, pods.queue, pods.idle_s) == (
         "nvidia",
-        "clinic-tasks",
+        only(manifests("fl-site", "every-option"), "PriorityClass")["metadata"]["name"],
         "clinic",
         30,
     )

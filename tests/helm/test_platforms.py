@@ -3,6 +3,7 @@
 None of these platforms runs here, so the tests check the manifests against the platforms' documented rules.
 """
 
+import functools
 import re
 import shutil
 import subprocess
@@ -30,7 +31,8 @@ ROUTES = (
 SCANS = "data[0].name=scans,data[0].hostPath=/srv/scans"
 ADDED_VALUES = {
     "fl-server": ("podSecurity", "logFormat", "ingress.acceptFixedName", "gatewayApi.acceptFixedName",
-                  "notify.urlFilePorts", "networkPolicy.proxyCidrs", "tcpBufferMiB", "pipelines"),
+                  "notify.urlFilePorts", "networkPolicy.proxyCidrs", "tcpBufferMiB", "pipelines",
+                  "control.ingress.caSecret"),
     "fl-site": ("podSecurity", "logFormat", "nodeName", "enrolment.revision", "datasets", "policy.initial",
                 "serving", "policy.serving", "tcpBufferMiB", "site.route"),
 }  # fmt: skip
@@ -263,12 +265,21 @@ def test_every_preset_satisfies_every_chart_rule(name):
     assert {rule.__name__: found for rule in chart_rules.RULES if (found := list(rule(documents)))} == {}
 
 
+def without_checks(template):
+    """Remove the helpers that may read the cluster, after asserting that they can only fail and render nothing."""
+    for check in re.findall(r'\{\{- define "fl\.check.*?\{\{- end \}\}', template, re.DOTALL):
+        for line in check.splitlines()[1:-1]:
+            assert re.fullmatch(r"\{\{- (\$\w+ :=|if|else|with|range|fail|end)[^{}]* -\}\}", line), line
+        template = template.replace(check, "")
+    return template
+
+
 @pytest.mark.parametrize("chart", charts.make.CHARTS)
 def test_templates_use_nothing_that_differs_between_two_renderings(chart):
     """Argo CD compares the cluster with ``helm template``, which has no cluster access and no release history."""
     unstable = r"\b(lookup|rand[A-Z]\w+|uuidv4|now|shuffle|gen[A-Z]\w+|Release\.(Revision|IsInstall|IsUpgrade))\b"
     for path in (HELM / chart / "templates").iterdir():
-        code = re.sub(r'/\*.*?\*/|"(?:[^"\\\n]|\\.)*"', "", path.read_text(), flags=re.DOTALL)
+        code = re.sub(r'/\*.*?\*/|"(?:[^"\\\n]|\\.)*"', "", without_checks(path.read_text()), flags=re.DOTALL)
         assert [one for one in re.findall(r"\{\{.*?\}\}", code, re.DOTALL) if re.search(unstable, one)] == [], path
 
 
@@ -286,8 +297,8 @@ def test_an_upgrade_that_reuses_older_values_renders_the_defaults(tmp_path, char
     copy = shutil.copytree(HELM / chart, tmp_path / chart)
     defaults = yaml.safe_load((copy / "values.yaml").read_text())
     for path in ADDED_VALUES[chart]:
-        table, _, key = path.rpartition(".")
-        del (defaults[table] if table else defaults)[key]
+        *tables, key = path.split(".")
+        del functools.reduce(dict.get, tables, defaults)[key]
     (copy / "values.yaml").write_text(yaml.safe_dump(defaults))
     # An absolute path replaces the directory of the charts.
     assert charts.text(str(copy), case, NEWEST, "--set", values) == charts.text(chart, case, NEWEST, "--set", values)

@@ -80,6 +80,14 @@ def test_a_read_write_once_volume_keeps_all_its_pods_on_one_node():
         assert "affinity" not in pod(manifests("fl-site", "serving-keda"), ending)
 
 
+def test_keda_can_be_enabled_and_disabled_on_a_site_that_serves():
+    # KEDA's webhook (verifyHpas) skips an autoscaler with this annotation, and its finalizer restores the replicas.
+    autoscaler = only(manifests("fl-site", "serving"), "HorizontalPodAutoscaler")
+    assert autoscaler["metadata"]["annotations"] == {"validations.keda.sh/hpa-ownership": "false"}
+    scaled = only(manifests("fl-site", "serving-keda"), "ScaledObject")
+    assert scaled["spec"]["advanced"] == {"restoreToOriginalReplicaCount": True}
+
+
 def test_keda_replaces_the_autoscaler_and_its_interceptor_may_connect():
     documents = manifests("fl-site", "serving-keda")
     route, scaled = only(documents, "InterceptorRoute"), only(documents, "ScaledObject")["spec"]

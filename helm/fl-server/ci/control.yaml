@@ -5,7 +5,7 @@ control:
   enabled: true
   port: 443
   oidc: {existingSecret: oidc, key: secret, caKey: ca.crt, cidrs: [198.51.100.7/32]}
-  ingress: {enabled: true, className: nginx, host: control.example.org, tlsSecret: control, annotations: {example.org/note: control}}
+  ingress: {enabled: true, className: nginx, host: control.example.org, tlsSecret: control, caSecret: fl-authority, annotations: {example.org/note: control}}
   gatewayApi: {enabled: true, parentRefs: [{name: edge, namespace: infra, sectionName: https}], host: control.example.org, caConfigMap: fl-authority}
 settings:
   oidc: {issuer: "https://idp.example.org:8443", client_id: fedfleet}

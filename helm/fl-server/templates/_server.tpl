@@ -120,6 +120,48 @@ v1alpha2; BackendTLSPolicy is v1 since 1.4. When rendering without a cluster, th
 {{- toYaml $refs -}}
 {{- end }}
 
+{{/* The API version of Traefik's ServersTransport, if the cluster serves one. Traefik 2.10 changed the group. */}}
+{{- define "server.traefikVersion" -}}
+{{- $served := list -}}
+{{- range list "traefik.io/v1alpha1" "traefik.containo.us/v1alpha1" -}}
+{{- if $.Capabilities.APIVersions.Has (printf "%s/ServersTransport" .) }}{{ $served = append $served . }}{{ end -}}
+{{- end -}}
+{{- first $served | default "" -}}
+{{- end }}
+
+{{/*
+Whether Traefik may serve the dashboard's Ingress. The class does not tell: it is often empty, and MicroK8s 1.35 also
+calls Traefik public and nginx. Other controllers ignore what the chart adds for Traefik.
+*/}}
+{{- define "server.hasTraefik" -}}
+{{- with .Values.control.ingress -}}
+{{- if and .enabled (or .caSecret (contains "traefik" .className) (include "server.traefikVersion" $)) }}true{{ end -}}
+{{- end -}}
+{{- end }}
+
+{{/*
+Whether the chart tells Traefik how to reach the control plane. On port 443 Traefik uses HTTPS by itself, so such a
+release may work with Traefik's own settings, and is left alone unless caSecret is set.
+*/}}
+{{- define "server.hasTransport" -}}
+{{- $control := .Values.control -}}
+{{- $isPlain := (.Values.settings.control | default dict).insecure_http -}}
+{{- if and (include "server.hasTraefik" .) (not $isPlain) (or $control.ingress.caSecret (ne (int $control.port) 443)) }}true{{ end -}}
+{{- end }}
+
+{{/* The Secret with the CA that Traefik trusts; empty for the public CAs. */}}
+{{- define "server.caSecret" -}}
+{{- $isOwn := not (.Values.settings.control | default dict).certificate_file -}}
+{{- .Values.control.ingress.caSecret | default (ternary (printf "%s-ca" (include "fl.fullname" .)) "" $isOwn) -}}
+{{- end }}
+
+{{/* Annotations of the Service behind the dashboard's Ingress. Traefik reads its backend settings only there. */}}
+{{- define "server.backendAnnotations" -}}
+annotations:
+  traefik.ingress.kubernetes.io/service.serversscheme: https
+  traefik.ingress.kubernetes.io/service.serverstransport: {{ .Release.Namespace }}-{{ include "fl.fullname" . }}-control@kubernetescrd
+{{- end }}
+
 {{/* Whether the hook that applies pipelines is enabled. */}}
 {{- define "server.appliesPipelines" -}}
 {{- if (.Values.pipelines | default dict).existingSecret }}true{{ end -}}

@@ -155,6 +155,9 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels:
     {{- include "fl.labels" (dict "root" . "component" "api") | nindent 4 }}
+  {{- if include "server.hasTransport" . }}
+  {{- include "server.backendAnnotations" . | nindent 2 }}
+  {{- end }}
 spec:
   type: ClusterIP
   selector:

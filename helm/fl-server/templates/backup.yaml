@@ -1,6 +1,7 @@
 {{- if .Values.backup.enabled }}
 {{- $name := include "fl.fullname" . }}
 {{- if not .Values.backup.existingClaim }}
+{{- include "fl.checkClaim" (dict "root" . "name" (printf "%s-backup" $name) "key" "backup" "class" .Values.backup.storageClassName) }}
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -10,7 +10,9 @@ metadata:
   namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "fl.labels" (dict "root" $ "component" "server") | nindent 4 }}
-  {{- with .annotations }}
+  {{- /* Without router.tls, Traefik would also serve the dashboard over plain HTTP. */}}
+  {{- $traefik := ternary (dict "traefik.ingress.kubernetes.io/router.tls" "true") dict (not (empty (include "server.hasTransport" $))) }}
+  {{- with merge dict (.annotations | default dict) $traefik }}
   annotations:
     {{- toYaml . | nindent 4 }}
   {{- end }}
@@ -34,6 +36,26 @@ spec:
                 name: {{ $service }}
                 port:
                   name: control
+{{- if include "server.hasTransport" $ }}
+---
+apiVersion: {{ include "server.traefikVersion" $ | default "traefik.io/v1alpha1" }}
+kind: ServersTransport
+metadata:
+  name: {{ $name }}-control
+  namespace: {{ $.Release.Namespace }}
+  labels:
+    {{- include "fl.labels" (dict "root" $ "component" "server") | nindent 4 }}
+spec:
+  # A name in the control plane's certificate.
+  serverName: {{ if ($.Values.settings.control | default dict).certificate_file }}{{ .host }}{{ else }}localhost{{ end }}
+  {{- with include "server.caSecret" $ }}
+  # Its successor rootCAs needs Traefik 3.4.
+  rootCAsSecrets: [{{ . }}]
+  {{- end }}
+  forwardingTimeouts:
+    # The control plane closes idle connections after 15 s, and a request sent at that moment would fail.
+    idleConnTimeout: 10s
+{{- end }}
 {{- end }}
 {{- end }}
 {{- with .Values.control.gatewayApi }}

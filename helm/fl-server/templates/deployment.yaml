@@ -1,3 +1,4 @@
+{{- include "fl.checkNames" (dict "root" . "component" "server" "hasClaim" (not .Values.storage.existingClaim)) }}
 {{- $hasSecrets := include "server.secrets" . | fromJsonArray }}
 {{- $home := include "server.home" . }}
 {{- $image := include "fl.image" (dict "root" . "key" "image" "image" .Values.image) }}

@@ -1,4 +1,5 @@
 {{- if not .Values.storage.existingClaim }}
+{{- include "fl.checkClaim" (dict "root" . "name" (printf "%s-home" (include "fl.fullname" .)) "key" "storage" "class" .Values.storage.storageClassName "mode" .Values.storage.accessMode) }}
 # The centre's state: CA, database, journals and models. It is kept when the release is uninstalled.
 apiVersion: v1
 kind: PersistentVolumeClaim

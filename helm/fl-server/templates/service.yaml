@@ -36,6 +36,9 @@ metadata:
   labels:
     {{- include "fl.labels" (dict "root" . "component" "server") | nindent 4 }}
     fedfleet.dev/job: fedfleet
+  {{- if and (include "server.hasTransport" .) (not .Values.control.api.enabled) }}
+  {{- include "server.backendAnnotations" . | nindent 2 }}
+  {{- end }}
 spec:
   type: ClusterIP
   # Lets helm test reach a centre that is not ready and report the reason.

@@ -17,6 +17,7 @@ serving:
   maxBodyMiB: 32
   maxRows: 1000000
   maxQueue: 16
+  accessLog: true
   resources: {requests: {cpu: 500m, memory: 256Mi}, limits: {memory: 2Gi}}
   podAnnotations: {example.org/note: serving}
   autoscaling: {minReplicas: 2, maxReplicas: 6, cpuPercent: 60}

@@ -21,6 +21,17 @@
 {{- end -}}
 {{- end }}
 
+{{/* Names of the PriorityClass and the ResourceClaimTemplate. They include a hash of the fields, which are immutable. */}}
+{{- define "site.priorityClass" -}}
+{{- $fields := printf "%d %s" (int .Values.tasks.priority.value) .Values.tasks.priority.preemptionPolicy -}}
+{{- printf "%s-tasks-%s" (include "fl.fullname" .) (sha256sum $fields | trunc 8) -}}
+{{- end }}
+
+{{- define "site.gpuClaimTemplate" -}}
+{{- $fields := printf "%d %s" (int .Values.gpu.count) .Values.gpu.deviceClassName -}}
+{{- printf "%s-gpu-%s" (include "fl.fullname" .) (sha256sum $fields | trunc 8) -}}
+{{- end }}
+
 {{- define "site.mountPath" -}}{{ default (printf "/data/%s" .name) .mountPath }}{{- end }}
 
 {{/*
@@ -180,7 +191,7 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- $_ := set $toml "shared_memory_mib" (int $t.sharedMemoryMiB) -}}
 {{- $_ := set $toml "image_pull_secrets" $t.imagePullSecrets -}}
 {{- $_ := set $toml "queue" $t.kueueQueue -}}
-{{- $_ := set $toml "priority_class" (ternary (printf "%s-tasks" (include "fl.fullname" .)) $t.priority.className (and $t.priority.create (not $t.priority.className))) -}}
+{{- $_ := set $toml "priority_class" (ternary (include "site.priorityClass" .) $t.priority.className (and $t.priority.create (not $t.priority.className))) -}}
 {{- $_ := set $toml "allow_without_rbac" $v.runner.allowWithoutRbac -}}
 {{- if include "site.hasGpu" . -}}
 {{- $_ := set $toml "runtime_class" $v.gpu.runtimeClassName -}}
@@ -209,7 +220,7 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- if $t.autoSize }}{{ $_ := set $toml "auto_size" true }}{{ end -}}
 {{- $_ := set $toml "limits" (include "site.taskLimits" . | fromJson) -}}
 {{- if and (include "site.hasGpu" .) (eq $v.gpu.mode "dra") -}}
-{{- $_ := set $toml "claims" (default (dict "gpu" (printf "%s-gpu" (include "fl.fullname" .))) $v.gpu.claims) -}}
+{{- $_ := set $toml "claims" (default (dict "gpu" (include "site.gpuClaimTemplate" .)) $v.gpu.claims) -}}
 {{- end -}}
 {{- $volumes := list -}}
 {{- $mounts := dict -}}

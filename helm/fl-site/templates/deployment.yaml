@@ -1,3 +1,4 @@
+{{- include "fl.checkNames" (dict "root" . "component" "site" "hasClaim" (and .Values.storage.persistent (not .Values.storage.existingClaim))) }}
 {{- $home := include "site.home" . }}
 {{- $isPod := include "site.isPod" . }}
 {{- $image := include "fl.image" (dict "root" . "key" "image" "image" .Values.image) }}

@@ -1,4 +1,5 @@
 {{- if and .Values.storage.persistent (not .Values.storage.existingClaim) }}
+{{- include "fl.checkClaim" (dict "root" . "name" (printf "%s-home" (include "fl.fullname" .)) "key" "storage" "class" .Values.storage.storageClassName) }}
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -60,6 +60,9 @@ spec:
             - --max-body-mib={{ int $s.maxBodyMiB }}
             - --max-rows={{ int $s.maxRows }}
             - --max-queue={{ int $s.maxQueue }}
+            {{- if $s.accessLog }}
+            - --access-log=-
+            {{- end }}
             {{- if $s.auth.enabled }}
             - --token-file=/etc/fedfleet/auth/token
             {{- else }}
@@ -184,6 +187,7 @@ spec:
       targetPort: status
       protocol: TCP
 {{- if not $s.storage.existingClaim }}
+{{- include "fl.checkClaim" (dict "root" . "name" (include "serving.claim" .) "key" "serving.storage" "class" (default .Values.storage.storageClassName $s.storage.storageClassName) "mode" $s.storage.accessMode) }}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -234,6 +238,9 @@ spec:
     name: {{ $name }}
   minReplicaCount: 0
   maxReplicaCount: {{ int $s.autoscaling.maxReplicas }}
+  advanced:
+    # Otherwise disabling KEDA could leave no replica, and a HorizontalPodAutoscaler never scales up from 0.
+    restoreToOriginalReplicaCount: true
   cooldownPeriod: {{ int $s.keda.cooldownSeconds }}
   triggers:
     - type: external-push
@@ -249,6 +256,9 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels:
     {{- include "fl.labels" $component | nindent 4 }}
+  annotations:
+    # Helm creates the ScaledObject before it deletes this autoscaler, which KEDA's webhook would refuse.
+    validations.keda.sh/hpa-ownership: "false"
 spec:
   scaleTargetRef:
     apiVersion: apps/v1

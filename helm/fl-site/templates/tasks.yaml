@@ -143,7 +143,7 @@ spec:
 apiVersion: scheduling.k8s.io/v1
 kind: PriorityClass
 metadata:
-  name: {{ $name }}-tasks
+  name: {{ include "site.priorityClass" $ }}
   labels:
     {{- include "fl.labels" (dict "root" $ "component" "tasks") | nindent 4 }}
 value: {{ .value | int }}
@@ -157,7 +157,7 @@ description: Training tasks of site {{ $.Values.site.id }}.
 apiVersion: resource.k8s.io/v1
 kind: ResourceClaimTemplate
 metadata:
-  name: {{ $name }}-gpu
+  name: {{ include "site.gpuClaimTemplate" . }}
   namespace: {{ $namespace }}
   labels:
     {{- include "fl.labels" (dict "root" . "component" "tasks") | nindent 4 }}

@@ -16,9 +16,17 @@ from tests.support.cluster.kube import Kube, script
 from tests.support.cluster.sites import SITES, Fleet
 
 GROUPS = {
-    "charts": ("test_centre", "test_sign_in", "test_serving", "test_restore", "test_sites"),
+    "charts": (
+        "test_centre",
+        "test_sign_in",
+        "test_traefik",
+        "test_workloads",
+        "test_serving",
+        "test_restore",
+        "test_sites",
+    ),
     "fleet": ("test_fleet",),
-    "pods": ("test_pods", "test_gpus", "test_apis"),
+    "pods": ("test_pods", "test_gpus", "test_apis", "test_upgrades"),
 }
 """The files of each worker, in order. The first group shares one federation, of which its last test removes a site."""
 GROUP_OF = {file: group for group, files in GROUPS.items() for file in files}

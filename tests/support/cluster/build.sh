@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Install the test cluster's programs: Kubernetes and CoreDNS from conda-forge into the cache; the others from Debian.
+# Install the test cluster's programs: Kubernetes, CoreDNS and Traefik from conda-forge; the others from Debian.
 #
 # Needs root and micromamba, mamba or conda. What is there already is not fetched again.
 set -euo pipefail
@@ -48,3 +48,4 @@ fetch() { # directory of the programs, package of conda-forge
 install_packages $PACKAGES
 fetch "$KUBERNETES" "kubernetes-server=$KUBERNETES_VERSION"
 fetch "$COREDNS" "coredns=$COREDNS_VERSION"
+fetch "$TRAEFIK" "traefik=$TRAEFIK_VERSION"

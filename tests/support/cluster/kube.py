@@ -50,6 +50,32 @@ class Kube:
                     raise
                 resource.patch(body=body, namespace=namespace, content_type="application/merge-patch+json")
 
+    def dry_run(self, body):
+        """Apply an object as Helm 4 does, but without storing it. Return the API server's objection, if any."""
+        try:
+            resource = self._resource(body["kind"], body["apiVersion"])
+            resource.server_side_apply(body=body, field_manager="helm", dry_run="All")
+        except dynamic.exceptions.ResourceNotFoundError:  # a kind of an operator that is not installed
+            return ""
+        except ApiException as err:  # 404: in a namespace that the upgrade would create first
+            return "" if err.status == 404 else json.loads(err.body)["message"]
+        return ""
+
+    def define(self, group, version, kind):
+        """Define a namespaced custom resource that accepts any fields, and wait until it is served."""
+        plural, api = f"{kind.lower()}s", "apiextensions.k8s.io/v1"
+        schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+        versions = [{"name": version, "served": True, "storage": True, "schema": schema}]
+        spec = {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural}, "versions": versions}
+        head = {"apiVersion": api, "kind": "CustomResourceDefinition", "metadata": {"name": f"{plural}.{group}"}}
+        self.apply(json.dumps({**head, "spec": spec}))
+
+        def is_established():
+            status = self.get(head["kind"], head["metadata"]["name"], version=api)["status"]
+            return any((it["type"], it["status"]) == ("Established", "True") for it in status["conditions"] or ())
+
+        self.wait(is_established, f"the kind {kind}")
+
     def get(self, kind, name, namespace=None, version="v1"):
         """An object as plain data; ``None`` if it is not there."""
         try:
