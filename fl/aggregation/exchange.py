@@ -27,8 +27,8 @@ from fl.aggregation import cohort, data_checks
 from fl.aggregation.approvals import PROBE, Approvals, ReportsApprovals
 from fl.aggregation.suspension import Suspender
 from fl.data.holdout import parse_split
-from fl.errors import ConfigError, RunError, TooFewSitesError
-from fl.journal import events
+from fl.errors import ConfigError, RunError, StorageError, TooFewSitesError
+from fl.journal import _live, events
 from fl.journal.event_log import Clock, Journal
 from fl.journal.spool import UnusableError
 from fl.protocol.approval import is_pending
@@ -48,6 +48,7 @@ from fl.protocol.port import (
     SplitAware,
 )
 from fl.runfile import RoundConfig
+from fl.system import disk
 from fl.system._formatting import format_utc
 from fl.system.text import counted
 from fl.tasks.fingerprints import CONTENT, OLDER_RELEASE, STABLE, UNCHECKED
@@ -560,6 +561,12 @@ class Exchange:
         self._lacking_space.difference_update(full)
         return True
 
+    def _check_own_disk(self) -> None:
+        """Exit instead of blaming a site for a reply that the centre cannot store. The scheduler waits for space."""
+        if self._suspender.is_enabled and disk._is_full(directory := self.journal.directory):
+            _live.mark_full(directory)
+            raise StorageError(f"cannot write the sites' replies: the disk of {directory} is full")
+
     def _classify(self, reply: Reply) -> Reply:
         """Give a failure to write its own code, so that it counts neither as a refusal nor as a crash."""
         if reply.failure is None or not _NO_SPACE.search(reply.failure.reason):
@@ -612,6 +619,8 @@ class Exchange:
             read_until_s = until_s()
             left_s = (window.left_s if waiting else 0.0) if read_until_s is None else read_until_s - clock.unix_time()
             if left_s <= 0:
+                if waiting:
+                    self._check_own_disk()
                 return
             on_poll(waiting)
             for reply in map(self._unless_outdated, map(self.screen, self.sites.replies(min(clock.poll_s, left_s)))):
@@ -622,6 +631,8 @@ class Exchange:
                     waiting.discard(reply.site)
                     if not reply.failure:
                         self.approvals.decided(reply.site)
+                    else:
+                        self._check_own_disk()
                     if reply.warnings or reply.fingerprint or HASH_SPLIT not in reply.capabilities:
                         self._check_data(reply)
                     yield self._classify(reply), window.passed_s

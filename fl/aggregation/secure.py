@@ -362,7 +362,8 @@ class _Attempt(SessionCallbacks):
         """The latency of each accepted reply of this stage, in order of arrival."""
         self.stage = ""
         """The stage whose requests were sent last."""
-        self._published: tuple[float, _live.OpenStage | None] = 0.0, None
+        self._published_at, self._published_waiting = 0.0, 0
+        """When the stage began or was last saved, and for how many sites it then waited; 0 if it was not saved."""
 
     def replies(self, request: Request, asked: Collection[str]) -> Iterator[Reply]:
         """Yield a stage's successful replies, until all sites have replied or the deadline has passed."""
@@ -371,7 +372,7 @@ class _Attempt(SessionCallbacks):
         stage_s = self._collector.section.stage_deadline_s
         window = exchange.window(opened.deadline_s if is_mask_stage else min(opened.deadline_s, stage_s))
         linger_s = exchange.config.linger_s
-        self.stage, self._published = request.stage, (exchange.journal.clock.monotonic(), None)
+        self.stage, self._published_at, self._published_waiting = request.stage, exchange.journal.clock.monotonic(), 0
         for reply, waited_s in exchange.replies(request, asked, window, on_poll=self._publish):
             if reply.failure:
                 self._collector._record_failure(reply, reply.failure, waited_s)
@@ -386,16 +387,16 @@ class _Attempt(SessionCallbacks):
             ):
                 window.end_after(linger_s)
         self._reply = None  # its vector is as large as the model
-        if self._published[1]:
+        if self._published_waiting:
             _live.save_stage(exchange.journal.directory, None)
 
     def _publish(self, waiting: Collection[str]) -> None:
         """Save the replies to the open stage for the status of a centre's run."""
-        journal, (saved_at, saved) = self._collector.journal, self._published
+        journal = self._collector.journal
         now = journal.clock.monotonic()
-        if not self._collector.exchange._suspender.is_enabled or now - saved_at < _PUBLISH_EVERY_S:
+        if not self._collector.exchange._suspender.is_enabled or now - self._published_at < _PUBLISH_EVERY_S:
             return
-        if saved is None or len(saved.waiting) != len(waiting):
+        if len(waiting) != self._published_waiting:
             stage = _live.OpenStage(
                 round=self._opened.round,
                 attempt=self._opened.attempt,
@@ -404,7 +405,7 @@ class _Attempt(SessionCallbacks):
                 waiting=sorted(waiting),
             )
             _live.save_stage(journal.directory, stage)
-            self._published = now, stage
+            self._published_at, self._published_waiting = now, len(waiting)
 
     def on_reply(self, site: str, fault: Fault | None) -> None:
         """Journal a rejected reply, and store an accepted one before the next is read."""

@@ -6,7 +6,7 @@ get ``RECONNECT_S`` to reconnect, and their state is unknown meanwhile.
 
 from __future__ import annotations
 
-from sqlalchemy import ColumnElement, func, select, update
+from sqlalchemy import func, select, update
 from sqlalchemy.orm import Session
 
 from fl.link import waits
@@ -79,11 +79,6 @@ def report_of(text: str) -> SiteReport:
         return from_json(text)
     except (ValueError, RecursionError):
         return SiteReport()
-
-
-def _waits_for_space() -> ColumnElement[bool]:
-    """Select the sites that have reported a full disk, which are offline for runs."""
-    return Site.report.contains(f'"waits_for":"{waits._SPACE}', autoescape=True)
 
 
 def is_disk_low(report: SiteReport) -> bool:

@@ -1,14 +1,17 @@
-"""Whether a run lacks disk space at the centre, for the run controller and the views.
+"""Whether a run lacks disk space at the centre or at a site, for the run controller and the views.
 
-The answer comes from the file systems, because on a full disk the store may be unable to record it.
+The centre's space is read from its file systems, because on a full disk the store may be unable to record it.
 """
 
 from __future__ import annotations
 
 from pathlib import Path
 
+from sqlalchemy import ColumnElement
+
+from fl.link import waits
 from fl.system import disk
-from server.store.tables import Run
+from server.store.tables import Run, Site
 
 DISK_FULL = "the centre's disk is full"
 FIRST_RETRY_S, LONGEST_RETRY_S = 2.0, 60.0
@@ -18,6 +21,11 @@ FIRST_RETRY_S, LONGEST_RETRY_S = 2.0, 60.0
 def is_full(state_directory: Path) -> bool:
     """Return whether a file system is full that every run writes to."""
     return any(disk._is_full(state_directory / name) for name in ("runs", "files", "superlink"))
+
+
+def is_site_full() -> ColumnElement[bool]:
+    """Select the sites that have reported a full disk, which are offline for runs."""
+    return Site.report.contains(f'"waits_for":"{waits._SPACE}', autoescape=True)
 
 
 def wait_s(run: Run) -> float:

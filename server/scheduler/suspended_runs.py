@@ -22,7 +22,7 @@ from fl.journal import app_sites, events
 from fl.journal.event_log import Journal, load_state
 from fl.link.report import SiteReport, from_json
 from fl.protocol.hours import WINDOW_CHANGED
-from server.registry.presence import _waits_for_space
+from server.scheduler import _space
 from server.scheduler.ingest import ingest_all
 from server.scheduler.states import DELETED
 from server.scheduler.stored_wait import StoredWait, wait_of
@@ -138,7 +138,7 @@ class SuspendedRuns:
         gone = set(awaited)
         with self._store.read() as session:
             is_online = (Site.state == "active", Site.seen_s.is_not(None), Site.disconnected_s.is_(None))
-            online = frozenset(session.scalars(select(Site.id).where(*is_online, ~_waits_for_space())))
+            online = frozenset(session.scalars(select(Site.id).where(*is_online, ~_space.is_site_full())))
             for start in range(0, len(awaited), SITES_PER_QUERY):
                 query = select(Site.id, Site.report, Site.disconnected_s).where(Site.state != "revoked")
                 for site, report, disconnected_s in session.execute(

@@ -115,7 +115,7 @@ class Ledger:
 
     def add(self, delivery: Delivery) -> None:
         """Record a message before it is sent to its node."""
-        with self._errors():
+        with self._writing():
             self._db.execute(
                 "INSERT OR REPLACE INTO deliveries (message_id, node_id, run_id, expires_s, head, body)"
                 " VALUES (?, ?, ?, ?, ?, ?)",
@@ -131,12 +131,12 @@ class Ledger:
 
     def confirm(self, delivery: Delivery) -> None:
         """Record that the site has received the whole message."""
-        with self._errors():
+        with self._writing():
             self._db.execute("UPDATE deliveries SET body = NULL WHERE message_id = ?", (delivery.message_id,))
 
     def announce(self, delivery: Delivery) -> None:
         """Record that the site has announced its reply."""
-        with self._errors():
+        with self._writing():
             self._db.execute(
                 "UPDATE deliveries SET reply_id = ?, announced = ?, session_id = ?, body = NULL WHERE message_id = ?",
                 (delivery.reply_id, " ".join(delivery.announced), delivery.session_id, delivery.message_id),
@@ -144,12 +144,22 @@ class Ledger:
 
     def remove(self, delivery: Delivery) -> None:
         """Delete a delivery that was answered, or whose reply is no longer needed."""
-        with self._errors():
+        with self._writing():
             self._db.execute("DELETE FROM deliveries WHERE message_id = ?", (delivery.message_id,))
 
     def close(self) -> None:
         """Close the file."""
         self._db.close()
+
+    @contextlib.contextmanager
+    def _writing(self) -> Iterator[None]:
+        """Skip a write on a full disk. Only a restart needs it, whereas SuperLink never delivers a message again."""
+        with self._errors():
+            try:
+                yield
+            except sqlite3.OperationalError as err:
+                if err.sqlite_errorcode != sqlite3.SQLITE_FULL:
+                    raise
 
     @contextlib.contextmanager
     def _errors(self) -> Iterator[None]:

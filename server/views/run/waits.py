@@ -16,7 +16,6 @@ from fl.config import load
 from fl.journal import _live
 from fl.protocol.approval import is_pending
 from fl.system.text import counted
-from server.registry.presence import _waits_for_space
 from server.scheduler import _space
 from server.scheduler.states import ACTIVE
 from server.scheduler.stored_wait import StoredWait, wait_of
@@ -117,12 +116,12 @@ def _is_available(session: Session, now_s: float) -> ColumnElement[bool]:
     """Select the sites that can work for a run."""
     if gateway_down_since(session, now_s) is not None:
         return false()
-    return (Site.state == "active") & _is_online(now_s) & ~_waits_for_space()
+    return (Site.state == "active") & _is_online(now_s) & ~_space.is_site_full()
 
 
 def _without_space(session: Session, now_s: float, run: Run) -> set[str]:
     """Return those of a run's sites that report a full disk."""
-    full = set(session.scalars(select(Site.id).where(Site.state == "active", _is_online(now_s), _waits_for_space())))
+    full = set(session.scalars(select(Site.id).where(Site.state == "active", _is_online(now_s), _space.is_site_full())))
     return full.intersection(run.run_file.get("round", {}).get("sites") or full)
 
 

@@ -2,12 +2,14 @@
 
 import pytest
 
-from fl.errors import TooFewSitesError
+from fl.aggregation import suspension
+from fl.errors import StorageError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
-from fl.journal import events
+from fl.journal import _live, events
 from fl.journal.event_log import Journal, load_state, read
 from fl.protocol.port import Failure
 from fl.report.summary import summarise
+from fl.system import disk
 from fl.workflows.training import Engine
 from tests.support.rounds.secure_simulator import secure_config, secure_simulator, secure_sites
 from tests.support.rounds.simulator import SiteSimulator, federation, run_config
@@ -51,6 +53,25 @@ def test_a_run_fails_after_wait_s_with_the_true_count(tmp_path, secure):
     assert 100 < records[-1].clock_s < 120
     assert {record.event.landed for record in records if isinstance(record.event, events.RoundAbandoned)} == {2}
     assert summarise(load_state(tmp_path / "run"), {}, tmp_path / "run").failure_codes == ("disk_full",)
+
+
+def test_a_deadline_that_passes_while_the_centres_disk_is_full_uses_no_attempt(tmp_path, monkeypatch):
+    sites, config = SiteSimulator(federation(3)), run_config(1, round={"quorum": 3, "attempts": 1, "deadline_s": 20.0})
+    Journal.create(tmp_path, config.to_dict()).close()
+
+    def serve():
+        suspension.permit(tmp_path)
+        with Journal(tmp_path, clock=sites.time.clock, durable=False) as journal:
+            return Engine(journal, config, sites, create_aggregator(config.strategy)).run()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(disk, "_FULL_BYTES", 2**62)
+        patch.setattr(sites.sites["site-3"], "silent", True)  # the gateway cannot store its upload
+        with pytest.raises(StorageError):
+            serve()
+    assert _live.full_since_s(tmp_path)
+    state = serve()
+    assert (state.status, len(state.rounds[1].opened)) == ("completed", 1)
 
 
 def test_the_initial_model_is_waited_for(tmp_path):

@@ -49,6 +49,16 @@ def test_a_node_that_called_gets_one_heartbeat_per_interval(nodes):
     assert node.online_until > time.monotonic() + 50
 
 
+def test_a_node_is_offline_while_its_sites_disk_is_full(nodes):
+    superlink, node = SuperLink(), add(nodes)
+    it = leases(nodes, superlink)
+    for is_full, beats in ((False, 1), (True, 1), (True, 1), (False, 2)):
+        node.is_disk_full = is_full
+        asyncio.run(it.tick())
+        assert (node.online_until < time.monotonic(), len(superlink.beats)) == (is_full, beats)
+    assert superlink.ended == [1]
+
+
 def test_the_interval_grows_with_the_number_of_nodes_so_that_the_rate_does_not(nodes):
     superlink = SuperLink()
     for number in range(1, 1001):

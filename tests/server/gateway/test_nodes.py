@@ -161,6 +161,13 @@ def test_the_sweep_drops_expired_deliveries(nodes, node):
     assert set(node.deliveries) == {"m2"}
 
 
+def test_a_message_is_delivered_although_the_ledger_is_full(nodes, node):
+    nodes._ledger._db.execute("PRAGMA max_page_count = 1")  # SQLite raises it to the current size
+    large = fleet.PendingMessage("m1", 7, 1, time.time() + 60, bytes(100_000))
+    assert nodes.deliver(node, large, mail_for(1)) is node.unconfirmed()
+    assert not list(nodes._ledger.deliveries())
+
+
 def test_a_corrupt_ledger_is_a_storage_error(tmp_path):
     (tmp_path / "ledger.db").write_bytes(b"x" * 5000)
     with pytest.raises(StorageError, match=r"ledger\.db"):

@@ -74,6 +74,8 @@ def cases(now_s):
         "crashed": Case("ready", "warn", "its runner crashed at", "", {"crashes": crash(1)}),
         "crash-loop": Case("failing", "bad", "its runner crashed 3 times", "site.fails", {"crashes": crash(3)}),
         "full": Case("ready", "warn", "only 2.0 GiB of disk space", "", {"disk_bytes": (2 * GIB, 100 * GIB)}),
+        "no-space": Case("waiting", "bad", "for disk space", "site.fails", {"waits_for": "disk space: "}, recently),
+        "cloned": Case("failing", "bad", "on two machines", "site.fails", {"duplicate": ("10.0.0.7", now_s - 900)}),
         "killed": Case("away", "bad", "offline since", "site.away", row={"disconnected_s": now_s}),
         "approved": Case("away", "idle", "has not connected yet", row={"seen_s": None, "changed_s": now_s}),
         "absent": Case("away", "warn", "has not connected yet", "site.away", row={"seen_s": None}),
