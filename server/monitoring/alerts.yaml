@@ -170,11 +170,11 @@ groups:
           action: "fl model release {{ $labels.alias }} --continue --project {{ $labels.project }}"
 
       - alert: FedfleetReleaseFailed
-        expr: fedfleet_serving_problem_sites{problem="failed"} > 0
+        expr: fedfleet_serving_problem_sites{problem=~"failed|stranded"} > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Sites that refused, failed or rolled back a release of {{ $labels.alias }}: {{ $value }}"
+          summary: "Sites that failed a release of {{ $labels.alias }}, or need a new one: {{ $value }}"
           action: "fl model status {{ $labels.alias }} --project {{ $labels.project }}"
 
       - alert: FedfleetWithdrawnModelServed

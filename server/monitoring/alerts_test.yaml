@@ -192,7 +192,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, project: icu, alias: sepsis, problem: failed}
             exp_annotations:
-              summary: "Sites that refused, failed or rolled back a release of sepsis: 2"
+              summary: "Sites that failed a release of sepsis, or need a new one: 2"
               action: fl model status sepsis --project icu
       - {eval_time: 2m, alertname: FedfleetWithdrawnModelServed}
       - {eval_time: 20m, alertname: FedfleetWithdrawnModelServed}
