@@ -77,7 +77,7 @@ def since(file: Path, centre: Registrar) -> Revocations:
 
 def _with_confirmation(commands: list[Command]) -> list[Command]:
     """Add ``fl server confirm``. It takes over the commands that would fail for a site or user that is suspended."""
-    options = {("site", "quarantine"): "--quarantine", ("user", "disable"): "--disable"}
+    options: dict[Command, str] = {("site", "quarantine"): "--quarantine", ("user", "disable"): "--disable"}
     kept = [word for command in commands if command[:2] in options for word in (options[command[:2]], command[2])]
     return [*(command for command in commands if command[:2] not in options), ("server", "confirm", "--yes", *kept)]
 

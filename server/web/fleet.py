@@ -36,7 +36,7 @@ LEVELS = {
     "idle": ("is inactive", "are inactive"),
 }
 """Singular and plural label of each level."""
-_TILES = {"good": "Healthy sites", "bad": "Need attention", "warn": "With warnings", "idle": "Inactive"}
+_TILES = {"good": "Healthy sites", "bad": "Unhealthy", "warn": "With warnings", "idle": "Inactive"}
 _DONE = {
     "approve": "is approved",
     "refuse": "is refused",

@@ -34,8 +34,6 @@ class Panel:
     serving: releases.Serving
     name: str
     anchor: str
-    level: Level
-    """The worse of the rollout's level and its sites'."""
     rollout: str
     versions: str
     rows: Sequence[Row]
@@ -44,6 +42,10 @@ class Panel:
     live: releases.ReleaseRow | None
     """The newest release that can be withdrawn."""
     can_continue: bool
+    level: Level = "good"
+    """The worse of the rollout's level and its sites'."""
+    fixes: Sequence[str] = ()
+    """What to do about the sites that do not serve the intended model."""
 
 
 def panel(serving: releases.Serving, now_s: float) -> Panel:
@@ -58,6 +60,7 @@ def panel(serving: releases.Serving, now_s: float) -> Panel:
         level=_worst_level(serving.releases[0], sites),
         rollout=serving_status.describe_rollout(serving.releases[0], now_s),
         versions=serving_status.describe_versions(serving),
+        fixes=list(serving_status._fixes(serving)),
         rows=[(row.site, f"/sites/{row.site}", row) for row in sites[:MAX_SITES]],
         status_command=serving_status.command("status", serving.project, serving.alias),
         live=live,

@@ -131,6 +131,7 @@ def test_every_page_with_a_command_is_tested():
     typed |= {RETENTION, RELEASE, SIMULATED_APP, SITE_SERVING}
     typed |= {LIFECYCLE, PIPELINES, BASELINES, STUDY, OWN_ANALYSIS, OWN_MODEL}
     typed |= {"docs/how-to/use-kubeflow-pipelines.md"}  # in tests/e2e/test_kubeflow.py
+    typed |= {"docs/how-to/upgrade.md"}  # in tests/e2e/test_upgrade.py
     assert {page for page in pages.pages() if any(is_for_here(command) for command, _ in steps(page))} == typed
 
 

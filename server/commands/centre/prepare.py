@@ -65,7 +65,7 @@ def prepare(
     if restore and backups is None:
         raise ConfigError("--restore needs --backups DIR")
     if backups and where.config_file.exists():
-        _back_up_before_upgrade(where, backups)
+        _back_up_before_upgrade(where, backups, journals)
     if backups and not where.config_file.exists() and (file := _chosen_backup(backups, restore, where)):
         _restore(file, where, text)
     elif restore and where.config_file.exists():
@@ -89,10 +89,11 @@ def _last_release(home: Home) -> str:
     return read_text(file) if (file := home.path / _RELEASE).exists() else ""
 
 
-def _back_up_before_upgrade(home: Home, directory: Path) -> None:
+def _back_up_before_upgrade(home: Home, directory: Path, journals: str) -> None:
     """Keep the state as another release has left it. The CronJob never deletes this file."""
     if _last_release(home) != __version__:
-        _try_backup(home, directory / f"before-{__version__}-{_timestamp()}.backup", "unfinished")
+        name = f"before-{__version__}-{_timestamp()}.backup"
+        _try_backup(home, directory / name, "all" if journals == "all" else "unfinished")
 
 
 def _try_backup(home: Home, file: Path, journals: str) -> None:

@@ -43,7 +43,8 @@ def outages(session: Session, now_s: float) -> list[Group]:
     """Return the sites that went offline together, in the whole fleet."""
     _, stale = cached_counts(session, now_s)
     cached = select(Site.id, func.coalesce(Site.disconnected_s, Site.seen_s))
-    times = dict(session.execute(cached.where(Site.standing == _OFFLINE, Site.holds_until_s > now_s)).all())
+    cached = cached.where(Site.standing == _OFFLINE, Site.holds_until_s > now_s)
+    times: dict[str, float | None] = dict(session.execute(cached).all())
     times |= {row.id: row.since_s for row in stale if (row.condition, row.level) == ("away", "bad")}
     clusters: list[tuple[float, list[str]]] = []
     for at_s, site in sorted((at_s, site) for site, at_s in times.items() if at_s is not None):

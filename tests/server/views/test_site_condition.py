@@ -21,6 +21,7 @@ from server.registry import presence
 from server.registry.sites import Registry
 from server.store.tables import Event, Failure, Request, Site, Token
 from server.views.site import condition, fleet, site_status
+from server.web._text import remaining_advice, sentence
 from tests.support import control_planes, members
 
 GIB = 2**30
@@ -154,7 +155,10 @@ def control_plane(tmp_path_factory):
 def test_no_page_or_status_offers_the_fingerprint_that_the_owner_must_give(control_plane):
     for path in ("/", "/sites/approve", "/api/v1/status", "/api/v1/sites"):
         text = text_of(control_plane.client(), path)
-        assert "fl site approve approve --fingerprint FINGERPRINT" in text, path
+        is_api = path.startswith("/api")
+        assert ("fl site approve approve --fingerprint FINGERPRINT" if is_api else "ask its owner for the") in text, (
+            path
+        )
         assert "K7.Q" not in text
         assert "--release" not in text
 
@@ -197,14 +201,15 @@ def test_the_cli_api_dashboard_notifications_and_metrics_agree_on_each_condition
         keys = ("condition", "level", "label", "words", "notes", "advice")
         assert [in_json[name][key] for key in keys] == [row[key] for key in keys]
         assert lines[name].endswith(text)
-        assert text in overview
+        assert sentence(text) in overview
 
         shown = command(control_plane, "site", "show", name)
         page = text_of(client, f"/sites/{name}")
         reasons = [error["reason"] for error in detail["errors"]]
         for part in (row["words"], *row["notes"], row["advice"], *reasons):
             assert part in shown, name
-            assert part in page, name
+            is_button = part == row["advice"] and not remaining_advice(part)
+            assert is_button or part in page or sentence(part) in page, name
         assert f"{name} {row['label']}" in page
 
         assert named.get(name) == (case.condition if needs_attention else None), name
@@ -381,7 +386,7 @@ def test_the_reason_of_a_refusal_is_shown_only_to_the_project_of_its_run(tmp_pat
     for path in ("/", "/sites/berlin", "/api/v1/sites/berlin", "/api/v1/sites", "/api/v1/status"):
         for client, expected in ((own, ["a complaint"]), (other, [])):
             text = text_of(client, path)
-            assert "refused by its policy" in text, path
+            assert "refused by its policy" in text.lower(), path
             assert [reason for reason in reasons.values() if reason in text] == expected, path
     assert all(reason in text_of(control_plane.client(), "/sites/berlin") for reason in reasons.values())
     with control_plane.store.read() as session:
