@@ -73,7 +73,6 @@ ALLOWED = {
     "server/gateway/direct/router.py: message.deliveries times",
     "server/local/shards.py: len(directories) sites",
     "server/scheduler/loop.py: crashes times",
-    "server/scheduler/rollouts.py: len(failed) sites",
     "server/views/site/condition.py: crash.count times",
     "server/views/site/condition.py: failures.count times",
     "server/views/run/run_list.py: len(self.tags) tags",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Awaitable, Callable
 
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
@@ -20,6 +21,7 @@ class BoundedProtocol(NoUpgradeProtocol):
     The deadline runs whenever the server waits for the client, and never while a request is in the queue.
     """
 
+    app: Callable[..., Awaitable[None]]
     max_connections: int
     timeout_s: float
 

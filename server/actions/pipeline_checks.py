@@ -55,8 +55,8 @@ def check(context: ActionContext, author: Actor, project: str, definition: Mappi
     with located("gate"):
         gate = None if config.gate is None else Gate.from_dict(config.gate)
     run, warnings = config.run_config(), list[str]()
-    if config.schedule and (warning := Schedule(config.schedule, config.time_zone)._day_warning()):
-        warnings.append(warning)
+    if config.schedule and (days := Schedule(config.schedule, config.time_zone)._day_warning()):
+        warnings.append(days)
     if run is not None:
         _check_supported(config, run, gate)
         runs = RunActions(context)

@@ -28,10 +28,12 @@ from server.views.model.releases import release_row
 
 def refusal(session: Session, home: Home, project: str, alias: str, model: int, sites: Collection[str]) -> str:
     """Describe why one of ``sites``, or of all sites if it is empty, would refuse a model; empty if none would."""
+    if not (subscribers := releases.subscribers(session, project, alias)):
+        return ""
     live = [row for row in releases.history(session, project, alias) if row.state not in releases.ENDED]
     declared = next((row.number for row in live if release_row(row).has_new_schema), 0)
     served: dict[int, list[str]] = defaultdict(list)
-    for site, report in releases.subscribers(session, project, alias):
+    for site, report in subscribers:
         if not sites or site.id in sites:
             assigned = next((row for row in live if releases.reaches(row, site.id)), None)
             # The next release repeats the declaration for a site that has yet to accept it.

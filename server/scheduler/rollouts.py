@@ -22,6 +22,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from fl.system._formatting import join_names
+from fl.system.text import counted
 from server.home import Home
 from server.store import Store, releases
 from server.store.audit import Actor
@@ -179,7 +180,7 @@ def _fleet_step(release: Rollout, active: _Sites, pending: _Sites, absent: _Site
     rejected = [entry for entry in failed if entry[1].latest == release.number]
     if rejected and not (active or pending):
         first = releases.failure_text(*rejected[0], release.number)
-        reason = first if len(rejected) == 1 else f"{len(rejected)} sites failed; {first}"
+        reason = first if len(rejected) == 1 else f"{counted(len(rejected), 'site')} failed; {first}"
         return _Step("release.halt", "halted", reason)
     if release.state == "completed":
         return None

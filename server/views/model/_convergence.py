@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import dataclasses
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
-from fl.link.serving_report import _SCHEMA_WAIT
+from fl.link.serving_report import _SCHEMA_FAILURE, _SCHEMA_WAIT
 from fl.serving.release import DEFAULT_PROJECT, Limits
 from server.store.releases import ENDED
 from server.views.model.releases import ReleaseRow, Serving, ServingSite
 
 START_WITHIN_S = 120.0
 """An online site learns of a release well within this time."""
+INSTALLING = ("downloading", "loading", "shadow")
 NOT_INSTALLED = ("waiting", "downloading", "refused")
 """In these states, the site's ``latest`` is only the number of an assignment."""
 
@@ -44,6 +45,8 @@ def is_stranded(serving: Serving, site: ServingSite) -> bool:
 
 def is_behind(serving: Serving, site: ServingSite) -> bool:
     """Return whether a site lacks its release, and is not simply installing it."""
+    if site.is_stale and site.state in INSTALLING and not _is_intended(serving, site, site.latest):
+        return True  # it activates that version without the centre
     release = release_of(serving, site.assigned)
     if release is None or release.state == "waiting" or _is_intended(serving, site, site.active):
         return False
@@ -68,7 +71,14 @@ def new_releases(serving: Serving, sites: Sequence[ServingSite], *options: str) 
             plan = [*_plan_options(release), *([] if is_for_all else ["--sites", ",".join(names)])]
             if release.model != model:
                 promotion, model = f"fl model promote {release.model} {alias} && ", release.model
+        elif (last := next(iter(serving.releases), None)) and last.state in ENDED and last.model == model:
+            plan = [retry_option([last.reason])]
         yield promotion + " ".join(("fl model release", alias, "--key FILE", *plan, *options, *scope))
+
+
+def retry_option(reasons: Iterable[str]) -> str:
+    """Return the option with which a release that failed for these reasons can be repeated."""
+    return "--new-schema" if any(_SCHEMA_FAILURE in reason for reason in reasons) else "--retry"
 
 
 def _is_intended(serving: Serving, site: ServingSite, number: int) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import Literal
 
 from fl.config.names import printable
-from fl.link.serving_report import _SCHEMA_FAILURE, _SCHEMA_WAIT
+from fl.link.serving_report import _SCHEMA_WAIT
 from fl.serving.release import DEFAULT_PROJECT
 from fl.system._formatting import join_names
 from fl.system.text import counted
@@ -200,11 +200,14 @@ def problems(serving: Serving, now_s: float) -> Iterator[ReleaseProblem]:
             command=show_status,
         )
     if sites := affected["behind"]:
+        assigned = {site.assigned for site in sites}
         reason = next((f": {site.reason}" for site in sites if site.latest == site.assigned and site.reason), "")
         yield ReleaseProblem(
             kind="release_behind",
             level="warn",
-            since_s=min(row.created_s for row in serving.releases if row.number in {site.assigned for site in sites}),
+            since_s=min(
+                (row.created_s for row in serving.releases if row.number in assigned), default=newest.changed_s
+            ),
             count=len(sites),
             cause=printable(f"is not yet at {_names(sites)}{reason}"),
             command=show_status,
@@ -237,7 +240,7 @@ def _fixes(serving: Serving) -> Iterator[str]:
     for line in _convergence.new_releases(serving, stranded):
         yield f"a new release is needed at {_names(stranded)}: {line}"
     if failed := [site for site, names in found if "failed" in names]:
-        option = "--new-schema" if any(_SCHEMA_FAILURE in site.reason for site in failed) else "--retry"
+        option = _convergence.retry_option(site.reason for site in failed)
         for line in _convergence.new_releases(serving, failed, option):
             yield f"to try again at {_names(failed)}: {line}"
     waiting: dict[str, list[ServingSite]] = defaultdict(list)
