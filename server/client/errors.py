@@ -57,9 +57,9 @@ def error_from_response(url: str, answer: httpx.Response) -> FLError:
     if not isinstance(facts, dict) or "detail" not in facts:
         if answer.status_code == 413:
             size = human_bytes(int(answer.request.headers.get("content-length", 0)))
-            hint = "raise the proxy's limit for request bodies to 16 MiB; for ingress-nginx, proxy-body-size"
+            fix = "raise the proxy's limit for request bodies to 16 MiB; for ingress-nginx, proxy-body-size"
             message = f"a proxy in front of {url} refused a request of {size}, because it exceeds its size limit"
-            return ConfigError(message, hint=hint, code="request_too_long")
+            return ConfigError(message, hint=fix, code="request_too_long")
         if answer.status_code in (502, 503, 504):
             message = f"the proxy at {url} got no response from the control plane (status {answer.status_code})"
             return UnreachableError(message, hint="check that the centre runs, and the proxy's backend and timeouts")
