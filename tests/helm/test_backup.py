@@ -10,14 +10,14 @@ from tests.support.charts import NEWEST, manifests, only
 ENABLED = ("--set", "backup.enabled=true")
 
 
-def test_only_the_init_container_mounts_the_backup_claim_which_binds_it_at_installation():
+def test_the_pod_binds_the_backup_claim_and_only_its_init_container_can_write_there():
     documents = manifests("fl-server", "minimal", NEWEST, *ENABLED)
     pod = only(documents, "Deployment")["spec"]["template"]["spec"]
     claims = {volume["name"]: volume.get("persistentVolumeClaim", {}).get("claimName") for volume in pod["volumes"]}
     assert only(documents, "PersistentVolumeClaim", claims["backup"])
     containers = pod["initContainers"] + pod["containers"]
-    mounting = [one["name"] for one in containers if any(mount["name"] == "backup" for mount in one["volumeMounts"])]
-    assert mounting == ["prepare"]
+    mounts = {one["name"]: mount for one in containers for mount in one["volumeMounts"] if mount["name"] == "backup"}
+    assert {name: mount.get("readOnly", False) for name, mount in mounts.items()} == {"prepare": False, "server": True}
 
 
 class PodWithBackups(Pod):

@@ -153,6 +153,12 @@ spec:
           volumeMounts:
             - name: home
               mountPath: /var/lib/fedfleet
+            {{- if .Values.backup.enabled }}
+            # For fl server revocations, which compares the store with a backup.
+            - name: backup
+              mountPath: /backup
+              readOnly: true
+            {{- end }}
             - name: tmp
               mountPath: /tmp
             {{- if $hasSecrets }}

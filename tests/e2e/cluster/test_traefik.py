@@ -44,7 +44,8 @@ def ingress(kube, centre, tmp_path_factory):
             centre.wait_ready()
             (command,) = re.findall(r"kubectl [^\n]* create secret .*? apply -f -", notes, re.DOTALL)
             path = f"{tools.program('kubectl').parent}:{os.environ['PATH']}"
-            subprocess.run(["sh", "-c", command], env={"PATH": path, "KUBECONFIG": str(KUBECONFIG)}, check=True)
+            env = {"PATH": path, "KUBECONFIG": str(KUBECONFIG), "HOME": str(folder)}
+            subprocess.run(["sh", "-c", command], env=env, check=True)
             made = types.SimpleNamespace(
                 url=f"https://{HOST}:{port}", plain_url=f"http://{HOST}:{plain_port}", ca=ca, token=centre.token
             )
