@@ -16,7 +16,6 @@ log = logging.getLogger(__name__)
 
 UNNAMED = "default"
 _NAMED_TOKEN = re.compile(r"([A-Za-z0-9][A-Za-z0-9_.-]{0,62}):(?:\s+(.*))?")
-_COMMENT = re.compile(r"#(.*\s.*)?")
 
 Tokens = Mapping[bytes, str]
 """The name of each token."""
@@ -78,18 +77,23 @@ def read_tokens(path: Path) -> Tokens:
     except OSError as err:
         raise ConfigError(f"cannot read the token in {path}: {err.strerror}") from None
     tokens: dict[bytes, str] = {}
+    is_one_line = "\n" not in text.strip()  # up to 0.2.0, the whole line was the token
     for number, line in enumerate(map(str.strip, text.split("\n")), 1):
-        if not line or _COMMENT.fullmatch(line):
+        if not line or (line.startswith("#") and not (is_one_line and re.fullmatch(r"#\S+", line))):
             continue
         named = _NAMED_TOKEN.fullmatch(line)
         name, token = named.groups("") if named else (UNNAMED, line)
         if not (token and token.isascii() and token.isprintable()) or (tokens and not named):
             raise ConfigError(f"line {number} of {path} is not a named ASCII token", hint="write NAME: TOKEN")
+        if named and " " in token and not is_one_line:
+            raise ConfigError(f"the token in line {number} of {path} has a space", hint="give a comment its own line")
+        if not (named or is_one_line) and ":" in token:
+            log.warning("line %d of %s is a token without a name; to name it, write NAME: TOKEN", number, path)
         if tokens.setdefault(token.encode(), name) != name:
             raise ConfigError(f"line {number} of {path} repeats a token", hint="give each name its own")
     if not tokens:
         raise ConfigError(f"{path} must contain one line per token", hint=f"openssl rand -hex 32 > {path}")
-    if len(tokens) == 1 and "\n" not in text.strip():  # up to 0.2.0, the whole line was the token
+    if is_one_line:
         tokens[text.strip().encode()] = name
     if mode & 0o004:
         log.warning("every user can read the token in %s; restrict it with chmod 600", path)

@@ -254,9 +254,15 @@ class Monitor:
         return {key: self.features[key] for key in self.keys.get(str(version), ())}
 
     def drifted(self, version: int) -> tuple[str, ...]:
-        """Return the names of a version's features whose last window exceeded the threshold."""
-        found = self.of_version(version).items()
-        return tuple(dict.fromkeys(feature_name(key) for key, feature in found if (feature.psi or 0) > THRESHOLD))
+        """Return the names of a version's features whose last window exceeded the threshold.
+
+        The score of a model with a date moves as the date advances, so it counts only while an input has drifted too.
+        """
+        features = self.of_version(version)
+        keys = [key for key, feature in features.items() if (feature.psi or 0) > THRESHOLD]
+        if any(key.endswith(_DATE_SUFFIX) for key in features) and all(key.endswith(f"@v{version}") for key in keys):
+            return ()
+        return tuple(dict.fromkeys(map(feature_name, keys)))
 
     def bins(self) -> str:
         """Return the contents of ``bins.json``."""

@@ -21,7 +21,7 @@ from server.home import Home
 from server.store import releases
 from server.store.audit import Actor
 from server.store.rows import find
-from server.store.tables import Rollout, Served, Site
+from server.store.tables import Audit, Rollout, Served, Site
 
 MAX_WITHDRAWN = 100
 """Number of recently withdrawn versions that an assignment lists, besides those that the site has reported."""
@@ -112,5 +112,12 @@ def _audit_changes(session: Session, site: Site, old: Served | None, new: Served
             record(f"release.site_{new.state}", new.latest, **facts)
     before = json.loads(old.drift or "[]") if old else []
     started = [name for name in dict.fromkeys(new.drift or ()) if name not in before]
+    if started and old and old.active != new.active:  # a site keeps the drift of the inputs that a version lacks
+        started = [name for name in started if not _was_reported(session, site, new, name)]
     for name in started:
         record("model.drift", new.active, inputs=[name], started=started)
+
+
+def _was_reported(session: Session, site: Site, served: ServedModel, name: str) -> bool:
+    of_site = (Audit.action == "model.drift", Audit.subject == f"{served.project}/{served.alias}", Audit.who == site.id)
+    return any(name in json.loads(after)["inputs"] for after in session.scalars(select(Audit.after).where(*of_site)))

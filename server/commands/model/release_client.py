@@ -133,7 +133,7 @@ def release(
         shadow_s=plan.shadow_s,
         limits=plan.limits,
     )
-    if plan.has_new_schema or _repeats_declaration(serving, plan):
+    if plan.has_new_schema or _repeats_declaration(client, serving, model, plan):
         document = dataclasses.replace(document, format=_SCHEMA_FORMAT, has_new_schema=True)
     signed = signing.sign(document, key)
     row = client.create_release(signed, model.number, canary=plan.canary, sites=plan.sites, soak_s=plan.soak_s)
@@ -232,6 +232,8 @@ def report_withdrawal(numbers: Collection[int], serving: Serving) -> None:
         console.warn(
             f"without an earlier version, {serving.alias} is not served at {join_names(without)} until the next release"
         )
+    if affected and any(row.has_new_schema and row.number in numbers for row in serving.releases):
+        console.warn("the sites return to the earlier schema at once, which breaks the clients that use the new one")
     if offline := [site.site for site in affected if site.is_stale]:
         console.warn(f"offline, and serving it until the next connection: {join_names(offline)}")
     if stranded := [site for site in serving.sites if _convergence.is_stranded(serving, site)]:
@@ -255,10 +257,14 @@ def _needs_new_number(serving: Serving, live: ReleaseRow, retry: bool) -> bool:
     return any(wanted & set(site_problems(serving, site)) for site in sites)
 
 
-def _repeats_declaration(serving: Serving, plan: Plan) -> bool:
-    """Return whether a site has yet to accept an earlier new schema, so that it would otherwise fail this release."""
-    declared = next((row.number for row in serving.releases if row.has_new_schema and row.state not in ENDED), 0)
-    return any(0 < site.active < declared for site in serving.sites if not plan.sites or site.site in plan.sites)
+def _repeats_declaration(client: Client, serving: Serving, model: ModelRow, plan: Plan) -> bool:
+    """Return whether a site has yet to accept the new schema that was declared for a model of the same task."""
+    declared = next((row for row in serving.releases if row.has_new_schema and row.state not in ENDED), None)
+    if declared is None:
+        return False
+    lagging = {site.site for site in serving.sites if 0 < site.active < declared.number}
+    lagging &= set(plan.sites or lagging) & set(declared.sites or lagging)
+    return bool(lagging) and client.model(str(declared.model)).schema_digest == model.schema_digest
 
 
 def _check_promoted_again(client: Client, ended: ReleaseRow) -> None:

@@ -252,6 +252,8 @@ def _fixes(serving: Serving) -> Iterator[str]:
             fix = "end the quarantine; see fl site list"
         elif site.reason.startswith(_SCHEMA_WAIT):
             fix = f"the owner runs fl site model accept {serving.alias}"
+        elif "the centre has no release with the file" in site.reason:
+            fix = f"upload the file again: {next(_convergence.new_releases(serving, [site]))}"
         waiting[fix].append(site)
     yield from (f"at {_names(sites)}, {fix}" for fix, sites in waiting.items())
 

@@ -77,6 +77,13 @@ def test_a_date_drifts_when_it_is_missing_or_goes_back_but_not_when_it_advances(
     assert site.send(admitted=np.where(is_faulty, -20_454, months[-1])) == ("admitted",)  # 1970-01-01
 
 
+def test_a_score_that_follows_an_advancing_date_drifts_only_together_with_an_input(tmp_path):
+    site, x = Site(tmp_path, Input(name="day", kind="date", origin="2026-01-01"), number("x")), np.arange(500.0)
+    for day in (0.0, 0.0, 900.0):
+        assert site.send({"value": x + day}, day=np.full(500, day), x=x) == ()
+    assert site.send({"value": x + 900}, day=np.full(500, 900.0), x=x + 900) == ("x", "score")
+
+
 def test_a_sample_does_not_reveal_which_values_belong_to_one_row(tmp_path):
     site = Site(tmp_path, number("x"))
     site.send(x=np.array([3.0, np.nan, 1.0, 2.0]))

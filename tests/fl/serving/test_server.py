@@ -364,6 +364,8 @@ def test_tokens_and_certificates_change_without_a_restart_and_broken_ones_are_re
         ("two words\n", {b"two words": "default"}),
         ("ehr: one\n", {b"one": "ehr", b"ehr: one": "ehr"}),  # 0.2.0 read the line as one token
         ("ehr: one\r\n\r\n#ehr: old\r\nehr:  two\r\n", {b"one": "ehr", b"two": "ehr"}),
+        ("#tokens\nehr: one\n#lab:two\n", {b"one": "ehr"}),
+        ("ehr: one # radiology\nlab: two\n", "has a space"),
         ("ehr: \n", "line 1 of"),
         ("ehr: one\nlab: one\n", "repeats a token"),
         ("ehr: café\n", "line 1 of"),

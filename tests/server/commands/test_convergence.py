@@ -228,6 +228,19 @@ def test_a_new_schema_needs_the_operators_declaration_and_each_owners_acceptance
     assert (set(fleet.models().values()), fleet.serving().releases[0].state) == ({3}, "halted")
 
 
+def test_a_declaration_is_not_repeated_for_a_model_of_another_task(fleet):
+    fleet.release(1)
+    fleet.settle()
+    fleet.release(3, "--new-schema")
+    fleet.settle()
+    fleet.sites["berlin"].accept()
+    fleet.settle()
+    with fleet.store.write() as session:
+        session.get_one(tables.Model, 3).schema_digest = "another task"
+    fleet.release(2)
+    assert not fleet.serving().releases[0].has_new_schema
+
+
 def test_a_restore_from_before_the_first_release_names_the_sites_that_serve_one(fleet):
     fleet.release(2)
     fleet.settle()

@@ -94,6 +94,16 @@ def test_each_input_that_starts_to_drift_has_one_event(fleet):
         assert [json.loads(event)["inputs"] for event in events] == [["age"], ["crp"], ["score"], ["age"]]
 
 
+def test_drift_that_a_site_carries_from_one_version_to_another_is_not_a_new_event(fleet):
+    for model in (1, 2):
+        fleet.roll_out(model)
+    for number, drift in ((1, ("age", "crp")), (2, ("age",)), (1, ("age", "crp", "ward"))):
+        fleet.report("lyon", number, "active", drift=drift)
+    with fleet.store.read() as session:
+        events = session.scalars(select(Audit.after).where(Audit.action == "model.drift").order_by(Audit.number))
+        assert [json.loads(event)["inputs"] for event in events] == [["age"], ["crp"], ["ward"]]
+
+
 def test_a_release_that_every_site_refuses_sends_a_bounded_number_of_notifications(fleet):
     sites = [f"clinic-{number}" for number in range(MAX_SITES)]
     for site in sites:
