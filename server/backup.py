@@ -213,10 +213,10 @@ def read(file: Path) -> Mapping[str, Any]:
 
 @contextlib.contextmanager
 def _inspected(file: Path) -> Iterator[tuple[Home, Store]]:
-    """Yield a temporary state directory with only a backup's CA, and its store at the current revision."""
+    """Yield a temporary state directory with only a backup's CA and settings, and its store at the current revision."""
     with tempfile.TemporaryDirectory() as folder:
         with _opened(file) as tar, writing(Path(folder)):
-            _extract(tar, Path(folder).resolve(), file, only=(STORE, "ca"))
+            _extract(tar, Path(folder).resolve(), file, only=(STORE, "ca", "server.toml"))
         with contextlib.closing(Store(Path(folder, STORE), directories=())) as store:
             yield Home(Path(folder)), store
 

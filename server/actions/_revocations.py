@@ -17,6 +17,7 @@ from pathlib import Path
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
+from fl.config import read_toml
 from fl.errors import ConfigError
 from fl.secagg.roster import iso
 from server import backup
@@ -68,6 +69,9 @@ def since(file: Path, centre: Registrar) -> Revocations:
             raise ConfigError(f"{file} is a backup of another centre than {centre.home.path}", hint="check --home")
         commands = [*_sites(then, now), *_users(then, now), *_work(then, now)]
         manual = list(_manual_steps(then, now))
+        before, after = read_toml(home.config_file), read_toml(centre.home.config_file)
+        if changed := sorted(key for key in before.keys() | after.keys() if before.get(key) != after.get(key)):
+            manual.append(f"server.toml differs in {', '.join(changed)}; repeat the changes before the centre starts")
         if TransportCA(home.ca).trusted()[0].fingerprint != centre.ca.trusted()[0].fingerprint:
             manual.append("the CA was rotated; run fl server rotate-ca --immediately, and enrol all sites again")
     if str(facts["step"]) > backup._LAST_FORMAT_1_REVISION:  # 0.1.0 suspends nothing, and has no fl server confirm
@@ -141,6 +145,9 @@ def _manual_steps(then: Session, now: Session) -> Iterator[str]:
     for site in sorted({site for site, key in keys if key not in known_keys}):
         yield f"site {site} enrolled after the backup; it needs a token from fl site add or fl site rejoin"
     known_users = set(then.scalars(select(User.name)))
+    admins = select(User.name).where(User.role == "admin", User.disabled_s.is_(None))
+    if (current := set(now.scalars(admins))) and not current & known_users:
+        yield "no admin of the backup remains; add one with fl user add NAME --role admin"
     disabled = select(User.name).where(User.subject.is_not(None), User.disabled_s.is_not(None)).order_by(User.name)
     for name in now.scalars(disabled):
         if name not in known_users:

@@ -110,6 +110,19 @@ def test_a_rotated_ca_is_a_manual_step(actions, tmp_path, capsys):
     assert "rotate-ca" in step
 
 
+def test_changed_settings_and_the_loss_of_every_admin_are_manual_steps(actions, tmp_path):
+    settings = actions.home.config_file.read_text()
+    actions.home.config_file.write_text(settings + "\n[access]\nanonymous_view = true\n")
+    actions.users.add_user(OPERATOR, "zoe", "admin")
+    backup.write(actions.home, file := tmp_path / "before.backup")
+    actions.home.config_file.write_text(settings)
+    actions.users.add_user(OPERATOR, "yan", "admin")
+    actions.users.disable_user(OPERATOR, "zoe")
+    admin, differences = _revocations.since(file, actions.registrar).manual
+    assert "--role admin" in admin
+    assert differences.startswith("server.toml differs in access;")
+
+
 def test_only_the_centre_that_wrote_the_backup_and_ran_on_can_export(actions, tmp_path):
     actions.users.add_user(OPERATOR, "ada")
     backup.write(actions.home, file := tmp_path / "before.backup")
