@@ -3,13 +3,13 @@
 Each link process sends a random instance ID in its ``Hello``, and makes no other call on a connection before that. The
 gateway keeps the link that it has, for as long as data arrives from it; keepalive pings ensure that every 10 s.
 
-================================== ================================================================================
+================================== ==================================================================================
 another instance calls, and        outcome
-================================== ================================================================================
+================================== ==================================================================================
 the kept link is gone or silent    It is kept instead, as after a restart. Any old connection is closed.
 the kept link is alive             It is asked to retry, because it may be the successor of a pod that is stopping.
-that has lasted for ``CONFIRM_S``  It is a duplicate. It is refused and reported, until the site has gone offline.
-================================== ================================================================================
+that has lasted for ``CONFIRM_S``  It is a duplicate. It is refused and reported, until the site has long been offline.
+================================== ==================================================================================
 
 The centre's views learn of a duplicate from the kept link's status report, to which the gateway adds it. Nothing else
 is stored. A refused link says so in its next ``Hello``, so that it does not take over when the gateway restarts.
@@ -40,6 +40,8 @@ ALIVE_S = 1.5 * keepalive.PING_AFTER_S
 """A link from which nothing has arrived for this long is presumed dead."""
 CONFIRM_S = 30.0
 """How long two links may overlap. It is also Kubernetes' default time for a pod to stop."""
+TAKEOVER_S = 600.0
+"""How long a duplicate waits while the site is offline, so that a reboot of the kept machine does not admit it."""
 FORGET_S, MIN_FORGET_S = 90.0, 10.0
 """A link that has stopped calling is forgotten after three of its intervals, within these limits."""
 MAX_OTHERS = 16
@@ -72,6 +74,8 @@ class _Links:
     """Its last status report."""
     duplicate: tuple[str, float] | None = None
     """The address of the duplicate that is reported, and the Unix time from which it is."""
+    vacant_at: float | None = None
+    """When a duplicate first found the site offline."""
 
 
 class Duplicates:
@@ -104,6 +108,8 @@ class Duplicates:
             is_duplicate = was_refused or (other is not None and other.is_duplicate)
             if self._is_taken(site, links, address, is_duplicate=is_duplicate):
                 return self._refuse(site, links, instance, address[0], is_duplicate=is_duplicate)
+            if is_duplicate:
+                log.warning("site %s: admitting the machine at %s, because the other one is gone", site, address[0])
             if links.peers and not self._is_offline(site):
                 keepalive._close_connections(links.peers - {address})
             links.kept, links.peers, links.report = instance, set(), ""
@@ -112,6 +118,7 @@ class Duplicates:
         elif len(links.peers) > MAX_OTHERS:
             links.peers &= keepalive.connected_peers()
         links.peers.add(address)
+        links.vacant_at = None
         return None
 
     def store_report(self, site: str, report: str) -> None:
@@ -153,7 +160,9 @@ class Duplicates:
         if links.kept is None:  # the gateway has restarted, and the link that it kept may be about to reconnect
             return is_duplicate and self._nodes.is_recovering
         if self._is_offline(site):
-            return False
+            if is_duplicate and links.vacant_at is None:
+                links.vacant_at = time.monotonic()
+            return is_duplicate and time.monotonic() - (links.vacant_at or 0.0) < TAKEOVER_S
         return is_duplicate or keepalive._silence_s(links.peers - {address}) < ALIVE_S
 
     def _refuse(self, site: str, links: _Links, instance: str, host: str, *, is_duplicate: bool) -> Refusal:
@@ -168,8 +177,8 @@ class Duplicates:
             return grpc.StatusCode.UNAVAILABLE, "another link of this site is still connected; waiting for it to stop"
         self._update(site, links)
         return grpc.StatusCode.PERMISSION_DENIED, (
-            f"{_DUPLICATE}, and was connected first; stop one of the two, and enrol a copy as a new site, with an "
-            "empty state directory and a token from fl site add"
+            f"{_DUPLICATE}, and was connected first; keep the one whose fl site status shows no gap in its egress "
+            "log, stop the other, and restart this one if it is kept; delete neither state directory"
         )
 
     def _update(self, site: str, links: _Links) -> None:

@@ -52,6 +52,8 @@ def record_contact(site: Site, at_s: float, text: str) -> None:
     is_back = site.disconnected_s is not None or at_s - (site.seen_s or 0.0) > OFFLINE_AFTER_S
     if is_back or " away " in site.standing:
         site.waiting_since_s, site.holds_until_s = at_s, 0.0
+    if site.standing == "active waiting idle":  # it may have been unknown, while the gateway was down
+        site.holds_until_s = 0.0
     if text:
         before, report = report_of(site.report), report_of(text)
         if site.waiting_since_s is None or waits.kind_of(before.waits_for) != waits.kind_of(report.waits_for):

@@ -132,6 +132,8 @@ def _describe(name: str, path: Path, needed_bytes: int) -> DiskSpace:
         total_bytes=total_bytes,
         needed_bytes=needed_bytes,
         level=level,
-        words=words if level == "good" else f"disk space is low: {words}",
+        words=words
+        if level == "good"
+        else f"{'the disk is full' if disk._is_full(path) else 'disk space is low'}: {words}",
         advice="" if level == "good" else "enlarge the volume, or delete finished runs: fl run delete RUN",
     )

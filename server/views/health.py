@@ -58,6 +58,8 @@ RUN_PROBLEMS = {
 
 CENTRE_PHRASES = {"gateway_down": "the gateway is down", "disk_low": "the centre's disk space is low"}
 
+_WAITS_CAUSED_BY = {"gateway_down": "waiting_for_sites", "disk_low": "waiting_for_space"}
+
 SEVERITY_ORDER: tuple[Level, ...] = ("bad", "warn", "idle", "good")
 
 
@@ -188,8 +190,12 @@ def status(
     )
     of_runs = [_of_run(run) for run in runs if run.condition in RUN_PROBLEMS]
     of_releases = sorted(_of_releases(session, now_s, visible), key=_severity_key)[:most]
-    others = [*_of_centre(session, now_s, home), *of_runs, *of_releases]
-    found = sorted([*map(_of_site, rows), *others], key=_severity_key)
+    of_centre = list(_of_centre(session, now_s, home))
+    found = sorted([*of_centre, *map(_of_site, rows), *of_runs, *of_releases], key=_severity_key)
+    # A run that waits because of the centre has no row of its own; the lists of runs show its wait.
+    explained = {_WAITS_CAUSED_BY[problem.kind] for problem in of_centre if problem.level == "bad"}
+    others = [*of_centre, *(_of_run(run) for run in runs if run.condition in RUN_PROBLEMS.keys() - explained)]
+    others += of_releases
     kinds = Count[str]()  # counts all sites, not only the listed ones
     for condition, number in conditions.items():
         kinds[_groups.kind_of(condition)] += number
@@ -249,7 +255,8 @@ def _of_group(group: _groups.Group, now_s: float) -> Problem:
     shown, unnamed = ", ".join(group.sites[:_MAX_NAMED]), group.size - len(group.sites[:_MAX_NAMED])
     names = f"{shown} and {count(unnamed)} more" if shown and unnamed else shown
     level: Level = "bad" if group.kind in ("away", "failing", "expired") else "warn"
-    phrase = SITE_PHRASES[group.kind][group.size > 1]
+    label = group.example.label if group.example else ""
+    phrase = SITE_PHRASES[label if label in _LABELLED else group.kind][group.size > 1]
     cause, command = phrase + f": {names}" * bool(names), "fl site list"
     if group.since_s is not None:
         cause = f"went offline at {clock(group.since_s, now_s)}: {names}"
@@ -257,7 +264,7 @@ def _of_group(group: _groups.Group, now_s: float) -> Problem:
     elif group.example:
         example = _of_site(group.example)
         level, cause = example.level, f"{cause}; {example.subject}: {example.cause}"
-        command = example.command.replace(example.subject, "ID")
+        command = re.sub(rf"(fl site \w+) {re.escape(example.subject)}\b", r"\1 ID", example.command)
     return Problem(
         kind=group.kind,
         level=level,

@@ -102,7 +102,7 @@ def _progress(run: Run, now_s: float, summary: RunSummary | None) -> str:
         case "running" if is_open_ended:
             return f"running, {rounds} so far"
         case "running" if planned:
-            return f"round {min(run.rounds_done + 1, planned)} of {planned}"
+            return f"round {min(run.rounds_done + 1, planned):,} of {planned:,}"
         case "running":
             return f"running for {since}"
         case "interrupted":

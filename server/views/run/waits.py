@@ -32,6 +32,8 @@ MAX_NAMED_SITES = 3
 
 MAX_SITES_IN_QUERY = 1000
 
+_LOST = "too many sites have failed for this attempt to succeed"
+
 MAX_ROUND_GAP_S = 30.0
 """The longest time without a round that does not count as waiting, if the run may be busy with something else."""
 
@@ -45,7 +47,7 @@ class Waits:
     round: int
     answered: int
     asked: int
-    """Size of the round's cohort, or of the rest of it in a secure round; 0 while the run waits for offline sites."""
+    """Size of the round's cohort; 0 while the run waits for offline sites."""
     sites: tuple[str, ...]
     """The sites that have not replied yet, at most 100."""
     since_s: float
@@ -206,19 +208,20 @@ def _for_replies(session: Session, now_s: float, run: Run, released_s: float) ->
         sites, size = tuple(site for site, _, _ in asked), newest.cohort
         if phase == "secagg":
             common["stage"], common["answered"], sites = _open_stage(session, run, newest, sites)
-            size = 0 if run.is_app else common["answered"] + len(sites)  # an app's replies are not recorded
+            size = 0 if run.is_app else size  # an app's replies are not recorded
         possible = common["answered"] + len(available.intersection(sites))
         lacks_quorum = phase != "evaluate" and not run.is_app and possible < newest.quorum
         # The later stages of a secure round need only a threshold of the sites.
         lacks_quorum &= newest.stage not in ("mask", "agree", "unmask")
-        if lacks_quorum and available.issuperset(sites):  # the attempt is lost, because others have failed
+        if is_lost := lacks_quorum and available.issuperset(sites):  # others have failed
             if for_sites := _for_sites(session, now_s, run, newest, released_s):
                 return for_sites
             lacks_quorum = False
         until_s = None if phase == "evaluate" else newest.until_s
         transfers = _slow_transfers(session, now_s, sites)
+        parts = f"waits for {format_site_names(sites)}{_until(until_s, now_s)}", transfers, _LOST * is_lost
         return Waits(
-            words=f"waits for {format_site_names(sites)}{_until(until_s, now_s)}{'; ' * bool(transfers)}{transfers}",
+            words="; ".join(filter(None, parts)),
             transfer_words=transfers,
             asked=0 if phase == "evaluate" else size,
             sites=sites[:100],
@@ -297,10 +300,12 @@ def _for_sites(session: Session, now_s: float, run: Run, newest: Round | None, r
     if newest:
         rows = (RoundReply.run == run.number, RoundReply.round == newest.number)
         last_s = session.scalar(select(func.max(RoundReply.at_s)).where(*rows))
-        since_s = max(since_s, newest.committed_s or last_s or 0.0)
         if newest.state == "abandoned":  # a site may lack the space for this round without having a full disk
-            failed = (RoundReply.attempt == newest.attempts, RoundReply.code == "disk_full")
-            full.update(session.scalars(select(RoundReply.site).where(*rows, *failed)))
+            failed = (*rows, RoundReply.code == "disk_full")
+            full.update(session.scalars(select(RoundReply.site).where(*failed, RoundReply.attempt == newest.attempts)))
+            if full:  # the engine's timeout runs from the first of these failures
+                last_s = session.scalar(select(func.min(RoundReply.at_s)).where(*failed))
+        since_s = max(since_s, newest.committed_s or last_s or 0.0)
     if now_s - since_s < MAX_ROUND_GAP_S and not run.run_kind.has_rounds and run.run_kind.step != "sum":
         return None  # a query may need fewer sites than a round
     from fl.aggregation.cohort import min_sites_online  # imported late: clients do not need the engine
@@ -308,13 +313,16 @@ def _for_sites(session: Session, now_s: float, run: Run, newest: Round | None, r
     from fl.secagg.parameters import MIN_SITES
 
     config = load(RoundConfig, run.run_file.get("round", {}), table="round")
-    online = set(session.scalars(select(Site.id).where(_is_available(session, now_s)))) - full
+    online = set(session.scalars(select(Site.id).where(_is_available(session, now_s))))
     cohort = json.loads(run.summary or "{}").get("cohort", ())  # of an analysis
-    count = len(online.intersection(cohort or config.sites or online))
+    online.intersection_update(cohort or config.sites or online)
+    count = len(online - full)
     needed = min_sites_online(config, count, minimum=MIN_SITES if run.run_file.get("secagg") is not None else 1)
     needed = len(cohort) or max(needed, newest.quorum if newest and full else 0)
     if count >= needed:  # it is busy outside a round: with a query, say, or an evaluation
         return None
+    if len(online | full) < needed:  # no request is sent, so an earlier failure says nothing about the disks now
+        full.clear()
     return _for_offline_sites(now_s, run, since_s, since_s + config.wait_s, full | _without_space(session, now_s, run))
 
 

@@ -104,6 +104,7 @@ class Facts:
     """Whether the gateway records its heartbeat, and therefore also which sites are offline."""
     is_store_full: bool = False
     """Whether the store's disk is full, so that the gateway may be unable to record contacts."""
+    is_gateway_down: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -204,7 +205,7 @@ def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
         if now_s - site.changed_s < FIRST_CONTACT_S:
             return SiteCondition("away", "idle", description, label="starting")
         return SiteCondition("away", "warn", description, AT_THE_SITE, since_s=site.changed_s)
-    if not is_offline(site, now_s):
+    if not (is_offline(site, now_s) or facts.is_gateway_down):
         return None
     if site.disconnected_s is None and facts.has_heartbeat:
         cause = "disk is full" if facts.is_store_full else "gateway was down"
@@ -253,7 +254,9 @@ def _activity(report: SiteReport, work: Work | None, run: str) -> SiteCondition:
     """Return the condition of a site without a problem."""
     if work is not None:
         verb = {"evaluate": "evaluating", "secagg": "training, masked,"}.get(work.phase, "training")
-        return SiteCondition("training", "good", f"{verb} round {work.round} of {run}" if run else "training", run=run)
+        return SiteCondition(
+            "training", "good", f"{verb} round {work.round:,} of {run}" if run else "training", run=run
+        )
     wait = waits.kind_of(report.waits_for)
     if wait == "upload":
         return SiteCondition("training", "good", "uploading a reply")

@@ -346,12 +346,12 @@ def rows_of(session: Session, now_s: float, sites: Sequence[Site], visible: Visi
     return [
         row_of(facts, now_s, sums, visible)
         for first in range(0, len(sites), BATCH_SIZE)
-        for facts, sums in facts_of(session, sites[first : first + BATCH_SIZE], visible=visible)
+        for facts, sums in facts_of(session, sites[first : first + BATCH_SIZE], visible=visible, now_s=now_s)
     ]
 
 
 def facts_of(
-    session: Session, sites: Sequence[Site], *, visible: Visible = None
+    session: Session, sites: Sequence[Site], *, visible: Visible = None, now_s: float = 0.0
 ) -> Iterator[tuple[condition.Facts, tuple[int, int]]]:
     """Yield the stored facts of each site, with its uploaded and downloaded bytes."""
     numbers, ids = [site.number for site in sites], [site.id for site in sites]
@@ -379,7 +379,7 @@ def facts_of(
     by_sum = {site: (int(up or 0), int(down or 0)) for site, up, down in session.execute(sums)}
     work, failures = _work(session, ids), _failures(session, ids)
     has_heartbeat = session.scalar(select(GatewayHeartbeat.number)) is not None
-    is_store_full = _is_store_full(session)
+    is_store_full, is_gateway_down = _is_store_full(session), gateway_down_since(session, now_s) is not None
     for site, report in zip(sites, _reports(session, sites, visible), strict=True):
         facts = condition.Facts(
             site=site,
@@ -392,6 +392,7 @@ def facts_of(
             succeeded_s=_last_success_s(session, site.id) if condition.needs_last_success(report) else 0.0,
             has_heartbeat=has_heartbeat,
             is_store_full=is_store_full,
+            is_gateway_down=is_gateway_down,
         )
         yield facts, by_sum.get(site.number, (0, 0))
 

@@ -19,7 +19,7 @@ from fl.errors import FLError
 from server.store import Store
 from server.store.tables import Site, Tally
 from server.views.site import condition
-from server.views.site.fleet import facts_of, row_of, search_text, status_key
+from server.views.site.fleet import facts_of, gateway_down_since, row_of, search_text, status_key
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +28,7 @@ BATCH_SIZE = 250
 """Sites per transaction; bounded because the transaction blocks other writers."""
 
 _ANY_STALE = select(Site.number).where(Site.holds_until_s <= bindparam("now_s")).order_by(Site.holds_until_s).limit(1)
+_IS_GOOD = Site.standing.in_(("active ready good", "active training good"))
 
 
 def refresh_forever(store: Store, ended: threading.Event, changed: Callable[[str], None] = lambda site: None) -> None:
@@ -57,12 +58,16 @@ def refresh_stale(store: Store, now_s: float) -> list[str] | None:
         StorageError: If the store cannot be written.
     """
     with store.read() as session:
-        if session.scalar(_ANY_STALE, {"now_s": now_s}) is None:
+        is_down = gateway_down_since(session, now_s) is not None
+        is_outdated = is_down and session.scalar(select(Site.number).where(_IS_GOOD).limit(1)) is not None
+        if not is_outdated and session.scalar(_ANY_STALE, {"now_s": now_s}) is None:
             return None
     due = select(Site).where(Site.holds_until_s <= now_s).order_by(Site.holds_until_s).limit(BATCH_SIZE)
     deltas, changed, values = Count[str](), [], []
     with store.write() as session:
-        for facts, _ in facts_of(session, session.scalars(due).all()):
+        if is_outdated:  # without the gateway, no site is known to be healthy
+            session.execute(update(Site).where(_IS_GOOD).values(holds_until_s=0.0))
+        for facts, _ in facts_of(session, session.scalars(due).all(), now_s=now_s):
             row, before = row_of(facts, now_s), facts.site.standing
             values.append(
                 {

@@ -97,6 +97,8 @@ def test_a_duplicate_takes_over_only_when_the_site_is_offline(centre, monkeypatc
     restarted.close()
     monkeypatch.setattr(presence, "GRACE_S", 0.0)
     wait_until(lambda: centre.registry.offline)
+    assert copy.hello() == REFUSED  # the other machine may be rebooting
+    monkeypatch.setattr(_duplicates, "TAKEOVER_S", 0.0)
     assert (copy.hello(), copy.report(), stored(centre).duplicate) == (None, "", None)
 
 

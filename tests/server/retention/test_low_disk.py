@@ -58,7 +58,8 @@ def observed(centre):
     http = centre.control_plane.client()
     problems = [it["level"] for it in http.get("/api/v1/status").json()["troubles"] if it["kind"] == "disk_low"]
     assert problems == ([] if volume.level == "good" else [volume.level])
-    assert ("disk space is low" in http.get("/", headers={"accept": "text/html"}).text) == bool(problems)
+    page = http.get("/", headers={"accept": "text/html"}).text
+    assert ("disk space is low" in page or "the disk is full" in page) == bool(problems)
     value = ("good", "warn", "bad").index(volume.level)
     assert f'fedfleet_disk_low{{volume="state"}} {value}.0' in http.get("/metrics").text
     return volume.level
