@@ -219,7 +219,7 @@ class _Exchange:
         Closing a connection with unread data resets it, and the client then loses the response. The connection's
         deadline limits the time that this takes.
         """
-        # Whether the body will follow is unknown, so the next request could not be told from it.
+        # Whether the body will follow is unknown, so the next request would be indistinguishable from it.
         is_refused = self._awaits_continue
         start = _start(response, close=self._must_close or is_refused)
         if response.code == 405:
