@@ -129,7 +129,7 @@ class Kube:
         """The last lines that a pod printed."""
         try:
             more = {"container": container} if container else {}
-            return self.core.read_namespaced_pod_log(pod, namespace, tail_lines=lines, **more)
+            return self.core.read_namespaced_pod_log(pod, namespace, tail_lines=lines, **more) or ""  # None if empty
         except ApiException as err:
             return f"(no logs: {err.reason})"
 
