@@ -185,7 +185,7 @@ def test_runs_wait_for_their_sites_while_the_gateway_is_dead(it):
         assert [row.condition for row in it.rows()] == ["waiting_for_sites"] * 2
         it.check_runs("waiting_for_sites", "waits for", "waits for")
         assert not [problem for problem in it.problems() if problem[1] in SITES]
-        assert [problem.kind for problem in it.client.status().grouped] == ["gateway_down"]
+        it.wait(lambda: [row.kind for row in it.client.status().grouped] == ["gateway_down"], "one row for the cause")
         it.wait(lambda: "good" not in it.client.status().levels, "that no site counts as healthy")
         status, text, ready = it.at_site("site-1")
         assert (status, ready, "connection refused" in text) == (4, 503, True)
