@@ -138,10 +138,10 @@ def test_the_page_of_a_large_run_is_bounded_and_notes_the_truncation(
     assert len(html) < 4_000_000
     text = Page(html).text
     if num_rounds > view.MAX_ROUNDS:
-        assert "Showing the latest 1 000 of 5 000 rounds." in text
+        assert "Showing the latest 1,000 of 5,000 rounds." in text
     if num_sites > view.MAX_SITES:
-        assert "Showing the 500 of 5 000 sites with the most problems." in text
-        assert "4 000 more sites" in text
+        assert "Showing the 500 of 5,000 sites with the most problems." in text
+        assert "4,000 more sites" in text
     if num_rounds * num_sites > timeline.MAX_LANES:
         assert re.search("Showing the latest .* rounds", text)
 

@@ -87,6 +87,9 @@ class Centre:
                 now_s, run.rounds_done = times["committed_s"], index
             if run.rounds_done == run.rounds_wanted:
                 run.state, run.finished_s = "completed", now_s
+            else:  # its sites have just replied
+                for site in session.scalars(select(Site)):
+                    site.seen_s = now_s
         return now_s
 
     def add_run(self, config=None, *, start_s=NOW_S - DAY_S, project="default", **options):

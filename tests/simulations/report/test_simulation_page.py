@@ -119,7 +119,7 @@ def test_only_the_most_severe_of_many_problems_are_shown_with_a_note(run: Path) 
     unread = tuple(Unread(Path(f"run-{number}"), "it is damaged") for number in range(1000))
     page = Page(render(compare_found(Found((read_trial(run),), unread)), title="many"))
     assert sum("is excluded" in text for text in page.texts) == MAX_CONCERNS
-    assert f"Showing the {MAX_CONCERNS} most severe of 1 000." in page.text  # Page makes all white space alike
+    assert f"Showing the {MAX_CONCERNS} most severe of 1,000." in page.text
 
 
 def test_the_report_is_written_next_to_the_journals_by_default(
