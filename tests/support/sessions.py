@@ -51,7 +51,7 @@ SERVING = {
 """Commands that run until Ctrl-C, each with the text that it prints when ready."""
 
 ELSEWHERE = {
-    "a cluster": ("kubectl ", "chart=", "helm ", "fl site check-cluster ", "fl site enrol "),
+    "a cluster": ("kubectl ", "chart=", "helm upgrade ", "helm get ", "fl site check-cluster ", "fl site enrol "),
     "a centre in a cluster": ('centre="kubectl ', "token=$($centre ", '  printf %s "$token" | kubectl '),
     "a host of one's own": ("useradd ", "install -d ", "echo 'ssh-", "echo 'fleet ", "fl fleet trust "),
     "a registry": ("pip install ", "skopeo ", "podman build ", "cp ../my-app/", "PYTHON=python3.11 "),

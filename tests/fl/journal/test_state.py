@@ -197,7 +197,7 @@ ABSENCES = {
     "missed two deadlines": ([*a_round(2, "ab", "b"), *a_round(3, "ab", "b")], "silent"),
     "failed": (a_round(2, "ab", "b", event("reply_failed", round=2, phase="train", code="error")), "error"),
     "offline": (a_round(2, "b", "b"), "site_lost"),
-    "silent, then offline": ([*a_round(2, "ab", "b"), *a_round(3, "b", "b")], "silent"),
+    "silent, then offline": ([*a_round(2, "ab", "b"), *a_round(3, "b", "b")], "site_lost"),
     "not sampled": (a_round(2, "b", "b", online=2), None),
     "over-selected": (a_round(2, "ab", "b", wanted=1), None),
     "closed early": (a_round(2, "ab", "b", because=LINGERED), None),
