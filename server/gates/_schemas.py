@@ -13,8 +13,9 @@ from pathlib import Path
 from sqlalchemy.orm import Session
 
 from fl.arrays import ArrayFile
+from fl.config._task_specs import ANALYSES
 from fl.predict import compatibility
-from fl.predict.manifest import Input, Manifest
+from fl.predict.manifest import Manifest
 from fl.runfile import options
 from fl.system._formatting import join_names
 from fl.tasks import registry
@@ -52,12 +53,12 @@ def refusal(session: Session, home: Home, project: str, alias: str, model: int, 
 def schema_of(model: TrainedModel) -> Manifest | None:
     """Return what ``compatibility`` compares of a model's export; ``None`` if the centre cannot know it."""
     from fl.analyses import _manifest
-    from fl.tasks.builtin.tabular_data import TabularData
+    from fl.tasks.builtin import _schemas
 
     table = {} if model.row.app else dict(model.run_file["task"])
     if (name := table.get("name")) not in registry.BUILT_IN:
         return None
-    if name in ("glm", "cox", "gbdt"):
+    if name in ANALYSES and ANALYSES[name].has_model:
         return _manifest.manifest_of(registry.create(name, options(table)), name)  # type: ignore[arg-type]
     agreed = {}
     if Path(model.row.path).is_file():
@@ -65,15 +66,4 @@ def schema_of(model: TrainedModel) -> Manifest | None:
             agreed = standardisation.of_model(file)
     elif "found" in (model.run_file.get("data") or {}).values():  # a backup has only the models with an alias
         return None
-    if name == "tabular":
-        task = registry.create(name, options(table)).with_options(agreed)
-        assert isinstance(task, TabularData)
-        return Manifest(task=name, inputs=task._manifest_inputs(), classes=task.classes)
-    # The modules of these tasks import torch.
-    classes = tuple(range(10) if name == "digits" else (table | agreed).get("classes", ()))
-    inputs = {
-        "digits": Input(name="images", kind="tensor", shape=(8, 8), dtype="float32"),
-        "images": Input(name="image", kind="image"),
-        "text": Input(name=table.get("text", "text"), kind="text"),
-    }
-    return Manifest(task=name, inputs=(inputs[name],), classes=classes) if classes and name in inputs else None
+    return _schemas.schema_of(name, options(table), agreed)

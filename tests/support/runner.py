@@ -11,6 +11,7 @@ import pytest
 import tomli_w
 
 from edge.runner.config import command
+from edge.runner.warm.threads import SINGLE_THREAD_ENV
 from edge.spool.datagrams import send
 from fl.system import processes
 from tests.support.inbox import DirectNode
@@ -48,6 +49,8 @@ class Site:
         (self.home / "runner.sock").unlink(missing_ok=True)
         with self.log.open("ab") as log:
             env = processes.environment(home=self.home / "flower")
+            # An earlier test may have imported the pods' agent, which sets these in this process.
+            env = {name: value for name, value in env.items() if name not in SINGLE_THREAD_ENV}
             self.process = subprocess.Popen(argv, env=env, stdout=log, stderr=log)
         wait_until((self.home / "runner.sock").exists, within_s, "the runner did not start")
 
