@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import importlib.metadata
 import logging
 import random
@@ -21,6 +22,7 @@ from collections.abc import AsyncIterator, Callable
 import grpc
 
 from edge.connection import dial
+from edge.connection._striping import StripesFailedError, Striping
 from edge.connection.certificate import credentials, ends_s, read_authorities
 from edge.connection.diagnosis import describe_error, diagnose
 from edge.connection.dial import OPTIONS as OPTIONS
@@ -30,6 +32,7 @@ from edge.egress import ledger_guard
 from edge.home import Home, SiteFile
 from fl.errors import FLError, RefusedError, UnreachableError
 from fl.link import flow_control, keepalive, link_pb2, link_pb2_grpc, waits, windows
+from fl.link._stripes import STRIPES_KEY
 from fl.link.chunks import stub_of
 from fl.system._backoff import backoff_s
 
@@ -64,6 +67,7 @@ class Connection:
     """Set when the connection has failed, or has been replaced after a renewal."""
     ends_s: float | None = None
     """Unix time at which this connection's client certificate expires."""
+    _striping: Striping = dataclasses.field(default_factory=Striping, kw_only=True)
 
 
 class Channel:
@@ -204,6 +208,11 @@ class Channel:
         is_quarantined = reply.state == "quarantined"
         self.refused = (reply.message or "the operator has put this site in quarantine") if is_quarantined else ""
 
+    def _note_call(self, took_s: float) -> None:
+        """Refine the round-trip time, which the handshake overestimates while the gateway is busy."""
+        if self._current is not None:
+            self._current._striping.rtt_s = min(self._current._striping.rtt_s, took_s)
+
     def _set_refused(self, reason: str) -> None:
         if self.refused != reason:
             self._log(f"the centre refuses this site: {reason}")
@@ -251,7 +260,8 @@ class Channel:
     async def _handshake(self, address: str, server_name: str, *, has_large_window: bool = True) -> Connection:
         until_s = ends_s(self.home)
         chosen = (*options(self.site, server_name), *(windows.OPTIONS if has_large_window else ()))
-        channel = grpc.aio.secure_channel(target(address), credentials(self.home), chosen)
+        dial_again = functools.partial(grpc.aio.secure_channel, target(address), credentials(self.home), chosen)
+        channel = dial_again()
         stub = stub_of(channel)
         request = link_pb2.HelloRequest(
             version=importlib.metadata.version("fedfleet"),
@@ -285,7 +295,9 @@ class Channel:
         except BaseException:
             await channel.close()
             raise
-        return Connection(address, channel, stub, hello, now_s, ends_s=until_s)
+        has_stripes = any(key == STRIPES_KEY for key, _ in trailer or ())
+        striping = Striping((now_s - sent_s) / 3, dial_again if has_stripes else None)  # TCP, TLS and the call
+        return Connection(address, channel, stub, hello, now_s, ends_s=until_s, _striping=striping)
 
     @contextlib.asynccontextmanager
     async def calling(self, wait_s: float | None = None) -> AsyncIterator[link_pb2_grpc.LinkAsyncStub]:
@@ -307,6 +319,8 @@ class Channel:
             raise LostError(self.wait_reason or "no connection to the centre")
         try:
             yield connection.stub
+        except StripesFailedError as err:
+            raise LostError("an additional connection has failed") from err
         except grpc.aio.AioRpcError as err:
             raise self._error(connection, err) from err
         except grpc.aio.UsageError as err:  # the channel was closed before the call

@@ -21,11 +21,13 @@ import logging
 import math
 import os
 import shutil
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Mapping
 from pathlib import Path
 
+from edge.connection._striping import Striping
 from edge.connection.centre import STALLED_S, CentreClient
 from edge.connection.channel import JITTER, LostError
+from edge.connection.limits import Bucket
 from edge.spool import datagrams
 from fl.console import human_bytes
 from fl.errors import FLError, RefusedError, StorageError
@@ -100,6 +102,7 @@ class Files:
 
         A daily budget is not spent on a message that the site has not accepted yet.
         """
+        self._sizes.setdefault(digest, (size_bytes, 0))
         needed = self._missing_bytes(digest, size_bytes) + size_bytes
         return self._centre.limits.bytes_left() is None and needed <= shutil.disk_usage(self.directory).free
 
@@ -252,9 +255,11 @@ class Files:
             piece_bytes=limits.down.piece_bytes(PIECE_BYTES),
         )
         size, received_bytes = None, file.size_bytes
+        left_bytes = self._sizes.get(file.digest, (0, 0))[0] - received_bytes
         try:
             async with (
-                self._centre.channel.downloading() as stub,
+                self._centre.channel.downloading() as single,
+                self._striped(single, left_bytes, limits.down) as (stub, is_limited),
                 contextlib.aclosing(file_pieces(stub, file_request)) as pieces,
                 file.appending() as append,
             ):
@@ -266,14 +271,14 @@ class Files:
                         if piece.state.refusal:
                             raise RefusedError(piece.state.refusal)
                         size = piece.state.size_bytes
-                        self._sizes.setdefault(file.digest, (size, 0))
+                        self._sizes[file.digest] = size, self._sizes.get(file.digest, (0, 0))[1]
                     if data := piece.data:
                         await append(data)
                         limits.count(down=len(data))
                         received_bytes += len(data)  # the file lags behind by one chunk
                         self._note_progress(file.digest, received_bytes)
                         await limits.down.acquire(len(data))
-                        if limits.closed():
+                        if limits.closed() or is_limited((size or 0) - received_bytes):
                             break
         except LostError:
             return False
@@ -285,6 +290,21 @@ class Files:
             await asyncio.sleep(REFUSED_S)  # the site is refused, not the file, and may be approved again
             return False
         return size is not None and file.size_bytes >= size
+
+    @contextlib.asynccontextmanager
+    async def _striped(
+        self, single: link_pb2_grpc.LinkAsyncStub, left_bytes: int, bucket: Bucket
+    ) -> AsyncIterator[tuple[link_pb2_grpc.LinkAsyncStub, Callable[[int], bool]]]:
+        """Yield the stub for the rest of a file, and a function that says when to resume it on several connections."""
+        channel, max_bytes_per_s = self._centre.channel, bucket._rate() or math.inf
+        # A download that changes connections discards what is in transit, which a daily budget could not count.
+        has_budget = self._centre.limits.bytes_left() is not None
+        striping = Striping() if has_budget or channel.connection is None else channel.connection._striping
+        if striping.is_useful(left_bytes, max_bytes_per_s):
+            async with striping.connect(channel.max_download_window_bytes) as stub:
+                yield stub, lambda left_bytes: False
+        else:
+            yield single, striping.watch(max_bytes_per_s)
 
     def _evict(self, newest: Path, max_cached: int = CACHED_MODELS, *, reuses: bool = False) -> None:
         """Remove all but the protected and the newest files, and abandoned partial downloads.
@@ -348,9 +368,13 @@ class Files:
             while not state.is_whole and not state.refusal:
                 file_request.offset = state.offset
                 limits.remaining[path.name] = 0, size - state.offset
-                async with limits.transferring(), self._centre.channel.calling() as stub:
-                    state = await stub.PutFile(self._read(path, file_request), timeout=STALLED_S)  # type: ignore[arg-type]
-                if state.offset <= file_request.offset:  # otherwise the owner's limits have paused it
+                async with (
+                    limits.transferring(),
+                    self._centre.channel.calling() as single,
+                    self._striped(single, size - state.offset, limits.up) as (stub, is_limited),
+                ):
+                    state = await stub.PutFile(self._read(path, file_request, is_limited), timeout=STALLED_S)  # type: ignore[arg-type]
+                if state.offset <= file_request.offset:  # otherwise it has paused, or continues on several connections
                     break
         finally:
             limits.remaining.pop(path.name, None)
@@ -364,13 +388,15 @@ class Files:
             discard(path)
         return state.is_whole
 
-    async def _read(self, path: Path, file_request: link.FileAsk) -> AsyncIterator[Piece]:
-        """Yield the remaining chunks of a file while the owner's limits allow."""
+    async def _read(
+        self, path: Path, file_request: link.FileAsk, is_limited: Callable[[int], bool]
+    ) -> AsyncIterator[Piece]:
+        """Yield the remaining chunks of a file while the owner's limits allow, and until ``is_limited``."""
         limits = self._centre.limits
         yield link.FilePiece(ask=file_request)
         with path.open("rb", buffering=0) as file:
             file.seek(file_request.offset)
-            while not limits.closed():
+            while not (limits.closed() or is_limited(file_request.size_bytes - file.tell())):
                 left = limits.bytes_left()
                 data = file.read(min(limits.up.piece_bytes(PIECE_BYTES), PIECE_BYTES if left is None else left))
                 if not data:

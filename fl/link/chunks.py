@@ -12,6 +12,7 @@ from typing import Any, cast
 import grpc
 
 from fl.link import flow_control, link_pb2_grpc
+from fl.link._stripes import STRIPES_KEY
 from fl.link.framing import DataPiece as DataPiece
 from fl.link.framing import Piece as Piece
 from fl.link.framing import field_header
@@ -108,5 +109,5 @@ class PieceInterceptor(grpc.aio.ServerInterceptor):
 
 async def _announce_windows(handler: flow_control.Handler, request: Any, context: Any) -> Any:
     reply = await handler(request, context)
-    context.set_trailing_metadata(flow_control.metadata_of(FIRST_UPLOAD_BYTES))
+    context.set_trailing_metadata((*flow_control.metadata_of(FIRST_UPLOAD_BYTES), (STRIPES_KEY, "1")))
     return reply

@@ -89,7 +89,8 @@ class Download:
         request = self._request
         chunk_bytes = min(max(request.piece_bytes, MIN_PIECE_BYTES), PIECE_BYTES)
         end = min(file_bytes, request.size_bytes or file_bytes)
-        return (end - request.offset - 1) // chunk_bytes * chunk_bytes
+        last_chunk = (end - request.offset - 1) // chunk_bytes
+        return (last_chunk - request.stripe) // max(1, request.stripes) * chunk_bytes
 
     def cancel(self) -> None:
         """Cancel the call, unless it has ended."""

@@ -373,6 +373,9 @@ class FileAsk(_message.Message):
     OFFSET_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     PIECE_BYTES_FIELD_NUMBER: _builtins.int
+    STRIPES_FIELD_NUMBER: _builtins.int
+    STRIPE_FIELD_NUMBER: _builtins.int
+    TRANSFER_FIELD_NUMBER: _builtins.int
     message_id: _builtins.str
     """the message to which, or to whose reply, the file is attached; empty for a release"""
     digest: _builtins.str
@@ -383,6 +386,12 @@ class FileAsk(_message.Message):
     """total size, for an upload; for a download, the offset at which to stop, or 0"""
     piece_bytes: _builtins.int
     """maximum chunk size for a download"""
+    stripes: _builtins.int
+    """number of calls that carry the chunks in turn, or 0; see fl.link._stripes"""
+    stripe: _builtins.int
+    """this call's place among them, from 0"""
+    transfer: _builtins.int
+    """for a striped upload: a random number that its calls share"""
     def __init__(
         self,
         *,
@@ -391,10 +400,13 @@ class FileAsk(_message.Message):
         offset: _builtins.int = ...,
         size_bytes: _builtins.int = ...,
         piece_bytes: _builtins.int = ...,
+        stripes: _builtins.int = ...,
+        stripe: _builtins.int = ...,
+        transfer: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "message_id", b"message_id", "offset", b"offset", "piece_bytes", b"piece_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "message_id", b"message_id", "offset", b"offset", "piece_bytes", b"piece_bytes", "size_bytes", b"size_bytes", "stripe", b"stripe", "stripes", b"stripes", "transfer", b"transfer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

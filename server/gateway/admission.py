@@ -109,6 +109,7 @@ class Admission:
         *,
         renews_lease: bool = True,
         check: Callable[[Admitted], tuple[grpc.StatusCode, str] | None] = lambda admitted: None,
+        is_file: bool = False,
     ) -> AsyncIterator[tuple[Admitted, Node]]:
         """Admit a site's call for the duration of the block, or abort it with a gRPC status.
 
@@ -116,6 +117,7 @@ class Admission:
             context: The call.
             renews_lease: False for calls that a link makes also while its SuperNode is down.
             check: Returns the status with which to refuse the call, which then is no contact with the site.
+            is_file: Whether it transfers a file. Its connection may end with it, while the site stays connected.
         """
         der = certificate(context)
         try:
@@ -142,7 +144,9 @@ class Admission:
             await abort(context, *refusal)
         node = self._nodes.of(admitted, der)
         node.open_calls += 1
-        node.peer, node.connected_at, node.is_offline = context.peer(), time.monotonic(), False
+        node.connected_at, node.is_offline = time.monotonic(), False
+        if not (is_file and node.peer):
+            node.peer = context.peer()
         if renews_lease:
             node.calls += 1
             node.contact_at = time.monotonic()

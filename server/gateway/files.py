@@ -23,6 +23,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection
 from pathlib import Path
 
 from fl.errors import FLError, RefusedError, StorageError
+from fl.link import _stripes
 from fl.link import link_pb2 as link
 from fl.link.chunks import DataPiece, Piece
 from fl.link.files import (
@@ -88,8 +89,9 @@ class Files:
         """Stream a file that the site may download, and count its bytes for a run; run 0 means outside any run.
 
         Raises:
-            RefusedError: If the file no longer exists.
+            RefusedError: If the file no longer exists, or the stripe is invalid.
         """
+        _stripes.check(ask)
         piece_bytes = min(max(ask.piece_bytes, MIN_PIECE_BYTES), PIECE_BYTES)
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -100,8 +102,9 @@ class Files:
             state = link.FileState(offset=offset, size_bytes=size, status=200)
             yield link.FilePiece(state=state)
             end = min(size, ask.size_bytes or size)
+            offset += ask.stripe * piece_bytes
             while offset < end and (data := await _read(descriptor, min(piece_bytes, end - offset), offset)):
-                offset += len(data)
+                offset += len(data) + max(0, ask.stripes - 1) * piece_bytes
                 self._counters.add(site, run_id, down=len(data))
                 yield DataPiece(data)
         finally:

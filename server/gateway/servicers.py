@@ -7,6 +7,7 @@ that is not allowed gets status 403 with the reason, and one that should be retr
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import time
 from collections.abc import AsyncIterator
@@ -15,8 +16,8 @@ from typing import TypeVar
 import grpc
 
 from fl.errors import FLError, RefusedError, StorageError
+from fl.link import _stripes, link_pb2_grpc, report, waits
 from fl.link import link_pb2 as link
-from fl.link import link_pb2_grpc, report, waits
 from fl.link.chunks import Piece
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.files import FORBIDDEN, UNAVAILABLE
@@ -60,6 +61,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
         self._version, self._flower = version, flower
         self._releases = releases or ReleaseDelivery()
         self._exchange = Exchange(config, admission, calls.router, counters)
+        self._uploads = _stripes.Uploads()
         self.duplicates = Duplicates(admission._nodes, admission.registry)
         self._protocol = PROTOCOL if config.route == "direct" else DIRECT_PROTOCOL - 1
 
@@ -146,11 +148,12 @@ class LinkService(link_pb2_grpc.LinkServicer):
 
     async def GetFile(self, request: link.FileAsk, context: Context) -> AsyncIterator[Piece]:  # type: ignore[override]
         """Download the model file of a message or of a release."""
-        async with self._admission.admit(context, renews_lease=bool(request.message_id)) as (admitted, node):
+        is_for_run = bool(request.message_id)
+        async with self._admission.admit(context, renews_lease=is_for_run, is_file=True) as (admitted, node):
             has_begun = False
             try:
                 transfers = self._calls.files(node)
-                if request.message_id:
+                if is_for_run:
                     pieces = transfers.stream_download(node, request)
                 else:
                     pieces = self._releases.stream_download(admitted, node, request, transfers)
@@ -174,13 +177,14 @@ class LinkService(link_pb2_grpc.LinkServicer):
 
     async def PutFile(self, request_iterator: AsyncIterator[link.FilePiece], context: Context) -> link.FileState:
         """Upload an update or a masked vector as a file."""
-        async with self._admission.admit(context) as (admitted, node):
+        async with self._admission.admit(context, is_file=True) as (admitted, node):
             pieces = self._admission.while_admitted(certificate(context), request_iterator)
             first = await anext(pieces, None)
             if first is None or not first.HasField("ask"):
                 await abort(context, grpc.StatusCode.INVALID_ARGUMENT, "the first chunk does not name a file")
             try:
-                return await self._calls.files(node).receive_upload(node, first.ask, _data(first, pieces))
+                store = functools.partial(self._calls.files(node).receive_upload, node, first.ask)
+                return await self._uploads.receive(admitted.site, first.ask, _data(first, pieces), store)
             except RefusedError as err:
                 await self._refused(context, admitted, err)
                 return files.refused(err)

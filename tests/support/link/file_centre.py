@@ -1,11 +1,13 @@
 """An in-memory centre that transfers files with the gateway's own code, and counts the bytes."""
 
+import functools
 import hashlib
 
 from flwr.proto import message_pb2
 
 from fl.errors import RefusedError
 from fl.flower.wire.messages import with_file, with_sizes
+from fl.link import _stripes
 from fl.link import link_pb2 as link
 from server.gateway import files
 from server.gateway.counters import Counters
@@ -29,6 +31,7 @@ class FileCentre(FleetCentre):
         self.counters = Counters()
         self.files = files.Files(GatewayConfig(), directory, self.counters)
         self.node = Node("site-1", NODE_ID, b"")
+        self.uploads = _stripes.Uploads()
         self.order = []
         """The received requests in order: ``file``, or the name of a call."""
 
@@ -80,7 +83,8 @@ class FileCentre(FleetCentre):
                 yield piece.data
 
         try:
-            state = await self.files.receive_upload(self.node, first.ask, data())
+            store = functools.partial(self.files.receive_upload, self.node, first.ask)
+            state = await self.uploads.receive(self.node.site, first.ask, data(), store)
         except RefusedError as err:
             return files.refused(err)
         self.order.append("file")
