@@ -27,7 +27,8 @@
     crashes.json         the latest crash of each process, for the link to report
     usage.json           today's traffic and GPU time
     devices.json         in a cluster: requested and available GPUs
-    link.sock runner.sock    datagrams between link and runner
+    *.sock               datagrams between the link, the runner and fl site run
+    *.standby            present while that process is stopped (edge.spool._standby)
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ TASKS_LOG, PRIVATE_LOG = "tasks.log", "runner.log"
 DEFAULT_HOME = Path(".fedfleet/site")
 DEFAULT_PORT = 443
 
-RESERVED = ("site", "data-dir", "secagg-dir", "task-rename", "data-access")
+RESERVED = ("site", "data-dir", "secagg-dir", "task-rename", "data-access", "fedfleet-ranks")
 """Keys of ``node_config`` that the site sets itself."""
 
 
@@ -175,7 +176,16 @@ class SiteFile:
     """In a cluster: Secret in the site's namespace to which its keys and certificates are synced."""
 
     preload_at: Literal["start", "first-task"] = "start"
-    """When to import torch: at start-up, or for the first task, which saves memory at an idle site."""
+    """When to import torch: at start-up, or for the first task. If this key is written, torch stays loaded in
+    standby."""
+
+    standby_after_s: NonNegative = 300.0
+    """Time without a run after which the site stops its runner and SuperNode until the next message
+    ([standby](../how-to/run-tasks-at-a-site.md#standby)); 0 never stops them."""
+
+    data_parallel: bool | int = False
+    """Whether a task [trains on all visible GPUs](../how-to/use-gpus.md#train-on-several-gpus). A number sets the
+    number of processes, also on a CPU."""
 
     serving: ServingSettings = dataclasses.field(default_factory=ServingSettings)
     """The [model server](../how-to/serve-at-a-site.md). Relative paths start at the state directory."""
@@ -184,6 +194,8 @@ class SiteFile:
         check_site_name(self.id)
         check_bounds(self)
         check_range("partition_id", self.partition_id, at_least=0, below=self.num_partitions)
+        if not isinstance(self.data_parallel, bool):
+            check_range("data_parallel", self.data_parallel, at_least=1, at_most=64)
         for key, value in self.node_config.items():
             _check_node_config(key, value)
         if not self.gateways:

@@ -34,6 +34,8 @@ def node_config(home: Home, site: SiteFile) -> str:
     }
     if site.data_dir is not None:
         values["data-dir"] = str(site.data_dir.resolve())
+    if site.data_parallel:
+        values["fedfleet-ranks"] = 0 if site.data_parallel is True else site.data_parallel
     if site.task != SiteTask():
         values["task-rename"] = site.task.encode()
     if (home.secagg / "authority.pub").exists():

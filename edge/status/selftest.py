@@ -101,6 +101,8 @@ def _checks(require_gpu: bool) -> Iterator[Check]:
     else:
         yield Check("device", "ok", device)
     yield from _training_checks(device)
+    if device == "cuda" and (count := _hardware.cuda_device().count) > 1:
+        yield _parallel_check(device, count)
 
 
 def _explain_missing_gpu(build: TorchBuild, gpus: Sequence[Mapping[str, Any]], problem: str) -> tuple[str, str]:
@@ -144,8 +146,9 @@ def _cuda_checks(build: TorchBuild, gpus: Sequence[Mapping[str, Any]]) -> Iterat
     detail = f"{gpu.name}, {capability}, {human_bytes(gpu.memory_bytes)}"
     values = dataclasses.asdict(gpu)
     if gpu.count > 1:
-        fix = "request one GPU per task pod, or select one with CUDA_VISIBLE_DEVICES"
-        yield Check("device", "warning", f"{detail}; a task uses only the first of {gpu.count} GPUs", fix, values)
+        detail += f"; by default, a task uses only the first of {gpu.count} GPUs"
+        fix = "set data_parallel in site.toml, request one GPU per task pod, or select one with CUDA_VISIBLE_DEVICES"
+        yield Check("device", "warning", detail, fix, values)
     else:
         yield Check("device", "ok", detail, values=values)
     try:
@@ -180,6 +183,21 @@ def _training_checks(device: str) -> Iterator[Check]:
     else:
         detail = f"{report.samples_per_s:,.0f} examples/s on {device} in {report.precision} (small CNN, 32 × 32 pixels)"
         yield Check(name, "ok", detail, values=dataclasses.asdict(report))
+
+
+def _parallel_check(device: str, count: int) -> Check:
+    """A problem is only a warning, because a site uses one GPU unless its owner opts in."""
+    from fl.tasks.trainer import selftest
+
+    name, fix = "data parallel", "leave data_parallel unset; NCCL_DEBUG=INFO shows why NCCL fails"
+    try:
+        error = selftest._parallel_error(device, count)
+    except RuntimeError as err:
+        return Check(name, "warning", _first_line(err), fix)
+    detail, values = f"relative error of {count} devices against one: {error:.1g}", {"count": count, "error": error}
+    if not error <= selftest.TOLERANCES["float32"]:
+        return Check(name, "warning", detail, fix, values)
+    return Check(name, "ok", detail, values=values)
 
 
 def _first_line(error: Exception) -> str:

@@ -20,6 +20,7 @@ from fl.protocol.release import Release
 from fl.runfile import options
 from fl.tasks import registry
 from fl.tasks._inline import check_deployable
+from fl.tasks.trainer import _ranks
 from fl.tasks.training import TrainingConfig
 from fl.worker.worker import Worker
 
@@ -71,4 +72,5 @@ def _answer(message: Message, context: Context) -> Reply:
         run=run_of(context),
         store=files.state_store(),
     )
-    return worker.answer(job.request, arrays, payload, state)
+    with _ranks.allowed(int(context.node_config.get("fedfleet-ranks", 1))):
+        return worker.answer(job.request, arrays, payload, state)

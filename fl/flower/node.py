@@ -2,8 +2,9 @@
 
 The keys of ``node_config`` are ``site`` (its id), ``data-dir`` (its data), ``partition-id`` and ``num-partitions`` (for
 simulated sites without their own data), ``secagg-dir`` (its secure aggregation keys, see ``fl.worker.secagg``),
-``task-rename`` (its column names, see ``fl.data.column_mapping``), ``data-access`` (see ``fl.data.access``) and
-``run-name`` (the centre's name for the run).
+``task-rename`` (its column names, see ``fl.data.column_mapping``), ``data-access`` (see ``fl.data.access``),
+``fedfleet-ranks`` (the processes of data-parallel training; 0 is one for each GPU) and ``run-name`` (the centre's name
+for the run).
 """
 
 from __future__ import annotations

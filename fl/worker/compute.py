@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 from collections.abc import Sequence
@@ -24,9 +25,10 @@ from fl.secagg._flags import MAX_CLIP
 from fl.secagg.errors import PolicyError
 from fl.tasks import holdout_marks
 from fl.tasks._data import loaders
+from fl.tasks.base import has_fit
 from fl.tasks.personalisation.description import save_description
 from fl.tasks.personalisation.site import evaluate, initial_arrays, personalise, train
-from fl.tasks.trainer import _lightning
+from fl.tasks.trainer import _lightning, _ranks
 from fl.tasks.trainer.class_counts import _classes_and_people, count_classes
 from fl.tasks.trainer.hooks import TrainingHook
 from fl.tasks.trainer.loop import EvaluationResult
@@ -172,10 +174,12 @@ def _train(job: Job, operation: Train) -> Result:
     """The update; if it is masked, with the metrics of the global model among its own."""
     training = training_config_for(job.request, job.training, job.site.id, operation=operation)
     job, variables, hooks = receive_variables(job, operation, training)
-    evaluated, withheld = _allowed_evaluation(job) if operation.evaluate and job.is_masked else (None, "")
+    is_evaluated = operation.evaluate and job.is_masked
     effort = min(MAX_EFFORT, max(MIN_EFFORT, float(operation.effort.get(job.site.id, 1.0))))
     seed = seeding.derive(job.request.seed, job.site.id)
-    trained = train(job.task, job.model, job.site, training, seed=seed, effort=effort, hooks=hooks)
+    with _data_parallel(job, training) as rank:  # before the evaluation, which would initialise CUDA
+        evaluated, withheld = _allowed_evaluation(job) if is_evaluated and not rank else (None, "")
+        trained = train(job.task, job.model, job.site, training, seed=seed, effort=effort, hooks=hooks)
     rows = trained.num_drawn or minimums.examples_per_epoch(training, trained.num_examples, effort)
     minimums.check(job, "training", trained.num_examples, rows)
     metrics = dict(trained.metrics)
@@ -196,6 +200,14 @@ def _train(job: Job, operation: Train) -> Result:
         rows=rows,
         withheld=withheld,
     )
+
+
+def _data_parallel(job: Job, training: TrainingConfig) -> contextlib.AbstractContextManager[int]:
+    """Return a context that the owner's number of ranks executes, and that yields the rank."""
+    if has_fit(job.task):
+        _ranks.decline("the task has its own fit method")
+        return contextlib.nullcontext(0)
+    return _ranks.started(training.device)
 
 
 def receive_variables(
@@ -220,6 +232,7 @@ def _personalise(job: Job, operation: operations.Personalise) -> Result:
         )
     if job.private:  # the same train/evaluation split as in the rounds
         site = dataclasses.replace(job.private.site, state=site.state)
+    _ranks.decline("it builds a personalised model")
     personalise(job.task, job.model, site, training, seed=seeding.derive(job.request.seed, site.id))
     save_description(job.task, site, training)
     return Result()
@@ -227,6 +240,7 @@ def _personalise(job: Job, operation: operations.Personalise) -> Result:
 
 def _sum_gradients(job: Job) -> Result:
     assert job.private
+    _ranks.decline("the run has [privacy]")
     summed, division = job.private.sum_gradients(job.request, job.model)
     terms, rows = job.private.terms, summed.num_examples
     if terms.protects == "site":  # the noise hides the whole site, and a refusal would reveal its size

@@ -204,7 +204,7 @@ class GpuConfig:
     ``gpu.intel.com/xe``."""
 
     per_task: PositiveInt | None = None
-    """GPUs per task pod. Unset: one, because the built-in tasks use one GPU."""
+    """GPUs per task pod. Unset: one. A run file's task uses more only with the chart's ``gpu.dataParallel``."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "gpu.")

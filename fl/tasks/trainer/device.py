@@ -69,8 +69,8 @@ def warn_of_unused_gpus(device: torch.device) -> None:
     if device.type == "cuda" and _warns_of_unused_gpus and (count := torch.cuda.device_count()) > 1:
         suppress_unused_gpus_warning()
         log.warning(
-            "%d GPUs are visible, but a task uses only one: request one GPU per task pod, or select one with "
-            "CUDA_VISIBLE_DEVICES",
+            "%d GPUs are visible, but a task uses only one: set data_parallel in site.toml, request one GPU per task "
+            "pod, or select one with CUDA_VISIBLE_DEVICES",
             count,
         )
 

@@ -3,7 +3,8 @@
 ``train`` loads the global model, trains it as ``[training]`` specifies, and returns the update. It selects the device
 and precision (``device``), falls back to micro-batches when memory runs out (``memory``), is bit-identical between runs
 on a CPU (``determinism``), and reports its resource use (``meter``). On a CUDA device, it loads batches in the
-background (``prefetch``) and synchronises once per logging interval (``measurements``).
+background (``prefetch``) and synchronises once per logging interval (``measurements``). At a site that allows it,
+several processes run this code together (``_ranks``).
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from fl.tasks._data import dtypes, loaders
 from fl.tasks.base import Site, Task, _uses_training_step, assigns_roles, has_fit
 from fl.tasks.frozen import base_of
 from fl.tasks.site import use_site
-from fl.tasks.trainer import _lightning, batches, memory, parameters, scaffold
+from fl.tasks.trainer import _lightning, _ranks, batches, memory, parameters, scaffold
 from fl.tasks.trainer._dry_run import build
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose, choose_precision, warn_of_unused_gpus
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
     import torch
     from torch import Tensor, nn
     from torch.utils.data import Dataset
+
+    from fl.tasks.trainer._replica import Replica
 
 log = logging.getLogger(__name__)
 
@@ -332,6 +335,8 @@ def _train(
     local: Arrays | None = None,
 ) -> TrainResult:
     device = choose(training.device)
+    if (ranks := _ranks.current()) and ranks.rank:  # OpenMP hangs with several threads in a fork
+        training = dataclasses.replace(training, cpu_threads=1)
     with (
         deterministic(seed, device, training.cpu_threads),
         memory.explain_out_of_memory(device),
@@ -373,7 +378,22 @@ def _train(
         energy_j=total_meter.energy_j,
         cpu_s=total_meter.cpu_s,
     )
+    report = _of_all_ranks(report) if _ranks.current() else report
     return TrainResult(update, num_examples, metrics, report, effort, num_drawn=trainer.num_drawn)
+
+
+def _of_all_ranks(own: LoopReport) -> LoopReport:
+    """Return a report with the energy and CPU time of all ranks, and the largest peak memory."""
+    from fl.tasks.trainer._replica import gather
+
+    reports = gather(own)
+    return dataclasses.replace(
+        own,
+        out_of_memory=max(it.out_of_memory for it in reports),
+        peak_memory_bytes=max(it.peak_memory_bytes for it in reports),
+        energy_j=None if own.energy_j is None else sum(it.energy_j or 0.0 for it in reports),
+        cpu_s=sum(it.cpu_s or 0.0 for it in reports),
+    )
 
 
 def _with_batch_size_of(dataset: Any, training: TrainingConfig) -> TrainingConfig:
@@ -406,12 +426,21 @@ def _batches(training: TrainingConfig, num_examples: int) -> int:
 
 
 def _epoch(
-    dataset: Dataset[Any], batch_size: int, device: torch.device, *, pin_memory: bool = True, **sampling: Any
+    dataset: Dataset[Any],
+    batch_size: int,
+    device: torch.device,
+    *,
+    pin_memory: bool = True,
+    replica: Replica | None = None,
+    **sampling: Any,
 ) -> contextlib.closing[Generator[tuple[Any, Any]]]:
     """Return a context with the batches of one epoch. ``sampling`` has the options of ``batches.batches``."""
-    if device.type != "cuda":
+    if device.type != "cuda" and replica is None:
         return contextlib.closing(batches.batches(dataset, batch_size, **sampling))
     index_batches = batches.sample_indices(dataset, batch_size, **sampling)
+    index_batches = replica.shares(index_batches) if replica else index_batches
+    if device.type != "cuda":
+        return contextlib.closing(batches._load_all(dataset, index_batches))
     return contextlib.closing(prefetch(dataset, index_batches, pin_memory=pin_memory))
 
 
@@ -459,6 +488,20 @@ class _CustomFit:
             ) from err
 
 
+def _replicate(task: Task, model: nn.Module, device: torch.device) -> Replica | None:
+    """Return this rank's replica of the model; ``None`` if this process trains alone."""
+    if (ranks := _ranks.current()) is None:
+        warn_of_unused_gpus(device)
+        return None
+    from fl.tasks.trainer import _replica
+
+    reason = "the model has its own training_step" if _uses_training_step(task, model) else _replica.obstacle(model)
+    if reason:
+        ranks.dismiss(reason)
+        return None
+    return _replica.Replica(ranks, model, device)
+
+
 class _Trainer:
     """Runs one round with the built-in training loop."""
 
@@ -473,7 +516,7 @@ class _Trainer:
         *,
         pin_memory: bool,
     ) -> None:
-        warn_of_unused_gpus(device)
+        self._replica = _replicate(task, model, device)
         self.model, self._pin_memory = model, pin_memory
         self.precision = choose_precision(training.precision, device)
         self.micro_batches = memory.MicroBatches(training.batch_size, device)
@@ -516,6 +559,9 @@ class _Trainer:
             epochs, sampling = [dataclasses.replace(dataset, groups=epoch) for epoch in plan], {}
             total, epoch_steps = sum(map(len, plan)), len(plan[-1])
         lengths = list(map(len, plan)) if is_batched else [epoch_steps] * training.epochs
+        if self._replica:
+            self._replica.begin(self._seed, num_examples, total)
+            sampling["replica"] = self._replica
         with self._module.fitting(lengths) if self._module else contextlib.nullcontext():
             for epoch_data in epochs:
                 with _epoch(
@@ -529,7 +575,8 @@ class _Trainer:
                             progress(self.steps, total)
         logged = self._module.logged if self._module else {}
         del self._optimiser, self._module  # they may be as large as the model, and the update needs the memory
-        return self._measured.result()[0] | logged
+        metrics, replica, self._replica = self._measured.result()[0], self._replica, None
+        return replica.mean(metrics, sum(count for count, _ in self._measured._means)) if replica else metrics | logged
 
     def _plan(self, data: loaders.Batched, order: torch.Generator, *, repeats: bool) -> list[list[Sequence[int]]]:
         """Draw the batches of all epochs in advance, because a sampler decides their number and sizes."""
@@ -594,7 +641,8 @@ class _Trainer:
         import torch
 
         num_examples = batches.size(batch)
-        self.num_seen += num_examples
+        counted, total = self._replica.next_batch() if self._replica else (num_examples, num_examples)
+        self.num_seen += total
         self.steps += 1
         if self._module:  # without micro-batches, because its steps and hooks may have side effects
             self._module.train(batch, self._correct_gradients, measure=measure)
@@ -610,12 +658,18 @@ class _Trainer:
                     buffer.copy_(before)
 
         def piece(start: int, stop: int) -> None:
-            loss = self._measured.loss(batches.to(self._convert(batches.slice_batch(batch, start, stop)), self._device))
-            torch.autograd.backward(loss * ((stop - start) / num_examples))
-            if measure:
+            part = batches.to(self._convert(batches.slice_batch(batch, start, stop)), self._device)
+            weight = (stop - start) / total if counted else 0.0
+            if self._replica:
+                self._replica.backward(lambda: self._measured.loss(part), weight)
+            else:
+                torch.autograd.backward(self._measured.loss(part) * weight)
+            if measure and counted:
                 pieces.append(self._measured.measure(stop - start))
 
         self._convert.attempt(lambda: self.micro_batches.run(num_examples, start=start, piece=piece))
+        if self._replica:
+            self._replica.average_gradients()
         self._correct_gradients()
         self._optimiser.step()
         self._measured.record(pieces)

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import os
+import subprocess
+import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -13,8 +16,9 @@ from torch import nn
 from torch.utils.data import Dataset, TensorDataset
 
 from fl.arrays import F32
+from fl.system.processes import python
 from fl.tasks.base import Site, Task
-from fl.tasks.trainer import _hardware, loop, parameters
+from fl.tasks.trainer import _hardware, _ranks, loop, parameters
 from fl.tasks.trainer.device import choose, choose_precision
 from fl.tasks.training import TrainingConfig
 
@@ -27,6 +31,7 @@ THROUGHPUT_S = 1.0
 """The approximate duration of the throughput measurement."""
 
 _SITE = Site("selftest")
+_PARALLEL_TIMEOUT_S = 300
 
 
 @dataclasses.dataclass(frozen=True)
@@ -106,3 +111,41 @@ def measure_throughput(device: Any) -> loop.LoopReport:
     warm_up = loop.train(task, arrays, _SITE, training, seed=0).report
     epochs = math.ceil(THROUGHPUT_S * warm_up.samples_per_s / (task.batches * BATCH_SIZE))
     return loop.train(task, arrays, _SITE, dataclasses.replace(training, epochs=epochs), seed=0).report
+
+
+def _parallel_error(device: str, num_ranks: int) -> float:
+    """Return the relative L2 distance between a data-parallel update and that of one device.
+
+    The ranks start in a new process, because this one has initialised CUDA.
+
+    Raises:
+        RuntimeError: If they fail or hang.
+    """
+    argv, env = python(__name__, device, str(num_ranks)), os.environ | {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
+    try:
+        done = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=_PARALLEL_TIMEOUT_S, check=False)
+    except subprocess.TimeoutExpired:
+        raise RuntimeError(f"the processes did not finish within {_PARALLEL_TIMEOUT_S} s") from None
+    if done.returncode:
+        raise RuntimeError(done.stderr.strip().rpartition("\n")[2])
+    return float(done.stdout.split()[-1])
+
+
+def _compare_with_one_device(device: Any, num_ranks: int) -> float:
+    task = _SyntheticImages(batches=2)
+    arrays = loop.initial_arrays(task, seed=0)
+    training = TrainingConfig(device=device, batch_size=BATCH_SIZE - 1, precision="float32")  # the last batch has two
+
+    def update() -> F32:
+        return np.concatenate([it.ravel() for it in loop.train(task, arrays, _SITE, training, seed=0).update.values()])
+
+    with _ranks.allowed(num_ranks), _ranks.started(device):
+        if _ranks.current() is None:
+            sys.exit(1)  # the last line of the log has the reason
+        parallel = update()
+    alone = update()
+    return float(np.linalg.norm(parallel - alone) / np.linalg.norm(alone))
+
+
+if __name__ == "__main__":
+    sys.stdout.write(f"{_compare_with_one_device(sys.argv[1], int(sys.argv[2]))}\n")

@@ -348,8 +348,10 @@ def test_the_selftest_passes_and_warns_of_a_second_gpu(monkeypatch):
     monkeypatch.setattr("fl.tasks.trainer.selftest.BATCH_SIZE", 4)
     monkeypatch.setattr("fl.tasks.trainer.selftest.THROUGHPUT_S", 0.001)
     checks = {check.name: check for check in selftest.run(require_gpu=True)}
-    assert list(checks) == ["torch", "driver", "device", "kernels", "training step", "throughput"]
-    assert [name for name, check in checks.items() if check.status != "ok"] == ["device"]
+    assert list(checks) == ["torch", "driver", "device", "kernels", "training step", "throughput", "data parallel"]
+    # The ranks start in a new process, which has no stand-in. A site need not use them, so that is not a failure.
+    problems = {name: check.status for name, check in checks.items() if check.status != "ok"}
+    assert problems == {"device": "warning", "data parallel": "warning"}
     assert "only the first of 2 GPUs" in checks["device"].detail
     assert list(checks["training step"].values) == ["float32", "bfloat16"]
     assert checks["throughput"].values["device"] == "cuda"
