@@ -101,7 +101,24 @@ def _entries_for(arguments: list[str]) -> tuple[importlib.metadata.EntryPoint, .
     names = {entry: entry.name.partition(".")[0] for entry in _entries()}
     named = tuple(entry for entry, name in names.items() if name == word)
     by_prefix = tuple(entry for entry, name in names.items() if line and name.startswith(word))
-    return named or by_prefix or tuple(names)
+    return (named if line else _with_command(named, arguments)) or by_prefix or tuple(names)
+
+
+def _with_command(
+    entries: tuple[importlib.metadata.EntryPoint, ...], arguments: list[str]
+) -> tuple[importlib.metadata.EntryPoint, ...]:
+    """Return the one of a group's entry points that has the command being called; all of them if none has.
+
+    A long-running command such as ``fl site run`` would otherwise keep the others' imports in memory.
+    """
+    words = [argument for argument in arguments if argument != "--verbose"][1:2]
+    if len(entries) > 1 and words:
+        for entry in sorted(entries, key=lambda entry: entry.name.partition(".")[2] != words[0]):
+            group = _command((entry,))
+            assert isinstance(group, click.Group)
+            if words[0] in getattr(group.commands.get(entry.name.partition(".")[0]), "commands", ()):
+                return (entry,)
+    return entries
 
 
 def _completion_line() -> str:
@@ -134,7 +151,7 @@ def _placeholder(entry: importlib.metadata.EntryPoint) -> Any:
     return entry.load()
 
 
-@functools.lru_cache(maxsize=4)
+@functools.lru_cache(maxsize=16)
 def _command(entries: tuple[importlib.metadata.EntryPoint, ...], *, is_called: bool = True) -> click.Command:
     """Build the click command for these entry points; cached, because it takes 0.1 s."""
     if is_called:

@@ -44,6 +44,8 @@ VARIABLE = "FEDFLEET_SERVER_HOME"
 FEDERATION = "federation.json"
 """The connection details of a running centre; ``fl up`` writes them next to the centre's state directory."""
 
+_STANDBY_TICK_S = 1.5
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Home:
@@ -130,6 +132,15 @@ class Home:
     def artifact(self, project: str, digest: str) -> Path:
         """Return the path of a released ONNX file."""
         return self.artifacts / project / f"{digest}.onnx"
+
+    @property
+    def _standby(self) -> Path:
+        """A file that exists while SuperLink is stopped for lack of runs; see ``server.processes._standby``."""
+        return self.superlink / "standby"
+
+    def _interval_s(self, active_s: float) -> float:
+        """Return the interval of a periodic check, which is longer in standby."""
+        return max(active_s, _STANDBY_TICK_S) if self._standby.exists() else active_s
 
     @property
     def socket(self) -> Path:

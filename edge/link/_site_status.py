@@ -83,6 +83,7 @@ class SiteStatus(LinkStatus):
     gpus: Sequence[Mapping[str, Any]]
     gpu_problem: str
     warnings: Sequence[str] = ()
+    standby: Sequence[str] = ()
 
     @property
     def is_running(self) -> bool:

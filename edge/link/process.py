@@ -115,6 +115,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         status.write_forever(),
         status.report_forever(),
         marks.watch(channel),
+        endpoint._stand_in.run(),
         controller.run(),
         Assignments(centre, controller, on_refusal=lambda reason: status.refuse(reason, 0)).run(),
         *(server.serve() for server in servers),
@@ -124,9 +125,10 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         yield status
     finally:
         for server in servers:
-            server.should_exit = True
+            server.stop()
         serving = tasks[-len(servers) :]
-        await asyncio.gather(asyncio.wait(serving, timeout=GRACE_S + 1), marks.report_last(channel, status))
+        last_calls = marks.report_last(channel, status), endpoint._stand_in.deactivate()
+        await asyncio.gather(asyncio.wait(serving, timeout=GRACE_S + 1), *last_calls)
         endpoint.stop()
         outbox.stop()
         files.stop()
@@ -145,7 +147,20 @@ def _flower_versions() -> dict[str, str]:
 
 
 class _Server(uvicorn.Server):
-    """A uvicorn server that installs no signal handlers."""
+    """A uvicorn server that installs no signal handlers, and does not poll for its end ten times a second."""
+
+    def __init__(self, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self._stopped = asyncio.Event()
+
+    def stop(self) -> None:
+        """Shut down gracefully."""
+        self.should_exit = True
+        self._stopped.set()
+
+    async def main_loop(self) -> None:
+        """Wait for ``stop``. Otherwise uvicorn's loop only updates the ``Date`` header, which is disabled."""
+        await self._stopped.wait()
 
     @contextlib.contextmanager
     def capture_signals(self) -> Any:
@@ -166,6 +181,7 @@ def _server(app: Any, host: str, port: int, **options: Any) -> _Server:
         timeout_keep_alive=120,
         timeout_graceful_shutdown=GRACE_S,
         server_header=False,
+        date_header=False,
         **options,
     )
     return _Server(config)

@@ -11,6 +11,7 @@ from edge.home import Home
 from edge.link._site_status import SiteStatus
 from edge.link.status import _NO_SPACE, read
 from edge.reports import policy_report
+from edge.spool import _standby
 from edge.status import crashes, devices, pod_usage, probe
 from fl.config import to_dict
 from fl.config._records import as_record
@@ -46,6 +47,9 @@ def status_now(home: Home, now_s: float | None = None) -> dict[str, Any]:
         status = {**status, "state": "stopped", "waits_for": "fl site run: the link has stopped"}
     if is_full:
         status = {**status, "waits_for": f"{_NO_SPACE}; free some space in {home.path}"}
+    stopped = [name for name in (_standby.RUNNER, _standby.SUPERNODE) if _standby.marker(home, name).exists()]
+    if stopped and status["state"] != "stopped":
+        status = {**status, "standby": stopped}
     if site.pods is not None:
         status = {**status, "pod_usage": [to_dict(run) for run in pod_usage.read(home)]}
     return {**status, "gpus": gpus, "gpu_problem": problem, "warnings": policy_report.warnings(home)}
@@ -61,6 +65,8 @@ def rows(status: SiteStatus | Mapping[str, Any], now_s: float) -> list[tuple[str
     ]
     if status.route and status.state == "connected":
         found.append(("route", "direct" if status.route == "direct" else "through SuperLink"))
+    if status.standby:
+        found.append(("standby", f"{' and '.join(status.standby)} stopped until needed"))
     if status.message:
         found.append(("centre's message", status.message))
     if status.clock:

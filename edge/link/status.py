@@ -12,7 +12,7 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from edge import approvals, datasets
 from edge.connection import certificate
@@ -23,7 +23,7 @@ from edge.egress import ledger_guard
 from edge.egress._serving import ServingLog
 from edge.home import Home, SiteFile
 from edge.link._site_status import Failure, LinkStatus, OutboxStatus, UsageToday
-from edge.link.outbox import Outbox
+from edge.spool import _standby
 from edge.status import crashes, devices
 from fl.errors import FLError
 from fl.link import link_pb2, waits
@@ -35,6 +35,9 @@ from fl.policy.reloading import _lost_version
 from fl.policy.site_tables import MIB
 from fl.system import disk
 from fl.system.files import write_atomic
+
+if TYPE_CHECKING:  # fl site status reads the file, and should not import Flower
+    from edge.link.outbox import Outbox
 
 log = logging.getLogger(__name__)
 
@@ -97,6 +100,7 @@ class Status:
         self.run_id = 0
         """The run of the SuperLink route's message that was delivered last and is not answered yet; 0 without one."""
         self._direct_run_id, self._direct_run_until = 0, 0.0
+        self._direct_message_at = -math.inf
         self.node_seen_s = 0.0
         """When the SuperNode last called, by the wall clock."""
         self.started_s = time.time()
@@ -120,7 +124,7 @@ class Status:
 
     def set_direct_run(self, run_id: int, *, is_busy: bool) -> None:
         """Record that a message on the direct route has arrived, or that none is unanswered any more."""
-        self._direct_run_id = run_id
+        self._direct_run_id, self._direct_message_at = run_id, time.monotonic()
         self._direct_run_until = math.inf if is_busy else time.monotonic() + RUN_LINGER_S
 
     def end_direct_run(self, run_id: int) -> None:
@@ -344,7 +348,7 @@ class Status:
                 if shape != before:
                     self.change()
                 before, wrote_at, wrote_outbox = shape, time.monotonic(), status["outbox"]
-            await asyncio.sleep(TICK_S)
+            await asyncio.sleep(_standby.interval_s(self.home, TICK_S))
 
     async def report_forever(self) -> None:
         """Report to the centre after each change and every minute, until cancelled."""
@@ -355,7 +359,9 @@ class Status:
             self._changed.clear()
             try:
                 async with self.centre.channel.calling() as stub:
-                    answer = await stub.Report(await self._logged_report(), timeout=15)
+                    report, began_at = await self._logged_report(), time.monotonic()
+                    answer = await stub.Report(report, timeout=15)
+                    self.centre.channel._note_call(time.monotonic() - began_at)
                     self.centre.channel.apply_reply(answer)
             except LostError:
                 self.change()

@@ -30,6 +30,7 @@ from typing import NoReturn, Protocol
 
 from edge.home import PRIVATE_LOG, TASKS_LOG, Home
 from edge.runner import clientapp
+from edge.runner._idleness import Idleness
 from edge.runner.app_state import AppState, without_stored_state
 from edge.runner.app_state_store import MIB, Store
 from edge.runner.clientapp import App, AppError
@@ -157,7 +158,8 @@ class Runner:
 
     def _serve(self, *, prepare: bool) -> NoReturn:
         self._recover_interrupted_task()
-        if prepare:
+        idleness = Idleness(self._home, self._site)
+        if prepare and not idleness.is_housekeeping:
             self._executor.prepare()
         sources: tuple[TaskSource, ...] = self._inbox, self._supernode
         while True:
@@ -167,9 +169,11 @@ class Runner:
             for source in sources:  # in turn, so that neither route starves the other
                 if (task := source.claim()) is not None:
                     self._handle(source, task)
+                    idleness.note_task()
                     sources = tuple(sorted(sources, key=lambda other: other is source))
                     break
             else:
+                idleness.stop_if_due()
                 pause_s = min(source.pause_s() for source in sources)
             self._notifications.wait(pause_s, self._executor.fileno())
             self._executor.idle()

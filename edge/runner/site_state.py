@@ -15,17 +15,18 @@ import shutil
 import time
 from collections.abc import Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from edge.home import Home
 from edge.runner.task_state import TaskState
-from fl.flower import records
-from fl.flower.records import Job
-from fl.flower.wire import messages
 from fl.privacy.ledger import answer_path, ledger_path
 from fl.protocol.operations import privacy_terms
 from fl.worker import error_feedback
 from fl.worker.state_store import ANSWER, DirectoryStore, run_key
 from fl.worker.state_versions import INDEX, StateVersions
+
+if TYPE_CHECKING:
+    from fl.flower.records import Job
 
 UNNAMED_DATASET = "_default"
 """The directory of a site that declares no datasets. No dataset can have this name."""
@@ -46,6 +47,9 @@ def for_task(
     home: Home, dataset: str, budget: str, job: Job, message_id: str, configs: Mapping[str, bytes], name: str = ""
 ) -> TaskState:
     """Return the state of an admitted task of a run file, and move its files from where earlier releases kept them."""
+    from fl.flower import records  # not at the top, because the owner's commands do not need Flower
+    from fl.flower.wire import messages
+
     store = DirectoryStore(home.site_state.resolve() / (dataset or UNNAMED_DATASET))
     request = messages.config_record(message_id, configs, "request")
     assert request is not None

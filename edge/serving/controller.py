@@ -25,6 +25,7 @@ from edge.serving.model import Model
 from edge.serving.overview import FeatureOverview, ModelOverview, Overview
 from edge.serving.rollout import FINAL_STATES, Installed, Reason, Rollout
 from edge.serving.servers import Poll, Servers
+from edge.spool import _standby
 from fl.config import names, to_dict
 from fl.errors import FLError, RefusedError, StorageError
 from fl.link.serving_report import _SCHEMA_WAIT, ServedModel, shortened, without_metrics
@@ -224,11 +225,16 @@ class Controller:
                 if self._urgent() != before:
                     before = self._urgent()
                     self._on_change()
-                await asyncio.sleep(TICK_S)
+                await asyncio.sleep(self._interval_s(TICK_S))
         finally:
             with self._lock:
                 for entry in self._entries.values():
                     entry.model.flush_monitoring()
+
+    def _interval_s(self, active_s: float) -> float:
+        """Return the interval of a periodic check, which is longer at a site in standby that serves nothing."""
+        is_serving = self._entries or (self._policy and self._policy.models)
+        return active_s if is_serving else _standby.interval_s(self._home, active_s)
 
     def tick(self) -> None:
         """Poll the servers, make the transitions that are due, and update the model directory."""

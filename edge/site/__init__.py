@@ -3,6 +3,7 @@
 The SuperNode is Flower's, unmodified. It connects to the link on loopback as if that were SuperLink, and leaves task
 execution to the runner (``process`` isolation). No process listens on the network, except for the probes (``health`` in
 ``site.toml``), the runner's endpoint for task pods, and the model server if ``serving.address`` is not on loopback.
+An idle site keeps only the link (``_standby``).
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ import contextlib
 import os
 import shutil
 import sys
-import time
 from collections.abc import Callable, Iterator
 
 from edge import supernode
@@ -22,6 +22,7 @@ from edge.reports import policy_report
 from edge.runner.config import command
 from edge.serving.supervisor import Supervisor
 from edge.site import site_log
+from edge.site._standby import Standby
 from edge.status.crashes import CrashLog
 from fl.policy import _history
 from fl.policy.signatures import PINNED
@@ -94,6 +95,7 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
             _without_tasks(home),
             contextlib.closing(model_server),
             Group(grace_s=GRACE_S, hold=[lock.fileno()]) as group,
+            Standby(home, group, lambda line: say(f"{site.id}: {line}")) as standby,
         ):
             crashes = CrashLog(home, group)
             try:
@@ -104,7 +106,7 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
                         warn(line)
                     crashes.poll()
                     tick()
-                    time.sleep(TICK_S)
+                    standby.wait(TICK_S)
             finally:
                 # Stop the link last, because the SuperNode deactivates its node through it.
                 for name in (RUNNER, supernode.SUPERNODE):

@@ -126,6 +126,12 @@ class Inbox:
         """Return whether a run is stored, and postpone its expiry."""
         return _touch(self._runs / str(run_id))
 
+    def has_active_run(self, within_s: float) -> bool:
+        """Return whether a run that has not ended had a message within this time."""
+        with contextlib.suppress(FileNotFoundError):  # no run has had a message yet, or one is ending
+            return any(path.stat().st_mtime > time.time() - within_s for path in self._runs.iterdir())
+        return False
+
     def store_run(self, run_id: int, response: bytes) -> None:
         """Store the body of SuperLink's ``get-run`` response."""
         _write(self._runs / str(run_id), response)

@@ -80,6 +80,8 @@ class Child:
     """The message of its last exit, if that was expected; kept so that it is not repeated."""
     is_log_private: bool = False
     """Whether its log may contain records, so that errors must not quote it."""
+    is_suspended: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether it has been stopped until it is needed again."""
 
     @property
     def is_running(self) -> bool:
@@ -172,6 +174,8 @@ class Group(Closing):
         events = []
         now = time.monotonic()
         for child in self.children.values():
+            if child.is_suspended:
+                continue
             if child.again_at is None and child.process.poll() is not None:
                 events += self._on_exit(child, now)
             elif child.again_at is not None and now >= child.again_at:
@@ -226,6 +230,24 @@ class Group(Closing):
                 child.process.kill()
                 child.process.wait()
 
+    def suspend(self, name: str) -> None:
+        """Kill a process until ``resume``. That does not count as a crash."""
+        child = self.children[name]
+        child.process.kill()
+        child.process.wait()
+        child.is_suspended, child.again_at = True, None
+
+    def resume(self, name: str, *, stdin: int = subprocess.DEVNULL) -> None:
+        """Start a suspended process again, with a file descriptor as its standard input.
+
+        Raises:
+            ProcessError: If the program cannot be started.
+        """
+        child = self.children[name]
+        child.process = self._spawn(name, child.argv, child.env, child.log, stdin)
+        child.is_suspended, child.started_at = False, time.monotonic()
+        child.lives += 1
+
     def close(self) -> None:
         """Terminate all processes of the group and remove the registered paths, before returning."""
         assert self._watchdog.stdin is not None
@@ -239,13 +261,15 @@ class Group(Closing):
             child.process.wait()
         self.children.clear()
 
-    def _spawn(self, name: str, argv: Sequence[str], env: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:
+    def _spawn(
+        self, name: str, argv: Sequence[str], env: Mapping[str, str], log: Path, stdin: int = subprocess.DEVNULL
+    ) -> subprocess.Popen[bytes]:
         with open_descriptor(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND) as fd:
             try:
                 return subprocess.Popen(
                     list(argv),
                     env=dict(env),
-                    stdin=subprocess.DEVNULL,
+                    stdin=stdin,
                     stdout=fd,
                     stderr=subprocess.STDOUT,
                     process_group=self.number,

@@ -27,6 +27,7 @@ properties:
       threads: {type: [integer, "null"], minimum: 1, default: null, description: "Compute threads per task; unset: the task decides."}
       taskSeconds: {type: [number, "null"], exclusiveMinimum: 0, default: null, description: "Time limit of one task, in seconds; unset: 12 hours, as long as Flower keeps a message."}
       taskMemoryMiB: {type: [integer, "null"], minimum: 64, default: null, description: "Memory limit of one task, in MiB; unset sets no limit beyond the pod's."}
+      standbyAfterSeconds: {type: [number, "null"], minimum: 0, default: null, description: "Time without a run after which the SuperNode, and in mode `warm` the runner with torch, are stopped until the next message; 0 never stops them; unset: 300."}
       warmApps: {type: integer, minimum: 0, default: 3, description: "Mode `warm`: number of apps that stay imported for their next task."}
       outboxMiB: {type: integer, minimum: 1, default: 4096, description: "Disk space limit for replies that are waiting to be sent, in MiB."}
       appStateMiB: {type: [integer, "null"], minimum: 1, default: null, description: "Disk space limit for the `context.state` and last replies of Flower apps, in MiB; unset: 4096."}
@@ -139,7 +140,8 @@ properties:
     description: The GPU of a task. It is held only while a task runs, unless `tasks.idleSeconds` is set.
     properties:
       mode: {type: string, enum: [devicePlugin, dra, none], default: devicePlugin, description: "How GPUs are requested: as a device plugin resource, by dynamic resource allocation (Kubernetes 1.34 and later), or not at all."}
-      count: {type: integer, minimum: 0, default: 0, description: "GPUs per task, not per node; 0 trains on CPUs. Built-in tasks use one GPU, so more help only a Flower app that uses them itself."}
+      count: {type: integer, minimum: 0, default: 0, description: "GPUs per task, not per node; 0 trains on CPUs. A run file's task uses more than one only with `dataParallel`."}
+      dataParallel: {type: boolean, default: false, description: "Train a run file's task on all of its GPUs, with DistributedDataParallel."}
       resourceName: {type: string, pattern: "^[a-z0-9.-]+/[A-Za-z0-9_.-]+$", default: nvidia.com/gpu, description: "`nvidia.com/gpu`, `amd.com/gpu`, `gpu.intel.com/i915`, a MIG profile such as `nvidia.com/mig-1g.10gb`, or `nvidia.com/gpu.shared` with time-slicing."}
       runtimeClassName: {type: string, default: "", description: "RuntimeClass of task pods, `nvidia` on K3s; empty uses the node's default."}
       groups: {type: array, items: {type: integer, minimum: 1}, default: [], description: "Ids of the groups that own AMD's and Intel's device files: `stat -c %g /dev/dri/render*` at the node. Not needed where its containerd gives devices to the pod's user (K3s: `nonroot-devices`)."}
@@ -287,7 +289,7 @@ properties:
           scalerService: {type: string, minLength: 1, default: keda-add-ons-http-external-scaler, description: "Service of the add-on's external scaler."}
           concurrency: {type: integer, minimum: 1, default: 8, description: "Target number of concurrent requests per pod."}
           cooldownSeconds: {type: integer, minimum: 30, default: 900, description: "Time without requests after which the last pod is removed."}
-  resources: {common: resources, description: "Resource requests and limits of the site's own pod.", defaults: {requests: {cpu: 50m, memory: 256Mi}, limits: {memory: 1Gi}}}
+  resources: {common: resources, description: "Resource requests and limits of the site's own pod. The defaults cover a run with task pods; in mode `warm`, add the task's memory.", defaults: {requests: {cpu: 50m, memory: 384Mi}, limits: {memory: 1Gi}}}
   nodeName: {type: string, maxLength: 63, pattern: "^([A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?)?$", default: "", description: "Pins the site's pod, its task pods and its `hostPath` volumes to the node with this `kubernetes.io/hostname` label, which is usually the node's name. Set it if a cluster with several nodes has the data or the images on only one."}
   nodeSelector: {common: nodeSelector}
   tolerations: {common: tolerations}

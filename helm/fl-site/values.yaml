@@ -51,6 +51,9 @@ site:
   taskSeconds: null
   # Memory limit of one task, in MiB; unset sets no limit beyond the pod's.
   taskMemoryMiB: null
+  # Time without a run after which the SuperNode, and in mode `warm` the runner with torch, are stopped until the next
+  # message; 0 never stops them; unset: 300.
+  standbyAfterSeconds: null
   # Mode `warm`: number of apps that stay imported for their next task.
   warmApps: 3
   # Disk space limit for replies that are waiting to be sent, in MiB.
@@ -224,9 +227,10 @@ gpu:
   # How GPUs are requested: as a device plugin resource, by dynamic resource allocation (Kubernetes 1.34 and later),
   # or not at all.
   mode: "devicePlugin"
-  # GPUs per task, not per node; 0 trains on CPUs. Built-in tasks use one GPU, so more help only a Flower app that
-  # uses them itself.
+  # GPUs per task, not per node; 0 trains on CPUs. A run file's task uses more than one only with `dataParallel`.
   count: 0
+  # Train a run file's task on all of its GPUs, with DistributedDataParallel.
+  dataParallel: false
   # `nvidia.com/gpu`, `amd.com/gpu`, `gpu.intel.com/i915`, a MIG profile such as `nvidia.com/mig-1g.10gb`, or
   # `nvidia.com/gpu.shared` with time-slicing.
   resourceName: "nvidia.com/gpu"
@@ -374,10 +378,11 @@ serving:
     # Time without requests after which the last pod is removed.
     cooldownSeconds: 900
 
-# Resource requests and limits of the site's own pod.
+# Resource requests and limits of the site's own pod. The defaults cover a run with task pods; in mode `warm`, add the
+# task's memory.
 resources:
   # Resource requests.
-  requests: {"cpu": "50m", "memory": "256Mi"}
+  requests: {"cpu": "50m", "memory": "384Mi"}
   # Resource limits.
   limits: {"memory": "1Gi"}
 

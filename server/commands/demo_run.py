@@ -50,7 +50,7 @@ SHOWN_EVERY_S = 1.0
 TICK_S = 0.2
 EXPORT_PACKAGES = ("onnx", "onnxscript", "onnxruntime", "pyarrow")
 EXPORT_MODULES = ("torch._dynamo", "fl.tasks.export", "onnxscript")
-"""Importing these takes half of the export's time, so the idle core does it while the sites train."""
+"""Importing these takes half of the export's time, so the baseline's thread does it early."""
 
 
 def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool) -> dict[str, Any]:
@@ -68,6 +68,7 @@ def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool) ->
     data = ShardsConfig(task=TASK, split=SPLIT, seed=seed)
     federation_config = FederationConfig(home=home, sites=sites, data=data, shares_imports=True)
     with interrupt_on_signals(), _background_baseline(config) as central:
+        trained = central()
         with contextlib.ExitStack() as stack:
             with console.busy("starting the federation") as progress:
                 federation = stack.enter_context(LocalFederation(federation_config, say=console.say, progress=progress))
@@ -76,13 +77,16 @@ def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool) ->
             seen = "only the sum of the updates" if secagg else "each site's update"
             console.say(f"run {journal.name}: {counted(rounds, 'round')}, {EPOCHS} epochs each at every site")
             console.say(f"the server sees {seen}")
-            trained = central()
             state = _watch(federation, journal)
-        console.say("all processes have stopped; training centrally on all data, for comparison")
-        with console.busy("training centrally"):
-            reference = trained.result()
-    result = summary(journal, state, reference, report.write(journal), seconds=time.monotonic() - began)
-    return result | {"prediction": export_and_predict(journal)}
+            with ThreadPoolExecutor(1) as thread:  # the processes mostly wait for each other while they stop
+                stopped = thread.submit(stack.pop_all().close)
+                with console.busy("training centrally"):
+                    reference = trained.result()
+                result = summary(journal, state, reference, report.write(journal), seconds=time.monotonic() - began)
+                result["prediction"] = export_and_predict(journal)
+                stopped.result()
+    console.say("all processes have stopped")
+    return result
 
 
 def export_and_predict(journal: Path) -> dict[str, Any] | None:
@@ -140,7 +144,7 @@ def run_config(*, sites: int, rounds: int, seed: int, secagg: bool) -> RunConfig
 
 @contextlib.contextmanager
 def _background_baseline(config: RunConfig) -> Iterator[Callable[[], Future[Mapping[str, float]]]]:
-    """Yield a function that trains the baseline in a thread, on the idle core. Leaving the block cancels it."""
+    """Yield a function that trains the baseline in a thread. Leaving the block cancels it."""
     is_over = threading.Event()
 
     def check_cancelled(done: int, total: int) -> None:

@@ -114,7 +114,9 @@ def run(home: Home) -> None:
         workers: dict[str, Callable[[threading.Event], None]] = {
             "controller": lambda ended: controller.run(ended, executor.tick),
             "certificate": certificate.keep,
-            "standing": lambda ended: site_status.refresh_forever(services.store, ended, publish_site),
+            "standing": lambda ended: site_status.refresh_forever(
+                services.store, ended, publish_site, interval_s=home._interval_s
+            ),
             "notifications": notifier.run,
             "retention": retention.run,
             "summaries": lambda ended: summaries.rebuild(services.store, home.runs, ended),

@@ -101,6 +101,8 @@ class Gateway:
             self._undelivered.nodes,
             lambda run_id: study_of(store, run_id) if store else Study(),
         )
+        self._is_standby = self._calls.leases._is_standby = Home(home)._standby.exists
+        self._calls.polls._interval_s = Home(home)._interval_s
         self._releases = ReleaseDelivery(store, Home(home))
         self.ports: list[int] = []
         """The bound ports, in the order of ``config.listen``."""
@@ -153,7 +155,7 @@ class Gateway:
 
     async def status(self) -> dict[str, Any]:
         """Return the health of SuperLink and the store, and the gateway's statistics, for the readiness endpoint."""
-        superlink, store = await asyncio.gather(self._superlink.is_healthy(), self._admission.is_store_healthy())
+        superlink, store = await asyncio.gather(self._is_superlink_healthy(), self._admission.is_store_healthy())
         total = self.counters.total
         return {
             "superlink": superlink,
@@ -167,6 +169,10 @@ class Gateway:
             "superlink_requests": self._superlink.requests,
             **self._calls.router.statistics(),
         }
+
+    async def _is_superlink_healthy(self) -> bool:
+        """A probe must not start a SuperLink that is in standby."""
+        return self._is_standby() or await self._superlink.is_healthy()
 
     def _requeue_lost(self) -> None:
         """Requeue messages that a previous gateway process pulled from SuperLink but crashed before recording."""

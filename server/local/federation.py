@@ -42,6 +42,7 @@ from fl.serving.release import HEX_256
 from fl.system import fork_server, portable, ports, state_directory
 from fl.system.files import write_atomic
 from fl.system.processes import Group, Restart, environment, python
+from server._revision import REVISION, revision_lock
 from server.home import Home
 from server.local import _flower_cli, opt_ins, shards
 from server.processes import superlink, supervisor
@@ -51,17 +52,22 @@ from server.registry.registrar import Registrar, init_home
 from server.scheduler.recover import stop_unfinished
 from server.settings.gateway import GatewayConfig
 from server.settings.server import ControlConfig, EnrolmentConfig, ServerConfig
-from server.store._upgrade import revision_lock
 from server.store.backends import VARIABLE as STORE_URL
-from server.store.database import REVISION
 
 if TYPE_CHECKING:
     from fl.flower.wire.control import Control
 
 MAX_SITES = 256
 READY_WITHIN_S = supervisor.READY_WITHIN_S
-PRELOADED_MODULES = (*PROGRAMS, "torch")
-"""Modules that the fork server preloads. Only libraries: ours read the environment and create RNGs on import."""
+_SITE_MODULES = (
+    "edge.site",
+    "edge.enrolment.identity",
+    "edge.link.process",
+    "edge.runner.runner",
+    "fl.flower.client_app",
+)
+PRELOADED_MODULES = (*PROGRAMS, "torch", *_SITE_MODULES)
+"""Modules that the fork server preloads: those that several processes import."""
 ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 """Thread pools do not survive a fork, so the fork server has none; tasks set their thread count afterwards."""
 
@@ -351,7 +357,9 @@ class LocalFederation:
         write_atomic(home / "site.toml", tomli_w.dumps(facts))
         write_atomic(home / "join.token", token.encode(), mode=0o600)
         argv = python("fl.cli", "site", "run", "--home", str(home), "--token", f"@{home}/join.token")
-        self._group.start(name, argv, env=os.environ, log=home / "site.log", restart=Restart())
+        self._group.start(
+            name, fork_server.forked_command(argv), env=os.environ, log=home / "site.log", restart=Restart()
+        )
 
     def _reserve_model_server(self, name: str) -> str:
         """Return a distinct address for a site's model server."""

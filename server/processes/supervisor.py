@@ -14,10 +14,11 @@ import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from fl.errors import FLError, InputError, UnreachableError
+from fl.errors import InputError, StorageError, UnreachableError
 from fl.flower.gateway_client import SOCKET_ENV_VAR as GATEWAY_SOCKET
-from fl.flower.wire.control import Control, FlowerRun
+from fl.flower.wire import database
 from fl.journal import run_log
 from fl.system import fork_server, portable, ports, processes, state_directory
 from fl.system.logs import log_records
@@ -27,6 +28,9 @@ from server.flower import certificates
 from server.home import Home
 from server.processes import gateway as gateway
 from server.processes import superlink
+
+if TYPE_CHECKING:
+    from fl.flower.wire.control import Control
 
 HOST = superlink.HOST
 READY_WITHIN_S = 300.0
@@ -55,6 +59,12 @@ def start(group: Group, home: Home, *, say: Callable[[str], None]) -> Control:
         ConfigError: If the state directory is not initialised.
         ProcessError: If a process keeps crashing, or is not ready in time.
     """
+    _start(group, home, say=say)
+    return home.connect()
+
+
+def _start(group: Group, home: Home, *, say: Callable[[str], None], with_control_plane: bool = False) -> None:
+    """As ``start``, without importing Flower into the supervisor unless runs were interrupted."""
     home.config()
     run_log.rotation()  # an invalid setting would otherwise crash each ServerApp
     portable.raise_open_file_limit()  # the gateway has a socket for each site, and a ServerApp maps each update
@@ -62,7 +72,8 @@ def start(group: Group, home: Home, *, say: Callable[[str], None]) -> Control:
     run_logs.import_from_superlink(home)
     keys = home.superlink / "keys"
     home.superlink.mkdir(mode=0o700, exist_ok=True)
-    for path in (keys, home.superlink / "reach.json", home.socket):
+    home._standby.unlink(missing_ok=True)
+    for path in (keys, home.superlink / "reach.json", home.socket, home._standby):
         group.erase(path)
     files = certificates.create(keys)
     port = ports.free_port()
@@ -70,24 +81,36 @@ def start(group: Group, home: Home, *, say: Callable[[str], None]) -> Control:
     home.write_reach(f"{superlink.HOST}:{port}", files.ca)
     superlink.start(group, home=home.superlink, port=port, files=files, env=env)
     gateway.start(group, home=home.path, env=env)  # in parallel, because both are slow to start
-    if fork_server.SOCKET_ENV_VAR not in env:
-        env[fork_server.SOCKET_ENV_VAR] = str(
-            superlink.start_forks(group, superlink.SERVERAPP, home=home.superlink, env=env)
-        )
+    # Unfinished Flower runs from before this start have lost their ServerApps and would start again from scratch.
+    # They are stopped before the scheduler starts, which resumes them from their journals instead.
+    has_unfinished = _has_unfinished(home)
+    if with_control_plane and not has_unfinished:
+        start_control_plane(group, home)
 
     def ready() -> bool:
         return superlink.is_healthy(port, files.ca) and gateway.is_ready(home.path)
 
     _wait(group, ready, "the start of SuperLink and gateway", say)
-    control = Control(f"{superlink.HOST}:{port}", files.ca)
-    # Unfinished Flower runs from before this start have lost their ServerApps and would start again from scratch.
-    # Stop them, so that they are resumed from their journals instead.
-    _wait(group, lambda: _stop_unfinished(control), "the list of earlier runs", say)
+    if has_unfinished:
+        with home.connect() as control:
+            _wait(group, lambda: _stop_unfinished(control), "the list of earlier runs", say)
+        if with_control_plane:
+            start_control_plane(group, home)
+    if fork_server.SOCKET_ENV_VAR not in env:
+        env[fork_server.SOCKET_ENV_VAR] = str(
+            superlink.start_forks(group, superlink.SERVERAPP, home=home.superlink, env=env)
+        )
     # Flower discards a ServerApp's output after storing it as the run's log, so the engine also logs to this file.
     env[log_records.SERVERAPP_LOG_ENV_VAR] = str(logs(home)[SERVERAPP].resolve())
     group.rotate(logs(home)[SERVERAPP])
     superlink.start_executor(group, home=home.superlink, port=port, files=files, env=env)
-    return control
+
+
+def _has_unfinished(home: Home) -> bool:
+    try:
+        return bool(database._tasks(home.superlink_database)[1])
+    except StorageError:  # SuperLink migrates an old database, or reports a damaged one
+        return True
 
 
 def _wait(
@@ -187,25 +210,25 @@ class ExecutorWatch:
 
     Args:
         group: The executor's process group, which restarts it.
-        control: A Control API client for SuperLink.
+        control: Unused. The watch reads SuperLink's database, which is next to the executor's log.
     """
 
-    def __init__(self, group: Group, control: Control) -> None:
-        self._group, self._control = group, control
+    def __init__(self, group: Group, control: Control | None = None) -> None:
+        self._group = group
         self._checked_at = 0.0
         self._pending: dict[int, float] = {}
-        self._runs: list[FlowerRun] = []
 
     def look(self) -> list[str]:
         """Check the executor, at most every few seconds. Call this regularly; it returns a message after a kill."""
         now, child = time.monotonic(), self._group.children.get(superlink.EXECUTOR)
-        if now - self._checked_at < CHECK_INTERVAL_S or child is None:
+        if now - self._checked_at < CHECK_INTERVAL_S or child is None or child.is_suspended:
             return []
         self._checked_at = now
         try:
-            pending = {run.run_id for run in self._list_recent_runs() if run.status == "pending"}
-        except FLError:
-            return []  # SuperLink is restarting
+            _, unfinished = database._tasks(child.log.with_name(superlink.DATABASE))
+        except StorageError:
+            return []
+        pending = {task for task, is_pending in unfinished.items() if is_pending}
         since = max(now if not child.is_running else child.started_at, 0.0)
         self._pending = {run: max(self._pending.get(run, now), since) for run in pending}
         if not child.is_running or not self._pending or now - min(self._pending.values()) < STUCK_AFTER_S:
@@ -215,15 +238,3 @@ class ExecutorWatch:
             os.kill(child.process.pid, signal.SIGKILL)
         self._pending.clear()
         return [f"{superlink.EXECUTOR} has not started a pending run for {STUCK_AFTER_S:g} s: restarting it"]
-
-    def _list_recent_runs(self) -> list[FlowerRun]:
-        """List the runs back to the oldest one that was unfinished at the last check; all if there is a new run.
-
-        SuperLink cleans up every finished run that it lists, each time, so a complete list is expensive.
-        """
-        count = max((number for number, run in enumerate(self._runs, 1) if not run.is_finished), default=1)
-        runs = self._control.runs(at_most=count)
-        if {run.run_id for run in runs} != {run.run_id for run in self._runs[:count]}:
-            runs = self._control.runs()
-        self._runs = runs
-        return runs

@@ -56,16 +56,7 @@ def sync(registry: Registry, control: NodeControl) -> list[str]:
     Raises:
         UnreachableError: If SuperLink does not respond. The changes made so far are recorded.
     """
-    with registry.store.read() as session:
-        rows = session.execute(
-            select(Key, Site).join(Site, Site.number == Key.site).where(Key.kind == "node").order_by(Site.id)
-        ).all()
-        to_register, to_unregister = [], []
-        for key, site in rows:
-            if key.until_s is None and site.state in ("active", "quarantined"):
-                to_register.append((key, site))
-            elif key.node_id is not None:
-                to_unregister.append((key, site))
+    to_register, to_unregister = _wanted(registry)
     registered = _registered(control)
     lines = []
     for key, site in to_unregister:
@@ -87,6 +78,27 @@ def sync(registry: Registry, control: NodeControl) -> list[str]:
         if key.node_id != str(node_id):
             _set_node(registry, key, node_id, f"node {node_id} registered")
     return lines
+
+
+def _is_current(registry: Registry) -> bool:
+    """Return whether the last ``sync`` has applied every change of the registry."""
+    to_register, to_unregister = _wanted(registry)
+    return not to_unregister and all(key.node_id is not None for key, _ in to_register)
+
+
+def _wanted(registry: Registry) -> tuple[list[tuple[Key, Site]], list[tuple[Key, Site]]]:
+    """Return the keys that should have a node, and those that have one but should not."""
+    with registry.store.read() as session:
+        rows = session.execute(
+            select(Key, Site).join(Site, Site.number == Key.site).where(Key.kind == "node").order_by(Site.id)
+        ).all()
+    to_register, to_unregister = [], []
+    for key, site in rows:
+        if key.until_s is None and site.state in ("active", "quarantined"):
+            to_register.append((key, site))
+        elif key.node_id is not None:
+            to_unregister.append((key, site))
+    return to_register, to_unregister
 
 
 def unregister_unknown(registry: Registry, control: NodeControl) -> None:

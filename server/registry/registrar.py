@@ -254,6 +254,8 @@ class Registrar(Closing):
 
     def _sync(self) -> list[str]:
         try:
+            if self.home._standby.exists() and flower_nodes._is_current(self.registry):
+                return []  # a call would start SuperLink
             with self._connect() as control:
                 return flower_nodes.sync(self.registry, control)
         except UnreachableError as err:

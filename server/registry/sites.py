@@ -198,8 +198,9 @@ class Registry:
         has_heartbeat = self._is_gateway_running and abs(now_s - (self._heartbeat_s or 0.0)) >= presence.HEARTBEAT_S
         if not (seen or counts or marks or disconnected or has_heartbeat):
             return
+        is_routine = not (marks or disconnected or any(run for _, run in counts))  # sites report again within a minute
         try:
-            with self.store.write() as session:
+            with self.store._routine(is_routine), self.store.write() as session:
                 site_ids = seen.keys() | disconnected.keys() | {site for site, _ in counts}
                 rows = {site.id: site for site in session.scalars(select(Site).where(Site.id.in_(site_ids)))}
                 serving = set(session.scalars(select(Served.site).distinct()))

@@ -180,8 +180,9 @@ class Controller:
         """Sleep until the next tick, a ``poke``, or the result of a query, for which a user is waiting."""
         answers = (watched.answer for watched in self._watched.values())
         awaited = [path for path in answers if path and not os.path.exists(path)]
-        until = time.monotonic() + TICK_S
-        while not self._poked.wait(RESULT_POLL_S if awaited else TICK_S) and time.monotonic() < until:
+        tick_s = self.home._interval_s(TICK_S)
+        until = time.monotonic() + tick_s
+        while not self._poked.wait(RESULT_POLL_S if awaited else tick_s) and time.monotonic() < until:
             if any(map(os.path.exists, awaited)):
                 self._poked.wait(RESULT_POLL_S)  # the journal's last lines are written just after the result
                 return

@@ -60,6 +60,9 @@ class ControlConfig:
     runs_at_once: Annotated[int, Range(at_least=1, at_most=256)] = 4
     """Maximum number of concurrent runs. Further runs wait in the queue."""
 
+    standby_after_s: Annotated[float, Range(at_least=0)] = 300.0
+    """Time without a run after which ``fl server up`` stops SuperLink until it is called again; 0 never stops it."""
+
     weights: dict[str, float] = dataclasses.field(default_factory=dict)
     """Fair-share weight of each project in the run queue. Projects that are not listed have weight 1."""
 

@@ -15,6 +15,7 @@ import sqlalchemy as sa
 
 from fl.errors import BusyError, StorageError
 from fl.system.files import Lock, storage_error, sync_directory
+from server._revision import revision_lock
 from server.store.backends import Backend, SqliteFile, translated_errors
 
 MIGRATIONS = Path(__file__).parent / "migrations"
@@ -39,11 +40,6 @@ def migrate(connection: sa.Connection, revision: str) -> None:
     config.set_main_option("script_location", str(MIGRATIONS))
     config.attributes["connection"] = connection
     command.upgrade(config, revision)
-
-
-def revision_lock(directory: Path, revision: str) -> Lock:
-    """Return the lock by which the centre that holds a state directory declares its revision."""
-    return Lock(directory / f"revision-{revision}.lock")
 
 
 @contextlib.contextmanager

@@ -264,7 +264,10 @@ def _set_up(connection: sqlite3.Connection, _: object) -> None:
 
 
 def _begin_sqlite(connection: sqlalchemy.Connection) -> None:
-    writes = connection.get_execution_options().get("writes", False)
+    wanted = connection.get_execution_options()
+    if writes := wanted.get("writes", False):
+        driver: Any = connection.connection.driver_connection
+        driver.execute(f"PRAGMA synchronous={'NORMAL' if wanted.get('is_routine') else 'FULL'}")
     connection.exec_driver_sql("BEGIN IMMEDIATE" if writes else "BEGIN")
 
 

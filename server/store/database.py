@@ -18,14 +18,12 @@ import sqlalchemy
 from sqlalchemy.orm import Session
 
 from fl.errors import ConfigError, StorageError
+from server._revision import REVISION as REVISION
 from server.store import _upgrade
 from server.store.backends import Backend, SqliteFile, Watch, options, translated_errors
 from server.store.tables import Base
 
 log = logging.getLogger(__name__)
-
-REVISION = "0011"
-"""The latest schema revision in ``migrations/versions``."""
 
 MIGRATIONS = _upgrade.MIGRATIONS
 RETRY_S = 1.0
@@ -62,6 +60,7 @@ class Store:
         self.engine = self.place.engine()
         self._reader = self.engine.execution_options(**options(self.place, writes=False))
         self._writer = self.engine.execution_options(**options(self.place, writes=True))
+        self._routine_writer = self._writer.execution_options(is_routine=True)
         if directories is None:
             directories = [self.place.path.parent] if isinstance(self.place, SqliteFile) else []
         self._info = {"directory": directories[0]} if directories else {}
@@ -90,6 +89,18 @@ class Store:
             yield session
 
     @contextmanager
+    def _routine(self, is_routine: bool = True) -> Iterator[None]:
+        """Let this thread's writes skip SQLite's sync, which doubles the bytes that an idle centre writes to disk.
+
+        A power failure can lose such a transaction, but neither damages the store nor loses an earlier one.
+        """
+        self._thread_state.is_routine = is_routine
+        try:
+            yield
+        finally:
+            self._thread_state.is_routine = False
+
+    @contextmanager
     def read(self) -> Iterator[Session]:
         """Open a read-only transaction on a consistent snapshot."""
         with self._session(writes=False) as session:
@@ -115,7 +126,8 @@ class Store:
             yield outer
             outer.flush()
             return
-        engine = self._writer if writes else self._reader
+        writer = self._routine_writer if getattr(self._thread_state, "is_routine", False) else self._writer
+        engine = writer if writes else self._reader
         try:
             session = Session(engine, expire_on_commit=False, info=self._info)
             with translated_errors(self.place), session, session.begin():

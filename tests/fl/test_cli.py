@@ -65,6 +65,9 @@ def test_version_names_flower_torch_and_cuda(capfd: pytest.CaptureFixture[str]) 
     facts = json.loads(capfd.readouterr().out)
     assert {"fedfleet", "python", "flwr", "torch", "cuda", "device"} == facts.keys()
     assert facts["flwr"] == importlib.metadata.version("flwr")
+    from fl.tasks.trainer._hardware import torch_build
+
+    assert (facts["cuda"], facts["device"]) == (torch_build().cuda, torch_build().device)
 
 
 class EntryPoint:
@@ -143,6 +146,25 @@ sys.exit(status or " ".join({"fastapi", "flwr", "sqlalchemy", "torch"} & sys.mod
 def test_listing_runs_imports_no_slow_package(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", LISTING], cwd=tmp_path, capture_output=True, text=True, timeout=110)
     assert done.returncode == 0, done.stderr
+
+
+PRINTING = """
+import sys
+from fl.cli import run
+for words in ("version", "task list", "example list", "sim list", "run list", "status", "site status", "site log",
+              "site dataset list", "site study list", "site state list", "site personal list", "site model status"):
+    run(words.split())
+    if found := {"flwr", "torch"} & sys.modules.keys():
+        sys.exit(f"fl {words} imports {found}")
+"""
+
+
+def test_commands_that_only_print_import_neither_torch_nor_flower(tmp_path: Path) -> None:
+    (tmp_path / ".fedfleet/site").mkdir(parents=True)
+    (tmp_path / ".fedfleet/site/site.toml").write_text('id = "lyon"\ngateways = ["gateway.invalid:443"]\n')
+    done = subprocess.run([sys.executable, "-c", PRINTING], cwd=tmp_path, capture_output=True, text=True, timeout=110)
+    assert done.returncode == 0, done.stderr
+    assert "lyon" in done.stdout
 
 
 HELP = """

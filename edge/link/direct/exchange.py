@@ -22,6 +22,7 @@ from edge.egress import ledger_guard
 from edge.link.direct.direct_outbox import DirectOutbox, Stream
 from edge.link.direct.intake import Intake
 from edge.link.status import Status
+from edge.spool import _standby
 from edge.spool.inbox import Inbox
 from fl.errors import RefusedError
 from fl.flower.wire import heads
@@ -129,7 +130,10 @@ class Exchange:
 
     async def _announce_limits(self, stream: Stream, *, until: set[asyncio.Task[Any]]) -> None:
         """Announce each change of the size up to which files may be inline, until one of the tasks ends."""
-        while not (await asyncio.wait(until, timeout=POLL_S, return_when=asyncio.FIRST_COMPLETED))[0]:
+        while not any(task.done() for task in until):
+            await asyncio.wait(
+                until, timeout=_standby.interval_s(self._home, POLL_S), return_when=asyncio.FIRST_COMPLETED
+            )
             if (inline_bytes := self._centre.limits.inline_bytes()) != stream.inline_bytes:
                 stream.inline_bytes = inline_bytes
                 stream.frames.put_nowait(link.SiteFrame(inline_bytes=inline_bytes))

@@ -25,7 +25,7 @@ from edge.connection.files import Files
 from edge.link.direct.direct_outbox import DirectOutbox
 from edge.link.policy_check import InvalidStudyError, PolicyCheck, study_of
 from edge.link.status import Status
-from edge.spool import datagrams, studies
+from edge.spool import _standby, datagrams, studies
 from edge.spool.inbox import Inbox
 from fl.errors import FLError, RefusedError, StorageError
 from fl.flower.wire import fleet, heads, messages
@@ -187,6 +187,8 @@ class Intake:
             self._inbox.store_app(digest, await self._download_app(pending, digest))
         self._inbox.put(envelope)
         datagrams.send(self._runner, {"inbox": pending.message_id})
+        if _standby.marker(self._status.home, _standby.RUNNER).exists():
+            _standby.notify(self._status.home)
 
     def _protect(self, envelope: link.Envelope) -> None:
         self._files.protect(filter(None, [*_required_digests(envelope), envelope.prefetch.digest]))

@@ -27,6 +27,7 @@ from edge.connection.files import Files
 from edge.link.outbox import AbandonedError, Outbox
 from edge.link.policy_check import PolicyCheck, study_of
 from edge.link.status import Status
+from edge.link.superlink._stand_in import StandIn
 from edge.spool import datagrams, studies
 from fl.errors import FLError, RefusedError, StorageError
 from fl.flower.wire import fleet
@@ -73,6 +74,7 @@ class Endpoint:
     ) -> None:
         self._centre, self._outbox, self._files, self._status, self._runner = centre, outbox, files, status, runner
         self._policy, self._direct_reply_ids = PolicyCheck(centre, files, status), direct_reply_ids
+        self._stand_in = StandIn(status)
         self._fetches: dict[tuple[str, bytes], asyncio.Task[Response]] = {}
         self._message: fleet.PendingMessage | None = None
         self._background: set[asyncio.Task[None]] = set()
@@ -168,6 +170,14 @@ class Endpoint:
         return Response(200, fleet.heartbeat_response())
 
     async def _pull_messages(self, body: bytes) -> Response:
+        self._stand_in.note_poll(body)
+        self._stand_in.polls += 1
+        try:
+            return await self._poll(body)
+        finally:
+            self._stand_in.polls -= 1
+
+    async def _poll(self, body: bytes) -> Response:
         """Long-poll for a message that the owner's policy allows."""
         ends_at = time.monotonic() + HOLD_S
         self._status.run_id = 0
@@ -202,6 +212,7 @@ class Endpoint:
         return Response(200, fleet.NO_MESSAGES)
 
     def _deliver(self, pending: fleet.PendingMessage) -> None:
+        self._stand_in.note_message()
         self._message, self._status.run_id = pending, pending.run_id
         datagrams.send(self._runner, {"mail": pending.message_id, "run": pending.run_id})
         if digest := attachment_digest(pending.head):

@@ -18,6 +18,7 @@ from edge.runner import clientapp
 from edge.runner.notifications import Notifications
 from edge.runner.record import ClaimedTask, Record
 from edge.runner.source import queue_attachment
+from edge.spool import _standby
 from fl.flower.wire import messages, metadata
 from fl.flower.wire.superlink_route.runtime import RuntimeApi, SuperNodeUnreachableError, Task, TaskGoneError
 from fl.link import task_file
@@ -61,6 +62,9 @@ class SuperNodeSource:
     def claim(self) -> Task | None:
         """Poll the SuperNode if that is due."""
         if self.pause_s() > 0:
+            return None
+        if _standby.marker(self._home, _standby.SUPERNODE).exists():
+            self._polled_at, self._last_error = time.monotonic(), ""
             return None
         try:
             task, self._last_error = self._api.acquire(), ""

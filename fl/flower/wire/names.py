@@ -196,7 +196,8 @@ TABLES: Mapping[str, str] = {
     "run_objects": "run_id object_id",
     "fab": "fab_hash",
     "run": "run_id override_config primary_task_id fab_hash series_id",
-    "task": "task_id run_id fab_hash pending_at finished_at",
+    "node": "status online_until",
+    "task": "task_id run_id fab_hash pending_at starting_at finished_at",
     "task_logs": "task_id timestamp log",
 }
 """Tables of SuperLink's database, and their columns that are read or written."""

@@ -1,6 +1,6 @@
-"""Start Flower's SuperLink with one patch, which makes runs start sooner.
+"""Start Flower's SuperLink with two patches: runs start sooner, and it can be started on demand.
 
-It changes neither authentication nor the content of a response, and fedfleet works without it. The reason is in
+They change neither authentication nor the content of a response, and fedfleet works without them. The reasons are in
 ``docs/design/flower.md``; ``python -m benchmarks.link superlink_patches`` measures the gain.
 """
 
@@ -8,8 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import os
+import socket
+import stat
 from typing import Any
 
+import uvicorn
 from flwr.superlink.cli.flower_superlink import flower_superlink
 from starlette.middleware import Middleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -22,7 +26,15 @@ START_RUN, ACQUIRE_TASK = "/v1/control/start-run", "/v1/runtime/acquire-task"
 def main() -> None:
     """Run ``flower-superlink`` with the arguments of this process."""
     add_long_polling()
+    if stat.S_ISSOCK(os.fstat(0).st_mode):
+        _serve_on(socket.socket(fileno=os.dup(0)))
     flower_superlink()
+
+
+def _serve_on(listening: socket.socket) -> None:
+    """Make SuperLink accept the connections that wait at a socket, instead of binding its port."""
+    run = uvicorn.Server.run
+    uvicorn.Server.run = lambda self, sockets=None: run(self, [listening])  # type: ignore[method-assign]
 
 
 def add_long_polling() -> None:

@@ -134,7 +134,6 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- $_ := set $toml "longest_backoff_s" (float64 $v.site.longestBackoffSeconds) -}}
 {{- $_ := set $toml "health" (printf "%s:8080" $v.site.listen) -}}
 {{- $_ := set $toml "identity_secret" $v.identity.secretName -}}
-{{- $_ := set $toml "preload_at" "first-task" -}}
 {{- $config := dict -}}
 {{- range $key, $value := $v.site.nodeConfig -}}
 {{- if kindIs "float64" $value -}}
@@ -145,6 +144,8 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- if $config }}{{ $_ := set $toml "node_config" $config }}{{ end -}}
 {{- with include "site.columnMapping" $v.site | fromJson }}{{ $_ := set $toml "task" . }}{{ end -}}
 {{- with $v.site.route }}{{ $_ := set $toml "route" . }}{{ end -}}
+{{- with $v.gpu.dataParallel }}{{ $_ := set $toml "data_parallel" true }}{{ end -}}
+{{- if not (kindIs "invalid" $v.site.standbyAfterSeconds) }}{{ $_ := set $toml "standby_after_s" (float64 $v.site.standbyAfterSeconds) }}{{ end -}}
 {{- if $v.site.threads }}{{ $_ := set $toml "threads" (int $v.site.threads) }}{{ end -}}
 {{- if $v.site.appStateMiB }}{{ $_ := set $toml "app_state_mib" (int $v.site.appStateMiB) }}{{ end -}}
 {{- if $v.site.taskSeconds }}{{ $_ := set $toml "time_s" (float64 $v.site.taskSeconds) }}{{ end -}}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-import time
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -15,7 +15,6 @@ from fl.config import unknown
 from fl.system import portable
 from fl.system.logs import log_stream
 from fl.system.processes import Group, interrupt_on_signals
-from server.commands.centre.server import HomeOption
 from server.home import choose
 from server.processes import discovery
 
@@ -24,6 +23,9 @@ app = typer.Typer()
 TICK_S = 0.2
 LOGS = ("auto", "human", "json")
 
+_Home = Annotated[
+    Path | None, typer.Option("--home", help="The centre's state directory. [dim]default: .fedfleet/server[/]")
+]
 Log = Annotated[
     str,
     typer.Option("--log", metavar="FORM", help="human, json, or auto: FEDFLEET_LOG_FORMAT, else human on a terminal."),
@@ -31,7 +33,7 @@ Log = Annotated[
 
 
 @app.command()
-def up(home: HomeOption = None, log: Log = "auto", as_json: AsJson = False) -> None:
+def up(home: _Home = None, log: Log = "auto", as_json: AsJson = False) -> None:
     """Run the centre until Ctrl-C.
 
     Starts SuperLink on loopback, its executor, the gateway and the control plane. A process that exits is restarted
@@ -40,10 +42,10 @@ def up(home: HomeOption = None, log: Log = "auto", as_json: AsJson = False) -> N
     Needs Linux.
     """
     portable.require_linux("fl server up")
+    from server._revision import REVISION, revision_lock
     from server.processes import supervisor
+    from server.processes._standby import Standby
     from server.settings.control_plane import ControlPlaneConfig
-    from server.store._upgrade import revision_lock
-    from server.store.database import REVISION
 
     if log not in LOGS:
         raise unknown("value of --log", log, LOGS)
@@ -69,22 +71,22 @@ def up(home: HomeOption = None, log: Log = "auto", as_json: AsJson = False) -> N
         combined_log.say(f"starting SuperLink and gateway in {where.path}")
         for part, path in supervisor.logs(where).items():
             combined_log.follow(part, path)
-        control = stack.enter_context(supervisor.start(group, where, say=combined_log.say))
         where.runs.mkdir(exist_ok=True)
-        facts = discovery.write_facts(where.path, control.address, where)
-        supervisor.start_control_plane(group, where)
+        supervisor._start(group, where, say=combined_log.say, with_control_plane=True)
+        facts = discovery.write_facts(where.path, where.reach()[0], where)
         facts["control"] = supervisor.wait_for_control_plane(group, where, say=combined_log.say)
         combined_log.say(f"the control plane is at {facts['control']}")
         if as_json:
             console.print_json(facts)
         combined_log.say(f"sites reach it at {', '.join(config.server.addresses)}; press Ctrl-C to stop")
-        executor = supervisor.ExecutorWatch(group, control)
+        executor = supervisor.ExecutorWatch(group)
+        standby = stack.enter_context(Standby(group, where, config.control.standby_after_s, combined_log.say))
         try:
             while True:
                 for line in group.poll() + executor.look():
                     combined_log.say(line, level="warning")
                 combined_log.poll()
-                time.sleep(TICK_S)
+                standby.wait(TICK_S)
         except KeyboardInterrupt:
             combined_log.poll()
             combined_log.say("stopping all processes")

@@ -65,6 +65,7 @@ class LongPolls:
         self._pending: set[int] = set()
         self._polling: set[int] = set()
         self._next_check_at = 0.0
+        self._interval_s: Callable[[float], float] = lambda active_s: active_s
         self._round_robin = RoundRobin(config)
         self._last_error = ""
         self._wake = asyncio.Event()
@@ -121,7 +122,7 @@ class LongPolls:
         while True:
             self._wake.clear()
             if time.monotonic() >= self._next_check_at:
-                self._next_check_at = time.monotonic() + CHECK_INTERVAL_S
+                self._next_check_at = time.monotonic() + self._interval_s(CHECK_INTERVAL_S)
                 self._check_pending()
             due = [node_id for node_id in self._pending if node_id in self._waiting and node_id not in self._polling]
             for node_id in due:

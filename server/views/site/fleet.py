@@ -320,7 +320,9 @@ def search_text(row: SiteRow) -> str:
 def _without_policy(session: Session, now_s: float) -> tuple[str, ...]:
     """Return the ids of the active sites whose policy is missing or has no version."""
     stale = rows_of(session, now_s, session.scalars(select(Site).where(Site.holds_until_s <= now_s)).all())
-    cached = session.scalars(select(Site.id).where(Site.holds_until_s > now_s, Site.said.endswith(f" {_NO_POLICY}")))
+    # Nearly all sites match the first condition. The sum keeps SQLite from reading them one by one through its index.
+    query = select(Site.id).where(Site.holds_until_s + 0 > now_s, Site.said.endswith(f" {_NO_POLICY}"))
+    cached = session.connection().scalars(query).all()
     return tuple(sorted([*cached, *(row.id for row in stale if search_text(row).endswith(f" {_NO_POLICY}"))]))
 
 

@@ -62,7 +62,7 @@ class Recorder:
                 return
             online, offline = _enrolled_sites(session, now_s)
             sample = availability_history.Sample(online, offline, self._count_gpus(session, online, now_s))
-        with self._store.write() as session:
+        with self._store._routine(), self._store.write() as session:
             availability_history.record(session, sample, now_s, INTERVAL_S)
             buckets.prune(session, now_s)
 

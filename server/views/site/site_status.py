@@ -31,15 +31,22 @@ _ANY_STALE = select(Site.number).where(Site.holds_until_s <= bindparam("now_s"))
 _IS_GOOD = Site.standing.in_(("active ready good", "active training good"))
 
 
-def refresh_forever(store: Store, ended: threading.Event, changed: Callable[[str], None] = lambda site: None) -> None:
+def refresh_forever(
+    store: Store,
+    ended: threading.Event,
+    changed: Callable[[str], None] = lambda site: None,
+    *,
+    interval_s: Callable[[float], float] = lambda active_s: active_s,
+) -> None:
     """Refresh stale entries until ``ended`` is set.
 
     Args:
         store: The centre's database.
         ended: Stops the loop.
         changed: Called with each site whose level has changed.
+        interval_s: Returns the time until the next check, given that of a busy centre.
     """
-    while not ended.wait(POLL_INTERVAL_S):
+    while not ended.wait(interval_s(POLL_INTERVAL_S)):
         try:
             while not ended.is_set() and (found := refresh_stale(store, time.time())) is not None:
                 for site in found:
@@ -64,7 +71,7 @@ def refresh_stale(store: Store, now_s: float) -> list[str] | None:
             return None
     due = select(Site).where(Site.holds_until_s <= now_s).order_by(Site.holds_until_s).limit(BATCH_SIZE)
     deltas, changed, values = Count[str](), [], []
-    with store.write() as session:
+    with store._routine(), store.write() as session:
         if is_outdated:  # without the gateway, no site is known to be healthy
             session.execute(update(Site).where(_IS_GOOD).values(holds_until_s=0.0))
         for facts, _ in facts_of(session, session.scalars(due).all(), now_s=now_s):

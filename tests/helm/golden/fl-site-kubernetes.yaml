@@ -314,7 +314,6 @@ data:
     outbox_mib = 4096
     partition_id = 0
     pods = "/etc/fedfleet/site/pods.toml"
-    preload_at = "first-task"
     proxy = ""
     warm_apps = 3
   pods.toml: |
@@ -519,7 +518,7 @@ spec:
         helm.sh/chart: fl-site-0.3.0
         fedfleet.dev/site: "clinic-1"
       annotations:
-        checksum/config: be3b2a05fc0cda0f8b60f71a5b994e944aeb366eb50a4ab17af0d60bf0d03a20
+        checksum/config: 68910803fc972da39a24d9a83bf3f11512043d81e1fc3b7cb0309f5ed42fda6c
     spec:
       serviceAccountName: fl-fl-site
       # The site needs the token to store its identity in a Secret and to create task pods.
@@ -554,7 +553,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 256Mi
+              memory: 384Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false
@@ -602,7 +601,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 256Mi
+              memory: 384Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false
@@ -684,7 +683,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 256Mi
+              memory: 384Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false

@@ -322,7 +322,6 @@ data:
     outbox_mib = 4096
     partition_id = 0
     pods = "/etc/fedfleet/site/pods.toml"
-    preload_at = "first-task"
     proxy = ""
     warm_apps = 3
   pods.toml: |
@@ -528,7 +527,7 @@ spec:
         helm.sh/chart: fl-site-0.3.0
         fedfleet.dev/site: "clinic-1"
       annotations:
-        checksum/config: a71cab3d32315e29cb9f0a5cd051c6191fbaabe23e2ab12d2aefebfacb019b44
+        checksum/config: 4217008f3e69efc72b391e7f4a0ca68a31f74f91b7e7fbc877873c70d1734e2c
     spec:
       serviceAccountName: fl-fl-site
       # The site needs the token to store its identity in a Secret and to create task pods.
@@ -560,7 +559,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 256Mi
+              memory: 384Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false
@@ -608,7 +607,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 256Mi
+              memory: 384Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false
@@ -690,7 +689,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 256Mi
+              memory: 384Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false

@@ -1,51 +1,37 @@
 """The watch over Flower's executor."""
 
-import dataclasses
+import contextlib
 import os
 import signal
+import sqlite3
 
+from fl.flower.wire.names import TABLES
 from fl.system.processes import Group
 from server.processes import superlink, supervisor
-from tests.support.play import PlayedSuperLink
 
 
-class CountingSuperLink(PlayedSuperLink):
-    """Lists the newest runs first, like SuperLink, and records which ones it has listed."""
-
-    def __init__(self):
-        super().__init__()
-        self.listed = set()
-
-    def runs(self, *, at_most=100):
-        found = super().runs()[::-1][:at_most]
-        self.listed.update(run.run_id for run in found)
-        return found
-
-
-def test_old_finished_runs_are_not_listed_again_but_a_pending_run_behind_a_finished_one_is_found(tmp_path, monkeypatch):
-    def listed():
-        control.listed.clear()
-        assert watch.look() == []
-        return control.listed
+def test_the_executor_is_killed_only_if_a_run_stays_pending(tmp_path, monkeypatch):
+    def add_task(number, **times):
+        db.execute(
+            f"INSERT INTO task (task_id, {', '.join(times)}) VALUES ({number}{', ?' * len(times)})", (*times.values(),)
+        )
 
     monkeypatch.setattr(supervisor, "CHECK_INTERVAL_S", 0)
     monkeypatch.setattr(supervisor, "STUCK_AFTER_S", 0)
-    control = CountingSuperLink()
-    with Group() as group:
+    with (
+        Group() as group,
+        contextlib.closing(sqlite3.connect(tmp_path / superlink.DATABASE, isolation_level=None)) as db,
+    ):
         executor = group.start(superlink.EXECUTOR, ["sleep", "600"], env=os.environ, log=tmp_path / "log")
-        watch = supervisor.ExecutorWatch(group, control)
-        assert listed() == set()
-        first, second, third = (control.start_run(b"", {}) for _ in range(3))
-        control.stop(first)
-        control.stop(third)
-        assert listed() == {first, second, third}
-        control.stop(second)
-        assert listed() == {second, third}
-        assert listed() == {third}
+        watch = supervisor.ExecutorWatch(group)
+        assert watch.look() == []
+        db.execute(f"CREATE TABLE task ({TABLES['task'].replace(' ', ', ')})")
+        add_task(1, pending_at="1", finished_at="2")
+        add_task(2, pending_at="1", starting_at="2")
+        assert watch.look() == []
 
-        stuck = control.start_run(b"", {})
-        control.known[stuck] = dataclasses.replace(control.known[stuck], status="pending")
-        control.stop(control.start_run(b"", {}))
+        add_task(3, pending_at="3")
+        add_task(4, pending_at="4", starting_at="5", finished_at="6")
         (message,) = watch.look()
         assert "has not started a pending run" in message
         assert executor.process.wait(60) == -signal.SIGKILL
