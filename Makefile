@@ -10,7 +10,7 @@ INSTALLED := .venv/.installed
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo docs test test-all test-cluster times mutants flower lint format types benchmarks charts proto constraints clean
+.PHONY: help install demo docs test test-all test-cluster times mutants flower lint format types headline benchmarks charts proto constraints clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-12s %s\n", $$1, $$2}'
@@ -71,6 +71,9 @@ format: $(INSTALLED)  ## format the code and apply ruff's fixes
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
+headline: $(INSTALLED)  ## measure the headline figures in 15 minutes, as root, and write them to performance.md
+	$(BIN)/python -m benchmarks.headline --write
+
 benchmarks: $(INSTALLED)  ## measure the figures of docs/reference/performance.md
 	$(BIN)/python -m benchmarks.rounds
 	$(BIN)/python -m benchmarks.data
@@ -82,6 +85,7 @@ benchmarks: $(INSTALLED)  ## measure the figures of docs/reference/performance.m
 	$(BIN)/python -m benchmarks.equal_time
 	$(BIN)/python -m benchmarks.methods
 	$(BIN)/python -m benchmarks.commands
+	$(BIN)/python -m benchmarks.idle
 	$(BIN)/python -m benchmarks.link
 	$(BIN)/python -m benchmarks.network
 	$(BIN)/python -m benchmarks.flower_apps

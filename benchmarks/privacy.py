@@ -3,7 +3,7 @@
 python -m benchmarks.privacy [--quick] [--json] [--tables DIR] [NAME …]
 
 Baselines are the same work without privacy, interleaved in the same run and measured in CPU time.
-Opacus is measured where it is installed: ``pip install opacus``. With ``--tables``, the measurement ``tables`` compares
+The first run installs Opacus. With ``--tables``, the measurement ``tables`` compares
 the default settings with Opacus on the files that ``benchmarks/privacy_tables.py`` lists.
 """
 
@@ -39,6 +39,7 @@ from fl.tasks.builtin.digits import Digits
 from fl.tasks.builtin.images import Images
 from fl.tasks.trainer.per_example import CLIP_NORM, Records, clipped_sum, trainable_names
 from simulations import simulate
+from tests.support import peers
 
 TARGETS = {2.0: 0.88, 4.0: 0.915, 8.0: 0.925}
 """Accuracy on the centre's digits, by ε."""
@@ -66,10 +67,9 @@ def _clipped(name: str, task: Task, inputs: Any, targets: Any, most: tuple[float
         for piece in pieces:
             task.loss(model, *piece).backward()  # type: ignore[no-untyped-call]
 
-    others: dict[str, Callable[[], Any]] = {"plain": plain}
-    if importlib.util.find_spec("opacus"):
-        others["Opacus"] = _opacus(task, copy.deepcopy(model), pieces)
-        np.testing.assert_allclose(ours() * 0.5 / CLIP_NORM, others["Opacus"](), atol=2e-3)
+    peers.make_importable("opacus")
+    others: dict[str, Callable[[], Any]] = {"plain": plain, "Opacus": _opacus(task, copy.deepcopy(model), pieces)}
+    np.testing.assert_allclose(ours() * 0.5 / CLIP_NORM, others["Opacus"](), atol=2e-3)
     by_vmap = functools.partial(ours, lambda *given: task.loss(*given))  # as with a custom loss
     ours_s, vmap_s, *others_s = _interleaved(ours, by_vmap, *others.values(), turns=1 if quick else 9)
     for other, other_s, limit in zip(others, others_s, most, strict=False):

@@ -34,6 +34,7 @@ from fl.tasks import Task
 from fl.tasks.trainer.parameters import load_model
 from simulations import simulate
 from simulations.run import create_task
+from tests.support import peers
 
 EPSILON, DELTA, SITES, MAX_GAP = 4.0, 1e-5, 5, 0.03
 SEEDS = {"adult": 3, "mammography": 5, "phoneme": 5}
@@ -45,8 +46,8 @@ OPACUS_STEPS, OPACUS_BATCH = 600, 512
 
 
 def compare(directory: Path, quick: bool) -> Iterator[Row]:
-    """Yield one row per table. Without Opacus, the target counts as not met."""
-    has_opacus = importlib.util.find_spec("opacus") is not None
+    """Yield one row per table."""
+    peers.make_importable("opacus")
     for name, seeds in ({"phoneme": 1} if quick else SEEDS).items():
         ours, theirs, grid = [], [], OPACUS_GRID[-1:] if quick else OPACUS_GRID
         for seed in range(1, seeds + 1):
@@ -55,14 +56,13 @@ def compare(directory: Path, quick: bool) -> Iterator[Row]:
                 task = create_task(config, None)
                 state = simulate(config, Path(folder, "run"), sites=SITES)
                 ours.append(_auroc(task, load_model(task, model_path(Path(folder, "run"), state.committed_rounds))))
-                if has_opacus:
-                    score, best = max((_auroc(task, _opacus(task, *setting, seed)), setting) for setting in grid)
-                    theirs.append(score)
-                    grid = (best,)
+                score, best = max((_auroc(task, _opacus(task, *setting, seed)), setting) for setting in grid)
+                theirs.append(score)
+                grid = (best,)
             print(f"{name}, seed {seed}: {ours[-1]:.4f}", *theirs[-1:], file=sys.stderr, flush=True)
         mean = statistics.fmean(ours)
-        baseline = f"Opacus {_spread(theirs)}, {grid[0][0]} {grid[0][1]}" if theirs else "Opacus is not installed"
-        is_met = bool(theirs) and mean >= statistics.fmean(theirs) - MAX_GAP
+        baseline = f"Opacus {_spread(theirs)}, {grid[0][0]} {grid[0][1]}"
+        is_met = mean >= statistics.fmean(theirs) - MAX_GAP
         limit = f"{_spread(ours)} over {seeds} seeds"
         yield Row(f"AUROC at ε = 4, {name}", mean, "", baseline, limit, f"≥ Opacus − {MAX_GAP}", is_met)
 

@@ -14,7 +14,7 @@ from benchmarks.control.api import (
     viewers_cpu,
 )
 from benchmarks.control.centre import change_seen_s, refusals
-from benchmarks.control.pages import fleet_page_ms, large_centre_ms, run_page_ms
+from benchmarks.control.pages import fleet_page_ms, large_centre_ms, large_fleet_ms, run_page_ms
 from benchmarks.control.recovery import restore_s
 from benchmarks.support.report import main
 
@@ -35,4 +35,5 @@ if __name__ == "__main__":
             metrics_ms,
             restore_s,
         ],
+        parts=[large_fleet_ms],
     )

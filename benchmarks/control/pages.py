@@ -46,6 +46,15 @@ def large_centre_ms(quick: bool) -> Iterable[Row]:
         yield from _history_cost(plane, sites)
 
 
+def large_fleet_ms(quick: bool) -> Iterable[Row]:
+    """Time only the fleet page of that centre, and return its slowest time range."""
+    sites, runs = (1000, 500) if quick else (10_000, 5000)
+    with _dashboard(sites, 20, 10, runs) as plane:
+        paths = [path for name, path in _populate(plane, quick).items() if name.startswith("fleet")]
+        rows = [_page(plane, "large_fleet_ms", path, quick, f"{sites:,} sites", FLEET_MS, FLEET_KB) for path in paths]
+    return [max(rows, key=lambda row: row.value)]
+
+
 def _populate(plane: Any, quick: bool) -> dict[str, str]:
     """Add the data that only some pages need, and return the path of each page."""
     from benchmarks.control import seed

@@ -1,13 +1,10 @@
 """Gain of ``round.work = "equal_time"``: simulated hours until ``slow-hospitals`` reaches its target accuracy.
 
-``fedcompass`` needs ``pip install appfl``, and is skipped without it.
-
-    python -m benchmarks.equal_time [--quick] [--json] [NAME …]
+python -m benchmarks.equal_time [--quick] [--json] [NAME …]
 """
 
 from __future__ import annotations
 
-import importlib.util
 import math
 import statistics
 import tempfile
@@ -20,6 +17,7 @@ from benchmarks.support.report import Row, main
 from fl.config.toml import read_toml
 from simulations import Scenario, simulate
 from simulations.run import Progress
+from tests.support import peers
 
 SCENARIO = Path(__file__).parents[2] / "simulations/scenarios/slow-hospitals.toml"
 ACCURACY, RATIO = 0.85, 0.6
@@ -39,8 +37,7 @@ def slow_hospitals(quick: bool) -> Iterator[Row]:
 
 def fedcompass(quick: bool) -> Iterator[Row]:
     """Compare with APPFL's asynchronous FedCompass on ten sites, using the best of three ranges of local steps."""
-    if importlib.util.find_spec("appfl") is None:
-        return
+    peers.make_importable("appfl")
     from benchmarks.equal_time.fedcompass import hours
 
     def scenarios(first: int) -> list[Scenario]:  # all ten are asked

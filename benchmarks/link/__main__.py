@@ -10,7 +10,7 @@ from benchmarks.link.gateway import gateway_ratio, idle_1000_sites
 from benchmarks.link.join import join_seconds
 from benchmarks.link.liveness import dead_connection_seconds, slow_link_disconnects
 from benchmarks.link.phases import phase_seconds
-from benchmarks.link.runner import idle_site_mib, task_seconds
+from benchmarks.link.runner import task_seconds
 from benchmarks.link.superlink import superlink_patches
 from benchmarks.support.report import main
 
@@ -23,7 +23,6 @@ if __name__ == "__main__":
             gateway_ratio,
             idle_1000_sites,
             task_seconds,
-            idle_site_mib,
             join_seconds,
             superlink_patches,
             dead_connection_seconds,

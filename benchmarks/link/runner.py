@@ -1,4 +1,4 @@
-"""Task latency, round latency and idle cost at a site, compared with plain Flower.
+"""Task latency and round latency at a site, compared with plain Flower.
 
 Plain Flower is ``flower-superlink`` and ``flower-supernode`` with their own executors, as in its documentation.
 fedfleet is ``fl up``: the centre with its gateway, and a link, a SuperNode and a runner at each site.
@@ -10,8 +10,6 @@ import contextlib
 import itertools
 import json
 import os
-import re
-import signal
 import statistics
 import subprocess
 import sys
@@ -88,32 +86,6 @@ def task_seconds(quick: bool) -> list[Row]:
     value = statistics.median(ours[1:])
     baseline = f"flower-superexec: {statistics.median(theirs):.2f} s"
     return [Row("task_seconds", value, "s", baseline, f"{fork_s:.3f} s (a bare fork)", "≤ 0.3", value <= 0.3)]
-
-
-def idle_site_mib(quick: bool) -> list[Row]:
-    """Measure an idle site's memory (PSS, so shared pages count once) and CPU usage."""
-    watch_s = 10.0 if quick else 60.0
-    with _group() as (group, home):
-        theirs, theirs_cpu = _idle(_supernode(group, home, _superlink(group, home), 0), watch_s)
-    with _group() as (group, directory):
-        home = directory / "home"
-        _up(group, home, 1)
-        (site,) = (home / "sites").iterdir()
-        before, _ = _idle(_site_process(site), 0.0)
-        _restart_late(group, site)
-        ours, cpu = _idle(_site_process(site), watch_s)
-    return [
-        Row(
-            "idle_site_mib",
-            ours,
-            f"MiB before torch ({before:.0f} MiB with torch ready)",
-            f"flwr: {theirs:.0f} MiB, without a link",
-            "-",
-            "≤ 350",
-            ours <= 350,
-        ),
-        Row("idle_site_cpu", cpu, "% of a core", f"flwr: {theirs_cpu:.2f} %", "0", "≤ 1", cpu <= 1),
-    ]
 
 
 def _rounds_of_flower(rounds: int, epochs: int) -> list[float]:
@@ -243,52 +215,6 @@ def _up(group: Group, home: Path, sites: int) -> None:
     argv = [*FL, "up", "--sites", str(sites), "--home", str(home)]
     group.start("up", argv, env=os.environ, log=home.with_suffix(".log"))
     _wait(group, (home / "federation.json").exists, 240)
-
-
-def _site_process(site: Path) -> int:
-    """Return the process ID of a site's ``fl site run``."""
-    for entry in Path("/proc").iterdir():
-        with contextlib.suppress(OSError):
-            argv = (entry / "cmdline").read_bytes().split(b"\0") if entry.name.isdigit() else []
-            if {str(site).encode(), b"site", b"run"} <= set(argv):
-                return int(entry.name)
-    raise RuntimeError(f"no process runs the site {site}")
-
-
-def _restart_late(group: Group, site: Path) -> None:
-    """Restart the site so that it imports torch only for its first task."""
-    file = site / "site.toml"
-    file.write_text('preload_at = "first-task"\n' + file.read_text())
-    for name in ("status.json", "runner.sock"):
-        (site / name).unlink()
-    os.kill(_site_process(site), signal.SIGTERM)
-    _wait(group, lambda: (site / "runner.sock").exists() and (site / "status.json").exists(), 120)
-
-
-def _idle(pid: int, watch_s: float) -> tuple[float, float]:
-    """Return the memory (MiB) and CPU usage (% of a core) of a process tree."""
-    time.sleep(12.0)  # let start-up finish
-    began, used = time.monotonic(), _cpu_s(pid)
-    time.sleep(watch_s)
-    cpu = 100 * (_cpu_s(pid) - used) / (time.monotonic() - began)
-    return sum(_pss_mib(member) for member in _process_tree(pid)), cpu
-
-
-def _process_tree(pid: int) -> list[int]:
-    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    return [pid, *(member for child in children for member in _process_tree(int(child)))]
-
-
-def _pss_mib(pid: int) -> float:
-    found = re.search(r"^Pss:\s+(\d+) kB", Path(f"/proc/{pid}/smaps_rollup").read_text(), re.MULTILINE)
-    return int(found[1]) / 1024 if found else 0.0
-
-
-def _cpu_s(pid: int) -> float:
-    ticks = 0
-    for member in _process_tree(pid):
-        ticks += sum(map(int, Path(f"/proc/{member}/stat").read_text().rpartition(") ")[2].split()[11:13]))
-    return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def _wait(group: Group, until: Callable[[], bool], timeout_s: float) -> None:

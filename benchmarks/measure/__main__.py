@@ -1,12 +1,8 @@
-"""Federated statistics: on real sites compared with NVIDIA FLARE, and on 500 simulated sites compared with pandas.
-
-FLARE is measured if FEDFLEET_FLARE_PYTHON names a Python with the packages nvflare and pandas.
-"""
+"""Federated statistics: on real sites compared with NVIDIA FLARE, and on 500 simulated sites compared with pandas."""
 
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import subprocess
 import tempfile
@@ -27,6 +23,7 @@ from fl.workflows.analytics import RESULT
 from server.local import FederationConfig, LocalFederation
 from server.local.shards import ShardsConfig
 from simulations import simulate
+from tests.support import peers
 
 ROWS = 40
 """Rows per site."""
@@ -65,9 +62,7 @@ def deployed(quick: bool) -> Iterator[Row]:
 
 
 def _flare(folder: Path) -> str:
-    python = os.environ.get("FEDFLEET_FLARE_PYTHON")
-    if not python:
-        return "not measured"
+    python = str(peers.python("flare"))
     shutil.copy(Path(__file__).with_name("flare_statistics.py"), folder / "tables.py")
     seconds = _timed([python, "-c", "import tables; tables.run()"], folder)
     assert any(folder.glob("flare/**/statistics.json")), "FLARE's job has no result"

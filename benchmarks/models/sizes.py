@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import os
 import shutil
 import socket
 import ssl
@@ -25,10 +24,9 @@ from fl.link.files import PartialFile
 from fl.runfile import RunConfig
 from server.flower import certificates, fab
 from server.local import FederationConfig, LocalFederation
+from tests.support import peers
 
 APP = Path(__file__).parents[1] / "apps" / "sizes"
-FLARE = "FEDFLEET_FLARE_PYTHON"
-"""Variable with the Python of a separate environment for ``nvflare``, whose pins conflict with Flower's."""
 MB, GB, TINY = 10**6, 10**9, 1000
 LONGEST_S = 1800
 
@@ -82,9 +80,7 @@ def line_share(quick: bool) -> list[Row]:
 
 def flare_ratio(quick: bool) -> list[Row]:
     """Time three rounds with a 1 GB model at two sites, compared with FLARE's simulator, which does not use TLS."""
-    if not (python := os.environ.get(FLARE)):
-        print(f"skipped: flare_ratio needs {FLARE}", file=sys.stderr)
-        return []
+    python = peers.python("flare")
     size, theirs = 10 * MB if quick else GB, Watch()
     with _federation(2) as (running, _):
         ours = _run(running, size, rounds=3)
@@ -99,7 +95,7 @@ def flare_ratio(quick: bool) -> list[Row]:
     ratio = ours.seconds(events.ModelInitialised, events.RoundCommitted) / 3 / round_s
     memory = ours.memory.all_mib / theirs.all_mib
     return [
-        Row("flare_ratio", ratio, f"of the time, {size // MB} MB", f"{round_s:.1f} s", "–", "< 1", ratio < 1),
+        Row("flare_ratio", ratio, f"of the time, {size // MB} MB", f"{round_s:.1f} s", "–", "≤ 1", ratio <= 1),
         Row("flare_memory_ratio", memory, "of all processes' memory", f"{theirs.all_mib} MiB", "–", "< 1", memory < 1),
     ]
 

@@ -1,7 +1,7 @@
 """A fast, distant path for the kernel's own TCP: a TUN device that delays each packet and sends it back.
 
-Source and destination are swapped, so a connection to ``REMOTE`` reaches this network namespace's own port. Jumbo
-packets let Python keep up with 1 Gbit/s; they also shorten TCP's slow start. Use it only in a private namespace.
+Source and destination are swapped, so a connection to ``REMOTE`` reaches this network namespace's own port. The MTU is
+Ethernet's, and segmentation offload lets Python keep up with 1 Gbit/s. Use it only in a private namespace.
 """
 
 from __future__ import annotations
@@ -17,8 +17,11 @@ import sys
 import time
 from collections.abc import Iterator
 
-LOCAL, REMOTE, DEVICE, MTU = "10.213.0.1", "10.213.0.2", "path0", 65000
+LOCAL, REMOTE, DEVICE, MTU = "10.213.0.1", "10.213.0.2", "path0", 1500
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
+TUNSETOFFLOAD, IFF_VNET_HDR, TUN_F_CSUM, TUN_F_TSO4 = 0x400454D0, 0x4000, 0x01, 0x02
+HEADER_BYTES, MAX_PACKET_BYTES = 10, 1 << 17
+"""``struct virtio_net_hdr``, which precedes each packet and describes its segments."""
 SMALL_BYTES = 200
 """Packets up to this size are acknowledgements, which do not queue behind the data of the other direction."""
 
@@ -27,7 +30,8 @@ SMALL_BYTES = 200
 def packet_path(rtt_s: float, bits_per_s: float) -> Iterator[None]:
     """Run the path in its own process for the duration of the block."""
     with open("/dev/net/tun", "r+b", buffering=0) as device:
-        fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), IFF_TUN | IFF_NO_PI))
+        fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), IFF_TUN | IFF_NO_PI | IFF_VNET_HDR))
+        fcntl.ioctl(device, TUNSETOFFLOAD, TUN_F_CSUM | TUN_F_TSO4)
         device_up = f"link set {DEVICE} mtu {MTU} txqueuelen 10000 up"
         for command in ("link set lo up", f"addr add {LOCAL}/30 dev {DEVICE}", device_up):
             subprocess.run(["ip", *command.split()], check=True)
@@ -48,8 +52,12 @@ def _reflect(device: int, delay_s: float, bits_per_s: float) -> None:
             while queue and queue[0][0] <= now:
                 os.write(device, queue.popleft()[1])
         due_at = min((queue[0][0] for queue in queues if queue), default=now + 1)
-        if select.select([device], [], [], due_at - now)[0] and (packet := os.read(device, MTU))[0] >> 4 == 4:
-            packet = b"".join((packet[:12], packet[16:20], packet[12:16], memoryview(packet)[20:]))  # same checksums
+        if select.select([device], [], [], due_at - now)[0]:
+            packet, at = os.read(device, MAX_PACKET_BYTES), HEADER_BYTES + 12
+            if packet[HEADER_BYTES] >> 4 != 4:
+                continue
+            addresses = packet[at + 4 : at + 8], packet[at : at + 4]  # swapping them keeps the checksums
+            packet = b"".join((packet[:at], *addresses, memoryview(packet)[at + 8 :]))
             if len(packet) <= SMALL_BYTES:
                 small.append((time.monotonic() + delay_s, packet))
             else:

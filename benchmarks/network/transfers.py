@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import json
 import os
 import statistics
@@ -11,7 +12,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 from benchmarks.network import endpoints
@@ -26,7 +27,7 @@ from tests.support.link import netns
 MB, MIB = 10**6, 1 << 20
 RTT_S, BITS_PER_S = 0.15, 1e9
 DIRECTIONS = ("download", "upload")
-MIN_RATE_RATIO, MAX_CPU_RATIO, MIN_BUFFER_GAIN = 0.7, 1.15, 2.0
+MIN_RATE_RATIO, MAX_CPU_RATIO, MIN_BUFFER_GAIN, MIN_DEFAULT_MB_PER_S = 0.7, 1.15, 2.0, 60
 LINUX_SYSCTLS = {"net.ipv4.tcp_rmem": "4096 131072 6291456", "net.ipv4.tcp_wmem": "4096 16384 4194304"}
 
 
@@ -37,7 +38,14 @@ def _centre(host: str = HOST) -> Iterator[Centre]:
 
 
 async def _transfer(
-    centre: Centre, link: Link, bare_address: tuple[str, int], direction: str, size_bytes: int, *, bare_stores: bool
+    centre: Centre,
+    link: Link,
+    bare_address: tuple[str, int],
+    direction: str,
+    size_bytes: int,
+    *,
+    bare_stores: bool,
+    bare_bytes: int = 0,
 ) -> dict[str, tuple[float, float]]:
     """Transfer a new file both ways; return the seconds and both ends' CPU seconds of ``ours`` and of ``bare``."""
     results = {}
@@ -61,6 +69,12 @@ async def _transfer(
             await link.upload(message_id, update)
         else:
             await link.download(message_id, digest)
+    if bare_bytes and bare_bytes < size_bytes:
+        size_bytes = bare_bytes
+        if is_upload:
+            os.truncate(update, size_bytes)
+        else:
+            centre.call("publish", size_bytes)
     with centre.connect_bare(*bare_address) as stream, measuring("bare"):
         stream.sendall(REQUEST.pack(is_upload, size_bytes))
         if is_upload:
@@ -73,13 +87,15 @@ async def _transfer(
 
 
 def _first_transfer_s(
-    centre: Centre, home: Home, host: str, ports: tuple[int, int], direction: str, size_bytes: int
+    centre: Centre, home: Home, host: str, ports: tuple[int, int], direction: str, size_bytes: int, bare_bytes: int = 0
 ) -> tuple[float, float]:
     """Time the first transfer on a new connection, after its handshake: ours, and the baseline's."""
 
     async def measure() -> dict[str, tuple[float, float]]:
         async with running_link(home, f"{host}:{ports[0]}") as link:
-            return await _transfer(centre, link, (host, ports[1]), direction, size_bytes, bare_stores=False)
+            return await _transfer(
+                centre, link, (host, ports[1]), direction, size_bytes, bare_stores=False, bare_bytes=bare_bytes
+            )
 
     results = asyncio.run(measure())
     return results["ours"][0], results["bare"][0]
@@ -111,7 +127,7 @@ def first_transfer(quick: bool) -> Iterator[Row]:
             )
 
 
-def transfer_cpu(quick: bool) -> Iterator[Row]:
+def transfer_cpu(quick: bool) -> Generator[Row]:
     """CPU time of both ends per GB on loopback, after two rounds, against a TLS stream that is hashed and stored."""
     size_bytes, rounds, warm_up = (200 * MB, 3, 2) if quick else (1000 * MB, 5, 2)
 
@@ -176,41 +192,53 @@ def upload_memory(quick: bool) -> Iterator[Row]:
     )
 
 
+def download_cpu(quick: bool) -> Iterator[Row]:
+    """The first row of ``transfer_cpu``."""
+    with contextlib.closing(transfer_cpu(quick)) as rows:
+        yield next(rows)
+
+
+def default_buffers(quick: bool) -> Iterator[Row]:
+    """A site's first transfer over the kernel's TCP at 150 ms and 1 Gbit/s, with Linux's default limits. Needs root."""
+    for direction, (ours, single) in _kernel_rates("default", quick).items():
+        baseline, limit = f"{single:.0f} MB/s (one TLS connection)", f"{BITS_PER_S / 8 / MB:.0f} MB/s"
+        target, is_met = f"≥ {MIN_DEFAULT_MB_PER_S}", ours >= MIN_DEFAULT_MB_PER_S
+        yield Row(f"default_buffers_{direction}", ours, "MB/s", baseline, limit, target, is_met)
+
+
 def socket_buffers(quick: bool) -> Iterator[Row]:
-    """Transfers over the kernel's TCP at 150 ms and 1 Gbit/s, with Linux's buffer limits and with ours. Needs root."""
+    """The same with the limits that ``fl fleet`` sets, against one TLS connection with the default ones."""
+    for direction, (ours, bare) in _kernel_rates("raised", quick).items():
+        _, single = _kernel_rates("default", quick)[direction]
+        baseline, limit = f"{single:.0f} MB/s (one TLS connection, default limits)", f"{bare:.0f} MB/s (bare TLS)"
+        target, is_met = f"≥ {MIN_BUFFER_GAIN} × the baseline", ours / single >= MIN_BUFFER_GAIN
+        yield Row(f"kernel_tcp_{direction}", ours, "MB/s", baseline, limit, target, is_met)
+
+
+@functools.cache
+def _kernel_rates(limits: str, quick: bool) -> dict[str, list[float]]:
+    """Return fedfleet's and bare TLS's rate in MB/s, by direction."""
     if reason := netns.why_not():
-        print(f"skipped: {reason}", file=sys.stderr)
-        return
-    size_bytes = (200 if quick else 500) * MB
-    argv = ["unshare", "--net", sys.executable, "-m", __name__, str(size_bytes)]
-    results = json.loads(subprocess.run(argv, stdout=subprocess.PIPE, check=True).stdout)
-    for direction in DIRECTIONS:
-        (default_s, _), (ours_s, bare_s) = results["default"][direction], results["raised"][direction]
-        yield Row(
-            f"kernel_tcp_{direction}",
-            size_bytes / MB / ours_s,
-            "MB/s",
-            f"{size_bytes / MB / default_s:.0f} MB/s (Linux's default limits)",
-            f"{size_bytes / MB / bare_s:.0f} MB/s (bare TLS)",
-            f"≥ {MIN_BUFFER_GAIN} × the baseline",
-            default_s / ours_s >= MIN_BUFFER_GAIN,
-        )
+        raise SystemExit(f"transfers over the kernel's TCP cannot be measured: this {reason}")
+    argv = ["unshare", "--net", sys.executable, "-m", __name__, limits, str((200 if quick else 500) * MB)]
+    return dict(json.loads(subprocess.run(argv, stdout=subprocess.PIPE, check=True, timeout=300).stdout))
 
 
-def _in_namespace(size_bytes: int) -> dict[str, dict[str, tuple[float, float]]]:
+def _in_namespace(limits: str, size_bytes: int) -> dict[str, tuple[float, float]]:
     if os.readlink("/proc/self/ns/net") == os.readlink(f"/proc/{os.getppid()}/ns/net"):
         raise SystemExit(
             "this changes sysctls, so it needs its own network namespace: run python -m benchmarks.network"
         )
-    results = {}
+    for key, value in (LINUX_SYSCTLS if limits == "default" else tcp_buffers.SYSCTLS).items():
+        Path("/proc/sys", *key.split(".")).write_text(value)
+    bare_bytes, results = size_bytes // 4 if limits == "default" else size_bytes, {}  # which is that much slower
     with packet_path(RTT_S, BITS_PER_S), _centre("0.0.0.0") as centre:
         home, ports = centre.enrol("site-1"), (centre.port, centre.bare_port)
-        for name, sysctls in (("default", LINUX_SYSCTLS), ("raised", tcp_buffers.SYSCTLS)):
-            for key, value in sysctls.items():
-                Path("/proc/sys", *key.split(".")).write_text(value)
-            results[name] = {it: _first_transfer_s(centre, home, REMOTE, ports, it, size_bytes) for it in DIRECTIONS}
+        for direction in DIRECTIONS:
+            ours_s, bare_s = _first_transfer_s(centre, home, REMOTE, ports, direction, size_bytes, bare_bytes)
+            results[direction] = size_bytes / MB / ours_s, bare_bytes / MB / bare_s
     return results
 
 
 if __name__ == "__main__":
-    print(json.dumps(_in_namespace(int(sys.argv[1]))))
+    print(json.dumps(_in_namespace(sys.argv[1], int(sys.argv[2]))))

@@ -5,7 +5,7 @@ python -m benchmarks.simulation [--quick] [--json] [NAME …]
 Every engine uses the same data, model, initial parameters, sites and batch order, and all final models must agree.
 The engines run in turn, each in its own process, and this is repeated. Each repeat gives one ratio of median round
 times, because Flower's rounds take 0.1 or 0.2 s depending on its polling. A row has the median ratio and the range. The
-first run installs Flower and pfl-research into ``.fedfleet/benchmarks/simulation``; ``--quick`` measures them only if
+first run installs Flower and pfl-research (``tests/support/peers.py``); ``--quick`` measures them only if
 they are already there.
 Ray runs in a network namespace, which needs ``unshare`` and ``ip``.
 """
@@ -19,7 +19,6 @@ import os
 import statistics
 import subprocess
 import sys
-import sysconfig
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -34,10 +33,9 @@ from benchmarks.simulation.workloads import DATA, WORKLOADS, data, model
 from benchmarks.support.report import Row, main
 from fl.system.portable import cpu_count
 from simulations.engine.vectorised.machine_code import functions as native_functions
+from tests.support import peers
 
 ROOT = Path(__file__).parents[2]
-FOREIGN = ROOT / ".fedfleet" / "benchmarks" / "simulation"
-PACKAGES = ["flwr[simulation]==1.41.*", "pfl==0.6.0"]
 
 ROUNDS = {"w1": (60, 60), "w2": (16, 6), "w3": (4, 3)}
 """Rounds per repeat, normally and with ``--quick``. The first two are not measured. ``w1`` is never shortened: in its
@@ -52,29 +50,19 @@ TOLERANCE = 1e-3
 TARGETS = {
     ("w1", "flower"): 60.0,
     ("w1", "pfl"): 20.0,
-    ("w2", "flower"): 5.0,
-    ("w2", "pfl"): 2.4,
+    ("w2", "flower"): 12.0,
+    ("w2", "pfl"): 4.0,
     ("w3", "flower"): 1.25,
     ("w3", "limit"): 0.95,
 }
 
 
 def foreign(quick: bool) -> Path | None:
-    """Return the Python of the other engines' environment, creating it if needed. It shares this one's torch."""
-    python = FOREIGN / "bin" / "python"
-    ready = FOREIGN / "ready"
-    if ready.exists():
-        return python
-    if quick:
+    """Return the Python of the other engines' environment. ``--quick`` does not install it."""
+    if quick and not peers.is_installed("simulators"):
         print("Flower and pfl-research aren't installed: python -m benchmarks.simulation does that", file=sys.stderr)
         return None
-    print(f"installing {' and '.join(PACKAGES)} into {FOREIGN}", file=sys.stderr)
-    subprocess.run([sys.executable, "-m", "venv", str(FOREIGN)], check=True)
-    subprocess.run([str(python), "-m", "pip", "install", "--quiet", *PACKAGES], check=True)
-    site = FOREIGN / "lib" / f"python{sys.version_info[0]}.{sys.version_info[1]}" / "site-packages"
-    (site / "zz-torch.pth").write_text(sysconfig.get_path("purelib") + "\n")
-    ready.touch()
-    return python
+    return Path(peers.python("simulators"))
 
 
 def _run(command: list[str], cwd: Path = ROOT, **environment: str) -> None:
@@ -220,6 +208,12 @@ def w2(quick: bool) -> Iterator[Row]:
 def w3(quick: bool) -> Iterator[Row]:
     """CNN of 1.2 M parameters, 32 × 32 × 3, 100 sites × 500, 10 per round, batches of 50."""
     return _rows("w3", quick)
+
+
+def small_models(quick: bool) -> Iterator[Row]:
+    """``w1`` and ``w2`` with fewer repeats, for ``benchmarks.headline``."""
+    REPEATS.update(w1=(2, 1), w2=(1, 1))
+    yield from (*w1(quick), *w2(quick))
 
 
 def legacy_app(quick: bool) -> Iterator[Row]:
@@ -399,4 +393,8 @@ def population(quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    main(__doc__ or "", [w1, w2, w3, legacy_app, empty_client, start, memory_flat, state_memory, population])
+    main(
+        __doc__ or "",
+        [w1, w2, w3, legacy_app, empty_client, start, memory_flat, state_memory, population],
+        parts=[small_models],
+    )

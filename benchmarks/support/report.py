@@ -8,6 +8,8 @@ import json
 import sys
 from collections.abc import Callable, Iterable
 
+from tests.support.peers import MissingPeerError
+
 
 @dataclasses.dataclass(frozen=True)
 class Row:
@@ -26,9 +28,14 @@ class Row:
     met: bool
 
 
-def main(description: str, measurements: Iterable[Callable[[bool], Iterable[Row]]]) -> None:
-    """Run the measurements named on the command line (all of them without names) and print their rows."""
+Measurement = Callable[[bool], Iterable[Row]]
+
+
+def main(description: str, measurements: Iterable[Measurement], *, parts: Iterable[Measurement] = ()) -> None:
+    """Run the measurements named on the command line and print their rows. Without names, run all but the ``parts``."""
     by_name = {measure.__name__: measure for measure in measurements}
+    by_default = list(by_name)
+    by_name |= {measure.__name__: measure for measure in parts}
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"which of: {', '.join(by_name)}")
     parser.add_argument("--quick", action="store_true", help="use smaller sizes; do not quote the results")
@@ -38,9 +45,12 @@ def main(description: str, measurements: Iterable[Callable[[bool], Iterable[Row]
     if unknown:
         parser.error(f"unknown: {', '.join(sorted(unknown))}")
     rows: list[Row] = []
-    for name in options.names or by_name:
+    for name in options.names or by_default:
         print(f"measuring {name} ...", file=sys.stderr, flush=True)
-        rows.extend(by_name[name](options.quick))
+        try:
+            rows.extend(by_name[name](options.quick))
+        except MissingPeerError as err:
+            parser.exit(1, f"{name}: {err}\n")
     if options.json:
         print(json.dumps([dataclasses.asdict(row) for row in rows], indent=2))
     else:
