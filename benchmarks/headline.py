@@ -20,6 +20,7 @@ from pathlib import Path
 from benchmarks import idle
 from benchmarks.support.report import Row
 from tests.support import peers
+from tests.support.link import netns
 
 PAGE = Path(__file__).parents[1] / "docs" / "reference" / "performance.md"
 TABLE = re.compile(r"(?<=<!-- headline -->\n).*?(?=<!-- /headline -->)", re.DOTALL)
@@ -69,6 +70,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--write", action="store_true", help=f"replace the table in {PAGE.name}")
     writes = parser.parse_args().write
+    if reason := netns.why_not():
+        parser.exit(1, f"this benchmark {reason}\n")
     try:
         for peer in PEERS:
             peers.python(peer)

@@ -117,8 +117,10 @@ def _history_cost(plane: Any, sites: int) -> Iterator[Row]:
 
 @contextlib.contextmanager
 def _dashboard(*size: int) -> Iterator[Any]:
+    from fl.system import memory
     from server import web
 
+    memory.raise_gc_threshold()  # as the control plane does
     with control_plane(*size) as (plane, _):
         web.install(plane.app)
         yield plane

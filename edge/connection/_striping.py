@@ -34,7 +34,8 @@ MAX_GROWTH = 1.5
 """Over two round trips. In TCP's slow start, the rate grows fourfold."""
 MIN_ROUND_TRIPS = 10
 """A transfer that one connection finishes sooner is not worth the handshakes and the slow start."""
-RETRY_AFTER_S = 600.0
+MIN_GAIN = 1.25
+RETRY_AFTER_S, NO_GAIN_PAUSE_S = 600.0, 6 * 3600.0
 KEEP_OPEN_S = 120.0
 """How long unused connections stay open, so that the next transfer needs no handshake and no slow start."""
 
@@ -92,6 +93,22 @@ class Striping:
             return True
 
         return is_limited
+
+    def watch_gain(self, now: Callable[[], float] = time.monotonic) -> Callable[[int], bool]:
+        """Like ``watch``, for a striped transfer. If the line itself was the limit, later ones use one connection."""
+        span_s = MIN_ROUND_TRIPS * self.rtt_s
+        marks: list[tuple[float, int]] = []
+
+        def check(left_bytes: int) -> bool:
+            if len(marks) < 4 and (not marks or now() - marks[-1][0] > span_s):
+                marks.append((now(), left_bytes))
+                if len(marks) == 4:  # the first two spans include the slow start
+                    bytes_per_s = (marks[2][1] - left_bytes) / (now() - marks[2][0])
+                    if bytes_per_s < MIN_GAIN * self._single_bytes_per_s:
+                        self._single_bytes_per_s, self._retry_at = 0.0, time.monotonic() + NO_GAIN_PAUSE_S
+            return False
+
+        return check
 
     @contextlib.asynccontextmanager
     async def connect(self, max_window_bytes: Callable[[], int]) -> AsyncIterator[Any]:

@@ -44,6 +44,8 @@ REFUSED_RETRY_S = 60.0
 DRAIN_S = 120.0
 # Grace period in which calls on a lost connection fail with their own, more specific error.
 FAIL_S = 1.0
+_HELLO_ROUND_TRIPS = 4
+"""TCP, TLS, HTTP/2's settings and the call."""
 JITTER = random.SystemRandom()
 PROTOCOL = 2
 """The protocol version announced by default. With version 1, models are sent inside Flower's messages."""
@@ -296,7 +298,7 @@ class Channel:
             await channel.close()
             raise
         has_stripes = any(key == STRIPES_KEY for key, _ in trailer or ())
-        striping = Striping((now_s - sent_s) / 3, dial_again if has_stripes else None)  # TCP, TLS and the call
+        striping = Striping((now_s - sent_s) / _HELLO_ROUND_TRIPS, dial_again if has_stripes else None)
         return Connection(address, channel, stub, hello, now_s, ends_s=until_s, _striping=striping)
 
     @contextlib.asynccontextmanager

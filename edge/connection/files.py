@@ -254,7 +254,7 @@ class Files:
             size_bytes=0 if allowed_bytes is None else file.size_bytes + allowed_bytes,  # where the gateway stops
             piece_bytes=limits.down.piece_bytes(PIECE_BYTES),
         )
-        size, received_bytes = None, file.size_bytes
+        size, received_bytes, is_striped_now = None, file.size_bytes, False
         left_bytes = self._sizes.get(file.digest, (0, 0))[0] - received_bytes
         try:
             async with (
@@ -278,7 +278,7 @@ class Files:
                         received_bytes += len(data)  # the file lags behind by one chunk
                         self._note_progress(file.digest, received_bytes)
                         await limits.down.acquire(len(data))
-                        if limits.closed() or is_limited((size or 0) - received_bytes):
+                        if limits.closed() or (is_striped_now := is_limited((size or 0) - received_bytes)):
                             break
         except LostError:
             return False
@@ -289,6 +289,8 @@ class Files:
                 raise
             await asyncio.sleep(REFUSED_S)  # the site is refused, not the file, and may be approved again
             return False
+        if is_striped_now:  # without the pause that follows a lost connection
+            return await self._download(file, allowed_bytes)
         return size is not None and file.size_bytes >= size
 
     @contextlib.asynccontextmanager
@@ -302,7 +304,7 @@ class Files:
         striping = Striping() if has_budget or channel.connection is None else channel.connection._striping
         if striping.is_useful(left_bytes, max_bytes_per_s):
             async with striping.connect(channel.max_download_window_bytes) as stub:
-                yield stub, lambda left_bytes: False
+                yield stub, striping.watch_gain()
         else:
             yield single, striping.watch(max_bytes_per_s)
 

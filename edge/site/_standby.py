@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from edge.home import Home
 from edge.spool import _standby, datagrams
+from fl.errors import FLError
 from fl.system._handles import Closing
 from fl.system.processes import Group
 
@@ -31,6 +32,7 @@ class Standby(Closing):
     def __init__(self, home: Home, group: Group, say: Callable[[str], None]) -> None:
         self._home, self._group, self._say = home, group, say
         self._markers = {name: _standby.marker(home, name) for name in NAMES}
+        self._problem = ""
         for marker in self._markers.values():
             marker.unlink(missing_ok=True)
         self._socket = datagrams.NotificationSocket(_standby.socket_path(home))
@@ -42,7 +44,7 @@ class Standby(Closing):
             self._socket.receive()
         if runner.is_suspended:
             is_due = time.monotonic() - runner.started_at > HOUSEKEEPING_EVERY_S
-            if is_due or _standby.is_runner_needed(self._home):
+            if (is_due or _standby.is_runner_needed(self._home)) and self._has_valid_settings():
                 self._markers[_standby.RUNNER].unlink(missing_ok=True)
         for name, marker in self._markers.items():
             is_wanted, child = not os.path.exists(marker), self._group.children[name]
@@ -52,6 +54,18 @@ class Standby(Closing):
             elif not is_wanted and not child.is_suspended:
                 self._group.suspend(name)
                 self._say(f"standby: {NAMES[name]} is stopped until it is needed")
+
+    def _has_valid_settings(self) -> bool:
+        """A new runner reads ``site.toml``. If it could not, it would crash until the whole site stopped."""
+        try:
+            self._home.site()
+        except FLError as err:
+            if self._problem != err.message:
+                self._say(f"cannot start the runner until site.toml is corrected: {err.message_with_hint}")
+            self._problem = err.message
+            return False
+        self._problem = ""
+        return True
 
     def close(self) -> None:
         """Close the socket."""

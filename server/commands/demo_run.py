@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib
 import importlib.util
 import threading
@@ -67,24 +68,27 @@ def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool) ->
     config = run_config(sites=sites, rounds=rounds, seed=seed, secagg=secagg)
     data = ShardsConfig(task=TASK, split=SPLIT, seed=seed)
     federation_config = FederationConfig(home=home, sites=sites, data=data, shares_imports=True)
-    with interrupt_on_signals(), _background_baseline(config) as central:
-        trained = central()
-        with contextlib.ExitStack() as stack:
-            with console.busy("starting the federation") as progress:
-                federation = stack.enter_context(LocalFederation(federation_config, say=console.say, progress=progress))
-            with Client.of_home(federation.server.path) as client:
-                journal = federation.runs / client.start_run(config=config.to_dict())
-            seen = "only the sum of the updates" if secagg else "each site's update"
-            console.say(f"run {journal.name}: {counted(rounds, 'round')}, {EPOCHS} epochs each at every site")
-            console.say(f"the server sees {seen}")
-            state = _watch(federation, journal)
-            with ThreadPoolExecutor(1) as thread:  # the processes mostly wait for each other while they stop
-                stopped = thread.submit(stack.pop_all().close)
-                with console.busy("training centrally"):
-                    reference = trained.result()
-                result = summary(journal, state, reference, report.write(journal), seconds=time.monotonic() - began)
-                result["prediction"] = export_and_predict(journal)
-                stopped.result()
+    with interrupt_on_signals(), _background_baseline(config) as central, contextlib.ExitStack() as stack:
+        with console.busy("starting the federation") as show:
+
+            def progress(stage: str, done: int, total: int) -> None:
+                central()  # from the first stage on, this process only waits
+                show(stage, done, total)
+
+            federation = stack.enter_context(LocalFederation(federation_config, say=console.say, progress=progress))
+        with Client.of_home(federation.server.path) as client:
+            journal = federation.runs / client.start_run(config=config.to_dict())
+        seen = "only the sum of the updates" if secagg else "each site's update"
+        console.say(f"run {journal.name}: {counted(rounds, 'round')}, {EPOCHS} epochs each at every site")
+        console.say(f"the server sees {seen}")
+        state = _watch(federation, journal)
+        with ThreadPoolExecutor(1) as thread:  # the processes mostly wait for each other while they stop
+            stopped = thread.submit(stack.pop_all().close)
+            with console.busy("training centrally"):
+                reference = central().result()
+            result = summary(journal, state, reference, report.write(journal), seconds=time.monotonic() - began)
+            result["prediction"] = export_and_predict(journal)
+            stopped.result()
     console.say("all processes have stopped")
     return result
 
@@ -144,7 +148,7 @@ def run_config(*, sites: int, rounds: int, seed: int, secagg: bool) -> RunConfig
 
 @contextlib.contextmanager
 def _background_baseline(config: RunConfig) -> Iterator[Callable[[], Future[Mapping[str, float]]]]:
-    """Yield a function that trains the baseline in a thread. Leaving the block cancels it."""
+    """Yield a function that starts the baseline's thread, once. Leaving the block cancels it."""
     is_over = threading.Event()
 
     def check_cancelled(done: int, total: int) -> None:
@@ -160,7 +164,7 @@ def _background_baseline(config: RunConfig) -> Iterator[Callable[[], Future[Mapp
 
     with ThreadPoolExecutor(1) as thread:
         try:
-            yield lambda: thread.submit(train)
+            yield functools.cache(lambda: thread.submit(train))
         finally:
             is_over.set()
 

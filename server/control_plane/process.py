@@ -25,7 +25,7 @@ import uvicorn
 from fastapi import FastAPI
 
 from fl.errors import BusyError, ConfigError, FLError
-from fl.system import state_directory
+from fl.system import memory, state_directory
 from fl.system._http import NoUpgradeProtocol
 from fl.system.files import write_atomic
 from fl.system.logs import log_records
@@ -120,7 +120,7 @@ def run(home: Home) -> None:
             "notifications": notifier.run,
             "retention": retention.run,
             "summaries": lambda ended: summaries.rebuild(services.store, home.runs, ended),
-            "history": Recorder(services.store).run,
+            "history": Recorder(services.store, is_standby=home._standby.exists).run,
             "forecasts": ForecastRecorder(services.store, config.prices).run,
         }
         for name, work in workers.items():
@@ -213,6 +213,7 @@ class _Services:
 def _open_services(home: Home) -> Iterator[_Services]:
     log_records.configure()
     state_directory.skip_bytecode()
+    memory.raise_gc_threshold()  # a large page would otherwise cause a scan of the whole heap
     config = ControlPlaneConfig.of(home.config())
     home.runs.mkdir(exist_ok=True)
     wait_for_store(home.open_store)

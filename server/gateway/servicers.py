@@ -204,6 +204,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 self.duplicates.store_report(admitted.site, request.json)
             except RefusedError as err:
                 await abort(context, grpc.StatusCode.INVALID_ARGUMENT, err.message)
+            node.recorded_at = time.monotonic()  # a report is also a contact
             parsed = report.from_json(request.json)
             node.is_disk_full = waits.kind_of(parsed.waits_for) == "space"
             self._calls.notices.set_training_windows(admitted.site, parsed.hours)

@@ -124,7 +124,7 @@ class Registrar(Closing):
 
     def heartbeat(self) -> None:
         """Record that the gateway is serving sites."""
-        self.registry.heartbeat()
+        self.registry.heartbeat(is_standby=self.home._standby.exists())
 
     def load_marks(self, number: int) -> str:
         """Return the highest marks that a site has reported, as JSON."""

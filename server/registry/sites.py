@@ -107,6 +107,7 @@ class Registry:
         self._revision = -1
         self._seen: dict[str, tuple[float, str]] = {}
         self._disconnected: dict[str, float] = {}
+        self._heartbeat_every_s = presence.HEARTBEAT_S
         self._is_gateway_running = False
         self._heartbeat_s: float | None = None
         self._counts: dict[tuple[str, int], list[int]] = {}
@@ -173,9 +174,10 @@ class Registry:
         with self._buffer_lock:
             self._disconnected[site] = self.now() - ago_s
 
-    def heartbeat(self) -> None:
+    def heartbeat(self, *, is_standby: bool = False) -> None:
         """Record that the gateway is serving sites. ``flush`` stores it every few seconds."""
         self._is_gateway_running = True
+        self._heartbeat_every_s = presence._STANDBY_HEARTBEAT_S if is_standby else presence.HEARTBEAT_S
 
     def count(self, site: str, run_id: int, *, up: int, down: int, calls: int) -> None:
         """Add bytes and calls to a site's traffic in a run (0: outside any run). ``flush`` stores them."""
@@ -195,7 +197,7 @@ class Registry:
             counts, self._counts = self._counts, {}
             disconnected, self._disconnected = self._disconnected, {}
         marks, now_s = self.marks.unsaved(), self.now()
-        has_heartbeat = self._is_gateway_running and abs(now_s - (self._heartbeat_s or 0.0)) >= presence.HEARTBEAT_S
+        has_heartbeat = self._is_gateway_running and abs(now_s - (self._heartbeat_s or 0.0)) >= self._heartbeat_every_s
         if not (seen or counts or marks or disconnected or has_heartbeat):
             return
         is_routine = not (marks or disconnected or any(run for _, run in counts))  # sites report again within a minute

@@ -136,8 +136,11 @@ def test_a_secure_run_starts_what_it_needs_and_data_parallel_training_changes_no
     site_file = it.centre.folder / "site-1" / "site.toml"
     with_ranks = site_file.read_text()
     it.wait_for_standby()
-    site_file.write_text(with_ranks.replace("data_parallel = 2", ""))  # the next runner reads it
-    alone = load_file(model_path(it.run(config), 1))
+    site_file.write_text(with_ranks.replace("data_parallel = 2", "data_paralel = 1"))  # the next runner reads it
+    journal = it.centre.home.runs / it.client.start_run(config=config)
+    it.wait(lambda: "until site.toml is corrected" in site_file.with_name("site.log").read_text(), "the warning")
+    site_file.write_text(with_ranks.replace("data_parallel = 2", ""))
+    alone = load_file(model_path(it.finish(journal), 1))
     assert it.log("site-1").count("training data-parallel") == 1
     for name, values in alone.items():
         np.testing.assert_allclose(parallel[name], values, atol=1e-4)

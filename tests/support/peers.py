@@ -53,7 +53,10 @@ def python(peer):
             if peer in SHARING:
                 (_packages(peer) / "zz-shared.pth").write_text(sysconfig.get_path("purelib") + "\n")
             install = [sys.executable, "-m", "pip", "--python", folder / "bin/python", "install", "-q", "--no-compile"]
-            done = subprocess.run([*install, *REQUIREMENTS[peer]], capture_output=True, text=True, timeout=900)
+            try:
+                done = subprocess.run([*install, *REQUIREMENTS[peer]], capture_output=True, text=True, timeout=900)
+            except subprocess.TimeoutExpired:
+                raise MissingPeerError(f"cannot install the peer {peer}: pip took over 15 minutes") from None
             if done.returncode:
                 errors = [line for line in done.stderr.splitlines() if line.startswith("ERROR")]
                 raise MissingPeerError(f"cannot install the peer {peer}: {' '.join(errors) or done.stderr[-500:]}")

@@ -10,14 +10,16 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import dataclasses
+import datetime
 import logging
 import multiprocessing.connection
 import os
 import signal
 import sys
 import tempfile
+import threading
 import traceback
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import NoReturn
 
 from fl.errors import TaskError
@@ -29,6 +31,10 @@ log = logging.getLogger(__name__)
 
 ALL_GPUS = 0
 EXIT_WITHIN_S = 10.0
+STUCK_AFTER_S, WATCH_INTERVAL_S = 60.0, 1.0
+"""How long rank 0 may go on after another rank has failed. A GPU that waits for that rank in NCCL never returns."""
+TIMEOUT = datetime.timedelta(hours=12)
+"""For a collective operation, which may wait for rank 0's evaluation. The runner limits the task's time."""
 _PR_SET_PDEATHSIG = 1
 
 _allowed = contextvars.ContextVar("allowed ranks", default=1)
@@ -96,7 +102,10 @@ def started(device_name: str) -> Iterator[int]:
         try:
             rank, errors = _fork(size, children)
             try:
-                with _process_group(Ranks(rank, size), choose(device_name).type, directory):
+                with (
+                    _watching(children.values()),
+                    _process_group(Ranks(rank, size), choose(device_name).type, directory),
+                ):
                     yield rank
             except BaseException as err:
                 if errors is not None:
@@ -159,6 +168,27 @@ def _fork(
 
 
 @contextlib.contextmanager
+def _watching(pids: Collection[int]) -> Iterator[None]:
+    """End this process if it is still in the block ``STUCK_AFTER_S`` after one of these children has failed."""
+    left = threading.Event()
+
+    def watch() -> None:
+        while pids and not left.wait(WATCH_INTERVAL_S):
+            ended = (os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) for pid in pids)
+            if any(it and it.si_status for it in ended) and not left.wait(STUCK_AFTER_S):
+                log.error("a process of the data-parallel training has failed, and the first one is stuck; exiting")
+                _exit(1)
+
+    thread = threading.Thread(target=watch, name="fedfleet-ranks")
+    thread.start()
+    try:
+        yield
+    finally:
+        left.set()
+        thread.join()
+
+
+@contextlib.contextmanager
 def _process_group(ranks: Ranks, device: str, directory: str) -> Iterator[None]:
     import torch
     from torch import distributed
@@ -169,7 +199,7 @@ def _process_group(ranks: Ranks, device: str, directory: str) -> Iterator[None]:
     store = distributed.FileStore(os.path.join(directory, "store"), ranks.size)  # type: ignore[attr-defined]
     with collective():
         backend = "cpu:gloo,cuda:nccl" if device == "cuda" else "gloo"
-        distributed.init_process_group(backend, store=store, rank=ranks.rank, world_size=ranks.size)
+        distributed.init_process_group(backend, store=store, rank=ranks.rank, world_size=ranks.size, timeout=TIMEOUT)
     token = _current.set(ranks)
     try:
         yield

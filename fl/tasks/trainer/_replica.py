@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, distributed, nn
 
 from fl import seeding
+from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks.trainer._ranks import Ranks, collective
 
@@ -64,8 +65,8 @@ class Replica:
 
     def __init__(self, ranks: Ranks, model: nn.Module, device: torch.device) -> None:
         self._ranks = ranks
-        has_batch_statistics = any(isinstance(it, nn.modules.batchnorm._BatchNorm) for it in model.modules())
-        self._min_share = 2 if has_batch_statistics else 1
+        self._model = model
+        self._has_batch_norm = any(isinstance(it, nn.modules.batchnorm._BatchNorm) for it in model.modules())
         self._sizes: collections.deque[tuple[int, int]] = collections.deque()
         gather(None)
         wrapper = nn.parallel.DistributedDataParallel
@@ -91,10 +92,12 @@ class Replica:
 
     def shares(self, index_batches: Sequence[Tensor]) -> list[Tensor]:
         """Return this rank's examples of each batch of an epoch. Without any, it repeats rank 0's with the weight 0."""
-        rank, shares = self._ranks.rank, []
+        rank, size, shares = self._ranks.rank, self._ranks.size, []
+        # Code such as ``squeeze()`` fails for one example, so a short last batch is not split that finely.
+        min_share = 2 if self._has_batch_norm or max(map(len, index_batches), default=0) >= 2 * size else 1
         self._sizes.clear()
         for indices in index_batches:
-            parts = torch.tensor_split(indices, max(1, min(self._ranks.size, len(indices) // self._min_share)))
+            parts = torch.tensor_split(indices, max(1, min(size, len(indices) // min_share)))
             shares.append(parts[rank if rank < len(parts) else 0])
             self._sizes.append((len(shares[-1]) if rank < len(parts) else 0, len(indices)))
         return shares
@@ -113,6 +116,17 @@ class Replica:
         with collective():
             distributed.all_reduce(torch.zeros(1))
             self._ddp(None).backward()
+
+    def check_buffers(self) -> None:
+        """Warn if a buffer depends on the examples that a rank has seen, other than a normalisation's statistics."""
+        layers = (it for it in self._model.modules() if not isinstance(it, nn.modules.batchnorm._NormBase))
+        sums = [repr(buffer.sum().item()) for layer in layers for buffer in layer.buffers(recurse=False)]
+        if any(other != sums for other in gather(sums)):
+            warning = (
+                "the model updates a buffer from its batches, and with the site's data_parallel each process does so "
+                "from its own share; the update differs from that of one device"
+            )
+            data_warnings.warn(warning, public=warning)
 
     def mean(self, metrics: Mapping[str, float], count: int) -> dict[str, float]:
         """Return the means over all ranks of metrics that this rank has measured on ``count`` examples."""

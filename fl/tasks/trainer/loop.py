@@ -576,7 +576,10 @@ class _Trainer:
         logged = self._module.logged if self._module else {}
         del self._optimiser, self._module  # they may be as large as the model, and the update needs the memory
         metrics, replica, self._replica = self._measured.result()[0], self._replica, None
-        return replica.mean(metrics, sum(count for count, _ in self._measured._means)) if replica else metrics | logged
+        if replica:
+            replica.check_buffers()
+            return replica.mean(metrics, sum(count for count, _ in self._measured._means))
+        return metrics | logged
 
     def _plan(self, data: loaders.Batched, order: torch.Generator, *, repeats: bool) -> list[list[Sequence[int]]]:
         """Draw the batches of all epochs in advance, because a sampler decides their number and sizes."""

@@ -10,7 +10,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session
@@ -39,7 +39,9 @@ MAX_SITE_GPUS = 100_000
 class Recorder:
     """Samples the sites' availability, and adds committed rounds to the history."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, *, is_standby: Callable[[], bool] = lambda: False) -> None:
+        self._is_standby = is_standby
+        self._unsaved: list[tuple[availability_history.Sample, float]] = []
         self._store = store
         self._gpus_counted_s = -math.inf
         self._gpus: dict[int, int] = {}
@@ -56,14 +58,22 @@ class Recorder:
                 log.error("could not record the fleet's history: %s", err.message)
 
     def sample(self, now_s: float) -> None:
-        """Record the sites' availability, unless the centre is down or has only just come back."""
+        """Record the sites' availability, unless the centre is down or has only just come back.
+
+        In standby, the samples of a minute are stored together, which saves disk writes.
+        """
         with self._store.read() as session:
             if not _is_observable(session, now_s):
                 return
             online, offline = _enrolled_sites(session, now_s)
             sample = availability_history.Sample(online, offline, self._count_gpus(session, online, now_s))
+        self._unsaved.append((sample, now_s))
+        if self._is_standby() and len(self._unsaved) < buckets.MINUTE_S // INTERVAL_S:
+            return
+        unsaved, self._unsaved = self._unsaved, []
         with self._store._routine(), self._store.write() as session:
-            availability_history.record(session, sample, now_s, INTERVAL_S)
+            for sample, at_s in unsaved:
+                availability_history.record(session, sample, at_s, INTERVAL_S)
             buckets.prune(session, now_s)
 
     def collect_rounds(self, now_s: float) -> int:

@@ -183,3 +183,14 @@ def test_only_a_connection_that_a_buffer_limits_is_striped(monkeypatch, rtt_s, l
             break
     assert found == striping.is_useful(size, allowed) == is_striped
     assert not found or sent < 30 * MB
+
+
+@pytest.mark.parametrize(("striped_bytes_per_s", "stays"), [(100 * MB, True), (13 * MB, False)])
+def test_stripes_are_given_up_if_the_line_was_the_limit(striped_bytes_per_s, stays):
+    striping, now_s = Striping(0.15, dial=object), 0.0
+    striping._single_bytes_per_s = 12.5 * MB
+    check = striping.watch_gain(lambda: now_s)
+    for left_bytes in range(1000 * MB, 0, -MIB):
+        now_s += MIB / striped_bytes_per_s
+        assert not check(left_bytes)
+    assert striping.is_useful(1000 * MB, math.inf) == stays

@@ -14,6 +14,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from edge.status import selftest
+from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks import Site, Task
 from fl.tasks.trainer import _ranks, loop
@@ -91,6 +92,35 @@ def test_three_ranks_give_the_update_of_one_device(task, changes):
     parallel = train(task, 3, training)
     assert_same(train(task, 1, training), parallel)
     assert not parallel.update["1.unused.weight"].any()  # weight decay would change it if its gradient were zero
+
+
+def test_a_short_last_batch_is_not_split_into_single_examples():
+    class Squeezing(Small):
+        def loss(self, model, inputs, targets):
+            return nn.functional.binary_cross_entropy_with_logits(model(inputs)[:, :1].squeeze(), (targets > 0).float())
+
+    assert_same(train(Squeezing(23), 1), train(Squeezing(23), 3))
+
+
+@pytest.mark.parametrize("is_updated", [False, True])
+def test_a_buffer_that_follows_the_batches_causes_a_warning(is_updated):
+    class Centring(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.register_buffer("centre", torch.zeros(4))
+
+        def forward(self, inputs):
+            if is_updated:
+                self.centre.lerp_(inputs.mean(0), 0.1)
+            return inputs - self.centre
+
+    class Centred(Small):
+        def model(self):
+            return nn.Sequential(Centring(), nn.BatchNorm1d(4), Branches())
+
+    with data_warnings.collect() as found:
+        train(Centred(30), 2)
+    assert ["updates a buffer" in warning.public for warning in found] == [True] * is_updated
 
 
 def test_a_rank_that_runs_out_of_memory_uses_micro_batches_on_its_own():
@@ -187,6 +217,21 @@ with _ranks.allowed(3), _ranks.started("cpu") as rank:
     assert addresses
     assert addresses <= {"127.0.0.1", "::1"}
     wait_until(lambda: not any(it.is_running() and it.status() != psutil.STATUS_ZOMBIE for it in others))
+
+
+def test_a_task_that_is_stuck_after_another_rank_has_died_exits():
+    """As it would be on a GPU that waits in NCCL."""
+    script = """
+import os, time
+from fl.tasks.trainer import _ranks
+_ranks.STUCK_AFTER_S = 0
+with _ranks.allowed(2), _ranks.started("cpu") as rank:
+    time.sleep(2 if rank else 600)
+    os.kill(os.getpid(), 9)
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=300)
+    assert done.returncode == 1
+    assert "the first one is stuck" in done.stderr
 
 
 def test_the_selftest_compares_several_devices_with_one():
