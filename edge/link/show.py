@@ -66,7 +66,9 @@ def rows(status: SiteStatus | Mapping[str, Any], now_s: float) -> list[tuple[str
     if status.route and status.state == "connected":
         found.append(("route", "direct" if status.route == "direct" else "through SuperLink"))
     if status.standby:
-        found.append(("standby", f"{' and '.join(status.standby)} stopped until needed"))
+        found.append(
+            ("standby", f"{' and '.join(crashes.NAMES.get(it, it) for it in status.standby)} stopped until needed")
+        )
     if status.message:
         found.append(("centre's message", status.message))
     if status.clock:

@@ -98,13 +98,14 @@ def started(device_name: str) -> Iterator[int]:
         yield 0
         return
     children: dict[multiprocessing.connection.Connection, int] = {}
-    with tempfile.TemporaryDirectory(prefix="fedfleet-ranks-") as directory:
+    with tempfile.TemporaryFile() as rendezvous:  # it has no name, so a killed task leaves nothing behind
+        path = f"/proc/self/fd/{rendezvous.fileno()}"
         try:
             rank, errors = _fork(size, children)
             try:
                 with (
                     _watching(children.values()),
-                    _process_group(Ranks(rank, size), choose(device_name).type, directory),
+                    _process_group(Ranks(rank, size), choose(device_name).type, path),
                 ):
                     yield rank
             except BaseException as err:
@@ -189,14 +190,14 @@ def _watching(pids: Collection[int]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _process_group(ranks: Ranks, device: str, directory: str) -> Iterator[None]:
+def _process_group(ranks: Ranks, device: str, path: str) -> Iterator[None]:
     import torch
     from torch import distributed
 
     os.environ.update(GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo")  # otherwise the ranks listen on the network
     if device == "cuda":
         torch.cuda.set_device(ranks.rank)
-    store = distributed.FileStore(os.path.join(directory, "store"), ranks.size)  # type: ignore[attr-defined]
+    store = distributed.FileStore(path, ranks.size)  # type: ignore[attr-defined]
     with collective():
         backend = "cpu:gloo,cuda:nccl" if device == "cuda" else "gloo"
         distributed.init_process_group(backend, store=store, rank=ranks.rank, world_size=ranks.size, timeout=TIMEOUT)

@@ -43,6 +43,8 @@ class _Loss(nn.Module):
 def obstacle(model: nn.Module) -> str:
     """Return why a model cannot be replicated, or an empty string."""
     is_sparse = any(getattr(module, "sparse", None) is True for module in model.modules())
+    if any(buffer.layout != torch.strided for buffer in model.buffers()):
+        return "the model has a sparse buffer"
     return "the model has sparse gradients" if is_sparse else ""
 
 
@@ -112,7 +114,14 @@ class Replica:
             torch.autograd.backward(self._ddp(compute) * (weight * self._ranks.size))
 
     def average_gradients(self) -> None:
-        """Give every rank the whole batch's gradient. It stays ``None`` for a parameter that no rank has used."""
+        """Give every rank the whole batch's gradient. It stays ``None`` for a parameter that no rank has used.
+
+        Raises:
+            TaskError: If a gradient is sparse, which ``obstacle`` cannot see if a function makes it so.
+        """
+        if any(it.grad is not None and it.grad.is_sparse for it in self._model.parameters()):
+            hint = "use nn.Embedding(sparse=True), which trains on one device, or dense gradients"
+            raise TaskError("the site's data_parallel cannot average a sparse gradient", hint=hint, public=True)
         with collective():
             distributed.all_reduce(torch.zeros(1))
             self._ddp(None).backward()

@@ -192,6 +192,15 @@ def test_a_model_with_sparse_gradients_trains_on_one_device_and_says_so(caplog):
     assert "training on one device despite data_parallel, because the model has sparse gradients" in caplog.text
 
 
+def test_a_sparse_gradient_from_a_function_is_refused_with_the_fix():
+    class Functional(Small):
+        def loss(self, model, inputs, targets):
+            return nn.functional.embedding(targets, model[1].common.weight, sparse=True).mean()
+
+    with pytest.raises(TaskError, match="cannot average a sparse gradient"):
+        train(Functional(), 2)
+
+
 def test_all_gpus_means_one_device_on_a_cpu(caplog):
     assert_same(train(Small(), 1), train(Small(), _ranks.ALL_GPUS))
     assert "because the device is cpu" in caplog.text
@@ -214,6 +223,7 @@ with _ranks.allowed(3), _ranks.started("cpu") as rank:
         finally:
             task.kill()
     assert len(others) == 2
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["rank-0", "rank-1", "rank-2"]
     assert addresses
     assert addresses <= {"127.0.0.1", "::1"}
     wait_until(lambda: not any(it.is_running() and it.status() != psutil.STATUS_ZOMBIE for it in others))
