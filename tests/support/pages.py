@@ -12,6 +12,7 @@ from fl.cli import build
 ROOT = Path(__file__).parents[2]
 ROOT_PAGES = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md")
 FENCE = re.compile(r"^```(\w*) ?([^\n`]*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+HEADING = re.compile(r"^(#+) (.*)$", re.MULTILINE)
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 COMMAND = re.compile(r"^(fl(?: .*)?)$", re.MULTILINE)
 PROMPT = re.compile(r"^\$ (fl(?: .*)?)$", re.MULTILINE)
@@ -26,7 +27,15 @@ def pages():
 
 
 def read(page):
-    return (ROOT / page).read_text(encoding="utf-8")
+    """Return a page, or with ``page#anchor`` one of its sections, including the subsections."""
+    path, _, wanted = str(page).partition("#")
+    text = (ROOT / path).read_text(encoding="utf-8")
+    if not wanted:
+        return text
+    headings = list(HEADING.finditer(FENCE.sub(lambda block: " " * len(block[0]), text)))
+    (first,) = [heading for heading in headings if _anchor(heading[2]) == wanted]
+    ends = [it.start() for it in headings if it.start() > first.start() and len(it[1]) <= len(first[1])]
+    return text[first.start() : min(ends, default=len(text))]
 
 
 def blocks(page):
@@ -52,9 +61,12 @@ def links(page):
 
 
 def anchors(page):
-    """Yield the anchors that GitHub generates for a page's headings."""
-    for heading in re.findall(r"^#+ (.*)$", prose(page), re.MULTILINE):
-        yield re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+    """Return the anchors that GitHub generates for a page's headings."""
+    return [_anchor(title) for _, title in HEADING.findall(prose(page))]
+
+
+def _anchor(title):
+    return re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-")
 
 
 def typed(page):

@@ -16,6 +16,8 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from fl import cli
 from tests.support import pages
 
@@ -239,3 +241,33 @@ class Session:
         """Stop the background commands in reverse order."""
         for running in reversed(self.beside):
             running.end()
+
+
+also_installed = pytest.mark.parametrize("session", ["clone", "package"], indirect=True)
+only_installed = pytest.mark.parametrize("session", ["package"], indirect=True)
+
+PATIENTS = """\
+Sepsis, ward 7;;;;;;
+patient_id;age;crp;ward;admitted;ventilated;sepsis
+1;39;8,2;surgery;2024-03-01;no;no
+2;73;166,7;medicine;2024-04-30;yes;yes
+2;73;40,5;medicine;2024-04-02;no;no
+3;51;12,9;surgery;2024-03-17;no;no
+4;60;99,1;surgery;2024-03-20;yes;yes
+5;44;20,3;neurology;2024-04-11;no;no
+"""
+
+
+def listen_here(session, more=""):
+    """Configure the centre to listen on the session's ports."""
+    gateway, control = (session.names[f"fl.example.org:{port}"] for port in (8443, 8444))
+    file = session.directory / ".fedfleet/server/server.toml"
+    tables = f'[gateway]\nlisten = ["{gateway}"]\n[control]\nlisten = "{control}"\n'
+    file.write_text(file.read_text().partition("[gateway]")[0] + tables + more)
+
+
+def write_ward(session):
+    (session.directory / "run.toml").write_text(pages.fences("docs/how-to/tabular-data.md", "toml")[0])
+    (session.directory / "ward-7").mkdir()
+    (session.directory / "ward-7" / "patients.csv").write_text(PATIENTS)
+    session.names["/data/ward-7"] = "ward-7"

@@ -1,0 +1,50 @@
+"""The commands of the pages on policies, studies and the egress log work as shown."""
+
+import shutil
+
+import pytest
+
+from fl.errors import NotNowError
+from fl.protocol.operations import Initialise
+from tests.support import approvals, egress, pages
+from tests.support.sessions import READER, also_installed
+
+POLICY = "docs/how-to/set-a-policy.md"
+EGRESS = "docs/how-to/review-what-left-a-site.md"
+APPROVALS = "docs/how-to/approve-studies.md"
+
+
+def test_the_egress_log_is_reviewed_as_the_page_says(session):
+    home = egress.make_home(session.directory / ".fedfleet/site")
+    egress.send_private(home, 2)
+    egress.refuse(home, run="heart-2")
+    session.follow(EGRESS)
+    assert len((session.directory / "egress.jsonl").read_text().splitlines()) == 4
+
+
+def test_a_study_is_reviewed_and_signed_as_the_page_says(session):
+    home = approvals.a_home(session.directory / ".fedfleet/site", pages.fences(APPROVALS, "toml")[0])
+    shutil.copytree(pages.ROOT / "examples/own_task", session.directory, dirs_exist_ok=True)
+    bundle = approvals.task_bundle({"flowers.py": (session.directory / "flowers.py").read_bytes()})
+    first = Initialise().request(round=0, attempt=1, seed=1)
+    with pytest.raises(NotNowError):
+        approvals.ask(
+            home, approvals.a_request(first, {"name": "flowers:Flowers"}, tables={"secagg": {}}, bundle=bundle)
+        )
+    session.follow(APPROVALS)
+
+
+@also_installed
+def test_a_policy_allows_what_the_page_says(session):
+    _, policy, _, _, unversioned = pages.fences(POLICY, "toml")
+    home = session.directory / ".fedfleet/site"
+    home.mkdir(parents=True)
+    (home / "site.toml").write_text(pages.fences("docs/how-to/run-a-site.md", "toml")[0])
+    (home / "policy.toml").write_text(session.prepare("fl site policy template"))
+    session.copy("patients")
+    session.names["/srv/data"], session.places["/srv/data"] = "examples/patients", f"{READER}/examples/patients"
+    before = {
+        "fl site policy check --at 2026-01-05T12:00:00": lambda: (home / "policy.toml").write_text(policy),
+        "fl site policy upgrade": lambda: (home / "policy.toml").write_text(unversioned),
+    }
+    session.follow(POLICY, before=before)

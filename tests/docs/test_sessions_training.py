@@ -1,0 +1,160 @@
+"""The commands of the pages on data, tasks and training work as shown."""
+
+import json
+import re
+import shutil
+import sys
+
+import pytest
+
+from fl import AnalysisResult
+from fl.system import ports
+from tests.support import pages
+from tests.support.pretrained import pretrained
+from tests.support.sessions import also_installed, only_installed, steps, write_ward
+
+RARE = "docs/how-to/metrics-and-learning-rates.md"
+TABLES = "docs/how-to/tabular-data.md"
+TEXT = "docs/tutorials/fine-tune-a-language-model.md"
+CHAT = "docs/how-to/fine-tune-a-chat-model.md"
+BASELINES = "docs/how-to/compare-with-baselines.md"
+PERSONALISE = "docs/how-to/personalise-models.md"
+STUDY = "docs/tutorials/multi-site-study.md"
+OWN_ANALYSIS = "docs/how-to/write-an-analysis.md"
+OWN_MODEL = "docs/tutorials/bring-your-own-model.md"
+
+
+@only_installed
+def test_models_are_personalised_and_exported_as_the_page_says(session):
+    shutil.copytree(pages.ROOT / "examples/personalised", session.directory / "examples/personalised")
+    session.follow(PERSONALISE)
+    assert (session.directory / "site-1.onnx").is_file()
+
+
+@pytest.mark.timeout(600)
+@only_installed
+def test_baselines_are_compared_as_the_page_says(session):
+    shutil.copytree(pages.ROOT / "examples/baselines", session.directory / "examples/baselines")
+    session.follow(BASELINES)
+    (program,) = pages.fences(BASELINES, "python")
+    assert session.python(program).startswith("0.89")
+
+
+@also_installed
+def test_a_task_is_written_and_checked_as_the_page_says(session):
+    page = "docs/how-to/write-a-task.md"
+    _, task, data, *_ = pages.fences(page, "python")
+    (session.directory / "wards.py").write_text(task)
+    (session.directory / "run.toml").write_text(pages.fences(page, "toml")[0])
+    assert "name one with --data" in session.type("fl sim run --centralised run.toml")
+    exec(data, {})
+    session.follow(page)
+
+
+def test_a_table_is_checked_as_the_page_says(session):
+    write_ward(session)
+    session.follow(TABLES, without=["fl up", "fl run"])
+
+
+@only_installed
+def test_a_rare_class_is_found_as_the_page_says(session):
+    session.copy("rare_class")
+    session.follow(RARE)
+
+
+@only_installed
+def test_strategies_compare_as_the_page_says(session):
+    page = "docs/how-to/choose-a-strategy.md"
+    session.copy("digits")
+    (code,) = pages.fences(page, "python")
+    shown = next(text for text in pages.fences(page, "") if text.startswith("fedavg "))
+    (session.directory / "compare.py").write_text(code)
+    printed = session.type("python compare.py 2>/dev/null")
+    assert [line.split()[0] for line in printed.splitlines()] == [line.split()[0] for line in shown.splitlines()]
+    for then, now in zip(shown.splitlines(), printed.splitlines(), strict=True):
+        assert float(now.split()[1]) == pytest.approx(float(then.split()[1]), abs=0.05)
+
+
+@pytest.mark.federation
+@pytest.mark.timeout(900)
+def test_a_forecaster_goes_from_ten_lines_to_a_served_prediction_as_the_tutorial_says(session, monkeypatch):
+    monkeypatch.setenv("no_proxy", "*")
+    simulation, module, submission, request = pages.fences(OWN_MODEL, "python")
+    assert len(simulation.splitlines()) <= 10
+    for name, shown in (("forecast.py", module), ("run.toml", *pages.fences(OWN_MODEL, "toml"))):
+        assert (pages.ROOT / "examples/sensors" / name).read_text().endswith(shown)
+        (session.directory / name).write_text(shown)
+
+    def train():
+        assert float(session.python(submission).split()[-1]) < 0.1
+        session.end()
+
+    port = session.names["8080"] = str(ports.free_port())
+    session.follow(OWN_MODEL, before={"fl model serve forecast.onnx --port 8080": train})
+    assert float(session.python(simulation).split()[-1]) < 0.1
+    (journal,) = (session.directory / ".fedfleet/runs").iterdir()
+    assert "sum_landed" in (journal / "events.jsonl").read_text()
+    forecast, actual = map(json.loads, session.python(request.replace("8080", port)).splitlines())
+    assert forecast == pytest.approx(actual, abs=0.5)
+
+
+def test_the_pages_on_analyses_show_the_examples_files():
+    example = pages.ROOT / "examples/study"
+    assert pages.fences(STUDY, "toml") == [(example / "study.toml").read_text()]
+    for language, name in (("python", "correlation.py"), ("toml", "correlation.toml")):
+        (shown,) = pages.fences(OWN_ANALYSIS, language)
+        assert (example / name).read_text().endswith(shown)
+
+
+@pytest.mark.federation
+@pytest.mark.timeout(900)
+def test_the_study_tutorial_ends_with_the_odds_ratios_of_the_pooled_data(session):
+    import pandas as pd
+    import statsmodels.formula.api as smf
+
+    session.copy("study")
+    session.follow(STUDY)
+    patients = pd.read_csv("examples/study/patients.csv").dropna().query("age >= 50")
+    formula = "y ~ age + bmi + smoker + C(approach, levels=['open', 'laparoscopic', 'robotic']) + hospital"
+    pooled = smf.logit(formula, patients.assign(y=(patients["complication"] == "yes") * 1)).fit(disp=0)
+    found = pd.read_csv("paper/report-complications-coefficients.csv", index_col="term")
+    for term, name in (("age", "age"), ("bmi", "bmi"), ("smoker", "smoker[T.yes]")):
+        assert found.loc[term, "coefficient"] == pytest.approx(pooled.params[name], abs=1e-6 * pooled.bse[name])
+        assert found.loc[term, "std_error"] == pytest.approx(pooled.bse[name], rel=1e-6)
+    for name in re.findall(r"^\| `(report[^`]+)`", (pages.ROOT / STUDY).read_text(), re.MULTILINE):
+        assert (session.directory / "paper" / name).stat().st_size
+
+
+def test_the_custom_analysis_gives_the_correlations_of_the_pooled_data(session, monkeypatch):
+    import pandas as pd
+
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    shutil.copytree(pages.ROOT / "examples/study", session.directory / "examples/study")
+    session.follow(OWN_ANALYSIS)
+    (result,) = session.directory.rglob("measured.json")
+    expected = pd.read_csv("examples/study/patients.csv")[["age", "months", "bmi"]].dropna().corr()["bmi"]
+    assert AnalysisResult.load(result.parent).to_frame()["r"].tolist() == pytest.approx(expected.tolist()[:2], rel=1e-9)
+
+
+@pytest.mark.federation
+@pytest.mark.timeout(1200)
+@pytest.mark.download
+def test_a_language_model_is_fine_tuned_as_the_tutorial_says(session):
+    pretrained("sentence-transformers/all-MiniLM-L6-v2")
+    session.copy("text")
+    session.follow(TEXT)
+    assert session.python(pages.fences(TEXT, "python")[0]) == "asyncio\n"
+    assert (session.directory / "adapter/adapter_model.safetensors").is_file()
+    session.prepare("fl sim run --dry-run examples/text/scenario.toml")
+
+
+@pytest.mark.timeout(900)
+@only_installed
+@pytest.mark.download
+def test_a_chat_model_is_fine_tuned_as_the_page_says(session):
+    pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
+    session.copy("text")
+    session.follow(CHAT, without=["fl sim run"])
+    (command,) = [command for command, _ in steps(CHAT) if command.startswith("fl sim run")]
+    shortened = session.prepare(f"{command} --set run.rounds=1 --set training.max_batches=1 --json")
+    assert '"completed"' in shortened
