@@ -13,14 +13,14 @@ from tests.support import pages
 from tests.support.pretrained import pretrained
 from tests.support.sessions import also_installed, only_installed, steps, write_ward
 
-RARE = "docs/how-to/metrics-and-learning-rates.md"
+RARE = "docs/how-to/evaluate-training.md#handle-class-imbalance"
 TABLES = "docs/how-to/tabular-data.md"
 TEXT = "docs/tutorials/fine-tune-a-language-model.md"
-CHAT = "docs/how-to/fine-tune-a-chat-model.md"
-BASELINES = "docs/how-to/compare-with-baselines.md"
-PERSONALISE = "docs/how-to/personalise-models.md"
+CHAT = "docs/how-to/train-large-models.md#fine-tune-a-chat-model"
+BASELINES = "docs/how-to/evaluate-training.md#compare-with-local-and-pooled-training"
+PERSONALISE = "docs/how-to/choose-a-strategy.md#personalise-models"
 STUDY = "docs/tutorials/multi-site-study.md"
-OWN_ANALYSIS = "docs/how-to/write-an-analysis.md"
+OWN_ANALYSIS = "docs/how-to/federated-statistics.md#write-a-custom-analysis"
 OWN_MODEL = "docs/tutorials/bring-your-own-model.md"
 
 
@@ -64,7 +64,7 @@ def test_a_rare_class_is_found_as_the_page_says(session):
 
 @only_installed
 def test_strategies_compare_as_the_page_says(session):
-    page = "docs/how-to/choose-a-strategy.md"
+    page = "docs/how-to/choose-a-strategy.md#compare-strategies-in-a-simulation"
     session.copy("digits")
     (code,) = pages.fences(page, "python")
     shown = next(text for text in pages.fences(page, "") if text.startswith("fedavg "))

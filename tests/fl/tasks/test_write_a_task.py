@@ -15,6 +15,7 @@ from fl.tasks import Site, Task, TrainingConfig, available, create
 from fl.tasks.trainer.loop import initial_arrays, train
 
 GUIDE = (Path(__file__).parents[3] / "docs" / "how-to" / "write-a-task.md").read_text()
+REFERENCE = (Path(__file__).parents[3] / "docs" / "reference" / "custom-tasks.md").read_text()
 
 
 def blocks(language):
@@ -53,7 +54,7 @@ def test_the_guide_names_every_built_in_task_and_every_default():
     defaults = [name for name in vars(Task) if not name.startswith("_") and name not in Task.__abstractmethods__]
     defaults = [name for name in defaults if f"Task.{name}" not in RENAMED_MEMBERS["fl.tasks.base"]]
     assert defaults
-    assert all(f"`{name}{'(' * callable(getattr(Task, name))}" in GUIDE for name in defaults)
+    assert all(f"`{name}{'(' * callable(getattr(Task, name))}" in REFERENCE for name in defaults)
 
 
 def test_the_guide_states_the_defaults_of_training():
