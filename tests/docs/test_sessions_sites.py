@@ -8,7 +8,7 @@ from tests.support import pages
 from tests.support.fleet import made
 from tests.support.sessions import only_installed, steps
 
-BUNDLES = ["docs/how-to/air-gap-bundle.md", "docs/tutorials/roll-out-a-fleet.md"]
+BUNDLES = ["docs/how-to/operate-a-fleet.md#build-a-bundle-for-air-gapped-sites", "docs/tutorials/roll-out-a-fleet.md"]
 CHARTS = ["docs/how-to/install-a-site-on-kubernetes.md", "docs/how-to/install-the-centre-on-kubernetes.md"]
 
 
