@@ -13,7 +13,7 @@ from tests.support.sessions import (
     listen_here,
 )
 
-CENTRE = ["docs/how-to/enrol-and-revoke-sites.md", "docs/how-to/run-a-centre.md"]
+CENTRE = ["docs/how-to/enrol-and-revoke-sites.md", "docs/how-to/run-a-centre.md#start-pause-and-resume-runs"]
 RECOVERY = "docs/how-to/back-up-and-restore.md"
 
 
@@ -35,7 +35,9 @@ def test_a_centre_does_what_its_pages_say(session):
 
     def work():
         (session.directory / "run.toml").write_text('[task]\nname = "digits"\n[run]\nname = "digits"\n')
-        session.follow(run, without=["fl server up", "fl server up --api-only"])
+        session.follow(run)
+        session.follow(f"{RECOVERY}#create-a-backup")
+        assert "fl server confirm" in session.prepare("fl server restore centre.backup --home other")
 
     session.follow(
         enrol,

@@ -1,4 +1,4 @@
-"""Release 0.2.0 is upgraded during a secure, private run and brought back, with the commands of the upgrade page."""
+"""Release 0.2.0 is upgraded during a secure, private run and brought back, following docs/how-to/upgrade.md."""
 
 import contextlib
 import json

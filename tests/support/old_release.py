@@ -11,9 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import pages
+
 ROOT = Path(__file__).parents[2]
 COMMIT = "47a502a"
-PAGE = "docs/how-to/upgrade.md"
+STORE_PAGE = "docs/reference/server-file.md#store-migrations"
+PAGES = ("docs/how-to/upgrade.md", "docs/reference/compatibility.md#going-back", STORE_PAGE)
 FOR_CONDA = """\
 import ctypes, os; vars(os).setdefault("pidfd_open", lambda pid, call=ctypes.CDLL(None).syscall: call(434, pid, 0))
 import os; vars(os).setdefault("RWF_NOWAIT", 0)
@@ -56,5 +59,6 @@ def install(folder, commit=COMMIT):
 
 
 def documented_step(name):
-    """Return the shell commands that the upgrade page gives under this name."""
-    return re.search(rf"```sh {name}\n(.*?)```", (ROOT / PAGE).read_text(), re.DOTALL)[1]
+    """Return the shell commands that the pages on upgrades give under this name."""
+    (commands,) = re.findall(rf"```sh {name}\n(.*?)```", "".join(map(pages.read, PAGES)), re.DOTALL)
+    return commands

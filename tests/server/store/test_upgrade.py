@@ -138,7 +138,7 @@ def test_the_real_older_release_opens_the_backup_and_the_copy(new_database, tmp_
     assert "store-0005.db is a copy" in "".join(log)
 
     new_database()
-    sqlite, (postgres,) = old_release.documented_step("sqlite"), pages.fences(old_release.PAGE, "python")
+    sqlite, (postgres,) = old_release.documented_step("sqlite"), pages.fences(old_release.STORE_PAGE, "python")
     argv = ["sh", "-ec", sqlite] if Path("centre/store.db").exists() else [old, "-c", postgres]
     subprocess.run(argv, cwd="centre", check=True)
     assert "north" in fl(old, "site", "list")
