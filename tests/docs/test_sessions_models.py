@@ -11,15 +11,15 @@ from fl.link import certificates
 from fl.system import ports
 from server.client import Client
 from tests.support import pages
-from tests.support.artifacts import tabular_artifact
 from tests.support.sessions import (
     steps,
 )
 from tests.support.waiting import wait_until
 
-PREDICT = "docs/how-to/predict.md"
+EXPORT = "docs/how-to/serve-a-model.md#export-the-model"
+PREDICT = "docs/how-to/serve-a-model.md#predict-without-a-server"
 RELEASE = "docs/how-to/release-a-model.md"
-SITE_SERVING = "docs/how-to/serve-at-a-site.md"
+SITE_SERVING = "docs/how-to/release-a-model.md#serve-released-models-at-a-site"
 PIPELINES = "docs/how-to/automate-retraining.md"
 LIFECYCLE = "docs/tutorials/model-lifecycle.md"
 MODEL_SERVER = "docs/how-to/serve-a-model.md"
@@ -28,6 +28,7 @@ MODEL_SERVER = "docs/how-to/serve-a-model.md"
 def test_a_model_is_exported_and_predicts_as_the_page_says(session):
     shutil.copytree(pages.ROOT / "examples/patients", session.directory / "examples/patients")
     (session.directory / "visits.csv").write_text(pages.fences(PREDICT, "csv")[0])
+    session.follow(EXPORT)
     session.follow(PREDICT)
     names = {}
     exec(pages.fences(PREDICT, "python")[0], names)
@@ -38,16 +39,16 @@ def test_a_model_is_exported_and_predicts_as_the_page_says(session):
 @pytest.mark.skipif(not (shutil.which("curl") and shutil.which("openssl")), reason="needs curl and openssl")
 def test_a_model_is_served_as_the_page_says(session, monkeypatch):
     monkeypatch.setenv("no_proxy", "*")
-    tabular_artifact(session.directory / "sepsis.onnx")
+    shutil.copytree(pages.ROOT / "examples/patients", session.directory / "examples/patients")
     for name, content in zip(("ca.pem", "server.pem", "server.key"), certificates.for_loopback("test"), strict=True):
         (session.directory / name).write_bytes(content)
     (session.directory / "request.json").write_text(*pages.fences(MODEL_SERVER, "json"))
     plain, secure = ports.free_port(), ports.free_port()
     session.names |= {"port 8080": f"port {plain}", ":8080": f":{plain}"}
     session.names |= {"port 8443": f"port {secure}", "localhost:8443": f"localhost:{secure}"}
-    session.follow(MODEL_SERVER)
-    (program,) = pages.fences(MODEL_SERVER, "python")
-    assert session.python(program.replace(":8080", f":{plain}")).startswith("[1 0]")
+    session.follow(MODEL_SERVER, without=["fl model predict"])
+    (program,) = pages.fences(f"{MODEL_SERVER}#send-a-request", "python")
+    assert session.python(program.replace(":8080", f":{plain}")).strip() == "[b'ja']"
 
 
 def test_a_served_model_is_monitored_and_rolled_back_as_the_page_says(session, monkeypatch):
@@ -71,7 +72,7 @@ def test_a_served_model_is_monitored_and_rolled_back_as_the_page_says(session, m
 def test_pipelines_are_applied_and_triggered_as_the_page_says(session):
     session.prepare("fl init pipelines")
     session.start("fl up --num-sites 2", until="ready at")
-    session.follow(PIPELINES)
+    session.follow(PIPELINES, without=[command for command, _ in steps(f"{PIPELINES}#use-kubeflow-pipelines")])
     (program,) = pages.fences(PIPELINES, "python")
     assert "passed the gate" in session.prepare(
         "fl pipeline trigger monitor --follow --idempotency-key labels-of-week-1"
@@ -100,7 +101,7 @@ def test_a_model_is_released_and_rolled_back_as_the_page_says(session):
 
     session.prepare(f"fl server site label {min(served())} region=north --home .fedfleet/server")
     session.names |= {" 12 ": " 2 ", "--shadow 1h": "--shadow 1s --detach"}
-    session.follow(RELEASE, before={"fl model rollback production": has_reached_both_sites})
+    session.follow(RELEASE, without=["fl site model"], before={"fl model rollback production": has_reached_both_sites})
     wait_until(lambda: list(served().values()) == [1, 1])
 
 

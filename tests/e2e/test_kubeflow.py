@@ -14,7 +14,7 @@ from tests.support.sessions import Session, steps
 pytestmark = pytest.mark.federation
 
 
-PAGE = "docs/how-to/use-kubeflow-pipelines.md"
+PAGE = "docs/how-to/automate-retraining.md#use-kubeflow-pipelines"
 
 
 def test_no_task_is_cached_and_only_the_release_has_the_signing_key(tmp_path):

@@ -289,7 +289,8 @@ def test_no_request_fails_while_the_sites_pod_and_the_model_servers_are_replaced
 @pytest.mark.parametrize(("number", "mounted"), [(0, "sepsis"), (1, "")], ids=["kserve", "knative"])
 def test_the_documented_container_serves_the_exported_file(site, number, mounted):
     """The container runs as a plain pod, with the claim mounted as the platform's controller would mount it."""
-    spec = yaml.safe_load(pages.fences("docs/how-to/serve-with-kserve.md", "yaml")[number])["spec"]
+    manifests = pages.fences("docs/how-to/serve-on-kubernetes.md#serve-with-kserve-or-knative", "yaml")
+    spec = yaml.safe_load(manifests[number])["spec"]
     pod = spec.get("predictor") or spec["template"]["spec"]
     (container,) = pod["containers"]
     container |= {"name": "model", "image": site.serving_image, "imagePullPolicy": "Never"}
