@@ -3,6 +3,7 @@
 A subcommand is an entry point in the group ``fl.commands``: a Typer app (a command group) or a function (one command).
 An installation without ``server`` or ``edge`` therefore has fewer commands, and no broken ones. The part of an entry
 point's name before the dot is the command's name: ``site.edge`` and ``site.server`` both add commands to ``fl site``.
+Those are the registered names; ``fl.commands._aliases`` has the ones that the help shows.
 """
 
 from __future__ import annotations
@@ -23,8 +24,10 @@ import click
 import typer
 
 from fl import console
+from fl.commands._surface import sources
 from fl.commands.help import Command, Group
 from fl.errors import FLError, InputError, StorageError
+from fl.system._spelling import british
 
 # Disable Flower's telemetry and update check, in this process and in its children.
 os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
@@ -36,7 +39,7 @@ INTERRUPTED = 130
 def build(
     entries: tuple[importlib.metadata.EntryPoint, ...] | None = None,
     load: Callable[[importlib.metadata.EntryPoint], Any] = operator.methodcaller("load"),
-    markup: Literal["rich"] | None = "rich",
+    markup: Literal["rich"] | None = None,
 ) -> typer.Typer:
     """Build the Typer app with all installed subcommands, or with those of the given entry points."""
     app = typer.Typer(
@@ -46,12 +49,17 @@ def build(
         no_args_is_help=True,
         pretty_exceptions_enable=False,
         rich_markup_mode=markup,
-        context_settings={"help_option_names": ["-h", "--help"]},
+        context_settings={
+            "help_option_names": ["-h", "--help"],
+            "token_normalize_func": british,
+            "max_content_width": 120,
+        },
     )
 
     @app.callback()
     def options(
         verbose: Annotated[bool, typer.Option("--verbose", help="Show the traceback of an error.")] = False,
+        version: Annotated[bool, typer.Option("--version", help="Show the installed versions and the device.")] = False,
     ) -> None:
         """Federated learning across Kubernetes edge sites."""
 
@@ -71,7 +79,7 @@ def build(
             groups[name].registered_groups += command.registered_groups
         else:
             groups[name] = _copy(command)
-            app.add_typer(groups[name], name=name, cls=Group)
+            app.add_typer(groups[name], name=name)
     _use_help_layout(app)
     return app
 
@@ -80,6 +88,7 @@ def _use_help_layout(app: typer.Typer) -> None:
     for command in app.registered_commands:
         command.cls = Command
     for group in app.registered_groups:
+        group.cls = Group
         if group.typer_instance:
             _use_help_layout(group.typer_instance)
 
@@ -93,32 +102,45 @@ def _entries() -> tuple[importlib.metadata.EntryPoint, ...]:
 def _entries_for(arguments: list[str]) -> tuple[importlib.metadata.EntryPoint, ...]:
     """Return the entry points of the subcommand being called, or all of them for help and for an unknown name.
 
-    Importing unused subcommands would take longer than some commands. During shell completion, the command line is in
-    the environment, and its last word may be incomplete.
+    Importing unused subcommands would take longer than some commands, and a long-running command such as
+    ``fl site run`` would keep them in memory. During shell completion, the command line is in the environment, and its
+    last word may be incomplete.
     """
     line = _completion_line()
-    word = next((argument for argument in arguments or line.split()[1:] if not argument.startswith("-")), "")
+    typed = [british(word) for word in arguments or line.split()[1:] if word != "--verbose"]
+    word = next((word for word in typed if not word.startswith("-")), "")
     names = {entry: entry.name.partition(".")[0] for entry in _entries()}
-    named = tuple(entry for entry, name in names.items() if name == word)
-    by_prefix = tuple(entry for entry, name in names.items() if line and name.startswith(word))
-    return (named if line else _with_command(named, arguments)) or by_prefix or tuple(names)
+
+    def of(words: list[str]) -> tuple[importlib.metadata.EntryPoint, ...]:
+        return _with_command(tuple(entry for entry, name in names.items() if name == words[0]), words)
+
+    if word not in names.values():
+        return tuple(entry for entry, name in names.items() if line and name.startswith(word)) or tuple(names)
+    found = list(sources([word] if line else typed))
+    needed = {entry for words, _ in found for entry in of(words)}
+    if not any(is_called for _, is_called in found):
+        needed |= {*of([word] if line else [word, *typed[1:2]])}
+    entries = tuple(entry for entry in names if entry in needed)
+    is_mistyped = not line and typed[1:] and not typed[1].startswith("-") and not _has(entries, word, typed[1])
+    return _entries_for([word]) if is_mistyped else entries
 
 
 def _with_command(
-    entries: tuple[importlib.metadata.EntryPoint, ...], arguments: list[str]
+    entries: tuple[importlib.metadata.EntryPoint, ...], words: list[str]
 ) -> tuple[importlib.metadata.EntryPoint, ...]:
-    """Return the one of a group's entry points that has the command being called; all of them if none has.
-
-    A long-running command such as ``fl site run`` would otherwise keep the others' imports in memory.
-    """
-    words = [argument for argument in arguments if argument != "--verbose"][1:2]
-    if len(entries) > 1 and words:
-        for entry in sorted(entries, key=lambda entry: entry.name.partition(".")[2] != words[0]):
-            group = _command((entry,))
-            assert isinstance(group, click.Group)
-            if words[0] in getattr(group.commands.get(entry.name.partition(".")[0]), "commands", ()):
+    """Return the one of a group's entry points that has a command; all of them if none has."""
+    if len(entries) > 1 and len(words) > 1:
+        for entry in sorted(entries, key=lambda entry: entry.name.partition(".")[2] != words[1]):
+            if _has((entry,), *words[:2]):
                 return (entry,)
     return entries
+
+
+def _has(entries: tuple[importlib.metadata.EntryPoint, ...], name: str, below: str) -> bool:
+    """Return whether the entry points have a group with this command, or a command that takes it as an argument."""
+    root = _command(entries)
+    assert isinstance(root, click.Group)
+    return below in getattr(root.commands.get(name), "commands", (below,))
 
 
 def _completion_line() -> str:
@@ -156,23 +178,18 @@ def _command(entries: tuple[importlib.metadata.EntryPoint, ...], *, is_called: b
     """Build the click command for these entry points; cached, because it takes 0.1 s."""
     if is_called:
         return typer.main.get_command(build(entries))
-    # Without markup, because importing Typer's rich help would add half to the start-up time.
-    command = typer.main.get_command(build(entries, _placeholder, markup=None))
+    command = typer.main.get_command(build(entries, _placeholder))
     assert isinstance(command, click.Group)
-    command.commands = {name: _LazyCommand(name, outline.help) for name, outline in command.commands.items()}
+    command.commands = {name: _LazyCommand(name, it.help, it.hidden) for name, it in command.commands.items()}
     return command
 
 
 class _LazyCommand(click.Group):
     """A subcommand with only its help text; its options and subcommands are imported on first access."""
 
-    def __init__(self, name: str, text: str | None) -> None:
-        super().__init__(name, help=text)
+    def __init__(self, name: str, text: str | None, hidden: bool) -> None:
+        super().__init__(name, help=text, hidden=hidden)
         del self.params, self.commands
-
-    def get_short_help_str(self, limit: int = 0) -> str:
-        """Return the whole first paragraph, which click would truncate."""
-        return " ".join((self.help or "").partition("\n\n")[0].split())
 
     def __getattr__(self, attribute: str) -> Any:
         if attribute not in ("params", "commands"):
@@ -202,7 +219,8 @@ def run(arguments: list[str]) -> int:
     as_json = "--json" in arguments
     verbose = "--verbose" in arguments
     # Accept --verbose anywhere, because users append it to the command that just failed.
-    arguments = (["--verbose"] if verbose else []) + [word for word in arguments if word != "--verbose"]
+    words = [word for word in arguments if word != "--verbose"]
+    arguments = ["--verbose"] * verbose + (["version", *words[1:]] if words[:1] == ["--version"] else words)
     try:
         is_called = bool(_completion_line()) or any(not argument.startswith("-") for argument in arguments)
         result = _command(_entries_for(arguments), is_called=is_called).main(
@@ -241,7 +259,7 @@ def _as_fl_error(message: str, hint: str) -> FLError:
     message, _, suggestion = message.partition("Did you mean ")
     if suggestion:
         hint = f"did you mean {suggestion.split('?')[0].strip()}?"
-    message = message.strip().rstrip(".")
+    message = message.rstrip(" .(")
     return InputError(message[:1].lower() + message[1:], hint=hint)
 
 

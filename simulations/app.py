@@ -59,7 +59,7 @@ def simulate_app(
         backend: ``in-process``, or ``ray`` for Flower's own simulation, where ``workers`` is the number of CPUs
             of a local Ray instance. On an existing cluster, Flower uses all CPUs.
         node_config: Further entries of every node's ``node_config``. Not supported by Ray.
-        journal: A new or empty directory in which to record the rounds, metrics and final model, for ``fl report``.
+        journal: A new or empty directory in which to record the rounds, metrics and final model, for ``fl run report``.
             By default, nothing is written. Not supported by Ray.
         ray_address: With ``backend="ray"``, the cluster. By default ``RAY_ADDRESS``, or else a local instance.
         ray_gpus: With ``backend="ray"``, the GPUs per client: 1 or a fraction. By default none.

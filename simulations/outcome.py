@@ -112,7 +112,7 @@ class SimulatedRun(RunState):
             return load_model(task.with_options(agreed) if agreed else task, file.arrays()).eval()
 
     def export(self, path: Path | str, *, example: Any = None, classes: Sequence[str] = (), **options: Any) -> Exported:
-        """Write the final model as a verified ONNX file, as ``fl model export --force`` does.
+        """Write the final model as a verified ONNX file, as ``fl model export --overwrite`` does.
 
         Args:
             path: The file to create or replace.

@@ -1,4 +1,4 @@
-"""Implements ``fl sim parity``: check that a deployed run and its simulation have bit-identical models in every round.
+"""``fl run verify --parity``: check that a deployed run and its simulation have bit-identical models in every round.
 
 The simulation uses the journal's configuration, seed and sites, and trains on the sites' own data with the code that
 they ran. Only the events that no seed determines are replayed from the journal: which sites were online, and which
@@ -97,7 +97,7 @@ class Parity:
         if self.first_divergent_round is not None:
             raise ParityError(
                 f"the models diverge in round {self.first_divergent_round}: {self.reason}",
-                hint="use the same hardware, package versions, data (--data) and number of sites (--sites)",
+                hint="use the same hardware, package versions, data (--data) and number of sites (--num-sites)",
             )
 
 

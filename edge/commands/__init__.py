@@ -16,12 +16,12 @@ from edge.commands import (
     study_commands,
 )
 
-app = typer.Typer(help="Run a site.", no_args_is_help=True)
+app = typer.Typer(help="Run a site, and control what leaves it.", no_args_is_help=True)
 
 
 @app.callback()
 def site() -> None:
-    """Run a site."""
+    """Run a site, and control what leaves it."""
 
 
 for _command in (site_commands.run, site_commands.status, site_commands.selftest):

@@ -11,12 +11,12 @@ from edge.commands.options import HomeOption, home_of
 from fl import console
 from fl.config.toml import read_text
 
-app = typer.Typer(help="Run a site, or manage the centre's sites.", no_args_is_help=True)
+app = typer.Typer(help="Run a site, and control what leaves it.", no_args_is_help=True)
 
 
 @app.callback()
 def site() -> None:
-    """Run a site, or manage the centre's sites."""
+    """Run a site, and control what leaves it."""
 
 
 @app.command()

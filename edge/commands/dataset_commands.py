@@ -151,7 +151,7 @@ def _propose(
     policy = reloading.current(home.policy)
     found = _proposal.propose(dataset, policy)
     if not policy.controls_selections:
-        console.warn("allow applies only under a version 3 policy: fl site policy upgrade --version 3")
+        console.warn("allow applies only under a version 3 policy: fl site policy upgrade --policy-version 3")
     if not as_json:
         console.say(f"proposed, with numbers of {found.unit}:" if found.proposed else "nothing new to propose")
         for line in [*(f"  {it}" for it in found.proposed), *(f"withheld {it}" for it in found.withheld)]:
@@ -162,7 +162,7 @@ def _propose(
     if accept and found.proposed:
         dataset_edits._set_allowed(home, dataset, found.allow, key)
     if found.proposed and not as_json:
-        later = f"to allow the proposed selections: fl site dataset propose {dataset.name} --accept"
+        later = f"to allow the proposed selections: fl site dataset check --propose {dataset.name} --accept"
         console.say("allowed the proposed selections; all others need your approval" if accept else later)
     return dataclasses.asdict(found) | {"accepted": accept}
 

@@ -1,4 +1,4 @@
-"""``fl site log`` and ``fl site report``: the owner's view of everything that left the site."""
+"""``fl site log`` and ``fl site log --report``: the owner's view of everything that left the site."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ def check(
         rows = policy_report.protection_rows(found, offered, spending)
         if added:
             rows += [("" if index else "version 3 adds", text) for index, text in enumerate(added)]
-            rows.append(("", "to get it: fl site policy upgrade --version 3"))
+            rows.append(("", "to get it: fl site policy upgrade --policy-version 3"))
         rows += policy_report.resource_rows(found, Usage(state.usage, found), now)
         rows += risks.items()
         console.print_table(("", ""), rows, prose=True)
@@ -129,7 +129,7 @@ def upgrade(
         state.site()  # a mistyped --home must not create a policy
     # An upgrade must not sign a file that someone else has changed, so this also verifies the signature.
     if (before := Policy.from_file(path).version) >= version:
-        console.say(f"{path} already has version {before}" + "; --version 3 is stricter" * (before < 3))
+        console.say(f"{path} already has version {before}" + "; --policy-version 3 is stricter" * (before < 3))
         if output is None:
             return
         text = read_text(path)
@@ -157,9 +157,9 @@ def upgrade(
         return
     signer, target = owner_files.read_key(key, password_file), output or path
     if output is None:
-        owner_files.check_writable(path, signer, otherwise="--output FILE writes the result elsewhere")
+        owner_files.check_writable(path, signer, otherwise="--out FILE writes the result elsewhere")
     elif output.exists():
-        raise ConfigError(f"{output} already exists", hint="choose another name for --output")
+        raise ConfigError(f"{output} already exists", hint="choose another name for --out")
     backup = policy_upgrade.back_up(path, version=before) if output is None and path.exists() else None
     owner_files.replace(target, text, signer, signatures.SIGNING_CONTEXT)
     if target.resolve() == state.policy.resolve():
@@ -213,7 +213,7 @@ def _open(
 @policy.command()
 def sign(
     file: Annotated[Path, typer.Argument(help="The policy file, or datasets.toml.")],
-    key: Annotated[Path, typer.Option(help="The owner's private key, created with fl secagg key.")],
+    key: Annotated[Path, typer.Option(help="The owner's private key, created with fl site key.")],
     password_file: PasswordFile = None,
 ) -> None:
     """Sign a policy or datasets file, for a site that requires it.

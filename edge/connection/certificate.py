@@ -35,7 +35,9 @@ def credentials(home: Home) -> grpc.ChannelCredentials:
         raise ConfigError(f"{home.chain} is not a certificate", hint="fl site join TOKEN") from err
     if time.time() > ends_s:
         day = format_utc(ends_s)
-        raise RefusedError(f"this site's certificate expired on {day}; ask the operator to run fl site rejoin ID")
+        raise RefusedError(
+            f"this site's certificate expired on {day}; ask the operator to run fl server site invite --rejoin ID"
+        )
     pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     return grpc.ssl_channel_credentials(authorities, pem, chain)
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-RECOVER = "fl site privacy recover --reason TEXT"
+RECOVER = "fl site privacy --recover --reason TEXT"
 ROLLED_BACK = "this site has spent more privacy budget than its ledger records, and waits for its owner's decision"
 HAS_GAP = "this site's egress log has a gap, and the site waits for its owner's decision"
 

@@ -164,4 +164,4 @@ def _site_status(entry: Mapping[str, Any], now: datetime.datetime) -> CentreSite
 def approval_command(config: CentreSection, site: str, fingerprint: str) -> str:
     """Return the command that approves a site's join request."""
     home = ["--home", config.home] if config.home else []
-    return shlex.join([*config.command, "site", "approve", site, "--fingerprint", fingerprint, *home])
+    return shlex.join([*config.command, "server", "site", "approve", site, "--fingerprint", fingerprint, *home])

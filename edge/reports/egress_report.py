@@ -1,4 +1,4 @@
-"""Renders ``fl site report``: one HTML page on what left the site, for a data protection officer.
+"""Renders ``fl site log --report``: one HTML page on what left the site, for a data protection officer.
 
 Text from the centre, a task or the log is untrusted. The template escapes it, and the page allows no script at all.
 """

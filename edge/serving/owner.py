@@ -101,11 +101,11 @@ def rollback_target(model: ModelOverview, number: int | None) -> int:
         raise ConfigError(f"{served.alias} has no version to roll back")
     if number is not None and number not in in_use:
         listed = " or ".join(map(str, in_use))
-        raise ConfigError(f"version {number} of {served.alias} is not in use", hint=f"--version {listed}")
+        raise ConfigError(f"version {number} of {served.alias} is not in use", hint=f"--model-version {listed}")
     if number is None and not model.candidate and not served.previous:
         raise ConfigError(
             f"{served.alias} has no earlier version than v{served.active}",
-            hint=f"to stop serving it until the next release, add --version {served.active}",
+            hint=f"to stop serving it until the next release, add --model-version {served.active}",
         )
     return number or in_use[0]
 

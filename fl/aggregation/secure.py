@@ -84,7 +84,7 @@ def _require_masking(
     if credentials is None:
         raise ConfigError(
             "the run file has [secagg], but this server has no roster and no aggregator key",
-            hint="create a roster with fl roster init",
+            hint="create a roster with fl server roster --init",
         )
     exchange.minimum = max(exchange.minimum, MIN_SITES)
     return credentials

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 COMMANDS: Mapping[str, str] = {
     "audit list": "server audit",
-    "audit export": "server audit --export",
+    "audit export": "server audit --export [FILE]",
     "audit verify": "server audit --verify",
     "chart path": "fleet chart",
     "data scale": "data describe --scale",
@@ -33,7 +33,7 @@ COMMANDS: Mapping[str, str] = {
     "report": "run report",
     "roster init": "server roster --init",
     "roster add": "server roster --add",
-    "roster remove": "server roster --remove",
+    "roster remove": "server roster --remove SITE",
     "roster sign": "server roster --sign",
     "roster show": "server roster --list",
     "run files": "run download --list",
@@ -43,7 +43,6 @@ COMMANDS: Mapping[str, str] = {
     "secagg key": "site key",
     "secagg verify": "run verify",
     "server api": "server up --api-only",
-    "server gateway": "server up --gateway-only",
     "server revocations": "server backup --revocations",
     "status": "server status",
     "server show": "server status --settings",
@@ -104,8 +103,8 @@ OPTIONS: Mapping[tuple[str, str], tuple[str, ...]] = {
 }
 """The earlier and the visible name of an option, with the commands that have it, by their earlier names."""
 
-INTERNAL = ("server prepare", "site check-cluster", "site enrol")
-"""Commands that only the Helm charts call. They are hidden, and have no other name."""
+INTERNAL = ("server gateway", "server prepare", "site check-cluster", "site enrol")
+"""Commands that only the supervisor and the Helm charts call. They are hidden, and have no other name."""
 
 GROUPS: Mapping[str, str] = {
     "server site": "Invite, approve, list and revoke the centre's sites.",

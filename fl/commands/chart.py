@@ -1,4 +1,4 @@
-"""``fl chart``: prints the location of the Helm charts that are installed with fedfleet."""
+"""``fl fleet chart``: prints the location of the Helm charts that are installed with fedfleet."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def path(
 ) -> None:
     """Print the directory of a chart.
 
-    Example: helm install fl-site $(fl chart path fl-site)
+    Example: helm install fl-site $(fl fleet chart fl-site)
     """
     known = resources.names("helm")
     if name is not None and name not in known:

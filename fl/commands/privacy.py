@@ -1,4 +1,4 @@
-"""``fl privacy``: plans a differentially private run, reports its spent budget, and audits its guarantee."""
+"""``fl run privacy``: plans a differentially private run, reports its spent budget, and audits its guarantee."""
 
 from __future__ import annotations
 
@@ -219,7 +219,7 @@ def _read(file: Path, sites: int, overrides: list[str] | None = None) -> tuple[R
         raise ConfigError(f"{file} has no [privacy] table", hint="[privacy]\nepsilon = 4.0")
     if config.secagg and sites < MIN_SITES:
         raise ConfigError(
-            f"--sites is {sites}, but secure aggregation needs {MIN_SITES}",
+            f"--num-sites is {sites}, but secure aggregation needs {MIN_SITES}",
             hint='mode = "local" works with fewer sites',
         )
     return config, config.privacy
@@ -260,7 +260,7 @@ def audit(
 
     config, section = _read(file, sites)
     if config.kind.has_estimates:
-        raise ConfigError("the audit trains with canaries, but the task is an analysis", hint="use fl privacy plan")
+        raise ConfigError("the audit trains with canaries, but the task is an analysis", hint="use fl run privacy")
     import_torch()
     from fl.simulation.privacy import audit as audited
 

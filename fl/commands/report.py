@@ -1,4 +1,4 @@
-"""``fl report``: renders a run's journal as HTML, JSON, CSV or figures."""
+"""``fl run report``: renders a run's journal as HTML, JSON, CSV or figures."""
 
 from __future__ import annotations
 
@@ -70,7 +70,9 @@ def report(
     facts = gather(directory, prices=read_prices(prices) if prices else NO_PRICES)
     if labels:
         if not (facts.kind.has_estimates and facts.result):
-            raise ConfigError(f"--labels is set, but {facts.run.name} is not a completed analysis", hint="leave it out")
+            raise ConfigError(
+                f"--labels-file is set, but {facts.run.name} is not a completed analysis", hint="leave it out"
+            )
         facts = dataclasses.replace(facts, result=_relabelled({"task": facts.config["task"], **facts.result}, labels))
     if Choice.ALL in (formats or ()) and not facts.kind.has_estimates:
         chosen = [name for name in chosen if name not in _PAPER_FORMATS]

@@ -1,4 +1,4 @@
-"""``fl roster``: manages the signed list of sites that may take part in secure aggregation.
+"""``fl server roster``: manages the signed list of sites that may take part in secure aggregation.
 
 ``add`` and ``remove`` leave the roster unsigned; ``sign`` increments its version and signs it. The roster can therefore
 be edited anywhere, and only ``init`` and ``sign`` need the roster signing key, which should be kept off the server.
@@ -34,19 +34,20 @@ DAY_S = 86_400
 File = Annotated[Path, typer.Option("--roster", help="The roster file.")]
 Key = Annotated[Path, typer.Option("--key", help="The private roster signing key.")]
 _Site = Annotated[str, typer.Argument(help="The site ID.")]
+_Days = Annotated[int, typer.Option(help="Validity period in days.")]
 
 ROSTER = Path("fleet.roster")
 KEY = Path("roster-authority.key")
 
 
 @app.command()
-def init(roster: File = ROSTER, key: Key = KEY, password_file: PasswordFile = None, days: int = 365) -> None:
+def init(roster: File = ROSTER, key: Key = KEY, password_file: PasswordFile = None, days: _Days = 365) -> None:
     """Create a signing key and an empty, signed roster.
 
-    Keep the key off the aggregation server.
+    Keep the key off the centre.
     """
     if roster.exists():
-        raise ConfigError(f"{roster} exists", hint="fl roster show")
+        raise ConfigError(f"{roster} exists", hint="fl server roster --list")
     authority = Identity("authority", Ed25519PrivateKey.generate())
     write_private_key(key, authority.key, _password(password_file))
     now_s = int(time.time())
@@ -71,7 +72,7 @@ def add(
             raise RosterSiteError(f"site {other} already has this key")
     sites = {**content.sites, site: Entry(public, content.version + 1)}
     _write_draft(roster, dataclasses.replace(content, sites=sites))
-    console.say(f"added {site} with key {fingerprint(public)}; now run fl roster sign")
+    console.say(f"added {site} with key {fingerprint(public)}; now run fl server roster --sign")
 
 
 @app.command()
@@ -84,7 +85,7 @@ def remove(site: _Site, roster: File = ROSTER) -> None:
     content.key_of(site)
     sites = {**content.sites, site: dataclasses.replace(content.sites[site], revoked=True)}
     _write_draft(roster, dataclasses.replace(content, sites=sites))
-    console.say(f"revoked {site}; now run fl roster sign")
+    console.say(f"revoked {site}; now run fl server roster --sign")
 
 
 @app.command()

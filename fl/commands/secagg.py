@@ -1,4 +1,4 @@
-"""``fl secagg``: creates a site's identity key, and verifies the receipts of secure rounds offline."""
+"""``fl site key`` creates a key, and ``fl run verify`` verifies the receipts of secure rounds offline."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def key(
     if as_json:
         console.print_json({"key": identity.public.hex(), "fingerprint": fingerprint(identity.public)})
     else:
-        console.say(f"fingerprint {fingerprint(identity.public)}; fl roster add SITE KEY, with this key:")
+        console.say(f"fingerprint {fingerprint(identity.public)}; fl server roster --add SITE KEY, with this key:")
         console.out.print(identity.public.hex(), markup=False, soft_wrap=True)
 
 

@@ -1,4 +1,4 @@
-"""``fl task``: lists the built-in tasks, validates a site's data, and trains a task locally, without a federation."""
+"""The commands that work without a federation: list, sign and train tasks, and validate a site's data."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ EPOCHS = 10
 """The default of ``--epochs``. ``training.epochs`` of a run file is not used, because it applies per round."""
 
 MAX_CHECKED_SITES = 100
-"""How many sites of a scenario ``fl task check`` reads."""
+"""How many sites of a scenario ``fl data check --local`` reads."""
 
 SIMULATION_TABLES = _tables.SIMULATION_TABLES
 """The tables that a scenario adds to a run file. ``check`` reads natural sites from them; the rest is ignored."""
@@ -66,7 +66,7 @@ def train(
     device: Annotated[str | None, typer.Option(help="cuda, xpu, mps or cpu; default: the first available.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Train and evaluate a task locally, on all of its data.
+    """Train and evaluate a task locally, without a federation.
 
     Use it to check a task before a federated run. fl sim baselines compares local, federated and pooled training.
     """
@@ -167,7 +167,7 @@ def check(
 @app.command()
 def sign(
     code: Annotated[str, typer.Argument(help="A run file (.toml), my_module:MyTask, or a Flower app's directory.")],
-    key: Annotated[Path, typer.Option(help="The publisher's private key, created with fl secagg key.")],
+    key: Annotated[Path, typer.Option(help="The publisher's private key, created with fl site key.")],
     password_file: PasswordFile = None,
     as_json: AsJson = False,
 ) -> None:

@@ -1,4 +1,4 @@
-"""``fl version``: prints the installed versions, for bug reports."""
+"""``fl --version``: prints the installed versions, for bug reports."""
 
 from __future__ import annotations
 

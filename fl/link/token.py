@@ -98,7 +98,7 @@ class JoinToken:
             raise ConfigError(
                 f"the join token for {self.site} expired at {format_utc(self.expires_s)}, "
                 f"and this machine's clock says {format_utc(now_s)}",
-                hint=f"ask the operator for another: fl site rejoin {self.site}",
+                hint=f"ask the operator for another: fl server site invite --rejoin {self.site}",
             )
 
 
@@ -112,7 +112,7 @@ def decode(line: str) -> JoinToken:
     if not text.startswith(PREFIX):
         newer = re.match(r"fl\d+\.", text)
         what = "from a newer fedfleet" if newer else "not a join token: it does not begin with fl1."
-        raise ConfigError(f"this is {what}", hint="copy the whole line that fl site add printed")
+        raise ConfigError(f"this is {what}", hint="copy the whole line that fl server site invite printed")
     try:
         if len(text) > MAX_TOKEN_CHARS:
             raise ValueError("too long")
@@ -134,7 +134,7 @@ def decode(line: str) -> JoinToken:
         )
         _check_parts(token)
     except (ValueError, binascii.Error, DecodeError, InputError, InvalidSignature, TypeError) as err:
-        hint = "copy the whole line that fl site add printed, or ask the operator for another token"
+        hint = "copy the whole line that fl server site invite printed, or ask the operator for another token"
         raise ConfigError("the join token is damaged", hint=hint) from err
     return token
 

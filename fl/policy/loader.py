@@ -257,7 +257,7 @@ def _check_versions(tables: Mapping[str, Any], tolerates: Tolerance, source: obj
         version = version_of(tables)
     for table, name, since in _keys_after(version):
         if (table, name) in present:
-            key, hint = f"{table}.{name}", "fl site policy upgrade" + f" --version {since}" * (since > VERSION)
+            key, hint = f"{table}.{name}", "fl site policy upgrade" + f" --policy-version {since}" * (since > VERSION)
             with checking(key, tolerates, source):
                 raise ConfigError(f"{key} needs version = {since}", hint=hint, code="needs_version", key=key)
 

@@ -220,5 +220,5 @@ def _check_digests(key: str, values: tuple[str, ...], fault: str, hint: str) -> 
 
 
 def _check_public_keys(key: str, values: tuple[str, ...], holder: str) -> None:
-    hint = f"copy the content of the {holder}'s .pub file, which fl secagg key writes"
+    hint = f"copy the content of the {holder}'s .pub file, which fl site key writes"
     _check_digests(key, values, "not a public key of 64 lower-case hexadecimal digits", hint)

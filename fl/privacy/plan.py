@@ -1,4 +1,4 @@
-"""The noise level of a private run, computed before any training; used by ``fl privacy plan``.
+"""The noise level of a private run, computed before any training; used by ``fl run privacy``.
 
 The noise ratio ``R = z √(n/m) √P / N`` is the L2 norm of the noise on the mean gradient, relative to the clipping
 norm. It does not predict accuracy. ``GOOD_RATIO``, ``LOSSES`` and the properties that use them hold only for small

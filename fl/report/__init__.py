@@ -1,7 +1,7 @@
 """Run reports, generated from a run's journal alone: an HTML page, and exports for other programs.
 
 ``facts`` defines the report's data model, ``gather`` fills it from a journal, ``page`` renders it as HTML, and
-``export`` writes it as JSON, CSV and PNG. Used by ``fl report``, the dashboard and the simulation reports.
+``export`` writes it as JSON, CSV and PNG. Used by ``fl run report``, the dashboard and the simulation reports.
 """
 
 from __future__ import annotations

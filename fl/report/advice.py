@@ -42,7 +42,7 @@ ADVICE = {
     "no_examples": "add training data at the site, or remove the site from the federation",
     "no_parameters": "check the task: its model has no parameters",
     "not_finite": "lower training.learning_rate, and check the site's data for missing or infinite values",
-    "not_on_roster": "run fl roster add and fl roster sign on the machine with the roster signing key; restart the run",
+    "not_on_roster": "run fl server roster --add, then --sign, where the roster signing key is; restart the run",
     "refused": "contact the site's owner: the site's policy refused the request",
     "reply_lost": "check the site's SuperNode: it was restarted or lost its connection before it replied",
     "silent": "check that the site is online and how long its training takes; then raise round.deadline_s",
@@ -137,7 +137,7 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
             level="warning",
             what=f"Data warning from {names(group.sites)}",
             why=group.message,
-            do="Run fl task check at the site to see the values",
+            do="Run fl data check --local at the site to see the values",
         )
     if (more := len(summary.data_warnings) - MAX_MESSAGES) > 0:
         yield Concern(level="warning", what=plural(more, "more data warning"), why="fl run show --json lists all")

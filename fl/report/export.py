@@ -1,4 +1,4 @@
-"""Write a run report to files for ``fl report``: HTML, JSON, CSV for spreadsheets and data frames, and figures."""
+"""Write a run report to files for ``fl run report``: HTML, JSON, CSV for spreadsheets and data frames, and figures."""
 
 from __future__ import annotations
 

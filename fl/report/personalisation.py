@@ -83,7 +83,7 @@ class Personalisation:
             shown = list(self.sites.items())[:MAX_SITE_ROWS]
             rows += [(f"personalised {name} at {site}", found.describe(name)) for site, found in shown]
             if len(self.sites) > len(shown):
-                rows.append(("other sites", "fl report --format html shows them"))
+                rows.append(("other sites", "fl run report --format html shows them"))
         return rows
 
 

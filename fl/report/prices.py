@@ -1,4 +1,4 @@
-"""Unit prices for run cost estimates: the ``[prices]`` table of ``server.toml`` and of ``fl report --prices``."""
+"""Unit prices for run cost estimates: the ``[prices]`` table of ``server.toml`` and of ``fl run report --prices``."""
 
 from __future__ import annotations
 

@@ -110,7 +110,7 @@ class SiteFiles:
     """The site's id in the roster."""
 
     key: Path
-    """The identity key, from ``fl secagg key``."""
+    """The identity key, from ``fl site key``."""
 
     ledger: Path
     """The ledger file; created if missing, in an existing directory."""

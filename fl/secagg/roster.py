@@ -82,7 +82,7 @@ class Roster:
         if entry is None:
             raise RosterSiteError(
                 f"the site {site} is not in the roster",
-                hint=f"fl roster add {site} KEY, then fl roster sign",
+                hint=f"fl server roster --add {site} KEY, then fl server roster --sign",
                 code="site_unknown",
             )
         if entry.revoked:
@@ -97,7 +97,8 @@ class Roster:
         """
         if now_s > self.expires_s + CLOCK_TOLERANCE_S:
             raise RosterExpiredError(
-                f"the roster expired on {iso(self.expires_s)}", hint="fl roster sign, with the roster signing key"
+                f"the roster expired on {iso(self.expires_s)}",
+                hint="fl server roster --sign, with the roster signing key",
             )
         if now_s < self.issued_s - CLOCK_TOLERANCE_S:
             raise RosterExpiredError(
@@ -156,7 +157,9 @@ def read_roster(data: bytes, *, authority: bytes) -> Roster:
     """
     if text_of(data) == data:
         raise RosterSignatureError(
-            "the roster is not signed", hint="fl roster sign, with the roster signing key", code="roster_unsigned"
+            "the roster is not signed",
+            hint="fl server roster --sign, with the roster signing key",
+            code="roster_unsigned",
         )
     try:
         body = verify_document(data, authority, "the roster signing key", LABEL)

@@ -59,7 +59,7 @@ def read_identity(path: Path, name: str, password: bytes | None = None) -> Ident
     except (ValueError, InvalidKey) as err:
         raise ConfigError(f"{path} is not a private key that this password decrypts", code="wrong_password") from err
     if not isinstance(key, Ed25519PrivateKey):
-        raise ConfigError(f"{path} is not an Ed25519 key", hint="create one with fl secagg key")
+        raise ConfigError(f"{path} is not an Ed25519 key", hint="create one with fl site key")
     return Identity(name, key)
 
 
@@ -77,7 +77,7 @@ def read_public_key(text: str) -> bytes:
         if len(key) == 32:
             return key
     raise ConfigError(
-        f"{text!r} is neither 64 hexadecimal digits nor a file that holds them", hint="fl secagg key prints them"
+        f"{text!r} is neither 64 hexadecimal digits nor a file that holds them", hint="fl site key prints them"
     )
 
 
@@ -97,7 +97,7 @@ def read_roster_file(path: Path) -> bytes:
     Raises:
         RosterError: If the file is missing.
     """
-    with reading(f"the roster {path}", RosterError, hint="run fl roster init"):
+    with reading(f"the roster {path}", RosterError, hint="run fl server roster --init"):
         return path.read_bytes()
 
 

@@ -219,10 +219,10 @@ def _check_exposure(settings: Settings) -> None:
     if settings.token_file is None and not settings.allow_unauthenticated:
         raise ConfigError(
             f"--host {settings.host} would let anyone on the network query the model",
-            hint="add --token-file FILE, or --allow-unauthenticated if a firewall or proxy restricts access",
+            hint="add --client-tokens FILE, or --allow-unauthenticated if a firewall or proxy restricts access",
         )
     if settings.token_file is None:
-        log.warning("no token: anyone who can reach %s can query the models; add --token-file", settings.host)
+        log.warning("no token: anyone who can reach %s can query the models; add --client-tokens", settings.host)
     if settings.tls_cert is None:
         log.warning("no TLS: requests cross the network unencrypted; add --tls-cert and --tls-key")
 

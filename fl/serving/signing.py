@@ -1,6 +1,6 @@
 """Signs and verifies releases with Ed25519.
 
-The keys are those of ``fl secagg key``, as for signed policies and apps. A context string precedes the signed bytes, so
+The keys are those of ``fl site key``, as for signed policies and apps. A context string precedes the signed bytes, so
 that no signature is valid for another kind of document. The model server never imports this module.
 """
 

@@ -1,6 +1,6 @@
 """Downloads the Hugging Face models that a run file names, for commands that train on the user's own computer.
 
-Simulations, ``fl task`` and ``fl up`` replace a name such as ``org/model`` or ``org/model@revision`` by the folder of
+Simulations, local checks and ``fl up`` replace a name such as ``org/model`` or ``org/model@revision`` by the folder of
 one commit before the run starts. Tasks only ever load folders, so a deployed site or centre downloads nothing.
 """
 

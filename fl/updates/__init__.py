@@ -13,7 +13,7 @@ at the site and backwards at the server::
   unchanged, and the strategy weights it.
 
 Steps use no protocol, file or clock. Callers pass in the randomness, a cipher's keystream where it must be
-unpredictable. ``docs/notation.md`` defines the notation.
+unpredictable. ``docs/reference/notation.md`` defines the notation.
 """
 
 from fl.updates.base import InvalidUpdateError, LocalUpdate, Step, at_server, at_site

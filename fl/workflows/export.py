@@ -15,6 +15,7 @@ from fl.errors import ConfigError, JournalError, TaskError
 from fl.journal import checkpoint
 from fl.journal.event_log import load_config, load_state
 from fl.runfile import options as task_options
+from fl.runfile._tables import respelled
 from fl.system.digests import is_intact
 from fl.system.extras import require
 from fl.system.files import check_exists
@@ -74,7 +75,7 @@ def from_journal(directory: Path) -> TrainedModel:
     if state.measured and state.measured.question == "analysis" and not state.final_model:
         raise JournalError(f"the analysis in {directory} has estimates, but no model that predicts", hint=NO_MODEL_HINT)
     if not (state.created and state.model_digest and (number or state.final_model)):
-        raise JournalError(f"the run in {directory} has no trained model", hint=f"fl report {directory} shows why")
+        raise JournalError(f"the run in {directory} has no trained model", hint=f"fl run report {directory} shows why")
     path = checkpoint.model_path(directory, number)
     if not is_intact(path, state.model_digest):
         raise JournalError(f"{path} does not match its digest in the journal", hint="restore it from a backup")
@@ -144,7 +145,7 @@ def _task_table(trained: TrainedModel, options: ExportOptions) -> tuple[dict[str
                 "cannot export this model: a Flower app trained it, so its network and inputs are unknown",
                 hint="describe them as a task, and add --task FILE.toml",
             )
-        table = read_toml(options.task_file).get("task")
+        table = respelled(read_toml(options.task_file)).get("task")
         if not (isinstance(table, dict) and isinstance(table.get("name"), str)):
             raise ConfigError(f"{options.task_file} has no task.name", hint='add [task] with name = "my_module:MyTask"')
         return table, (options.code or options.task_file.parent).resolve()
@@ -154,7 +155,7 @@ def _task_table(trained: TrainedModel, options: ExportOptions) -> tuple[dict[str
     if ":" in table["name"] and "analysis" in trained.config:
         raise TaskError(
             f"cannot export this model: the custom analysis {table['name']} predicts with Python code, not a graph",
-            hint="fl model download gives the tensors for its predict method",
+            hint="fl model export --weights gives the tensors for its predict method",
         )
     if ":" in table["name"] and options.code is None:
         raise TaskError(

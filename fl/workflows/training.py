@@ -329,7 +329,7 @@ class Engine(BaseEngine):
         raise TooFewSitesError(
             f"round {number}: {answered} of {opened.quorum} needed sites answered "
             f"in {counted(len(entry.opened), 'attempt')}{stage}{reasons}",
-            hint="fl report shows each site's reason; fix it, then fl run resume",
+            hint="fl run report shows each site's reason; fix it, then fl run resume",
         )
 
     def _open_round(self, number: int) -> events.RoundOpened:

@@ -149,7 +149,7 @@ class Runner:
         window = self._exchange.offline_timeout()
         while not self._exchange.online():
             if not window.left_s:
-                hint = "fl site list shows each site's status and when it was last seen"
+                hint = "fl server site list shows each site's status and when it was last seen"
                 raise TooFewSitesError("no site is online", hint=hint)
             self._exchange.suspend_for_offline_sites(window, 0)
             self._journal.clock.sleep(self._journal.clock.poll_s)

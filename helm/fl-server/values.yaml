@@ -40,7 +40,7 @@ enrolment:
 # The roster signing key, which determines the sites that take part in secure aggregation. Used only when the state
 # directory is first created.
 rosterAuthority:
-  # Public half of a roster signing key kept on another machine, as printed by `fl roster init`.
+  # Public half of a roster signing key kept on another machine, as printed by `fl server roster --init`.
   publicKey: ""
   # Keep the signing key in the volume instead. Anyone who controls the server can then add sites.
   keyHere: false

@@ -86,7 +86,7 @@ enrolment:
   existingSecret: "fl-site-join"
   # Key in the Secret.
   key: "token"
-  # Any new value restarts the pod, which then uses a new token in the Secret, such as one from `fl site rejoin`.
+  # Any new value restarts the pod, which then uses a new token in the Secret, such as one from `fl server site invite --rejoin`.
   # Never put the token itself here.
   revision: ""
 

@@ -1,4 +1,4 @@
-"""Finds what was revoked since a backup, as commands that repeat it after a restore. For ``fl server revocations``.
+"""Finds what was revoked since a backup, as commands that repeat it after a restore.
 
 The backup's store is compared with the current one, so the result does not depend on which changes led there. The
 commands and options are those of every release that can restore the backup. The last one lifts the suspension of the
@@ -143,11 +143,11 @@ def _manual_steps(then: Session, now: Session) -> Iterator[str]:
     known_keys = set(then.scalars(select(Key.sha256).where(Key.until_s.is_(None))))
     keys = now.execute(select(Site.id, Key.sha256).join(Key, Key.site == Site.number).where(Key.until_s.is_(None)))
     for site in sorted({site for site, key in keys if key not in known_keys}):
-        yield f"site {site} enrolled after the backup; it needs a token from fl site add or fl site rejoin"
+        yield f"site {site} enrolled after the backup; it needs a token from fl server site invite [--rejoin]"
     known_users = set(then.scalars(select(User.name)))
     admins = select(User.name).where(User.role == "admin", User.disabled_s.is_(None))
     if (current := set(now.scalars(admins))) and not current & known_users:
-        yield "no admin of the backup remains; add one with fl user add NAME --role admin"
+        yield "no admin of the backup remains; add one with fl server user add NAME --role admin"
     disabled = select(User.name).where(User.subject.is_not(None), User.disabled_s.is_not(None)).order_by(User.name)
     for name in now.scalars(disabled):
         if name not in known_users:

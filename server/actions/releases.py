@@ -202,7 +202,7 @@ def still_in_canary_phase(alias: str, number: int) -> BusyError:
     """Return the error for a second release, which would make the canaries retain an unproven version."""
     return BusyError(
         f"{alias} v{number} is still in its canary phase",
-        hint=f"fl model release {alias} --continue, or fl model withdraw {alias}",
+        hint=f"fl model release {alias} --continue, or fl model release --withdraw {alias}",
     )
 
 
@@ -246,7 +246,7 @@ def _check_model(session: Session, project: str, alias: str, model: int) -> None
 def _check_sites(session: Session, sites: Collection[str]) -> None:
     known = set(session.scalars(select(Site.id).where(Site.state != "revoked"))) if sites else set()
     if unknown := sorted(set(sites) - known):
-        raise ConfigError(f"no site {names.printable(unknown[0], 80)}", hint="list the sites with fl site list")
+        raise ConfigError(f"no site {names.printable(unknown[0], 80)}", hint="list the sites with fl server site list")
 
 
 def _select_canaries(
@@ -264,8 +264,8 @@ def _select_canaries(
         raise ConfigError(
             f"no site with the labels {selector} has {alias} in serving.models of its policy"
             + (", among --sites" if sites else ""),
-            hint=f"fl model status {alias} lists those that do; label one with fl site label SITE KEY=VALUE",
+            hint=f"fl model status {alias} lists those that do; label one with fl server site label SITE KEY=VALUE",
         )
     if canaries := [site.id for site in labelled if releases.is_available(site, now_s)]:
         return canaries
-    raise ConfigError(f"every canary with the labels {selector} is offline or quarantined", hint="fl site list")
+    raise ConfigError(f"every canary with the labels {selector} is offline or quarantined", hint="fl server site list")

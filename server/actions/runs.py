@@ -336,7 +336,7 @@ class RunActions:
         if labels and not has_journal:
             raise ConfigError(
                 "this centre cannot select the sites of a Flower app, because its state directory is mounted noexec",
-                hint="omit --sites, or mount the directory with exec",
+                hint="omit --label, or mount the directory with exec",
             )
         sites = self._sites_with_labels(labels, ()) if labels else None
         with self._context.store.read() as session:
@@ -396,7 +396,9 @@ class RunActions:
         ]
         if not found:
             selector = ", ".join(f"{key}={value}" for key, value in sorted(labels.items()))
-            raise ConfigError(f"no site has the labels {selector[:200]}", hint="add one: fl site label SITE KEY=VALUE")
+            raise ConfigError(
+                f"no site has the labels {selector[:200]}", hint="add one: fl server site label SITE KEY=VALUE"
+            )
         return tuple(found)
 
     def _code_of(self, model: Path, task: str) -> tuple[Path | None, dict[str, bytes]]:
@@ -532,7 +534,7 @@ def only_project(visible: Visible) -> str:
 def _may_not_submit_code(user: str, kind: str) -> MissingPermissionError:
     return MissingPermissionError(
         f"{user} does not have the permission to submit a {'Flower app' if kind == 'app' else 'custom task'}",
-        hint=f"ask an admin to run: fl user grant {user} submit-code",
+        hint=f"ask an admin to run: fl server user role {user} --grant submit-code",
     )
 
 

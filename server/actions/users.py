@@ -1,4 +1,4 @@
-"""User actions: accounts, roles, access tokens and browser sessions. Called by the API and ``fl user``.
+"""User actions: accounts, roles, access tokens and browser sessions. Called by the API and ``fl server user``.
 
 A secret (an access token or a session cookie) is shown once to its owner, and the store keeps only its SHA-256.
 Secrets have 256 random bits, so a slow password hash would add no protection.
@@ -91,7 +91,7 @@ class UserActions:
             raise ConfigError(f"{name} is reserved for the local operator", hint="choose another name")
         with self.store.write() as session:
             if session.scalar(select(User).where(User.name == name)):
-                raise ConfigError(f"user {name} already exists", hint=f"fl user role {name} {role}")
+                raise ConfigError(f"user {name} already exists", hint=f"fl server user role {name} {role}")
             session.add(User(name=name, role=role, projects=json.dumps(project_names), created_s=self.now()))
             audit.append(session, actor, "user.add", name, after={"role": role, "projects": project_names})
 
@@ -136,7 +136,7 @@ class UserActions:
         with self.store.write() as session:
             user = find_user(session, name)
             if user.disabled_s is not None:
-                raise ConfigError(f"{name} is already disabled", hint=f"fl user enable {name}")
+                raise ConfigError(f"{name} is already disabled", hint=f"fl server user disable --undo {name}")
             _check_not_last_admin(session, user)
             user.disabled_s = self.now()
             for token in session.scalars(
@@ -155,7 +155,7 @@ class UserActions:
         with self.store.write() as session:
             user = find_user(session, name)
             if user.disabled_s is None:
-                raise ConfigError(f"{name} is not disabled", hint="fl user list")
+                raise ConfigError(f"{name} is not disabled", hint="fl server user list")
             user.disabled_s = None
             audit.append(session, actor, "user.enable", name)
 
@@ -182,7 +182,7 @@ class UserActions:
         with self.store.write() as session:
             row = find_user(session, user)
             if row.disabled_s is not None:
-                raise ConfigError(f"{user} is disabled", hint=f"fl user enable {user}")
+                raise ConfigError(f"{user} is disabled", hint=f"fl server user disable --undo {user}")
             token = AccessToken(
                 sha256=digest(secret), user=row.number, name=name[:64], created_s=now_s, expires_s=expires_s
             )
@@ -207,7 +207,7 @@ class UserActions:
             tokens = session.scalars(select(AccessToken).where(AccessToken.user == row.number)).all()
             found = [token for token in tokens if len(id) >= 8 and token.sha256.startswith(id)]
             if len(found) != 1 or found[0].revoked_s is not None:
-                raise ConfigError(f"{user} has no active token {id[:12]}", hint="fl user list")
+                raise ConfigError(f"{user} has no active token {id[:12]}", hint="fl server user list")
             found[0].revoked_s = self.now()
             audit.append(session, actor, "token.revoke", user, before={"id": id[:12], "name": found[0].name})
 
@@ -287,7 +287,9 @@ class UserActions:
                 session.add(user)
                 audit.append(session, actor, "user.add", user.name, after={"role": role, "projects": project_names})
             elif user.disabled_s is not None:
-                raise ConfigError(f"{user.name} is disabled at this centre", hint="ask an admin: fl user enable")
+                raise ConfigError(
+                    f"{user.name} is disabled at this centre", hint="ask an admin: fl server user disable --undo"
+                )
             elif (user.role, json.loads(user.projects)) != (role, project_names):
                 before = {"role": user.role, "projects": json.loads(user.projects)}
                 user.role, user.projects = role, json.dumps(project_names)
@@ -345,7 +347,9 @@ def _check_not_last_admin(session: Session, user: User) -> None:
         select(func.count()).select_from(User).where(User.role == "admin", User.disabled_s.is_(None))
     )
     if admins == 1 and user.disabled_s is None:
-        raise ConfigError(f"{user.name} is the last admin", hint="add another admin first: fl user role NAME admin")
+        raise ConfigError(
+            f"{user.name} is the last admin", hint="add another admin first: fl server user role NAME admin"
+        )
 
 
 def _free_name(session: Session, name: str) -> str:

@@ -45,7 +45,8 @@ if TYPE_CHECKING:
 PREFIX = "/api/v1"
 DESCRIPTION = """\
 Programmatic access to everything in the dashboard. Authenticate with `Authorization: Bearer TOKEN`; create a token
-with `fl user token NAME`. Lists are paginated: pass `next` as `after`. Errors are `application/problem+json` with
+with `fl server user token NAME`. Lists are paginated: pass `next` as `after`.
+Errors are `application/problem+json` with
 `detail` (the cause) and `hint` (the fix). Timestamps are Unix times, sizes are bytes, and a field's suffix is its unit.
 """
 

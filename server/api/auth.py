@@ -27,7 +27,7 @@ from server.views.page import NotFoundError, Visible
 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 CSRF_HEADER = "X-CSRF-Token"
-SIGN_IN_HINT = "sign in, or send Authorization: Bearer TOKEN with a token from fl user token"
+SIGN_IN_HINT = "sign in, or send Authorization: Bearer TOKEN with a token from fl server user token"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,7 +72,7 @@ class CurrentUser:
         if not self.may(role):
             raise ForbiddenError(
                 f"{self.name} has the role {self.role}, but this requires {role}",
-                hint=f"ask an admin to run: fl user role {self.name} {role}",
+                hint=f"ask an admin to run: fl server user role {self.name} {role}",
                 code="role_too_low",
             )
 
@@ -86,7 +86,7 @@ class CurrentUser:
         if self.visible is not None:
             raise ForbiddenError(
                 f"{self.name} needs access to all projects to manage sites",
-                hint=f"ask an admin to run: fl user role {self.name} operator --project '*'",
+                hint=f"ask an admin to run: fl server user role {self.name} operator --project '*'",
                 code="needs_all_projects",
             )
 
@@ -248,7 +248,9 @@ def _authenticate(request: Request, context: Context) -> CurrentUser:
         found = find_token(context, secret, address)
         if found is None:
             raise SignInError(
-                "the access token is unknown, expired or revoked", hint="fl user token NAME", code="invalid_token"
+                "the access token is unknown, expired or revoked",
+                hint="fl server user token NAME",
+                code="invalid_token",
             )
         return found
     cookie = request.cookies.get(cookie_name(context))

@@ -300,7 +300,7 @@ def _runs(session: Session, now_s: float) -> Iterator[Family]:
 
 
 def _conditions(session: Session, now_s: float, current: Iterable[RunRow]) -> Iterator[Family]:
-    """Yield the condition of each run that ``fl status`` lists."""
+    """Yield the condition of each run that ``fl server status`` lists."""
     conditions = GaugeMetricFamily(
         "fedfleet_run_condition",
         "1 for the condition of each unfinished run, and of each run that recently ended with a problem.",

@@ -1,4 +1,4 @@
-"""A typed client for the control plane's API, used by ``fl run``, ``fl model``, ``fl user`` and ``fl audit``.
+"""A typed client for the control plane's API, used by the ``fl`` commands.
 
 Responses are parsed into the dataclasses of ``server.views``. Error responses are raised as the exception that the
 server raised, so that a command prints the same error locally and remotely.

@@ -129,7 +129,8 @@ def _open(kind: type[_C], home: Path, server: str | None, token_file: Path | Non
     file = token_file or _path(TOKEN_VARIABLE)
     if file is None:
         raise ConfigError(
-            "--server needs an access token", hint="create one with fl user token NAME, and pass --token-file FILE"
+            "--server needs an access token",
+            hint="create one with fl server user token NAME, and pass --token-file FILE",
         )
     return kind.at(url, file, ca=ca or _path(CA_VARIABLE), name=os.environ.get(TLS_NAME_VARIABLE))
 

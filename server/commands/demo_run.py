@@ -130,8 +130,9 @@ def run_config(*, sites: int, rounds: int, seed: int, secagg: bool) -> RunConfig
     """
     if secagg and sites < MIN_SITES:
         raise ConfigError(
-            f"--sites is {sites}, but secure aggregation needs at least {MIN_SITES}: a sum of two reveals both updates",
-            hint="--sites 3, or --no-secagg",
+            f"--num-sites is {sites}, but secure aggregation needs at least {MIN_SITES}: "
+            "a sum of two reveals both updates",
+            hint="--num-sites 3, or --no-secagg",
         )
     tables: dict[str, Any] = {
         "task": {"name": TASK},
@@ -257,7 +258,7 @@ def _records(federation: LocalFederation, journal: Path, *, tick: Callable[[], N
                 with contextlib.suppress(UnreachableError):  # while the control plane restarts
                     row = client.run(journal.name).row
                     if row.state in ("failed", "stopped"):
-                        raise RunError(f"run {row.name} {row.words}", hint=f"fl report {journal}")
+                        raise RunError(f"run {row.name} {row.words}", hint=f"fl run report {journal}")
 
 
 def _live_refresher(live: Live, federation: LocalFederation, state: RunState) -> Callable[[], None]:

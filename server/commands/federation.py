@@ -44,7 +44,7 @@ Home = Annotated[Path | None, typer.Option(help="State directory of the federati
 def up(
     sites: NumSites = 3,
     task: Annotated[
-        str | None, typer.Option(help="Task whose data the sites get: a name (fl task list), or a run file (.toml).")
+        str | None, typer.Option(help="Task whose data the sites get: a name (fl init --tasks), or a run file (.toml).")
     ] = None,
     data: Annotated[
         Path | None, typer.Option(help="Dataset to partition, or one directory per site; default: the task's dataset.")
@@ -67,7 +67,7 @@ def up(
         typer.Option(metavar="ALIAS", help="Model that the sites serve; repeatable; default: production."),
     ] = None,
     site_column: Annotated[
-        str | None, typer.Option(help="Column that holds each example's site; it replaces --sites and --split.")
+        str | None, typer.Option(help="Column that holds each example's site; it replaces --num-sites and --split.")
     ] = None,
     allow_analysis: Annotated[
         list[str] | None,
@@ -164,14 +164,14 @@ def _announce(what: str, home: Path, given: Mapping[str, Any], *, has_task: bool
         kind = "by --site-column" if "site_column" in given else "IID" if split == "iid" else split
         console.warn(f"--alpha has no effect: the split is {kind}; --alpha needs --split dirichlet")
     if "site_column" in given and "sites" in given:
-        console.warn("--sites has no effect: --site-column names the sites")
+        console.warn("--num-sites has no effect: --site-column names the sites")
 
 
 def _serving_options(keys: list[str] | None, models: list[str] | None) -> dict[str, Any]:
     """Return the settings of ``FederationConfig`` for ``--serve-key`` and ``--serve-model``."""
     if not keys:
         if models:
-            raise ConfigError("--serve-model needs --serve-key", hint="fl secagg key writes a key pair")
+            raise ConfigError("--serve-model needs --serve-key", hint="fl site key writes a key pair")
         return {}
     from fl.secagg.storage import read_public_key
     from fl.system import extras

@@ -1,4 +1,4 @@
-"""``fl run delete``, ``fl model delete`` and ``fl run retention``."""
+"""``fl run delete``, ``fl model delete`` and ``fl run list --expired``."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import typer
 from fl import console
 from fl.commands._options import AsJson
 from fl.errors import ConfigError, RefusedError
+from server.commands import _completion
 from server.commands._options import Centre, connected
 
 if TYPE_CHECKING:
@@ -27,7 +28,9 @@ DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be
 
 @connected
 def delete_runs(
-    references: Annotated[list[str], typer.Argument(metavar="RUN...", help="Names of finished runs.")],
+    references: Annotated[
+        list[str], typer.Argument(metavar="RUN...", help="Names of finished runs.", autocompletion=_completion.runs)
+    ],
     yes: Yes = False,
     dry_run: DryRun = False,
     centre: Centre = Centre(),

@@ -22,6 +22,7 @@ from fl.link.token import JoinToken
 from fl.secagg.identity import fingerprint
 from fl.secagg.roster import iso
 from fl.system.files import write_atomic
+from server.commands import _completion
 from server.commands._options import TokenOut
 from server.commands.centre.server import HomeOption, age
 from server.commands.local_actions import open_actions
@@ -34,16 +35,16 @@ if TYPE_CHECKING:
     from server.views.site.fleet import SiteRow
     from server.views.site.site_errors import SiteError
 
-app = typer.Typer(help="Run a site, or manage sites at the centre.", no_args_is_help=True)
+app = typer.Typer(help="Run a site, and control what leaves it.", no_args_is_help=True)
 
-Site = Annotated[str, typer.Argument(metavar="ID", help="The site's id.")]
+Site = Annotated[str, typer.Argument(metavar="ID", help="The site's id.", autocompletion=_completion.sites)]
 Reason = Annotated[str, typer.Option(help="The reason, which is shown to the site's owner.")]
 Hours = Annotated[float | None, typer.Option(help="Validity of the join token. [dim]default: enrolment.token_hours[/]")]
 
 
 @app.callback()
 def site() -> None:
-    """Run a site, or manage sites at the centre."""
+    """Run a site, and control what leaves it."""
 
 
 @app.command()
@@ -72,7 +73,10 @@ def rejoin(
 @app.command()
 def approve(
     site: Annotated[
-        str | None, typer.Argument(metavar="ID", help="The site's id; omit it to list pending sites.")
+        str | None,
+        typer.Argument(
+            metavar="ID", help="The site's id; omit it to list pending sites.", autocompletion=_completion.sites
+        ),
     ] = None,
     fingerprint: Annotated[
         str | None, typer.Option(help="The fingerprint from the site's owner; approves without a prompt if it matches.")
@@ -111,7 +115,7 @@ def _confirmed_fingerprint(site: str, known: list[enrolment.WaitingSite]) -> str
     if shown and not sys.stdin.isatty():
         raise ConfigError(
             f"approving {site} needs the fingerprint that its owner sees",
-            hint=f"ask the owner, then run fl site approve {site} --fingerprint FINGERPRINT",
+            hint=f"ask the owner, then run fl server site approve {site} --fingerprint FINGERPRINT",
         )
     if shown:
         console.say(f"{site} requests approval with fingerprint {shown}")
@@ -237,13 +241,13 @@ def label(
 ) -> None:
     """Set or remove a site's labels.
 
-    fl run start --sites KEY=VALUE selects sites by label.
+    fl run start --label KEY=VALUE selects sites by label.
     """
     changes: dict[str, str | None] = {}
     for text in labels:
         key, equals, value = text.partition("=")
         if not key or not equals:
-            raise ConfigError(f"{text[:80]} is not a valid label", hint=f"fl site label {site} region=north")
+            raise ConfigError(f"{text[:80]} is not a valid label", hint=f"fl server site label {site} region=north")
         changes[key] = value or None
     with open_actions(home) as (actions, actor):
         actions.sites.label(actor, site, changes)

@@ -1,4 +1,4 @@
-"""``fl status``: prints the health of sites and runs from the control plane's API, most severe problems first."""
+"""``fl server status``: prints the health of sites and runs from the API, most severe problems first."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def _show(found: Status, *, as_json: bool, clears: bool) -> None:
         console.out.print()
         console.print_table(["subject", "problem", "action"], rows, prose=True)
         if more := max(len(problems) - MAX_ROWS, 0) + (0 if found.grouped else found.more):
-            console.out.print(f"and {more} more: fl site list", markup=False)
+            console.out.print(f"and {more} more: fl server site list", markup=False)
     if found.runs:
         progress = [(run.name, headline(run.label, run.words)) for run in found.runs[:MAX_ROWS]]
         console.out.print()
@@ -84,7 +84,7 @@ def _show(found: Status, *, as_json: bool, clears: bool) -> None:
         if (more := found.queued - MAX_ROWS) > 0:
             console.out.print(f"and {more} more: fl run list --state queued", markup=False)
     if sites := found.without_policy:
-        rest = f" and {len(sites) - MAX_ROWS} more: fl site list" if len(sites) > MAX_ROWS else ""
+        rest = f" and {len(sites) - MAX_ROWS} more: fl server site list" if len(sites) > MAX_ROWS else ""
         console.say(f"no versioned policy at {', '.join(sites[:MAX_ROWS])}{rest}")
 
 

@@ -56,7 +56,7 @@ def submit(control: Control, journal: Path, *, secagg: Path | None = None, besid
 def resume(control: Control, journal: Path, *, secagg: Path | None = None) -> Submitted:
     """Resume a run that is neither complete (``JournalError``) nor running (``BusyError``)."""
     if load_state(journal).status == "completed":
-        raise JournalError(f"the run of {journal} is complete", hint=f"fl report {journal}")
+        raise JournalError(f"the run of {journal} is complete", hint=f"fl run report {journal}")
     for run in control.runs():
         if journal_of(run, journal.resolve().parent.parent) == journal.resolve() and not run.is_finished:
             try:  # Flower needs a minute to notice a dead ServerApp; the journal's lock shows it at once

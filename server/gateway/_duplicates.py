@@ -139,7 +139,7 @@ class Duplicates:
             return ""
         return (
             f"{_DUPLICATE}, from {links.duplicate[0]}, and is refused; stop the copy, and enrol it as a new site. "
-            f"If it is not yours, ask the operator for: fl site revoke {site}"
+            f"If it is not yours, ask the operator for: fl server site revoke {site}"
         )
 
     async def run(self) -> None:
@@ -191,7 +191,7 @@ class Duplicates:
             log.info("site %s no longer runs on two machines", site)
         else:
             log.warning(
-                "site %s runs on two machines; refusing the second, at %s. Stop the copy, or: fl site revoke %s",
+                "site %s runs on two machines; refusing the second, at %s. Stop the copy, or: fl server site revoke %s",
                 site,
                 host,
                 site,

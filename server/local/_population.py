@@ -57,7 +57,7 @@ def with_sites(
     if wanted.is_numbered and wanted.sites > MAX_UNCONFIRMED_SITES and "sites" not in given:
         raise ConfigError(
             f"population.sites is {wanted.sites:,}, and fl up starts several processes for each site",
-            hint="choose their number with --sites, or some of them with population.include",
+            hint="choose their number with --num-sites, or some of them with population.include",
         )
     source = None if wanted.data else config.source
     population = Population(wanted, split, dataset.task, seed, dataset.holdout.as_split(), source=source)
@@ -103,7 +103,7 @@ def _settings(
     if split and (data or wanted.column or wanted.examples):
         split, unused = None, [*unused, "[split]"]
     if "sites" in keys and (data or fleet or wanted.column):
-        unused.append("--sites" if "sites" in given else "population.sites")
+        unused.append("--num-sites" if "sites" in given else "population.sites")
     if "alpha" in given and not (split and split.kind == "dirichlet"):
         unused.append("--alpha")
     if "seed" in given and not (split or wanted.examples or fleet):

@@ -40,7 +40,7 @@ tests:
         alertname: FedfleetSiteProblem
         exp_alerts:
           - exp_labels: {severity: warning, site: north, condition: waiting}
-            exp_annotations: {summary: "Site north: waiting for an hour", action: fl site show north}
+            exp_annotations: {summary: "Site north: waiting for an hour", action: fl server site show north}
       - {eval_time: 60m, alertname: FedfleetCertificatesEnding}
       - eval_time: 95m
         alertname: FedfleetCertificatesEnding
@@ -48,7 +48,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "Sites whose certificate expires within two days: 2"
-              action: fl site list; online sites renew automatically; after expiry, use fl site rejoin
+              action: fl server site list; online sites renew automatically; after expiry, use fl server site invite --rejoin
 
   - interval: 5m
     input_series:
@@ -68,7 +68,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "Sites with less daily budget left than their last round used: 2"
-              action: fl site list; the site's dashboard page shows the remaining budget
+              action: fl server site list; the site's dashboard page shows the remaining budget
 
   - interval: 1m
     input_series:

@@ -1,4 +1,4 @@
-"""Finds the conditions to notify about: some problems of ``fl status``, expiring certificates and low budgets."""
+"""Finds what to notify about: some problems of ``fl server status``, expiring certificates and low budgets."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def _certificates_of_sites(session: Session, now_s: float) -> Iterator[Condition
             subject=site,
             since_s=is_due_s,
             summary=f"site {site}: its certificate {verb} at {clock(ends_s, now_s)} and was not renewed",
-            action="at the site: fl site status" if ends_s > now_s else f"fl site rejoin {site}",
+            action="at the site: fl site status" if ends_s > now_s else f"fl server site invite --rejoin {site}",
         )
 
 
@@ -157,7 +157,7 @@ def budgets(session: Session, now_s: float) -> Iterator[Condition]:
                 subject=site,
                 since_s=now_s - now_s % DAY_S,  # budgets are daily, so notify once per day
                 summary=f"site {site}: {summary}",
-                action=f"fl site show {site}",
+                action=f"fl server site show {site}",
             )
 
 

@@ -83,6 +83,6 @@ def as_email(messages: Sequence[Message], centre: str, config: EmailConfig) -> E
         for message in messages[:MAX_LISTED]
     ]
     if len(messages) > MAX_LISTED:
-        parts.append(f"{len(messages) - MAX_LISTED} more: fl run list, fl site list, fl model status")
+        parts.append(f"{len(messages) - MAX_LISTED} more: fl run list, fl server site list, fl model status")
     mail.set_content("\n\n".join(parts) + f"\n\n-- \nfedfleet at {centre}\n")
     return mail

@@ -145,7 +145,7 @@ def _join(enrolment: Enrolment, session: Session, der: bytes, request: link.Join
 def _reply(enrolment: Enrolment, session: Session, row: Site, request: Request) -> link.JoinReply:
     reply = link.JoinReply(state=request.state, message=request.reason, fingerprint=request.fingerprint, site=row.id)
     if request.state == "waiting":
-        command = f"fl site approve {row.id} --fingerprint {request.fingerprint}"
+        command = f"fl server site approve {row.id} --fingerprint {request.fingerprint}"
         reply.message = f"waiting for an operator's approval: {command}"
         reply.again_after_s = SOON_S if enrolment.registry.now() - request.asked_s < 2 * REISSUE_AFTER_S else LATER_S
     elif request.state == "approved":
@@ -241,7 +241,7 @@ def _waiting(session: Session, site: str) -> tuple[Site, Request]:
     row = find(session, site)
     request = session.scalar(select(Request).where(Request.site == row.number, Request.state == "waiting"))
     if request is None:
-        raise ConfigError(f"{site} is not waiting for approval; it is {row.state}", hint="fl site list")
+        raise ConfigError(f"{site} is not waiting for approval; it is {row.state}", hint="fl server site list")
     return row, request
 
 

@@ -34,7 +34,8 @@ def invite(it: Enrolment, site: str) -> JoinToken:
     with it.registry.store.write() as session:
         if session.scalar(select(Site).where(Site.id == site)):
             raise ConfigError(
-                f"site {site} already exists", hint=f"create a new token for it with fl site rejoin {site}"
+                f"site {site} already exists",
+                hint=f"create a new token for it with fl server site invite --rejoin {site}",
             )
         row = Site(id=site, state="invited", reason="", created_s=now_s, changed_s=now_s, report="")
         session.add(row)
@@ -66,7 +67,9 @@ def withdraw(enrolment: Enrolment, site: str) -> str:
         row = find(session, site)
         unused = select(Token).where(Token.site == row.number, Token.withdrawn_s.is_(None), Token.used_s.is_(None))
         if (token := session.scalar(unused)) is None:
-            raise ConfigError(f"{site} has no unused join token", hint=f"if it has joined: fl site revoke {site}")
+            raise ConfigError(
+                f"{site} has no unused join token", hint=f"if it has joined: fl server site revoke {site}"
+            )
         token.withdrawn_s, row.holds_until_s = enrolment.registry.now(), 0.0
         record_site_event(session, row.number, enrolment.registry.now(), "withdrawn", f"token {token.id}")
         return token.id

@@ -2,7 +2,7 @@
 
 A site is admitted only with a certificate that this registry issued and has not revoked. The lookup takes microseconds,
 because results are cached until the registry changes. Each process detects changes by itself (``PRAGMA data_version``
-on SQLite), so ``fl site revoke`` takes effect with the site's next message.
+on SQLite), so ``fl server site revoke`` takes effect with the site's next message.
 
 States: ``invited`` (has a join token), ``active``, ``quarantined`` (may renew and report, but gets no tasks) and
 ``revoked``. ``server.registry.enrolment`` implements the transition from ``invited`` to ``active``.
@@ -66,7 +66,7 @@ class Admitted:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SiteRecord:
-    """A site as shown by ``fl site list`` and ``fl site show``. Times are Unix times in seconds."""
+    """A site as shown by ``fl server site list`` and ``fl server site show``. Times are Unix times in seconds."""
 
     site: str
     state: str
@@ -300,7 +300,9 @@ class Registry:
         with self.store.write() as session:
             row = find(session, site)
             if row.state == "revoked":
-                raise ConfigError(f"{site} was revoked at {iso(row.changed_s)}", hint=f"fl site rejoin {site}")
+                raise ConfigError(
+                    f"{site} was revoked at {iso(row.changed_s)}", hint=f"fl server site invite --rejoin {site}"
+                )
             self._change(session, row, "revoked", reason)
             message = f"{site} was revoked at {iso(self.now())}" + (f": {reason}" if reason else "")
             self.revoke_credentials(session, row, message)
@@ -315,7 +317,7 @@ class Registry:
         with self.store.write() as session:
             row = find(session, site)
             if session.scalar(select(Site).where(Site.id == new)):
-                raise ConfigError(f"site {new} already exists", hint="fl site list")
+                raise ConfigError(f"site {new} already exists", hint="fl server site list")
             self.revoke_credentials(session, row, f"{site} was renamed to {new} at {iso(self.now())}")
             record_site_event(session, row.number, self.now(), "renamed", f"from {site} to {new}")
             row.id, row.state, row.reason, row.changed_s = new, "invited", "", self.now()
@@ -413,7 +415,7 @@ def _add_counts(session: Session, counts: Mapping[tuple[int, str], Sequence[int]
 
 def rejoin_hint(site: str) -> str:
     """Return the hint that tells a site's owner how to enrol again."""
-    return f"ask the operator for a token: fl site rejoin {site}"
+    return f"ask the operator for a token: fl server site invite --rejoin {site}"
 
 
 def _records(session: Session, *where: ColumnElement[bool]) -> list[SiteRecord]:

@@ -22,7 +22,7 @@ def find(session: Session, site: str) -> Site:
     """
     row = session.scalar(select(Site).where(Site.id == site))
     if row is None:
-        raise ConfigError(f"no site {site[:80]}", hint="list the sites with fl site list")
+        raise ConfigError(f"no site {site[:80]}", hint="list the sites with fl server site list")
     return row
 
 

@@ -1,4 +1,4 @@
-"""The health summary and the list of current problems, shared by ``fl status``, the dashboard and notifications.
+"""The health summary and the list of current problems, shared by ``fl server status``, the dashboard and notifications.
 
 A problem groups its repetitions, and has a start time, a count, a cause and a suggested command. It is listed until
 it is resolved; problems cannot be acknowledged.
@@ -257,7 +257,7 @@ def _of_group(group: _groups.Group, now_s: float) -> Problem:
     level: Level = "bad" if group.kind in ("away", "failing", "expired") else "warn"
     label = group.example.label if group.example else ""
     phrase = SITE_PHRASES[label if label in _LABELLED else group.kind][group.size > 1]
-    cause, command = phrase + f": {names}" * bool(names), "fl site list"
+    cause, command = phrase + f": {names}" * bool(names), "fl server site list"
     if group.since_s is not None:
         cause = f"went offline at {clock(group.since_s, now_s)}: {names}"
         command = "check the gateway, and the network that these sites share"

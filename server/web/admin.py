@@ -130,7 +130,7 @@ def _user_page(request: Request, current: CurrentUser, name: str, **facts: Any) 
     with context_of(request).store.read() as session:
         user = next((user for user in users(session) if user.name == name), None)
     if user is None:
-        raise NotFoundError(f"no user {name[:64]}", hint="fl user list")
+        raise NotFoundError(f"no user {name[:64]}", hint="fl server user list")
     facts = {"error": None, "days": TOKEN_DAYS, "max_days": MAX_TOKEN_DAYS} | facts
     return render(request, "admin_user.html", current, user=user, roles=ROLES, projects=_projects(request), **facts)
 

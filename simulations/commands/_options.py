@@ -6,9 +6,19 @@ from typing import Annotated
 import typer
 
 from fl.commands._options import Overrides as Overrides
+from simulations.scenario import shipped
+
+
+def scenario_names() -> list[str]:
+    """Return the built-in scenarios, for shell completion."""
+    return list(shipped())
+
 
 Source = Annotated[
-    str, typer.Argument(metavar="FILE|NAME", help="A scenario file, or the name of a built-in scenario.")
+    str,
+    typer.Argument(
+        metavar="FILE|NAME", help="A scenario file, or the name of a built-in scenario.", autocompletion=scenario_names
+    ),
 ]
 Journals = Annotated[
     list[Path], typer.Argument(metavar="DIR...", help="Journals or sweep directories, finished or not.")

@@ -1,4 +1,4 @@
-"""``fl sim check``: validate a scenario, a run file or a Flower app without running it."""
+"""``fl sim run --dry-run``: validate a scenario, a run file or a Flower app without running it."""
 
 from __future__ import annotations
 
@@ -16,13 +16,19 @@ from fl.runfile import options
 from fl.tasks import registry
 from simulations import _effects, sources
 from simulations._inputs import Inputs
+from simulations.commands._options import scenario_names
 from simulations.sources import Source
 from simulations.world.simulated import build
 
 
 def check(
     what: Annotated[
-        str, typer.Argument(metavar="FILE|NAME|APP", help="A scenario, a run file, or a Flower app's directory.")
+        str,
+        typer.Argument(
+            metavar="FILE|NAME|APP",
+            help="A scenario, a run file, or a Flower app's directory.",
+            autocompletion=scenario_names,
+        ),
     ],
     as_json: AsJson = False,
 ) -> None:

@@ -54,9 +54,9 @@ def compare(
         check(plot)
     found = find(directories)
     if analyses.are_analyses(found.trials):
-        options = {"--metric": metric, "--to": to, "--plot": plot}
+        options = {"--metric": metric, "--target": to, "--plot": plot}
         if option := next((name for name, value in options.items() if value is not None), None):
-            raise ConfigError(f"{option} does not apply to analyses", hint="fl report DIR --format png plots one")
+            raise ConfigError(f"{option} does not apply to analyses", hint="fl run report DIR --format png plots one")
         _compare_analyses(found, as_csv=as_csv, as_json=as_json)
         return
     comparison = compare_variants(found, metric=metric, target=to)
@@ -70,7 +70,7 @@ def compare(
     for concern in warnings[:MAX_WARNINGS]:
         console.say(f"{concern.level}: {concern.what}: {concern.why}")
     if len(warnings) > MAX_WARNINGS:
-        console.say(f"and {len(warnings) - MAX_WARNINGS} more, listed by fl sim report")
+        console.say(f"and {len(warnings) - MAX_WARNINGS} more, listed by fl sim compare --report")
     if plot is not None:
         from simulations.report.page import title_of
         from simulations.report.plot import write

@@ -124,7 +124,7 @@ def _destination(directory: Path, out: Path | None) -> Path:
     if (out / EVENTS).exists():
         raise JournalError(
             f"{out} already contains a run, and a simulated Flower app cannot be resumed",
-            hint=f"pass a new directory to --out; fl report {shlex.quote(str(out))} shows that run",
+            hint=f"pass a new directory to --out; fl run report {shlex.quote(str(out))} shows that run",
         )
     if out.exists() and (not out.is_dir() or any(out.iterdir())):
         raise JournalError(f"{out} is not an empty directory", hint="pass a new directory to --out")

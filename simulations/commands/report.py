@@ -1,4 +1,4 @@
-"""``fl sim report``: write the HTML report of simulations, and export their measurements."""
+"""``fl sim compare --report``: write the HTML report of simulations, and export their measurements."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def report(
 ) -> None:
     """Write a self-contained HTML report of simulations.
 
-    Runs that differ only in their seed form one variant. For per-site details of one run, use fl report.
+    Runs that differ only in their seed form one variant. For per-site details of one run, use fl run report.
     """
     from fl.report import trackers
     from simulations.report import NAME, export, write

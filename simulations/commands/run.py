@@ -25,6 +25,7 @@ from fl.system.files import check_exists
 from fl.workflows.analytics import RESULT
 from simulations import scenario as scenarios
 from simulations import sources
+from simulations.commands._options import scenario_names
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_arguments, ray_options
 from simulations.engine._task_errors import SiteError, one_line_errors
 from simulations.engine.ray.connection import RayOptions, ray_output
@@ -56,6 +57,7 @@ def run(
         typer.Argument(
             metavar="FILE|NAME|JOURNAL|APP",
             help="A scenario or run file, a built-in scenario's name, a run's journal, or a Flower app's directory.",
+            autocompletion=scenario_names,
         ),
     ],
     out: Annotated[
@@ -253,7 +255,7 @@ def _report_outcome(outcome: Outcome, repeats: Path | None, *, as_json: bool) ->
     ]
     if outcome.result:
         console.print_text(str(outcome.result))
-        console.say(f"for an HTML report: fl report {shlex.quote(str(outcome.directory))}")
+        console.say(f"for an HTML report: fl run report {shlex.quote(str(outcome.directory))}")
     else:
         rows = [*figures, *summary.rows(outcome.directory), ("journal", str(outcome.directory))]
         console.print_table(["", ""], rows)
@@ -268,9 +270,7 @@ def _report_outcome(outcome: Outcome, repeats: Path | None, *, as_json: bool) ->
         console.say(f"the {what} is bit-identical to that of {repeats}")
     outcome.check()
     if repeats is not None and not is_same and not is_simulation(repeats):
-        console.say(
-            f"the model differs from the deployed run; for the cause: fl sim parity {shlex.quote(str(repeats))}"
-        )
+        console.say(f"the model differs from the deployed run; see fl run verify --parity {shlex.quote(str(repeats))}")
     elif not is_same:
         raise ExpectationError(
             f"the {what} differs from that of {repeats}",

@@ -1,4 +1,4 @@
-"""The checks that a private run would fail, without running it; used by ``fl privacy plan``.
+"""The checks that a private run would fail, without running it; used by ``fl run privacy``.
 
 Nothing here has rules of its own. Each step calls the function that the centre or a site calls during a run, the last
 ones on a single record of the task's data on this computer.

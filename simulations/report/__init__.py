@@ -1,4 +1,4 @@
-"""Reports on simulations, for ``fl sim compare`` and ``fl sim report``: an HTML page, tables, plots and exports.
+"""Reports on simulations, for ``fl sim compare``: an HTML page, tables, plots and exports.
 
 ``find`` locates the runs in a directory, ``trial`` reads one run, ``variants`` groups runs that differ only in their
 seed, and ``comparison`` computes statistics per variant. ``page`` and ``plot`` render a comparison, and ``export``

@@ -110,7 +110,7 @@ def compare(found: Found, *, metric: str | None = None, target: float | None = N
     if are_analyses(found.trials):
         raise ConfigError(
             "these runs are analyses, which have no rounds to compare",
-            hint="fl sim compare shows their results side by side, and fl report DIR writes the report of one",
+            hint="fl sim compare shows their results side by side, and fl run report DIR writes the report of one",
         )
     all_variants = variants(_comparable(found.trials))
     trials = [trial for variant in all_variants for trial in variant.trials]

@@ -60,7 +60,7 @@ def _personalised(comparison: Comparison) -> Iterator[Concern]:
             why=f"their personalised models are evaluated only after the last round{elsewhere}"
             if found.has_global_model
             else "their global model lacks the sites' local layers",
-            do="fl report RUN shows the personalised models, overall and per site",
+            do="fl run report RUN shows the personalised models, overall and per site",
         )
 
 

@@ -1,4 +1,4 @@
-"""Export the measurements of simulations to pandas, Parquet, CSV, TensorBoard or MLflow (``fl sim report --export``).
+"""Export the measurements of simulations to pandas, Parquet, CSV, TensorBoard or MLflow.
 
 Tables use the long format: one row per run, round, place and metric, with the cumulative cost. ``sites=True`` adds rows
 for individual sites. The optional dependencies (pandas, pyarrow, tensorboard, mlflow) are imported only when needed.

@@ -193,7 +193,7 @@ def run_table(comparison: Comparison) -> Table:
                 *([summary.format_metric(metric, trial.final(place, metric))] if metric and place else []),
                 _best_round(summary.best),
                 formatting.seconds(trial.wall_s),
-                f"fl report {shlex.quote(str(trial.directory))}",
+                f"fl run report {shlex.quote(str(trial.directory))}",
             ))  # fmt: skip
     return Table(columns, tuple(rows[:MAX_RUNS]))
 

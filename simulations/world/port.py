@@ -2,7 +2,7 @@
 
 For each request, the ``World`` decides when each site's reply arrives and whether it arrives at all. Replies are
 computed lazily, in small chunks and in arrival order. Memory use is therefore independent of the cohort size, and a
-straggler that the engine no longer waits for never trains. ``simulate`` and ``fl sim parity`` create the transport.
+straggler that the engine no longer waits for never trains. ``simulate`` and the parity check create the transport.
 """
 
 from __future__ import annotations

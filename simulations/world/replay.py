@@ -1,4 +1,4 @@
-"""A ``World`` that replays a deployed run's journal, for ``fl sim parity``.
+"""A ``World`` that replays a deployed run's journal, for ``fl run verify --parity``.
 
 No seed determines which real sites are offline, late or failing. The journal records these outcomes, so the simulated
 sites can behave exactly as the real ones did, and only the model has to be recomputed.
@@ -134,7 +134,7 @@ class Deployed:
         if unknown_site := next((name for name in seen if name not in names), None):
             raise ConfigError(
                 f"the run selected {unknown_site}, which is not one of the {count} sites",
-                hint="pass the number of sites to --sites",
+                hint="pass the number of sites to --num-sites",
             )
         return names
 

@@ -63,7 +63,7 @@ def test_user_files_do_not_shadow_modules(install, folder):
     assert "accuracy" in run(install / "fl", "task", "train", "examples/own_task/run.toml", env=env)
     run_file = folder / "examples/own_task/run.toml"
     run_file.write_text(run_file.read_text().replace("rounds = 10", "rounds = 2"))
-    federation = Beside(f"{install}/fl up --sites 2 --home home", folder / "up.log")
+    federation = Beside(f"{install}/fl up --num-sites 2 --home home", folder / "up.log")
     try:
         federation.until("ready at")
         out = run(install / "fl", "run", "start", "examples/own_task/run.toml", "--home", "home", "--json", env=env)

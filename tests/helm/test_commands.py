@@ -27,7 +27,7 @@ def test_the_charts_contain_fl_commands():
     said = " ".join(lines())
     assert "fl site enrol" in said
     assert "fl server prepare" in said
-    assert "fl site add" in said
+    assert "fl server site invite" in said
 
 
 def test_every_command_of_the_charts_exists():

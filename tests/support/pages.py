@@ -10,7 +10,7 @@ import typer
 from fl.cli import build
 
 ROOT = Path(__file__).parents[2]
-ROOT_PAGES = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md")
+ROOT_PAGES = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md", "benchmarks/README.md")
 FENCE = re.compile(r"^```(\w*) ?([^\n`]*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 HEADING = re.compile(r"^(#+) (.*)$", re.MULTILINE)
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
@@ -101,6 +101,9 @@ def faults(line, known):
     if words and isinstance(command, click.Group) and not words[0].startswith("-"):
         return [f"no command {words[0]} in fl {' '.join(path)}"]
     names = {"--help", "-h", "--verbose"}
+    if flag := next((word for word in words if word in command._forms), None):
+        names.add(flag)
+        command = command._forms[flag].command
     for parameter in command.params:
         names |= {*parameter.opts, *parameter.secondary_opts}
     return [f"fl {' '.join(path)} has no {word}" for word in words if word.startswith("-") and word not in names]

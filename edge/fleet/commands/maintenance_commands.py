@@ -64,7 +64,7 @@ def remove(
         console.print_json([{"site": result.site, "ok": result.ok, "error": result.error} for result in answers])
     for answer in answers:
         if answer.ok and not as_json:
-            console.say(f"{answer.site}: removed; at the centre: fl site revoke {answer.site}")
+            console.say(f"{answer.site}: removed; at the centre: fl server site revoke {answer.site}")
     _raise_for_failures(answers)
 
 

@@ -66,7 +66,7 @@ class CentreSection:
     """Control plane URL, ``https://host:8444``. If set, each rollout is recorded in the audit log."""
 
     token_file: Path | None = None
-    """File (mode 0600) with the access token of an operator of all projects (``fl user token``)."""
+    """File (mode 0600) with the access token of an operator of all projects (``fl server user token``)."""
 
     ca_file: Path | None = None
     """CA certificate for ``control_plane``, in PEM format. Unset: the system's CAs."""
@@ -81,7 +81,7 @@ class CentreSection:
         if (self.room is None) != (self.token_file is None):
             raise ConfigError(
                 "centre.control_plane and centre.token_file must be set together",
-                hint="fl user token NAME > centre.token",
+                hint="fl server user token NAME > centre.token",
             )
         check_bounds(self, "centre.")
 

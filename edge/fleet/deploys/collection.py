@@ -1,4 +1,4 @@
-"""The commands that ``fl fleet logs`` runs on a host: pods, events, Helm history and systemd units, no secrets."""
+"""What ``fl fleet doctor --logs`` collects on a host: pods, events, Helm history and systemd units, no secrets."""
 
 from __future__ import annotations
 

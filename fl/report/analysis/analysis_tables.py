@@ -271,7 +271,9 @@ def as_text(found: Row, width: int) -> str:
         lines = [*_wrap(label(table.name), width)] if index and label(table.name)[:-1] != table.columns[0] else []
         lines += text_table(table, width)
         if table.note:
-            lines += _wrap(f"({table.note}; for all: fl report DIR --format csv, or fl run export RUN --to csv)", width)
+            lines += _wrap(
+                f"({table.note}; for all: fl run report DIR --format csv, or fl run export RUN --format csv)", width
+            )
         blocks.append(lines)
     pairs = [(printable(name), value) for name, value in overview(found)]
     indent = min(max(cell_len(name) for name, _ in pairs), width // 2)

@@ -1,4 +1,4 @@
-"""Plot a run report's charts as a PNG image with matplotlib, for ``fl report --format png``."""
+"""Plot a run report's charts as a PNG image with matplotlib, for ``fl run report --format png``."""
 
 from __future__ import annotations
 

@@ -121,7 +121,7 @@ class Images(Task):
 
     base: Path | None = None
     """The folder of a pretrained transformers or timm model, the same at every site; it needs the extra ``text``.
-    Simulations, ``fl task`` and ``fl up`` also take a name on the Hub, ``org/model`` or ``org/model@revision``."""
+    Simulations, local checks and ``fl up`` also take a name on the Hub, ``org/model`` or ``org/model@revision``."""
 
     fine_tune: bool | None = None
     """Whether to train and upload all of ``base``. Unset: it is frozen, and only a new linear head is trained."""

@@ -1,4 +1,4 @@
-"""Summarises how the task ``tabular`` reads a site's table, for ``fl task check``."""
+"""Summarises how the task ``tabular`` reads a site's table, for ``fl data check --local``."""
 
 from __future__ import annotations
 

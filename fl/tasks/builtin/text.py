@@ -49,7 +49,7 @@ class Text(Task):
 
     base: Path
     """The folder of a Hugging Face model with safetensors weights and its tokenizer, the same at every site.
-    Simulations, ``fl task`` and ``fl up`` also take a name on the Hub, ``org/model`` or ``org/model@revision``."""
+    Simulations, local checks and ``fl up`` also take a name on the Hub, ``org/model`` or ``org/model@revision``."""
 
     text: str = "text"
     """The column that holds the texts or, for generation, conversations as lists of messages."""
@@ -195,7 +195,7 @@ class Text(Task):
         if not self.classes:
             raise TaskError(
                 "cannot export this model: text generation is not supported, only classification",
-                hint="use fl model download, and load the file with fl.load_model",
+                hint="use fl model export --weights, and load the file with fl.load_model",
             )
         if not self.base.is_dir():
             raise TaskError(f"task.base: no folder {self.base}", hint="name a copy of the base model with --base DIR")

@@ -50,7 +50,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Site {{ $labels.site }}: {{ $labels.condition }} for an hour"
-          action: "fl site show {{ $labels.site }}"
+          action: "fl server site show {{ $labels.site }}"
 
       - alert: FedfleetCertificatesEnding
         expr: fedfleet_certificates_ending_sites > 0
@@ -58,7 +58,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Sites whose certificate expires within two days: {{ $value }}"
-          action: fl site list; online sites renew automatically; after expiry, use fl site rejoin
+          action: fl server site list; online sites renew automatically; after expiry, use fl server site invite --rejoin
 
       - alert: FedfleetBudgetsEnding
         expr: fedfleet_budgets_ending_sites > 0
@@ -66,7 +66,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Sites with less daily budget left than their last round used: {{ $value }}"
-          action: fl site list; the site's dashboard page shows the remaining budget
+          action: fl server site list; the site's dashboard page shows the remaining budget
 
       - alert: FedfleetCentreCertificateEnding
         expr: fedfleet_centre_certificate_left_seconds < 86400

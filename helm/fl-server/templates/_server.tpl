@@ -172,7 +172,7 @@ annotations:
 {{- $pipelines := .Values.pipelines -}}
 {{- $kubectl := printf "kubectl -n %s" .Release.Namespace -}}
 centre="{{ $kubectl }} exec deployment/{{ include "fl.fullname" . }} -c server --"
-token=$($centre fl user add gitops --role operator --project {{ $pipelines.project | default "default" }} --days 365) &&
+token=$($centre fl server user add gitops --role operator --project {{ $pipelines.project | default "default" }} --days 365) &&
   printf %s "$token" | {{ $kubectl }} create secret generic {{ $pipelines.existingSecret }} --from-file={{ $pipelines.key | default "token" }}=/dev/stdin
 {{- with dig "caKey" "ca.crt" $pipelines }} \
     --from-literal={{ . }}="$($centre cat {{ include "server.home" $ }}/control/authorities.pem)"
@@ -191,7 +191,7 @@ token=$($centre fl user add gitops --role operator --project {{ $pipelines.proje
 {{- fail "rosterAuthority has both publicKey and keyHere: set only one" -}}
 {{- end -}}
 {{- if not (or $authority.publicKey $authority.keyHere) -}}
-{{- fail "rosterAuthority.publicKey is empty: run fl roster init on another machine to get it (or set rosterAuthority.keyHere: true)" -}}
+{{- fail "rosterAuthority.publicKey is empty: run fl server roster --init on another machine to get it (or set rosterAuthority.keyHere: true)" -}}
 {{- end -}}
 {{- range $key := list "addresses" -}}
 {{- if hasKey $.Values.settings $key }}{{ fail (printf "settings.%s is not allowed: use the top-level value %s" $key $key) }}{{ end -}}

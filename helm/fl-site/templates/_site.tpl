@@ -245,7 +245,7 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- define "site.validate" -}}
 {{- include "serving.validate" . -}}
 {{- if not .Values.site.id -}}
-{{- fail "site.id is empty: set the id used in fl site add ID" -}}
+{{- fail "site.id is empty: set the id used in fl server site invite ID" -}}
 {{- end -}}
 {{- if not (regexMatch "^[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$" .Values.site.id) -}}
 {{- fail (printf "site.id is %q: it must be a valid label value of letters, digits, '.', '-' and '_'" .Values.site.id) -}}

@@ -1,4 +1,4 @@
-"""``/api/v1/status``: the health summary that ``fl status`` prints."""
+"""``/api/v1/status``: the health summary that ``fl server status`` prints."""
 
 from __future__ import annotations
 

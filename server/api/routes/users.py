@@ -179,7 +179,7 @@ def add_token(request: Request, current: Viewer, name: Name, wanted: WantedToken
     if name != current.name or current.is_anonymous:
         current.check("admin")
     if current.name == LOCAL == name:
-        raise ForbiddenError("the local operator has no tokens", hint="fl user add NAME --role admin")
+        raise ForbiddenError("the local operator has no tokens", hint="fl server user add NAME --role admin")
     token = context_of(request).actions.users.add_token(current.actor, name, wanted.name, days=wanted.days)
     return Token(token=token.secret, user=token.user, name=token.name, expires_s=token.expires_s)
 
@@ -243,7 +243,7 @@ def sign_in(context: Context, token: str, address: str) -> tuple[Person, NewSess
     context.sign_ins.check_only(address, what=f"sign-ins from {address}")
     found = find_token(context, token.strip(), address)
     if found is None or found.name == LOCAL:
-        raise SignInError("the access token is unknown, expired or revoked", hint="fl user token NAME")
+        raise SignInError("the access token is unknown, expired or revoked", hint="fl server user token NAME")
     visible = None if found.visible is None else tuple(found.visible)
     person = Person(found.number, found.name, found.role, visible)
     actor = Actor(who=person.name, via="web", address=address)

@@ -1,1 +1,1 @@
-"""The ``fl user`` and ``fl audit`` commands."""
+"""The ``fl server user`` and ``fl server audit`` commands."""

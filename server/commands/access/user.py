@@ -1,4 +1,4 @@
-"""``fl user``: manages the control plane's users, roles and access tokens."""
+"""``fl server user``: manages the control plane's users, roles and access tokens."""
 
 from __future__ import annotations
 
@@ -57,7 +57,9 @@ def token(
     name: Name,
     purpose: Annotated[str, typer.Option("--for", help="The token's purpose.")] = "",
     days: Days = 90.0,
-    revoke: Annotated[str | None, typer.Option(metavar="ID", help="Revoke this token; see fl user list.")] = None,
+    revoke: Annotated[
+        str | None, typer.Option(metavar="ID", help="Revoke this token; see fl server user list.")
+    ] = None,
     out: TokenOut = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
@@ -151,11 +153,11 @@ def disable(name: Name, centre: Centre = Centre()) -> None:
 def enable(name: Name, centre: Centre = Centre()) -> None:
     """Enable a disabled user.
 
-    The user needs a new token from fl user token.
+    The user needs a new token from fl server user token.
     """
     with _admin(centre) as admin:
         admin.change_user(name, "enable")
-    console.say(f"{name} is enabled; next: fl user token {name}")
+    console.say(f"{name} is enabled; next: fl server user token {name}")
 
 
 def _admin(centre: Centre) -> AbstractContextManager[UserAdmin]:

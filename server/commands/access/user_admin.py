@@ -1,4 +1,4 @@
-"""Backends for ``fl user``: the control plane's API if it is running, otherwise direct access to the store."""
+"""Backends for ``fl server user``: the control plane's API if it is running, otherwise direct access to the store."""
 
 from __future__ import annotations
 

@@ -72,7 +72,9 @@ def prepare(
         console.say(f"nothing was restored, because {where.path} already has a centre")
     if not where.config_file.exists():
         if (roster_authority is None) == (not roster_key_here):
-            raise ConfigError("either --roster-authority KEY or --roster-key-here is needed", hint="fl roster init")
+            raise ConfigError(
+                "either --roster-authority KEY or --roster-key-here is needed", hint="fl server roster --init"
+            )
         init_home(where, config, roster_authority=read_public_key(roster_authority) if roster_authority else None)
         console.say(f"created the centre's state directory in {where.path}")
     if where.config_file.read_text(encoding="utf-8") != text:

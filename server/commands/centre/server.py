@@ -59,7 +59,9 @@ def init(
     ],
     roster_authority: Annotated[
         str | None,
-        typer.Option(help="Public half of an external roster signing key (fl roster init): 64 hex digits, or a file."),
+        typer.Option(
+            help="Public half of an external roster signing key (fl server roster --init): 64 hex digits, or a file."
+        ),
     ] = None,
     roster_key_here: Annotated[
         bool,
@@ -85,7 +87,7 @@ def init(
     if (roster_authority is None) == (not roster_key_here):
         raise ConfigError(
             "either --roster-authority KEY or --roster-key-here is needed",
-            hint="fl roster init, on another machine, prints KEY; with the key here the server could add sites",
+            hint="fl server roster --init, on another machine, prints KEY; a centre with the key could add sites",
         )
     public = read_public_key(roster_authority) if roster_authority else None
     config = ServerConfig(
@@ -98,7 +100,7 @@ def init(
     init_home(where, config, roster_authority=public)
     authority, public = TransportCA(where.ca).serving(), Rosters(where.secagg).authority
     console.say(f"wrote {where.path}; CA fingerprint {authority.fingerprint}")
-    console.say(f"roster signing key {fingerprint(public)}; next: fl site add ID")
+    console.say(f"roster signing key {fingerprint(public)}; next: fl server site invite ID")
     if not listen:
         _warn_about_ports(config, where.config_file)
 
@@ -164,7 +166,7 @@ def show(home: HomeOption = None, as_json: AsJson = False) -> None:
         ("", fingerprint(centre.rosters.authority)),
     ]
     if facts["roster_draft"]:
-        rows.append(("draft", f"{facts['roster_draft']} must be signed with fl roster sign"))
+        rows.append(("draft", f"{facts['roster_draft']} must be signed with fl server roster --sign"))
     if pending:
         rows.append(("restore", f"from the backup of {iso(pending.backup_s)}; run fl server confirm"))
     print_rows(facts, ["", ""], rows, as_json=as_json)
@@ -172,7 +174,7 @@ def show(home: HomeOption = None, as_json: AsJson = False) -> None:
 
 @app.command()
 def roster(
-    file: Annotated[Path, typer.Argument(help="The roster, signed by fl roster sign.")],
+    file: Annotated[Path, typer.Argument(help="The roster, signed by fl server roster --sign.")],
     home: HomeOption = None,
 ) -> None:
     """Install a roster that was signed elsewhere.
@@ -214,7 +216,7 @@ def rotate_ca(
     console.say(f"created CA {new_ca.number}: {new_ca.fingerprint}")
     if at_once:
         sites = [record.site for record in records if record.state in ("active", "quarantined")]
-        console.say(f"{counted(len(sites), 'site has', 'sites have')} to join again: fl site rejoin ID")
+        console.say(f"{counted(len(sites), 'site has', 'sites have')} to join again: fl server site invite --rejoin ID")
     else:
         console.say(f"it signs the gateway's certificate from {iso(new_ca.serves_from_s)}; the old CA is then deleted")
     console.say("create a backup now, because earlier ones lack the new CA: fl server backup FILE")
@@ -323,7 +325,7 @@ def confirm(
             if not sys.stdin.isatty():
                 raise ConfigError(
                     "the restore is not confirmed yet",
-                    hint="add --yes, and --revoke SITE or --disable USER for each revocation after the backup",
+                    hint="add --yes, and --revoke-site SITE or --disable USER for each revocation after the backup",
                 )
             typer.confirm("Restore the access of all that the options do not name?", abort=True, err=True)
         lines = recovery.confirm(

@@ -38,7 +38,7 @@ def up(home: _Home = None, log: Log = "auto", as_json: AsJson = False) -> None:
 
     Starts SuperLink on loopback, its executor, the gateway and the control plane. A process that exits is restarted
     on its own. All logs go to stderr, or to stdout if FEDFLEET_LOG_FORMAT is set to text or json. Submit runs from
-    another terminal with fl run start FILE.toml --home DIR. Sites enrol with a join token from fl site add.
+    another terminal with fl run start FILE.toml --home DIR. Sites enrol with a join token from fl server site invite.
     Needs Linux.
     """
     portable.require_linux("fl server up")

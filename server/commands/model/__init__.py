@@ -12,16 +12,23 @@ from fl.commands._options import AsJson
 from fl.commands._output import print_result, print_rows
 from fl.errors import ConfigError
 from fl.system._file_errors import writing
-from server.commands import retention
+from server.commands import _completion, retention
 from server.commands._options import Centre, ConnectedGroup
 from server.commands.connect import Dataset, Purpose, Sites
 from server.commands.model import model_export, model_predict, model_release, model_serve, model_status
 
-app = ConnectedGroup(help="Evaluate, promote and download registered models.", no_args_is_help=True)
+app = ConnectedGroup(help="Evaluate, promote, export, serve and release models.", no_args_is_help=True)
 
-Reference = Annotated[str, typer.Argument(metavar="MODEL", help="A model's number, or an alias.")]
+Reference = Annotated[
+    str, typer.Argument(metavar="MODEL", help="A model's number, or an alias.", autocompletion=_completion.models)
+]
 AnyModel = Annotated[
-    str, typer.Argument(metavar="MODEL", help="A model's number, an alias, or a checkpoint: RUN@ROUND.")
+    str,
+    typer.Argument(
+        metavar="MODEL",
+        help="A model's number, an alias, or a checkpoint: RUN@ROUND.",
+        autocompletion=_completion.models,
+    ),
 ]
 Masked = Annotated[
     bool, typer.Option("--secagg", help="Use secure aggregation even if the run did not: reveal only the total.")
@@ -32,7 +39,9 @@ Project = Annotated[
 QueryProject = Annotated[
     str | None, typer.Option("--project", help="The project of the query and of aliases. [dim]default: the model's[/]")
 ]
-Alias = Annotated[str, typer.Argument(metavar="NAME", help="The alias, such as production.")]
+Alias = Annotated[
+    str, typer.Argument(metavar="NAME", help="The alias, such as production.", autocompletion=_completion.aliases)
+]
 
 
 @app.command("list")

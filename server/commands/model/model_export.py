@@ -14,6 +14,7 @@ from fl import console
 from fl.commands._options import AsJson
 from fl.errors import ConfigError, StorageError
 from fl.system._file_errors import writing
+from server.commands import _completion
 from server.commands._options import Centre, connected
 
 if TYPE_CHECKING:
@@ -38,7 +39,12 @@ TaskFile = Annotated[
 @connected
 def export(
     source: Annotated[
-        str, typer.Argument(metavar="SOURCE", help="A model's number or alias, or the journal of a run or simulation.")
+        str,
+        typer.Argument(
+            metavar="SOURCE",
+            help="A model's number or alias, or the journal of a run or simulation.",
+            autocompletion=_completion.models,
+        ),
     ],
     out: Annotated[Path, typer.Argument(metavar="FILE.onnx", help="Output file.")],
     force: Annotated[bool, typer.Option("--force", help="Replace the output file if it exists.")] = False,
@@ -58,7 +64,7 @@ def export(
     if out.is_dir():
         raise ConfigError(f"{out} is a directory", hint=f"name a file, such as {out / 'model.onnx'}")
     if out.exists() and not force:
-        raise ConfigError(f"{out} already exists", hint="choose another name, or add --force")
+        raise ConfigError(f"{out} already exists", hint="choose another name, or add --overwrite")
     options = ExportOptions(code=code, base=base, task_file=task_file)
     connection = contextlib.nullcontext() if _is_journal(source) else centre.client()
     with connection as client, console.busy(f"exporting {source}"):

@@ -13,6 +13,7 @@ from fl.commands._options import AsJson
 from fl.config import names
 from fl.errors import ConfigError
 from fl.system.files import read_secret, write_atomic
+from server.commands import _completion
 from server.commands._options import Centre, connected
 from server.commands.model.model_export import Base, Code, TaskFile
 
@@ -20,7 +21,9 @@ DEFAULT_SOAK = "1h"
 UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 MAX_DURATION_S = 365 * 86_400
 
-Alias = Annotated[str, typer.Argument(metavar="ALIAS", help="The alias, such as production.")]
+Alias = Annotated[
+    str, typer.Argument(metavar="ALIAS", help="The alias, such as production.", autocompletion=_completion.aliases)
+]
 Project = Annotated[
     str | None, typer.Option("--project", help="The alias's project; needed if several of yours have the alias.")
 ]
@@ -182,7 +185,7 @@ def withdraw(
         before = client.serving(alias, project=project)
         row = client.withdraw_release(alias, version or release_client.newest(before).number, project=before.project)
         if any(old.number == row.number and old.state in release_client.ENDED for old in before.releases):
-            earlier = f"; withdraw v{before.current} with --version {before.current}" if before.current else ""
+            earlier = f"; withdraw v{before.current} with --model-version {before.current}" if before.current else ""
             console.say(f"{alias} v{row.number} is already {row.state}{earlier}")
         else:
             release_client.report_withdrawal([row.number], client.serving(alias, project=before.project))

@@ -16,6 +16,7 @@ from fl.config.toml import read_toml
 from fl.errors import ConfigError, InputError, TaskError
 from fl.runfile import RunConfig, _tables, options
 from fl.system._file_errors import reading
+from fl.system._spelling import british
 from fl.tasks import registry
 from fl.tasks._inline.naming import check_source
 from server.settings.gate import Gate
@@ -115,7 +116,7 @@ def _is_run_or_gate(tables: Mapping[str, Any]) -> bool:
         for key, table in tables.items()
         if key != "min_sites"
     )
-    return bool(tables) and tables.keys() <= _GATE_KEYS and has_thresholds
+    return bool(tables) and set(map(british, tables)) <= _GATE_KEYS and has_thresholds
 
 
 def _inlined(tables: dict[str, Any], directory: Path, referenced: list[Path]) -> dict[str, Any]:
@@ -143,7 +144,8 @@ def _inlined(tables: dict[str, Any], directory: Path, referenced: list[Path]) ->
                         raise ConfigError(err.message, hint=err.hint, code=err.code) from err
                     definition["code"] = uploads.encode(files)
                     referenced += [base / name for name in files]
-    PipelineConfig.from_dict(definition)
+    config = PipelineConfig.from_dict(definition)
+    definition |= {key: getattr(config, key) for key in ("run", "gate") if key in definition}  # in British spelling
     plain: dict[str, Any] = json.loads(to_json(definition))
     return plain
 

@@ -21,7 +21,7 @@ from fl.config._run_kinds import CATEGORY_TITLES
 from fl.config.overrides import parse_overrides
 from fl.errors import ConfigError, InputError
 from fl.system.files import check_exists
-from server.commands import retention
+from server.commands import _completion, retention
 from server.commands._options import Centre, ConnectedGroup, Labels
 from server.commands.connect import Dataset, Project, Purpose, choose_home
 from server.commands.run import offline, run_forecast
@@ -35,7 +35,12 @@ app = ConnectedGroup(help="Submit, follow, list, compare, control and delete run
 FEDERATION = "@none/default"
 """The only federation of a SuperLink without Flower's enterprise edition."""
 
-Reference = Annotated[str, typer.Argument(metavar="RUN", help="Name of a run, its journal, or its Flower run id.")]
+Reference = Annotated[
+    str,
+    typer.Argument(
+        metavar="RUN", help="Name of a run, its journal, or its Flower run id.", autocompletion=_completion.runs
+    ),
+]
 Follow = Annotated[bool, typer.Option("--follow/--detach", "--stream", help="Whether to wait until the run ends.")]
 
 
@@ -141,7 +146,9 @@ def check(
 
 @app.command()
 def resume(
-    reference: Annotated[str, typer.Argument(metavar="RUN", help="The run's name, or its journal.")],
+    reference: Annotated[
+        str, typer.Argument(metavar="RUN", help="The run's name, or its journal.", autocompletion=_completion.runs)
+    ],
     follow: Follow = True,
     centre: Centre = Centre(),
     as_json: AsJson = False,
@@ -167,7 +174,10 @@ def pause(reference: Reference, centre: Centre = Centre(), as_json: AsJson = Fal
 
 @app.command()
 def stop(reference: Reference, centre: Centre = Centre(), as_json: AsJson = False) -> None:
-    """Stop a run; fl run resume continues it."""
+    """Stop a run; fl run resume continues it.
+
+    A stopped run counts as finished, so retention and fl run delete can remove it. A paused run does not.
+    """
     from server.commands.run import run_client
 
     offline._refuse_simulation(reference, centre.journals)
@@ -349,7 +359,10 @@ def _download_files(
 
 @app.command()
 def compare(
-    references: Annotated[list[str], typer.Argument(metavar="RUN RUN …", help="Two to ten runs or journals.")],
+    references: Annotated[
+        list[str],
+        typer.Argument(metavar="RUN RUN …", help="Two to ten runs or journals.", autocompletion=_completion.runs),
+    ],
     centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
@@ -361,7 +374,7 @@ def compare(
 
 
 class Target(enum.StrEnum):
-    """The values of ``--to``."""
+    """The values of ``--format``."""
 
     CSV = "csv"
     TENSORBOARD = "tensorboard"
@@ -371,7 +384,10 @@ class Target(enum.StrEnum):
 
 @app.command()
 def export(
-    references: Annotated[list[str], typer.Argument(metavar="RUN…", help="Names, numbers or journals of runs.")],
+    references: Annotated[
+        list[str],
+        typer.Argument(metavar="RUN…", help="Names, numbers or journals of runs.", autocompletion=_completion.runs),
+    ],
     to: Annotated[Target, typer.Option(help="Export format.")],
     out: Annotated[
         Path | None,
@@ -397,7 +413,7 @@ def export(
 
     exports.check(to.value, out)
     if labels and to is not Target.REPORT:
-        raise ConfigError("--labels only applies to --to report", hint="remove --labels")
+        raise ConfigError("--labels-file only applies to --format report", hint="remove --labels-file")
     with _reader(references, centre) as (client, names):
         details = [client.run(name) for name in names]
         if exports.is_result_export(details, to.value, table):

@@ -60,7 +60,7 @@ def connect(
     if server and "://" not in str(server):
         raise ConfigError(f"{server} is not a URL", hint='use "https://HOST:8444", or home= for a state directory')
     if server and not (token or os.environ.get(discovery.TOKEN_VARIABLE)):
-        raise ConfigError(f"{server} needs an access token", hint="run fl user token NAME, and pass token_file=")
+        raise ConfigError(f"{server} needs an access token", hint="run fl server user token NAME, and pass token_file=")
     if not discovery._is_available(where, server):
         raise discovery._not_running(given)
     federation = discovery._open(Federation, where, server, token, authority)

@@ -1,4 +1,4 @@
-"""Implements ``fl run files`` and ``fl run download``."""
+"""Implements ``fl run download --list`` and ``fl run download``."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def download(client: Client, name: str, paths: Sequence[str], out: Path | None, 
         if not is_safe(path) or not (out / path).parent.resolve().is_relative_to(out.resolve()):
             raise InputError(f"{printable(path)} would be written outside {out}", hint="use a new directory for --out")
         if os.path.lexists(out / path) and not force:
-            raise InputError(f"{out / path} already exists", hint="--force replaces it")
+            raise InputError(f"{out / path} already exists", hint="--overwrite replaces it")
     skipped = {file.path: file.skipped for file in selected if file.skipped}
     for path, reason in skipped.items():
         console.warn(printable(f"skipped {path}: {reason}"))
@@ -56,7 +56,7 @@ def download(client: Client, name: str, paths: Sequence[str], out: Path | None, 
             with open_atomic(out / path) as target:
                 target.writelines(client.download_run_file(run.name, path))
         except UnreachableError as err:
-            hint = "repeat with --force; a download also ends if the app changes the file"
+            hint = "repeat with --overwrite; a download also ends if the app changes the file"
             raise UnreachableError(f"cannot download {path}: {err.message}", hint=hint) from err
     facts = {"run": run.name, "path": str(out), "files": files, "skipped": skipped}
     print_result(facts, f"downloaded {plural(len(files), 'file')} to {out}", as_json=as_json)
@@ -68,7 +68,7 @@ def _select(files: Sequence[RunFile], paths: Sequence[str], run: str) -> list[Ru
         found = [file for file in files if PurePosixPath(file.path).is_relative_to(path)]
         if all(file.skipped for file in found):
             what = f"file {printable(path)}" if paths else "files"
-            hint = f"fl run files {run} lists its files; --out sets the destination"
+            hint = f"fl run download --list {run} lists its files; --out sets the destination"
             raise InputError(f"run {run} has no {what} to download", hint=hint)
         selected += found
     return list(dict.fromkeys(selected))

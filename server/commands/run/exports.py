@@ -41,7 +41,9 @@ def check(to: str, out: Path | None) -> None:
     if to not in ("csv", "report"):
         trackers.require(to)
     if to == "mlflow" and out is not None:
-        raise ConfigError("--out cannot be used with --to mlflow", hint="set the destination with MLFLOW_TRACKING_URI")
+        raise ConfigError(
+            "--out cannot be used with --format mlflow", hint="set the destination with MLFLOW_TRACKING_URI"
+        )
     if to == "csv" and out is not None and out.is_dir():
         raise ConfigError(f"{out} is a directory", hint=f"--out {out}/runs.csv")
     if to == "tensorboard" and out is not None and out.is_file():
@@ -61,7 +63,7 @@ def is_result_export(runs: Sequence[RunDetail], to: str, table: str | None) -> b
             hint="export analyses separately",
         )
     if table is not None and not analyses:
-        raise ConfigError("--table only applies to analyses with --to csv", hint="remove --table")
+        raise ConfigError("--table only applies to analyses with --format csv", hint="remove --table")
     return bool(analyses)
 
 
@@ -79,7 +81,7 @@ def _write_report(
 ) -> None:
     """Write the report, tables and figures of an analysis to a folder, and print its path."""
     if len(runs) > 1 or not runs[0].run_kind.has_estimates:
-        raise ConfigError("--to report takes one analysis or study", hint="fl report DIR reports any other run")
+        raise ConfigError("--format report takes one analysis or study", hint="fl run report DIR reports any other run")
     name = runs[0].row.name
     found = {"task": runs[0].config["task"], **client.analysis_result(name).data}
     _write_paper(name, _relabelled(found, labels) if labels else found, out)

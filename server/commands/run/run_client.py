@@ -177,7 +177,7 @@ def _follow(
             if not as_json:
                 console.print_text(str(analysis))
         if journal := _journal(row, journals):
-            console.say(f"for an HTML report: fl report {journal}")
+            console.say(f"for an HTML report: fl run report {journal}")
     if as_json:
         facts = {
             "run": name,
@@ -497,12 +497,12 @@ def _state_line(run: RunRow) -> str:
 
 
 def parse_labels(pairs: Iterable[str]) -> dict[str, str]:
-    """Parse the values of ``--sites``."""
+    """Parse the values of ``--label``."""
     labels = {}
     for text in pairs:
         key, equals, value = text.partition("=")
         if not equals or not key:
-            raise ConfigError(f"--sites {text[:80]} is not a valid label", hint="--sites region=north")
+            raise ConfigError(f"--label {text[:80]} is not a valid label", hint="--label region=north")
         labels[key] = value
     return labels
 

@@ -47,7 +47,7 @@ def forecast(
     The estimate comes from earlier runs of the same task. Without any, there is none.
     """
     if backtest and (file or overrides or sites or at or dataset):
-        raise ConfigError("--backtest takes no run file, --sites, --at or --dataset", hint="fl run forecast --backtest")
+        raise ConfigError("--backtest takes no run file, --label, --at or --dataset", hint="fl run forecast --backtest")
     if not backtest and file is None:
         raise ConfigError("a run file or --backtest is needed", hint="fl run forecast run.toml")
     check_exists(file)

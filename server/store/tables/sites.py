@@ -140,7 +140,7 @@ class Counter(Base):
 
 
 class Event(Base):
-    """An entry in a site's history, as shown by ``fl site show``."""
+    """An entry in a site's history, as shown by ``fl server site show``."""
 
     __tablename__ = "events"
     number: Mapped[int] = mapped_column(primary_key=True)

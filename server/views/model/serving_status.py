@@ -1,6 +1,6 @@
 """Derives status texts and problems from ``releases.Serving``, without I/O.
 
-``fl model status``, ``fl status``, the dashboard and ``/metrics`` all use these functions, so that they agree. Reasons
+``fl model status``, ``fl server status``, the dashboard and ``/metrics`` use these functions, so they agree. Reasons
 and input names come from sites and are untrusted, so every text is reduced to printable characters.
 """
 
@@ -247,9 +247,9 @@ def _fixes(serving: Serving) -> Iterator[str]:
     for site in (site for site, names in found if {"behind", "withdrawn"} & set(names)):
         fix = "the owner can see the cause with fl site status"
         if site.is_stale:
-            fix = "restore the connection; see fl site list"
+            fix = "restore the connection; see fl server site list"
         elif site.is_quarantined:
-            fix = "end the quarantine; see fl site list"
+            fix = "end the quarantine; see fl server site list"
         elif site.reason.startswith(_SCHEMA_WAIT):
             fix = f"the owner runs fl site model accept {serving.alias}"
         elif "the centre has no release with the file" in site.reason:

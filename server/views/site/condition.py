@@ -184,22 +184,30 @@ def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
     if facts.waiting and site.state != "revoked":
         # The fingerprint that the centre received would also approve an impostor.
         description = "pending approval; ask its owner for the fingerprint"
-        return SiteCondition("approve", "warn", description, f"fl site approve {site.id} --fingerprint FINGERPRINT")
+        return SiteCondition(
+            "approve", "warn", description, f"fl server site approve {site.id} --fingerprint FINGERPRINT"
+        )
     if site.state == "revoked":
         description = f"revoked since {clock(site.changed_s, now_s)}{reason_suffix}"
-        return SiteCondition("revoked", "idle", description, f"fl site rejoin {site.id}")
+        return SiteCondition("revoked", "idle", description, f"fl server site invite --rejoin {site.id}")
     if site.state == "invited":
         ends_s = facts.token_expires_s
         if ends_s is not None and ends_s < now_s:
             description = f"its join token expired at {clock(ends_s, now_s)}"
-            return SiteCondition("invited", "warn", description, f"fl site rejoin {site.id}", since_s=ends_s)
+            return SiteCondition(
+                "invited", "warn", description, f"fl server site invite --rejoin {site.id}", since_s=ends_s
+            )
         return SiteCondition("invited", "idle", "invited, has not joined yet")
     if site.state == "quarantined":
         description = f"in quarantine since {clock(site.changed_s, now_s)}{reason_suffix}"
-        return SiteCondition("quarantined", "warn", description, f"fl site show {site.id}", since_s=site.changed_s)
+        return SiteCondition(
+            "quarantined", "warn", description, f"fl server site show {site.id}", since_s=site.changed_s
+        )
     if facts.certificate and facts.certificate[0] < now_s:
         description = f"its certificate expired at {clock(facts.certificate[0], now_s)}"
-        return SiteCondition("expired", "bad", description, f"fl site rejoin {site.id}", since_s=facts.certificate[0])
+        return SiteCondition(
+            "expired", "bad", description, f"fl server site invite --rejoin {site.id}", since_s=facts.certificate[0]
+        )
     if site.seen_s is None:
         description = "approved, but has not connected yet"
         if now_s - site.changed_s < FIRST_CONTACT_S:
@@ -223,7 +231,7 @@ def _connected(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
     if report.duplicate:  # not a condition of its own, because the clients of 0.2.0 reject an unknown one
         host, since_s = report.duplicate
         description = f"runs on two machines since {clock(since_s, now_s)}; the second, at {host}, is refused"
-        advice = f"stop the copy, and enrol it with fl site add; if it is unknown: fl site revoke {facts.site.id}"
+        advice = f"stop the copy, and invite it as a new site; if it is unknown: fl server site revoke {facts.site.id}"
         return SiteCondition("failing", "bad", description, advice, run=run, since_s=since_s, label="duplicate")
     if wait == "space":
         description = "waiting for disk space: its state directory is full"
@@ -245,7 +253,7 @@ def _connected(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
         return _failing(failures, now_s, visible)
     if (last := _recent_refusal(facts, now_s)) and work is None:
         description = _describe_refusal(last)
-        advice = f"fl site show {facts.site.id}, and ask its owner"
+        advice = f"fl server site show {facts.site.id}, and ask its owner"
         return SiteCondition("refusing", "warn", description, advice, since_s=last.last_s, count=last.count)
     return _activity(report, work, run)
 
@@ -335,14 +343,14 @@ def _notes(facts: Facts, now_s: float) -> dict[str, str]:
     if report.disk_bytes and is_disk_low(report) and waits.kind_of(report.waits_for) != "space":
         notes[f"only {human_bytes(report.disk_bytes[0])} of disk space left"] = FREE_SPACE
     if refused := _recent_refusal(facts, now_s):
-        notes[_describe_refusal(refused)] = f"fl site show {site.id}, and ask its owner"
+        notes[_describe_refusal(refused)] = f"fl server site show {site.id}, and ask its owner"
     at_s = site.undelivered_s or site.seen_s or 0.0
     if (reasons := waits.undelivered(report.given_up)) and max(facts.succeeded_s, now_s - REFUSED_LATELY_S) < at_s:
-        notes[f"could not deliver: {reasons[-1]}"] = f"fl site show {site.id}"
+        notes[f"could not deliver: {reasons[-1]}"] = f"fl server site show {site.id}"
     elif site.waiting_since_s is None and site.disconnected_s is not None:
         # An offline site whose last report was stored by release 0.1.0 keeps the note that it had there.
         for reason in [reason for reason in report.given_up if reason != RUN_OVER][-1:]:
-            notes[f"could not deliver: {reason}"] = f"fl site show {site.id}"
+            notes[f"could not deliver: {reason}"] = f"fl server site show {site.id}"
     return notes
 
 

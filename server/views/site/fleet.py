@@ -427,7 +427,7 @@ def site(session: Session, now_s: float, id: str, *, visible: Visible = None) ->
     """
     found = session.scalar(select(Site).where(Site.id == id))
     if found is None:
-        raise NotFoundError(f"no site {id[:80]}", hint="fl site list")
+        raise NotFoundError(f"no site {id[:80]}", hint="fl server site list")
     (row,) = site_rows(session, now_s, visible=visible, only=found.number)
     latest = session.scalar(
         select(Request).where(Request.site == found.number).order_by(Request.asked_s.desc()).limit(1)

@@ -127,7 +127,7 @@ def site_history(session: Session, now_s: float, site: str, span: TimeRange) -> 
     """
     number = session.scalar(select(Site.number).where(Site.id == site))
     if number is None:
-        raise NotFoundError(f"no site {site[:80]}", hint="fl site list")
+        raise NotFoundError(f"no site {site[:80]}", hint="fl server site list")
     query = select(AvailabilityBucket.start_s, AvailabilityBucket.observed_s, AvailabilityBucket.by_site)
     times = np.zeros((len(span.starts_s), 2), np.int64)
     for start_s, observed_s, by_site in session.execute(query.where(*_in_range(AvailabilityBucket, span))):

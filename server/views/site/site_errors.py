@@ -1,4 +1,4 @@
-"""A site's recent errors with their repetitions grouped, for its page, the API and ``fl site show``."""
+"""A site's recent errors with their repetitions grouped, for its page, the API and ``fl server site show``."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ def check_node_config(node_config: Mapping[str, Any]) -> None:
     """
     for key, value in node_config.items():
         if key in ("partition-id", "num-partitions"):
-            raise ConfigError(f"node_config.{key} is set by the simulator", hint="--sites sets the partitions")
+            raise ConfigError(f"node_config.{key} is set by the simulator", hint="--num-sites sets the partitions")
         if not isinstance(key, str) or not re.fullmatch(r"[A-Za-z0-9_-]+", key):
             raise ConfigError(f"node_config has the key {key!r}", hint="use only letters, digits, - and _")
         if not isinstance(value, bool | int | float | str):

@@ -150,7 +150,8 @@ def _check_nodes(available: int, required: int, noun: str) -> None:
     if available < required:
         raise TooFewClientsError(
             f"the strategy waits for {required} {noun}, but the simulation has {available}",
-            hint=f"pass --sites {required} (sites={required} in Python), or lower the strategy's min_available_{noun}",
+            hint=f"pass --num-sites {required} (sites={required} in Python), "
+            f"or lower the strategy's min_available_{noun}",
         )
 
 

@@ -58,7 +58,9 @@ def test_the_centres_keys_are_private(centre):
 def test_the_charts_hook_applies_refuses_rolls_back_and_prunes_pipelines(centre):
     kube, server_pod = centre.kube, centre.pod()["metadata"]["uid"]
     centre.inside(
-        "sh", "-c", "[ -e /tmp/gitops ] || fl user add gitops --role operator --project default --out /tmp/gitops"
+        "sh",
+        "-c",
+        "[ -e /tmp/gitops ] || fl server user add gitops --role operator --project default --out /tmp/gitops",
     )
     token = centre.inside("cat", "/tmp/gitops")
     secret = {"metadata": {"name": "gitops"}, "stringData": {"token": token, "ca.crt": centre.ca.read_text()}}

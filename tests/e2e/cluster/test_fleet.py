@@ -127,7 +127,7 @@ def assert_rolled_back(site):
 def certificates_left_s(hospitals):
     return {
         entry["site"]: datetime.datetime.fromisoformat(entry["certificate_expires"]).timestamp() - time.time()
-        for entry in json.loads(hospitals.run("fl site list --json"))
+        for entry in json.loads(hospitals.run("fl server site list --json"))
     }
 
 

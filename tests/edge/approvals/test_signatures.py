@@ -1,4 +1,4 @@
-"""A publisher signs code with ``fl task sign``, the centre bundles it, and a site verifies it."""
+"""A publisher signs code with ``fl run sign``, the centre bundles it, and a site verifies it."""
 
 import io
 import json

@@ -277,7 +277,7 @@ def test_a_canary_wave_without_an_approved_site_pauses_with_the_reason(fleet):
     session = fleet()
     hosts, centre = FakeHosts(session, {name: {"enrolled": False} for name in ("s0", "s1")}), Careful()
     state = roll(session, hosts, centre)
-    command = "keys ab12, confirmed by the site: fl site approve s0 --fingerprint ab12"
+    command = "keys ab12, confirmed by the site: fl server site approve s0 --fingerprint ab12"
     assert (state.status, state.reason) == ("paused", f"wave canary is waiting for approval of s0, s1: {command}")
     assert state.counts() == {"waiting for approval": 2, "waiting": 6}
     assert "roll_back" not in {do for do, _ in hosts.done}
@@ -292,7 +292,7 @@ def test_a_canary_wave_without_an_approved_site_pauses_with_the_reason(fleet):
 
 def test_a_site_approved_during_the_gate_gets_the_full_time_to_become_healthy():
     watch = HealthGate(["s0"], soak_s=0, gate_s=10, at_s=0)
-    watch.record_join_request("s0", "fl site approve s0", at_s=9)
+    watch.record_join_request("s0", "fl server site approve s0", at_s=9)
     watch.record_check("s0", "pod fl-site-0 is not ready", {})
     assert not watch.is_over(18)
     watch.record_check("s0", "", {})
@@ -349,7 +349,7 @@ def test_a_pause_lets_sites_in_progress_finish_and_resume_continues(fleet):
 
     hosts.stage = pausing
     state = roll(session, hosts)
-    assert (state.status, state.reason) == ("paused", "fl fleet pause")
+    assert (state.status, state.reason) == ("paused", "fl fleet apply --pause")
     assert [state.sites[name].status for name in ("s1", "s3", "s4")] == ["done", "staged", "waiting"]
     session.store.unpause()
     hosts.stage = stage

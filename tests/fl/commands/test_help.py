@@ -18,12 +18,13 @@ ALIASED = [
 ]
 
 
-@pytest.mark.parametrize(("words", "group"), [("", "fl"), ("site", "site")])
+@pytest.mark.parametrize(("words", "group"), [("", "fl"), ("run", "run"), ("server", "server"), ("site", "site")])
 def test_every_command_is_listed_under_a_role(words, group, capsys):
     assert cli.run([*words.split(), "--help"]) == 0
     expected = [word for title, names in SECTIONS[group].items() for word in (title, *names)]
     assert re.search(r".*?".join(map(re.escape, expected)), capsys.readouterr().out, re.DOTALL)
-    assert {name for names in SECTIONS[group].values() for name in names} == set(COMMANDS[words].commands)
+    visible = {name for name, command in COMMANDS[words].commands.items() if not command.hidden}
+    assert {name for names in SECTIONS[group].values() for name in names} == visible
 
 
 def test_every_summary_fits_one_line():
@@ -38,7 +39,7 @@ def test_an_old_option_name_is_accepted_but_not_shown(words, option, capsys):
     shown = command.get_help(click.Context(command)) + capsys.readouterr().out
     assert re.search(rf"{new}\s", shown)
     assert not re.search(rf"{old}\s", shown)
-    value = [] if option.is_flag else ["x"]
+    value = [] if option.is_flag else [getattr(option.type, "choices", ["3"])[0]]
     parsed = [command.make_context("fl", [name, *value], resilient_parsing=True).params for name in (new, old)]
     assert parsed[0] == parsed[1]
     assert parsed[0][option.name]

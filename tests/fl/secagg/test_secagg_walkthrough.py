@@ -16,18 +16,18 @@ from fl.secagg.receipt import verify_receipt
 from fl.secagg.roster import read_roster
 from tests.support.secagg.federation import AUTHORITY, Federation
 
-PAGE = Path(__file__).parents[3] / "docs" / "secagg" / "one-round.md"
+PAGE = Path(__file__).parents[3] / "docs" / "design" / "secagg-messages.md"
 
 STAGE_TEXTS = {
     "advertise": (
         "R0: advertise keys",
-        "The server sends the proposed configuration and the roster. Each site verifies the roster's signature and "
+        "The centre sends the proposed configuration and the roster. Each site verifies the roster's signature and "
         "version, and checks its own policy and ledger. It then generates two fresh X25519 keys and signs them for "
         "this configuration.",
     ),
     "share": (
         "R1: share keys",
-        "The server forwards all advertisements. Each site verifies every signature against the roster, and computes "
+        "The centre forwards all advertisements. Each site verifies every signature against the roster, and computes "
         "the thresholds from the number of sites. It splits two secrets (the seed of its self mask, and its mask key) "
         "into Shamir shares, encrypts one share of each for every other site, and commits to every share.",
     ),
@@ -39,12 +39,12 @@ STAGE_TEXTS = {
     ),
     "agree": (
         "R3: agree on the survivors",
-        "The server lists the sites whose vectors arrived. Each survivor checks that there are enough of them, that "
+        "The centre lists the sites whose vectors arrived. Each survivor checks that there are enough of them, that "
         "all of them dealt shares, and that it is included. It signs this set, once.",
     ),
     "unmask": (
         "R4: reveal shares for unmasking",
-        "The server forwards the signatures. If enough of them match *its own* view, a site reveals one share per "
+        "The centre forwards the signatures. If enough of them match *its own* view, a site reveals one share per "
         "sharer: of the self mask's seed for each survivor, and of the mask key for `paris`. It never reveals both "
         "for one site. It then overwrites its keys, which ends the session.",
     ),
@@ -85,8 +85,8 @@ def render() -> str:
         federation.play(stage, silent)
         name = "berlin"
         parts.append(f"## {title}\n\n{text}\n")
-        parts.append(f"Server to {name}:\n\n```text\n{shown(federation.requests[stage][name])}\n```\n")
-        parts.append(f"{name} to server:\n\n```text\n{shown(federation.replies[stage][name])}\n```\n")
+        parts.append(f"Centre to {name}:\n\n```text\n{shown(federation.requests[stage][name])}\n```\n")
+        parts.append(f"{name} to the centre:\n\n```text\n{shown(federation.replies[stage][name])}\n```\n")
         if stage == "mask":
             update = ", ".join(f"{value:+.3f}" for value in federation.updates[name])
             vector = " ".join(f"{value:08x}" for value in federation.vectors[name])
@@ -100,7 +100,7 @@ def render() -> str:
     plain = ", ".join(f"{value:+.6f}" for value in expected)
     assert np.abs(result.mean_P - expected).max() < 1e-6
     parts.append(
-        "## Unmasking the sum\n\nThe server reconstructs three seeds and one mask key, removes the masks, and checks "
+        "## Unmasking the sum\n\nThe centre reconstructs three seeds and one mask key, removes the masks, and checks "
         f"that the trailer counts three sites. The decoded mean equals the one computed without masks:\n\n"
         f"```text\ndecoded  {mean}\nplain    {plain}\n```\n\n"
         f"The side vector gives the totals of the three sites: {result.side.num_examples} examples, loss "
@@ -110,49 +110,16 @@ def render() -> str:
         result.receipt, read_roster(federation.roster, authority=AUTHORITY.public), federation.roster
     )
     quoted = "\n>\n".join(f"> {line}" for line in findings.in_words())
-    parts.append(f"## The round's receipt\n\n`fl secagg verify` prints:\n\n{quoted}\n")
+    parts.append(f"## The round's receipt\n\n`fl run verify` prints:\n\n{quoted}\n")
     return "\n".join(parts)
 
 
-HEAD = """# One secure aggregation round, message by message
+HEAD = """# The messages of one secure aggregation round
 
-This round has four sites, a model of six parameters and one dropout. The diagram shows two of the sites; london and
-rome behave like berlin. Sites never contact each other: the server relays all messages, and every reply is signed.
-
-```mermaid
-sequenceDiagram
-    participant B as berlin
-    participant S as Server
-    participant P as paris
-    Note over B,P: R0 advertise
-    S->>B: Proposal (configuration, signed roster)
-    S->>P: Proposal
-    B->>S: Advertisement (mask key, channel key, nonce commitment)
-    P->>S: Advertisement
-    Note over B,P: R1 share
-    S->>B: Keys (all advertisements)
-    S->>P: Keys
-    B->>S: Shares (header, encrypted shares, commitments)
-    P->>S: Shares
-    Note over B,P: R2 mask
-    S->>B: Masking (headers, berlin's shares, model digest) and the model
-    S-xP: Masking and the model
-    Note over P: drops out
-    B->>B: train, quantise, add self mask and pairwise masks
-    B->>S: MaskedInput (digest, masked metrics) and the masked vector
-    S->>S: add the masked vectors, store the sum
-    Note over B,S: R3 agree
-    S->>B: Survivors (berlin, london, rome)
-    B->>S: Agreement (signature on the survivors)
-    Note over B,S: R4 unmask
-    S->>B: Agreements (at least t signatures)
-    B->>S: Reveal (self mask shares of survivors, mask key share of paris)
-    B->>B: erase keys, keep a receipt
-    S->>S: reconstruct secrets, unmask the sum, sign a receipt
-```
+This [round](../secagg/one-round.md) has four sites, a model of six parameters and one dropout.
 
 Every byte below comes from a real round, which a test runs and compares with this page. Messages consist of
-length-prefixed fields, shown one per line, with list items indented. See [the notation](../notation.md) for symbols.
+length-prefixed fields, shown one per line, with list items indented. See [the notation](../reference/notation.md) for symbols.
 """
 
 

@@ -153,7 +153,14 @@ def test_the_commands_report_the_rollback_and_ask_before_they_confirm(lost, tmp_
         return "".join(capsys.readouterr())
 
     report = fl("restore", str(lost.folder / "fedfleet-2.backup"))
-    for text in ("rolled back", "lyon", "eve", "paused after round 0", "fl site rejoin turin", "fl server confirm"):
+    for text in (
+        "rolled back",
+        "lyon",
+        "eve",
+        "paused after round 0",
+        "fl server site invite --rejoin turin",
+        "fl server confirm",
+    ):
         assert text in report
     assert "--yes" in fl("confirm", status=2)
     assert list(json.loads(fl("show", "--json"))["unconfirmed_restore"]["sites"]) == ["berlin", "lyon"]

@@ -32,7 +32,7 @@ def sign_in(control_plane, user, role="viewer", projects=("*",)):
 def test_nobody_sees_anything_without_signing_in(control_plane):
     answer = status(control_plane.client(token=None).get("/api/v1/runs"), 401)
     assert answer.headers["www-authenticate"].startswith("Bearer")
-    assert "fl user token" in answer.json()["hint"]
+    assert "fl server user token" in answer.json()["hint"]
 
 
 @pytest.mark.parametrize("token", ["", "x", "fl_" + "A" * 43])

@@ -58,7 +58,7 @@ def test_one_site_shows_its_history(shared_control_plane):
 
 
 def test_a_missing_resource_is_404_with_a_hint(shared_control_plane):
-    for path, hint in (("sites/x", "fl site list"), ("runs/x", "fl run list"), ("models/x", "fl model list")):
+    for path, hint in (("sites/x", "fl server site list"), ("runs/x", "fl run list"), ("models/x", "fl model list")):
         answer = shared_control_plane.client().get(f"/api/v1/{path}")
         assert answer.status_code == 404
         assert answer.headers["content-type"] == "application/problem+json"

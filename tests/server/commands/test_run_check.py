@@ -1,4 +1,4 @@
-"""``fl run check`` and ``fl sim check``: validation without a running federation."""
+"""``fl run check`` and ``fl sim run --dry-run``: validation without a running federation."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""``fl status``: the summary, the problems and the active runs."""
+"""``fl server status``: the summary, the problems and the active runs."""
 
 import contextlib
 import json

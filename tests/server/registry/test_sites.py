@@ -96,7 +96,7 @@ def test_a_site_that_is_not_there_is_named(centre, verb):
     arguments = {"quarantine": ["x", ""], "revoke": ["x", ""], "release": ["x"], "rename": ["x", "y"]}[verb]
     with pytest.raises(ConfigError, match="no site x") as caught:
         getattr(centre.registry, verb)(*arguments)
-    assert caught.value.hint == "list the sites with fl site list"
+    assert caught.value.hint == "list the sites with fl server site list"
 
 
 def test_an_invalid_state_transition_names_the_state(centre):

@@ -156,9 +156,9 @@ def test_no_page_or_status_offers_the_fingerprint_that_the_owner_must_give(contr
     for path in ("/", "/sites/approve", "/api/v1/status", "/api/v1/sites"):
         text = text_of(control_plane.client(), path)
         is_api = path.startswith("/api")
-        assert ("fl site approve approve --fingerprint FINGERPRINT" if is_api else "ask its owner for the") in text, (
-            path
-        )
+        assert (
+            "fl server site approve approve --fingerprint FINGERPRINT" if is_api else "ask its owner for the"
+        ) in text, path
         assert "K7.Q" not in text
         assert "--release" not in text
 

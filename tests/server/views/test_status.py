@@ -1,4 +1,4 @@
-"""The list of problems behind ``fl status``, the dashboard and notifications."""
+"""The list of problems behind ``fl server status``, the dashboard and notifications."""
 
 import json
 import re

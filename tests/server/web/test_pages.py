@@ -72,7 +72,7 @@ def test_an_invalid_token_is_reported_on_the_form(control_plane):
     answer = control_plane.client(token=None).post("/sign-in", data={"token": "fl_wrong"}, headers=HTML)
     assert answer.status_code == 401
     assert "the access token is unknown, expired or revoked" in answer.text
-    assert "fl user token NAME" in answer.text
+    assert "fl server user token NAME" in answer.text
 
 
 def test_signing_in_redirects_only_to_local_pages(control_plane):
@@ -88,7 +88,7 @@ def test_the_fleet_shows_each_sites_state_and_a_button_for_each_problem(control_
     assert "Outside its owner&#39;s limits: window 20:00–06:00" in text
     assert '<a class="button" href="/sites/clinic-0008">Open the site</a>' in text
     assert "At the site: <code>fl site status</code>" in text
-    assert "<code>fl site show" not in text
+    assert "<code>fl server site show" not in text
     assert "Training round 20 of " in text
 
 

@@ -1,4 +1,4 @@
-"""``fl privacy plan`` refuses what a run refuses, and scenarios resolve the private defaults as run files do."""
+"""``fl run privacy`` refuses what a run refuses, and scenarios resolve the private defaults as run files do."""
 
 import json
 

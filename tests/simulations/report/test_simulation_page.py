@@ -40,7 +40,7 @@ def test_the_page_has_the_figures_of_the_variants(sweep: Path, html: str) -> Non
         "accuracy 30.0 %",
         "fedadam: accuracy across sites",
         "strategy.server_learning_rate",
-        "fl report",
+        "fl run report",
         "Device types",
     ):
         assert words in page.text
