@@ -13,6 +13,12 @@ theme:
     - {media: "(prefers-color-scheme: light)", scheme: default, primary: teal}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: teal}
 
+not_in_nav: |
+  /ARCHITECTURE.md
+  /benchmarks/
+  /docs/design/
+  /examples/*/
+
 use_directory_urls: false # so that the pages also open from the file system
 
 plugins:

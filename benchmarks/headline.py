@@ -50,18 +50,21 @@ LABELS = {
     "w1_vs_pfl": "the same",
     "w2_vs_flower": "speed of a simulated round of a small CNN",
     "w2_vs_pfl": "the same",
-    "large_fleet_ms": "the fleet page with 10,000 sites and 5,000 runs, in its slowest time range",
+    "large_fleet_ms": "the dashboard's overview with 10,000 sites and 5,000 runs, in its slowest time range",
 }
 
 
-def table(rows: Iterable[Row]) -> str:
-    """Return the rows that have a label as a Markdown table, with the values that miss their targets in bold."""
+def table(rows: Iterable[Row], *, with_targets: bool = True) -> str:
+    """Return the rows that have a label as a Markdown table; with the targets, the values that miss them are bold."""
     by_name = {row.row: row for row in rows}
-    lines = ["| measurement | fedfleet | baseline | target |", "|---|---|---|---|"]
+    lines = [
+        "| measurement | fedfleet | baseline |" + " target |" * with_targets,
+        "|---|---|---|" + "---|" * with_targets,
+    ]
     for name, label in LABELS.items():
         if row := by_name.get(name):
-            value = f"{row.value:.3g}" if row.met else f"**{row.value:.3g}**"
-            lines.append(f"| {label} | {value} {row.unit} | {row.baseline} | {row.target} |")
+            value = f"{row.value:.3g}" if row.met or not with_targets else f"**{row.value:.3g}**"
+            lines.append(f"| {label} | {value} {row.unit} | {row.baseline} |" + f" {row.target} |" * with_targets)
     return "\n".join(lines) + "\n"
 
 
@@ -93,7 +96,8 @@ def main() -> int:
     if failed:
         print(f"failed: {', '.join(failed)}", file=sys.stderr)
     elif writes:
-        PAGE.write_text(TABLE.sub(lambda _: table(rows), PAGE.read_text(encoding="utf-8")), encoding="utf-8")
+        text = table(rows, with_targets=False)
+        PAGE.write_text(TABLE.sub(lambda _: text, PAGE.read_text(encoding="utf-8")), encoding="utf-8")
     return int(bool(failed))
 
 

@@ -21,7 +21,6 @@ from typing import Any
 
 import click
 import typer
-from rich.text import Text
 
 from edge.datasets import Dataset
 from edge.fleet.bundle import BundleSource
@@ -31,6 +30,7 @@ from edge.home import SiteFile
 from edge.runner.pods.config import PodConfig
 from fl import console, errors
 from fl.cli import build
+from fl.commands import _aliases
 from fl.commands.help import documented_names
 from fl.config import DOCUMENTED_KEYS, field_docs, names, toml
 from fl.config._bounds import field_ranges
@@ -110,7 +110,7 @@ FIELDS: Mapping[str, str] = {
     "repeats": "number of earlier suspensions since the run last made progress",
     "report": "resource use of training: device, precision, samples per second, peak memory, time, CPU time, energy",
     "resume_by_s": "when the run is resumed at the latest; Unix time, or 0 for no limit",
-    "rho": "zCDP cost of one reply; see [notation](../notation.md)",
+    "rho": "zCDP cost of one reply; see [notation](notation.md)",
     "round": "number of the round, from 1; 0 for the initial model",
     "round_offset": "added to the round numbers of secure aggregation from here on",
     "rounds": "number of planned rounds",
@@ -191,6 +191,7 @@ def _pages() -> Iterator[tuple[Path, str]]:
         "run-file.md": {"tables": _run_file, "tasks": _tasks, "strategies": _strategies},
         "scenarios.md": {"shipped": _shipped, "tables": _scenario, "presets": _presets},
         "commands.md": {"commands": _commands},
+        "compatibility.md": {"aliases": _earlier_names},
         "fleet-file.md": {"keys": _fleet_file, "site": _fleet_site, "bundle": _bundle_file},
         "exit-status.md": {"errors": _errors},
         "gateway.md": {"gateway": lambda: _keys(GatewayConfig)},
@@ -464,19 +465,32 @@ def _commands() -> str:
 def _walk(command: click.Command, path: str) -> Iterator[tuple[click.Command, str]]:
     yield command, path
     if isinstance(command, click.Group):
-        for name in sorted(command.commands):
-            yield from _walk(command.commands[name], f"{path} {name}")
+        for name, below in sorted(command.commands.items()):
+            yield from () if below.hidden else _walk(below, f"{path} {name}")
+    for flag, form in getattr(command, "_forms", {}).items():
+        yield form.command, f"{path} {flag}"
+
+
+def _earlier_names() -> str:
+    commands = [(f"`fl {earlier}`", f"`fl {visible}`") for earlier, visible in _aliases.COMMANDS.items()]
+    options = [
+        (f"`{earlier}`", f"`{visible}`", ", ".join(f"`fl {path}`" for path in paths))
+        for (earlier, visible), paths in _aliases.OPTIONS.items()
+    ]
+    return f"{_table(('earlier command', 'now'), commands)}\n\n{_table(('earlier option', 'now', 'of'), options)}"
 
 
 def _command(command: click.Command, path: str) -> str:
     context = click.Context(command, info_name=path, max_content_width=200)
-    pieces = [f"{'#' * (path.count(' ') + 2)} `{path}`", _plain(command.help)]
-    if isinstance(command, click.Group):
-        subs = sorted(command.commands.items())
+    pieces = [f"{'#' * min(path.count(' ') + 2, 5)} `{path}`", _plain(command.help)]
+    if subs := sorted((name, sub) for name, sub in getattr(command, "commands", {}).items() if not sub.hidden):
         listed = [(f"`{path} {name}`", _plain(sub.help).split("\n", 1)[0]) for name, sub in subs]
         pieces.append(_table(("command", "description"), listed))
     else:
-        usage = " ".join([path, *command.collect_usage_pieces(context)])
+        words = command.collect_usage_pieces(context)
+        if " --" in path and any(visible.startswith(f"{path[3:]} ") for visible in _aliases.COMMANDS.values()):
+            words.insert(0, words.pop())  # the last argument is the value of the form's option
+        usage = " ".join([path, *words])
         pieces.append(f"```\n{usage}\n```")
     helps = _helps(command)
     rows = [_parameter(parameter, helps) for parameter in command.params if not _is_left_out(parameter)]
@@ -527,7 +541,7 @@ def _kind(kind: Any) -> str:
 
 def _plain(help_text: str | None) -> str:
     """A help text without rich's markup."""
-    return Text.from_markup(inspect.cleandoc(help_text or "")).plain
+    return re.sub(r"\[dim\]|\[/\]", "", inspect.cleandoc(help_text or ""))
 
 
 # ---- errors and events ----

@@ -24,6 +24,41 @@ PACKAGES = re.findall(r"^## `([\w.]+)`$", (ROOT / API_INDEX).read_text(encoding=
 MERMAID = Path(sys.prefix, "mermaid.min.js")
 """Downloaded by ``make docs``. Without it, the theme loads Mermaid from a CDN."""
 
+MOVED = {
+    "how-to/air-gap-bundle": "how-to/operate-a-fleet",
+    "how-to/build-images": "how-to/install-a-site-on-kubernetes",
+    "how-to/collect-logs": "how-to/monitor-a-centre",
+    "how-to/compare-with-baselines": "how-to/evaluate-training",
+    "how-to/evaluation-split": "how-to/evaluate-training",
+    "how-to/fine-tune-a-chat-model": "how-to/train-large-models",
+    "how-to/forecast-a-run": "how-to/compare-runs",
+    "how-to/keep-client-state": "how-to/operate-a-flower-app",
+    "how-to/keep-site-state": "how-to/write-a-task",
+    "how-to/manage-pipelines-with-gitops": "how-to/automate-retraining",
+    "how-to/metrics-and-learning-rates": "how-to/evaluate-training",
+    "how-to/monitor-with-prometheus": "how-to/monitor-a-centre",
+    "how-to/notifications": "how-to/monitor-a-centre",
+    "how-to/organise-runs": "how-to/compare-runs",
+    "how-to/personalise-models": "how-to/choose-a-strategy",
+    "how-to/predict": "how-to/serve-a-model",
+    "how-to/read-a-report": "how-to/compare-runs",
+    "how-to/read-a-simulation": "how-to/compare-runs",
+    "how-to/resume-a-flower-app": "how-to/operate-a-flower-app",
+    "how-to/retention": "how-to/run-a-centre",
+    "how-to/run-tasks-at-a-site": "how-to/run-a-site",
+    "how-to/serve-at-a-site": "how-to/release-a-model",
+    "how-to/serve-with-kserve": "how-to/serve-on-kubernetes",
+    "how-to/simulate-a-flower-app": "how-to/use-a-flower-app",
+    "how-to/supply-app-dependencies": "how-to/operate-a-flower-app",
+    "how-to/use-kubeflow-pipelines": "how-to/automate-retraining",
+    "how-to/use-postgresql": "how-to/run-a-centre",
+    "how-to/use-the-flwr-cli": "how-to/use-a-flower-app",
+    "how-to/write-a-strategy": "how-to/choose-a-strategy",
+    "how-to/write-an-analysis": "how-to/federated-statistics",
+    "notation": "reference/notation",
+}
+"""Earlier addresses below ``docs``, each with the page and section to which it redirects."""
+
 
 def on_config(config: MkDocsConfig) -> None:
     """Build the navigation, and give headings the anchors that GitHub gives them."""
@@ -35,7 +70,8 @@ def on_config(config: MkDocsConfig) -> None:
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Replace the content of ``docs_dir`` by the repository's pages, the files they link to, and the API pages."""
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*/README.md")]
+    patterns = ("*.md", "docs/**/*.md", "examples/README.md", "examples/*/README.md", "benchmarks/README.md")
+    pages = [page for pattern in patterns for page in ROOT.glob(pattern)]
     linked = {
         (page.parent / target).resolve()
         for page in pages
@@ -55,6 +91,18 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 def on_page_markdown(markdown: str, **_: Any) -> str:
     """Turn the file name after a code block's language, which GitHub ignores, into the block's title."""
     return re.sub(r"^( *```\w+) (\S+)$", r'\1 title="\2"', markdown, flags=re.MULTILINE)
+
+
+def on_post_build(config: MkDocsConfig) -> None:
+    """Write a redirect at each earlier address."""
+    for earlier, moved in MOVED.items():
+        page, separator, section = moved.partition("#")
+        target = f"{'../' * earlier.count('/')}{page}.html{separator}{section}"
+        Path(config.site_dir, "docs", f"{earlier}.html").write_text(
+            f'<!doctype html><meta charset="utf-8"><meta http-equiv="refresh" content="0; url={target}">'
+            f'<title>Moved</title><a href="{target}">This page has moved.</a>\n',
+            encoding="utf-8",
+        )
 
 
 def _navigation() -> list[dict[str, Any]]:

@@ -35,6 +35,19 @@ def test_every_page_with_a_command_is_tested():
     assert {page for page in pages.pages() if any(is_for_here(command) for command, _ in steps(page))} - named == set()
 
 
+def test_the_readmes_program_learns(session):
+    (program,) = pages.fences("README.md", "python")
+    assert len(program.splitlines()) <= 10
+    assert float(session.python(program).split()[-1]) > 0.85
+
+
+def test_the_readmes_figures_are_the_measured_ones():
+    rows = [line.split("|", 2)[2] for line in pages.read("README.md").splitlines() if re.match(r"\| [A-Z]", line)]
+    figures = re.findall(r"\d[\d.]*", "".join(rows))
+    assert figures
+    assert set(figures) <= set(re.findall(r"\d[\d.]*", pages.read("docs/reference/performance.md")))
+
+
 def test_the_quickstart_simulates_a_run_and_writes_its_report(session):
     (run_file,) = pages.fences(QUICKSTART, "toml")
     (session.directory / "quickstart.toml").write_text(run_file)
