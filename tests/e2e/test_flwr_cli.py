@@ -14,7 +14,7 @@ from tests.support.uploads import needs_confinement
 
 pytestmark = [pytest.mark.federation, needs_confinement]
 
-PAGE = "docs/how-to/use-the-flwr-cli.md"
+PAGE = "docs/how-to/use-a-flower-app.md#use-flowers-cli"
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ import pytest
 from simulations.report.export import COLUMNS
 from tests.support import pages
 
-PAGE = "docs/how-to/read-a-simulation.md"
+PAGE = "docs/how-to/compare-runs.md#compare-simulations"
 
 
 def test_the_lines_of_the_guide_run(sweep: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -32,5 +32,5 @@ def test_the_lines_of_the_guide_run(sweep: Path, tmp_path: Path, monkeypatch: py
 
 
 def test_the_guide_has_every_column_of_a_frame() -> None:
-    page = pages.read(PAGE)
+    page = pages.read("docs/reference/report.md#exports")
     assert [name for name in COLUMNS if f"`{name}`" not in page] == []
