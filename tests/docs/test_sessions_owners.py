@@ -7,9 +7,10 @@ import pytest
 from fl.errors import NotNowError
 from fl.protocol.operations import Initialise
 from tests.support import approvals, egress, pages
-from tests.support.sessions import READER, also_installed
+from tests.support.sessions import READER, also_installed, steps
 
 POLICY = "docs/how-to/set-a-policy.md"
+TRIAL = f"{POLICY}#try-it-on-a-local-federation"
 EGRESS = "docs/how-to/review-what-left-a-site.md"
 APPROVALS = "docs/how-to/approve-studies.md"
 
@@ -47,4 +48,18 @@ def test_a_policy_allows_what_the_page_says(session):
         "fl site policy check --at 2026-01-05T12:00:00": lambda: (home / "policy.toml").write_text(policy),
         "fl site policy upgrade": lambda: (home / "policy.toml").write_text(unversioned),
     }
-    session.follow(POLICY, before=before)
+    session.follow(POLICY, before=before, without=[command for command, _ in steps(TRIAL)])
+
+
+@pytest.mark.federation
+@pytest.mark.timeout(600)
+def test_an_owner_restricts_a_local_site_and_sees_what_left_it(session):
+    home = ".fedfleet/sites/site-1"
+
+    def require_secure_aggregation():
+        policy = session.directory / home / "policy.toml"
+        policy.write_text(policy.read_text().replace("[secagg]\n# required", "[secagg]\nrequired"))
+
+    session.follow(TRIAL, before={f"fl site policy check --home {home}": require_secure_aggregation})
+    session.prepare("echo '[secagg]' >> examples/tabular/run.toml", "fl run start examples/tabular/run.toml")
+    assert " masked " in session.prepare(f"fl site log --last 1 --home {home}")

@@ -119,7 +119,7 @@ HEAD = """# The messages of one secure aggregation round
 This [round](../secagg/one-round.md) has four sites, a model of six parameters and one dropout.
 
 Every byte below comes from a real round, which a test runs and compares with this page. Messages consist of
-length-prefixed fields, shown one per line, with list items indented. See [the notation](../reference/notation.md) for symbols.
+length-prefixed fields, shown one per line, with list items indented. See [the notation](../reference/notation.md).
 """
 
 
