@@ -11,14 +11,15 @@ import pytest
 import tomli_w
 from sqlalchemy import select
 
+from fl.config import read_toml
 from fl.journal.event_log import load_state
 from fl.privacy.ledger import FILE
 from server.actions import Actions
 from server.actions.users import digest
 from server.home import Home
-from server.registry.registrar import Registrar
+from server.registry.registrar import Registrar, init_home
 from server.store.tables import Run
-from tests.support import members, old_release
+from tests.support import members, old_release, real_centre
 from tests.support.control_planes import OPERATOR
 from tests.support.real_centre import RealCentre
 
@@ -34,6 +35,14 @@ RUN = {
     "privacy": {"epsilon": 4.0, "max_dropouts": 0, "spare_rounds": 2_000},
 }
 POLICY = "version = 2\n\n[approvals]\nenabled = true\n\n[privacy]\nepsilon = 20.0\n"
+
+
+def init_old_home(home, config, **options):
+    """Initialise a centre without the key of ``[control]`` that 0.2.0 refuses."""
+    init_home(home, config, **options)
+    tables = read_toml(home.config_file)
+    del tables["control"]["standby_after_s"]
+    home.config_file.write_text(tomli_w.dumps(tables))
 
 
 def test_a_federation_is_upgraded_during_a_secure_run_and_goes_back(tmp_path, monkeypatch):
@@ -90,6 +99,7 @@ def test_a_federation_is_upgraded_during_a_secure_run_and_goes_back(tmp_path, mo
     for site in SITES:
         (state / site).mkdir()
         (state / site / "policy.toml").write_text(POLICY)
+    monkeypatch.setattr(real_centre, "init_home", init_old_home)
     centre = RealCentre(state, sites=3, pythons=(old, old))
     try:
         with contextlib.closing(Registrar(centre.home)) as registrar:
