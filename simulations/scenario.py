@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Any
 
 from fl.aggregation import data_checks
-from fl.config import load, located, read_toml, to_dict, unknown
+from fl.config import _keys, _keys_of, load, located, read_toml, to_dict, unknown
 from fl.data.partitioning import SplitConfig
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS, load_config
 from fl.metrics.thresholds import Interval
-from fl.runfile import RunConfig, options, privacy_defaults
+from fl.runfile import RunConfig, _tables, options, privacy_defaults
 from fl.runfile._effects import with_task_directions
 from fl.runfile._written import Written, dotted_keys, keys_in, written_of
 from fl.system.text import counted
@@ -175,13 +175,17 @@ class Scenario:
         Raises:
             ConfigError: On an unknown key (the hint names the closest), a wrong type, or a value out of its range.
         """
-        tables = dict(tables)
+        with _keys.suggesting(lambda: [*_tables.suggested_keys(tables), *_keys_of(Scenario)], tables):
+            return cls._from_respelled(_tables.respelled(tables))
+
+    @classmethod
+    def _from_respelled(cls, tables: dict[str, Any]) -> Scenario:
         tables |= tables.pop(SIMULATION, None) or {}
         written = keys_in(tables)
         added = [field.name for field in dataclasses.fields(cls) if field.name not in ("config", "defaulted")]
         for key in tables:
             if key not in RUN_TABLES and key not in added:
-                raise unknown("key", key, [*RUN_TABLES, *added])
+                raise _keys.unknown_key(key, "", {name: name for name in (*RUN_TABLES, *added)}, code="unknown_name")
         unset = [key for key in privacy_defaults.KEYS if _lookup(tables, key) is None]
         config = RunConfig.from_dict({key: tables.pop(key) for key in RUN_TABLES if key in tables})
         resolved = config.to_dict()
@@ -189,6 +193,8 @@ class Scenario:
         sweep = tables.pop("sweep", {})
         if not isinstance(sweep, Mapping):
             raise ConfigError(f"sweep is {sweep!r}, must be a table")
+        axes = Sweep.from_dict(sweep).to_dict()
+        sweep = _keys.respelled(axes, {**_keys_of(Scenario), **_tables.own_keys(resolved, axes)})
         for key, kind in (("devices", DeviceConfig), ("links", LinkConfig), ("hostile", HostileConfig)):
             if key in tables:
                 tables[key] = _entries(key, kind, tables[key])
@@ -296,6 +302,7 @@ class Scenario:
             ConfigError: If a key is unknown or a value is invalid.
         """
         tables = copy.deepcopy(self.to_dict())
+        settings = _keys.respelled(settings, _tables.own_keys(tables, settings))
         keeps_strategy = "strategy.name" not in settings and any(key.startswith("strategy.") for key in settings)
         for key, value in () if keeps_strategy else self.defaulted.items():
             table, _, name = key.rpartition(".")

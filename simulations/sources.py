@@ -85,7 +85,9 @@ def find(what: str) -> Source:
         try:
             path = scenarios.shipped_file(what)
         except ConfigError as err:
-            if path.exists() or (err.hint or "").startswith("did you mean"):
+            if path.exists():
+                raise ConfigError(f"{path} is not a TOML file", hint="a run file's name ends in .toml") from err
+            if (err.hint or "").startswith("did you mean"):
                 raise
             raise ConfigError(f"{err.message}, and no such file or directory", hint=err.hint) from err
     return Source(Scenario.from_file(path), path.resolve().parent)
@@ -96,7 +98,7 @@ def _of_journal(directory: Path) -> Scenario:
     if AppRun.load(directory):
         raise JournalError(
             f"{directory} is the journal of a Flower app, which the simulator cannot resume or repeat",
-            hint="pass the app's directory to fl sim run; the same --seed and --sites give the same result",
+            hint="pass the app's directory to fl sim run; the same --seed and --num-sites give the same result",
         )
     if scenarios.is_simulation(directory):
         return Scenario.from_journal(directory)
@@ -154,7 +156,9 @@ def destination(source: Source, scenario: Scenario, out: Path | None, *, resume:
     if AppRun.load(out):
         raise JournalError(f"{out} is the journal of a Flower app", hint="pass a new directory to --out")
     if load_state(out).status == "completed":
-        raise JournalError(f"the run in {out} is already complete", hint=f"fl sim report {shlex.quote(str(out))}")
+        raise JournalError(
+            f"the run in {out} is already complete", hint=f"fl sim compare --report {shlex.quote(str(out))}"
+        )
     if not resume:
         raise JournalError(f"{out} contains an unfinished run", hint="use --resume, or a different --out")
     if different := differences(Scenario.from_journal(out), scenario):

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import datetime
-import difflib
 import functools
 import itertools
 import math
@@ -22,7 +21,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
-from fl.config import names
+from fl.config import _keys, names
 from fl.config._fields import is_required
 from fl.config.toml import Retyped, RetypedBool, RetypedFloat, RetypedInt
 from fl.config.toml import read_toml as read_toml
@@ -63,11 +62,19 @@ def load(cls: type[T], values: Mapping[str, Any], *, table: str = "") -> T:
     Args:
         cls: A dataclass whose fields are the keys; a field that is itself a dataclass is a sub-table.
         values: The table.
-        table: Its dotted name, for messages; empty at the top of a file.
+        table: Its dotted name, for messages; empty at the top of a file, where American spellings are converted.
 
     Raises:
         ConfigError: On an unknown or missing key, a wrong type, or a value out of its range.
     """
+    if table:
+        return _load(cls, values, table)
+    keys = _keys_of(typing.cast(type, cls))
+    with _keys.suggesting(lambda: keys, values):
+        return _load(cls, _keys.respelled(values, keys), table)
+
+
+def _load(cls: type[T], values: Mapping[str, Any], table: str) -> T:
     assert dataclasses.is_dataclass(cls)
     hints = type_hints(cls)
     fields = {field.name: field for field in dataclasses.fields(cls) if field.init}
@@ -75,7 +82,7 @@ def load(cls: type[T], values: Mapping[str, Any], *, table: str = "") -> T:
     arguments = {}
     for key in values:
         if key not in fields and key not in documented:
-            raise _unknown_key(table, str(key), sorted(documented))
+            raise _keys.unknown_key(str(key), table, {name: key for key, name in documented.items()})
     for key, value in values.items():
         name = documented.get(key, key)
         if name != key and name in values:
@@ -118,24 +125,24 @@ def to_dict(config: Any) -> dict[str, Any]:
 
 def unknown(kind: str, name: str, known: Iterable[str]) -> ConfigError:
     """Return the error for an unknown name, with the closest known name as the hint."""
-    known = sorted(known)
-    close_matches = difflib.get_close_matches(name, known, n=1, cutoff=0.6)
-    hint = f"did you mean {close_matches[0]}?" if close_matches else f"known: {', '.join(known) or 'none'}"
+    close = _keys.closest(name, known := sorted(known))
+    hint = f"did you mean {close}?" if close else f"known: {', '.join(known) or 'none'}"
     return ConfigError(f"unknown {kind} {name}", hint=hint, code="unknown_name")
 
 
-def _unknown_key(table: str, key: str, known: list[str]) -> ConfigError:
-    """Like ``unknown``, but compare the keys without their table's name, which would make all of them similar."""
-    parts = set(key.lower().split("_")) - {"s"}
-    related = [name for name in known if parts & {*name.split("_"), "".join(word[:1] for word in name.split("_"))}]
-    close = difflib.get_close_matches(key.lower(), known, 1, 0.65) or difflib.get_close_matches(key, related, 1, 0)
-    names = ", ".join(dotted(table, name) for name in close or known) or "none"
-    return ConfigError(
-        f"unknown key {dotted(table, key)}",
-        hint=f"did you mean {names}?" if close else f"known: {names}",
-        code="unknown_key",
-        key=dotted(table, key),
-    )
+@functools.cache
+def _keys_of(cls: Any, table: str = "", parents: tuple[type, ...] = ()) -> _keys.Keys:
+    """Return the documented keys of a config class and of its sub-tables."""
+    keys: dict[str, Any] = {}
+    for field in (field for field in dataclasses.fields(cls) if field.init):
+        key, members = dotted(table, DOCUMENTED_KEYS.get(field.name, field.name)), [type_hints(cls)[field.name]]
+        for member in members:  # grows, to reach the items of an optional list
+            members += get_args(member) if get_origin(member) in (Union, types.UnionType, Literal, tuple, list) else ()
+        tables: list[Any] = [member for member in members if dataclasses.is_dataclass(member) and member not in parents]
+        keys[key] = tables + [member for member in members if isinstance(member, str) and str not in members]
+        for member in tables:
+            keys |= _keys_of(member, key, (*parents, cls))
+    return keys
 
 
 @contextlib.contextmanager

@@ -14,6 +14,7 @@ Shape letters: N examples, C classes.
 from __future__ import annotations
 
 import contextvars
+import difflib
 import itertools
 import math
 from collections import defaultdict
@@ -131,7 +132,7 @@ def check(names: Sequence[str], task: Mapping[str, Any]) -> None:
             raise ConfigError(f"the metric {name} does not apply to the task {task['name']}", hint=hint)
         if name not in known:
             error = unknown("metric", name, known)
-            is_near = error.hint is not None and error.hint.startswith("did you mean")
+            is_near = "did you mean" in str(error.hint) and difflib.get_close_matches(name, known)  # not dice_f1
             if not is_own or is_near or not name.isidentifier():
                 raise error
         elif not is_own and (name in REGRESSION_METRICS) != _is_regression(task):

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config import check_range, load, read_toml, to_dict
+from fl.config import _keys, check_range, load, read_toml, to_dict
 from fl.config._fields import field_values
 from fl.config._run_kinds import RunKind, kind_of
 from fl.config._task_specs import analysis_spec, spec_of
@@ -91,7 +91,7 @@ class RunConfig(_written.RemembersKeys):
 
     Unless it protects whole sites, it changes the default of ``run.rounds`` to 100. If the run file sets neither
     ``[strategy]`` nor ``training.learning_rate``, the defaults are also ``fedadam``, a ``training.learning_rate`` of 1,
-    and a ``server_learning_rate`` and ``privacy.clip`` that suit the model; ``fl privacy plan`` shows them.
+    and a ``server_learning_rate`` and ``privacy.clip`` that suit the model; ``fl run privacy`` shows them.
     """
 
     journal: JournalConfig = dataclasses.field(default_factory=JournalConfig)
@@ -118,6 +118,7 @@ class RunConfig(_written.RemembersKeys):
             name = getattr(self, table).get("name")
             if not isinstance(name, str) or not name:
                 raise ConfigError(f"{table}.name is missing", hint=f'[{table}]\nname = "…"')
+        object.__setattr__(self, "task", _tables.respelled({"task": self.task})["task"])
         if self.measure:
             object.__setattr__(self, "analysis", None)
             object.__setattr__(self, "labels", None)
@@ -307,11 +308,12 @@ class RunConfig(_written.RemembersKeys):
         Raises:
             ConfigError: On an unknown key, a wrong type, or a value out of its range.
         """
-        note, values = _tables.ignored_note(values), _tables.deployed(values)
+        note, values = _tables.ignored_note(values), _tables.respelled(_tables.deployed(values))
         training = values.get("training")
         if isinstance(training, Mapping) and "personalisation" in training:
             raise ConfigError("training.personalisation is not a run file key", hint="use the table [personalisation]")
-        config = load(cls, privacy_defaults.resolve(_without_disabled(values)))
+        with _keys.suggesting(lambda: _tables.suggested_keys(values), values):
+            config = load(cls, privacy_defaults.resolve(_without_disabled(values)))
         object.__setattr__(config, "_written", _written.keys_in(values))
         if config.analysis:
             analysis_rules.check_written(values)

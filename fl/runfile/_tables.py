@@ -7,12 +7,40 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from fl.config import DOCUMENTED_KEYS
+from fl.config import DOCUMENTED_KEYS, _keys, _keys_of
 from fl.config.toml import parse_toml
 from fl.errors import ConfigError
 from fl.runfile import privacy_defaults
+from fl.tasks import registry
 
 SIMULATION_TABLES = ("population", "split", "devices", "links", "faults", "hostile", "engine", "scenario", "sweep")
+
+_TASK_KEYS: _keys.Keys = {"task": [dict], "task.centre": [], "task.centred": [], "task.normalisation": []}
+"""The options of built-in tasks that have an American spelling, listed so that a run file loads without the tasks."""
+
+
+def own_keys(tables: Mapping[str, Any], settings: Mapping[str, Any] | None = None) -> _keys.Keys:
+    """Return the keys to respell in a run file, and in the overrides or sweep axes that may replace its task."""
+    from fl.runfile import RunConfig
+
+    chosen = (settings or {}).get("task.name") or (settings or {}).get("task") or tables.get("task")
+    names = [it.get("name") if isinstance(it, Mapping) else it for it in (chosen if type(chosen) is list else [chosen])]
+    return {**_keys_of(RunConfig), **(_TASK_KEYS if all(str(name) in registry.BUILT_IN for name in names) else {})}
+
+
+def respelled(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run file's tables with fedfleet's own names in British spelling."""
+    return dict(_keys.respelled(tables, own_keys(tables)))
+
+
+def suggested_keys(tables: Mapping[str, Any]) -> list[str]:
+    """Return the keys that a hint may name, with the options of the file's task and strategy if they are built in."""
+    from fl.strategies.registry import STRATEGIES
+
+    names = {key: str(table.get("name")) for key, table in tables.items() if isinstance(table, Mapping)}
+    task, strategy = names.get("task", ""), names["strategy"] if names.get("strategy") in STRATEGIES else "fedavg"
+    options = _keys_of(registry._import(registry.BUILT_IN[task]), "task") if task in registry.BUILT_IN else ()
+    return [*own_keys({}), *_keys.SYNONYMS, *options, *_keys_of(STRATEGIES[strategy], "strategy")]
 
 
 def deployed(tables: Mapping[str, Any]) -> dict[str, Any]:
@@ -37,6 +65,8 @@ def overridden(tables: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[
     Raises:
         ConfigError: As ``put`` does.
     """
+    keys = own_keys(tables, overrides)
+    tables, overrides = _keys.respelled(tables, keys), _keys.respelled(overrides, keys)
     if "strategy.name" not in overrides and any(key.startswith("strategy.") for key in overrides):
         tables = {"strategy": {"name": "fedavg"}, **privacy_defaults.resolve(tables)}
     changed = copy.deepcopy(dict(tables))

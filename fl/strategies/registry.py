@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config import load, plugins, unknown
+from fl.config import _keys, _keys_of, load, plugins, unknown
 from fl.errors import ConfigError
 from fl.strategies.averaging import FedAvg, FedProx
 from fl.strategies.base import Strategy
@@ -61,10 +61,13 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | N
         return load(cls, options, table="strategy") if dataclasses.is_dataclass(cls) else _without_options(cls, options)
     if name not in STRATEGIES:
         error = unknown("strategy", name, STRATEGIES)
-        is_near = error.hint is not None and error.hint.startswith("did you mean")
-        more = "" if is_near else "; a custom strategy is written as my_module:MyStrategy"
+        if (method := name.lower()) in ("fedbn", "fedper", "ditto", "finetune"):
+            raise ConfigError(error.message, hint=f'set personalisation.method = "{method}" instead')
+        more = "" if "did you mean" in str(error.hint) else "; a custom strategy is written as my_module:MyStrategy"
         raise ConfigError(error.message, hint=f"{error.hint}{more}")
-    return load(STRATEGIES[name], options, table="strategy")
+    elsewhere = [key for key in _keys.SYNONYMS if not key.startswith("strategy.")]
+    with _keys.suggesting(lambda: [*_keys_of(STRATEGIES[name], "strategy"), *elsewhere], {}):
+        return load(STRATEGIES[name], options, table="strategy")
 
 
 def _without_options(cls: type[Strategy], options: Mapping[str, Any]) -> Strategy:

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config import _task_specs, load, plugins, unknown
+from fl.config import _keys, _keys_of, _task_specs, load, plugins, unknown
 from fl.errors import ConfigError, TaskError
 from fl.tasks import _unsupported
 from fl.tasks._inline import naming
@@ -44,12 +44,12 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | N
         cls = plugins.find_class(name, base, "task", search_path=search_path, error=TaskError)
     else:
         error = unknown("task", name, BUILT_IN)
-        is_near = error.hint is not None and error.hint.startswith("did you mean")
-        more = "" if is_near else "; a custom task is written as my_module:MyTask"
+        more = "" if "did you mean" in str(error.hint) else "; a custom task is written as my_module:MyTask"
         raise ConfigError(error.message, hint=f"{error.hint}{more}")
     if name in ANALYSES:
         _unsupported.check_keys(name, options, [field.name for field in dataclasses.fields(cls)])
-    task = load(cls, options, table="task")
+    with _keys.suggesting(lambda: [*_keys_of(cls, "task"), *_keys.SYNONYMS], {}):
+        task = load(cls, options, table="task")
     return _resolve_paths(task, search_path) if search_path else task
 
 

@@ -12,13 +12,14 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
-from fl.config import check_range, check_site_name, dotted, load, located, names, to_dict
+from fl.config import _keys, _keys_of, check_range, check_site_name, dotted, load, located, names, to_dict
 from fl.config._bounds import Range, check_bounds
 from fl.config.toml import MAX_DEPTH
 from fl.errors import ConfigError
 from fl.runfile import RunConfig, _tables
 from fl.serving.release import MAX_SHADOW_S, Limits
 from fl.system.text import counted
+from server.settings.gate import Gate
 from server.settings.schedule import Schedule, check_time_zone
 
 MAX_DEFINITION_BYTES = 256 * 1024
@@ -92,7 +93,7 @@ class PipelineConfig:
     """Seconds after a scheduled time within which its execution may still start. Unset: no deadline."""
 
     suspend: bool = False
-    """Whether the pipeline is suspended. ``fl pipeline resume`` cannot override ``true``."""
+    """Whether the pipeline is suspended. ``fl pipeline suspend --undo`` cannot override ``true``."""
 
     min_new_data: Annotated[int | float | None, Range(above=0, at_most=1_000_000_000_000)] = None
     """Skip the execution unless the sites' data grew by this much since the last training: a fraction (``0.05``) or a
@@ -124,6 +125,9 @@ class PipelineConfig:
     file's directory. Responses have each file's SHA-256 instead."""
 
     def __post_init__(self) -> None:
+        for key, keys in (("run", _tables.own_keys(self.run or {})), ("gate", _keys_of(Gate))):
+            with located(key):
+                object.__setattr__(self, key, _keys.respelled(getattr(self, key), keys))
         if not all(isinstance(text, str) for text in (self.code or {}).values()):
             raise ConfigError("code must map the path of each file to its content in Base64")
         if len(self.description) > MAX_DESCRIPTION or not self.description.isprintable():
