@@ -2,7 +2,7 @@
 #
 #   docker build -f Containerfile --build-arg IMAGE=site-torch -t fl-site-torch .
 #
-# See docs/how-to/build-images.md. images/build.sh uses this file too, with wheels that it has collected beforehand.
+# See docs/how-to/install-a-site-on-kubernetes.md. images/build.sh uses this file too, with wheels that it has collected beforehand.
 
 # server, site, site-torch, site-cuda, site-cuda12, site-jetson or serving. images/wheels.py lists the packages of each.
 ARG IMAGE=site

@@ -75,7 +75,7 @@ FIELDS: Mapping[str, str] = {
     "effort": "with `round.work` and `[secagg]`: each site's work as a multiple of `training.epochs`",
     "epsilon": "upper bound on the run's privacy loss so far",
     "fedfleet": "version that wrote it",
-    "fingerprint": "of the site's data, if its [split](../how-to/evaluation-split.md) is not stable",
+    "fingerprint": "of the site's data, if its [split](../how-to/evaluate-training.md#the-trainevaluation-split) is not stable",
     "fold_s": "aggregation time in seconds",
     "format": "version of the journal's format",
     "host": "host name",
@@ -310,6 +310,8 @@ def _keys(cls: type) -> str:
 def _key_rows(cls: type) -> Iterator[tuple[str, str, str, str, str]]:
     docs, hints, ranges = field_docs(cls), typing.get_type_hints(cls), _ranges(cls)
     for field in dataclasses.fields(cls):
+        if docs[field.name].startswith("Internal:"):
+            continue
         default = "required" if is_required(field) else _value(default_of(field))
         key = DOCUMENTED_KEYS.get(field.name, field.name)
         yield f"`{key}`", _type(hints[field.name]), default, ranges.get(key, ""), docs[field.name]

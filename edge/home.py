@@ -181,14 +181,14 @@ class SiteFile:
 
     standby_after_s: NonNegative = 300.0
     """Time without a run after which the site stops its runner and SuperNode until the next message
-    ([standby](../how-to/run-tasks-at-a-site.md#standby)); 0 never stops them."""
+    ([standby](../how-to/run-a-site.md#standby)); 0 never stops them."""
 
     data_parallel: bool | int = False
     """Whether a task [trains on all visible GPUs](../how-to/use-gpus.md#train-on-several-gpus). A number sets the
     number of processes, also on a CPU."""
 
     serving: ServingSettings = dataclasses.field(default_factory=ServingSettings)
-    """The [model server](../how-to/serve-at-a-site.md). Relative paths start at the state directory."""
+    """The [model server](../how-to/release-a-model.md#serve-released-models-at-a-site). Relative paths start at the state directory."""
 
     def __post_init__(self) -> None:
         check_site_name(self.id)

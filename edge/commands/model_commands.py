@@ -26,7 +26,7 @@ def status(
     home: HomeOption = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show the server's address, and each model's versions and drift."""
+    """Show the serving address, and each model's versions and drift."""
     from edge.serving import owner
     from edge.serving._summary import serving_summary
 

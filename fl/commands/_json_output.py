@@ -7,7 +7,6 @@ import csv
 import io
 import json
 import re
-import tomllib
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -27,6 +26,12 @@ def _predictions(text: str) -> dict[str, Any]:
     return {"rows": [{key: cell(key, row[key]) for key in row} for row in csv.DictReader(io.StringIO(text))]}
 
 
+def _tables(text: str) -> dict[str, Any]:
+    from fl.config.toml import parse_toml
+
+    return parse_toml(text, "the result")
+
+
 def _message(text: str) -> dict[str, str]:
     return {"message": text.strip()}
 
@@ -34,17 +39,17 @@ def _message(text: str) -> dict[str, str]:
 READERS: Mapping[str, Callable[[str], object]] = {
     "audit export": lambda text: [json.loads(line) for line in text.split("\n") if line],
     "chart path": lambda text: {"paths": text.splitlines()},
-    "data scale": tomllib.loads,
+    "data scale": _tables,
     "example copy": lambda text: {"path": text.strip()},
-    "model key": tomllib.loads,
+    "model key": _tables,
     "model predict": _predictions,
     "roster init": lambda text: {"key": text.strip()},
     "run log": lambda text: {"lines": text.splitlines()},
     "site model accept": _message,
     "site model reset-baseline": _message,
     "site model rollback": _message,
-    "site policy template": tomllib.loads,
-    "site policy upgrade": tomllib.loads,
+    "site policy template": _tables,
+    "site policy upgrade": _tables,
 }
 """By a command's registered name, the function that converts its stdout."""
 

@@ -291,7 +291,7 @@ def audit(
 def spent(directory: JournalDirectory, as_json: AsJson = False) -> None:
     """Show the privacy budget that a run has spent.
 
-    This is the server's accounting. The privacy ledgers of the sites are authoritative.
+    This is the centre's accounting. The privacy ledgers of the sites are authoritative.
     """
     from fl.aggregation.private import epsilon_so_far, terms_of
     from fl.journal.event_log import load_config, load_state

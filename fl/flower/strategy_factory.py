@@ -55,7 +55,7 @@ def _check_site_options(strategy: Strategy, name: str) -> None:
     if extra := [key for key in strategy.site_options() if key not in known and key not in NOT_TRAINING]:
         raise ConfigError(
             f"strategy {name}: site_options returns {extra[0]!r}, which is not a key of [training]",
-            hint="make it an option of the task, or send it with site_variables; see docs/how-to/write-a-strategy.md",
+            hint="make it an option of the task, or send it with site_variables; see docs/how-to/choose-a-strategy.md",
         )
 
 

@@ -256,7 +256,7 @@ class SumLanded(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class PrivacyPaid(Event):
-    """A private attempt is about to start: its zCDP cost, and the server's total ε. The sites' ledgers are binding.
+    """A private attempt is about to start: its zCDP cost, and the centre's total ε. The sites' ledgers are binding.
 
     For a Flower app it follows the attempt, and has only ε.
     """

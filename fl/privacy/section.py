@@ -28,7 +28,7 @@ class PrivacySection:
 
     mode: Mode = "distributed"
     """Who adds the noise. ``distributed``: the sites together, under the masks of ``[secagg]``. ``local``: each site
-    adds all of it, which needs no trust but more records. ``central``: the server, in simulations only."""
+    adds all of it, which needs no trust but more records. ``central``: the centre, in simulations only."""
 
     clip: Positive = 0.5
     """The L2 norm to which each record's gradient, or each site's update, is clipped. The result is divided by it.

@@ -84,7 +84,7 @@ class RunConfig(_written.RemembersKeys):
     one, otherwise about a fifth of the examples. Analyses other than ``gbdt`` hold out nothing by default."""
 
     secagg: SecAggSection | None = None
-    """Secure aggregation: the server learns the sum of the updates and nothing else. Without the table it is off."""
+    """Secure aggregation: the centre learns the sum of the updates and nothing else. Without the table it is off."""
 
     privacy: PrivacySection | None = None
     """Differential privacy: bounds what the run reveals about one record. Without the table it is off.

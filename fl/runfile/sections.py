@@ -166,8 +166,8 @@ class EvaluationConfig:
     overrides the task's ``metric_directions``. Unset: the direction is guessed from the name, and shown as a guess."""
 
     split: Literal["hash", "position"] | None = None
-    """How sites choose their evaluation examples: by a hash of each example's identity, or by position as earlier
-    releases did. Unset: the method of ``run.initial_model`` if there is one, otherwise ``hash``."""
+    """How sites choose their evaluation examples: by a hash of each example's identity, or by position.
+    Unset: the method of ``run.initial_model`` if there is one, otherwise ``hash``."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "evaluation.")
@@ -337,7 +337,8 @@ class MeasureSection:
             )
         if self.question == "vote" and len(self.models) > 1:
             raise ConfigError(
-                f"measure.models names {len(self.models)} models, but a vote takes one", hint="use fl model vote"
+                f"measure.models names {len(self.models)} models, but a vote takes one",
+                hint="use fl model evaluate --vote",
             )
         if self.model_options is not None and len(self.model_options) != len(self.models):
             raise ConfigError("measure.model_options must have one table for each of measure.models")

@@ -24,7 +24,7 @@ class Thresholds:
     """Sites that advertised keys: |U1|."""
 
     corrupt: int
-    """n_c: how many may collude with the server."""
+    """n_c: how many may collude with the centre."""
 
     threshold: int
     """t: the number of shares, and of signatures, needed to unmask."""

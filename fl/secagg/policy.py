@@ -27,7 +27,7 @@ class SitePolicy:
     the centre still reads this site's own estimate."""
 
     min_cohort: PositiveInt = 1
-    """Minimum cohort size of an unmasked round. The server reports the size and could lie. With secure aggregation
+    """Minimum cohort size of an unmasked round. The centre reports the size and could lie. With secure aggregation
     ``min_sites`` applies instead, which the protocol enforces."""
 
     min_sites: Annotated[int, Range(at_least=MIN_SITES)] = MIN_SITES

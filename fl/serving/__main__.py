@@ -32,7 +32,8 @@ def parse_arguments(argv: Sequence[str]) -> Settings:
         elif hint is bool:
             parser.add_argument(option, action="store_true", help=doc)
         else:
-            parser.add_argument(option, type=(get_args(hint) or [hint])[0], default=field.default, help=doc)
+            names = [option, "--client-tokens"] if field.name == "token_file" else [option]  # as fl model serve has it
+            parser.add_argument(*names, type=(get_args(hint) or [hint])[0], default=field.default, help=doc)
     return Settings(**vars(parser.parse_args(argv)))
 
 

@@ -89,7 +89,7 @@ class TrainingConfig:
     """Weight of each class in the training loss, in the order of the model's outputs.
 
     ``balanced`` gives each class the same total weight: all examples / (number of classes × examples of the class),
-    over all sites. They are counted before the first round; with ``[secagg]``, the server learns only the totals.
+    over all sites. They are counted before the first round; with ``[secagg]``, the centre learns only the totals.
     With ``[privacy]`` the weights must be listed, and only their ratios matter.
     """
 

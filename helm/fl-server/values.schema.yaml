@@ -23,7 +23,7 @@ properties:
     description: The roster signing key, which determines the sites that take part in secure aggregation. Used only when the state directory is first created.
     properties:
       publicKey: {type: string, pattern: "^([0-9a-fA-F]{64})?$", default: "", description: "Public half of a roster signing key kept on another machine, as printed by `fl server roster --init`."}
-      keyHere: {type: boolean, default: false, description: "Keep the signing key in the volume instead. Anyone who controls the server can then add sites."}
+      keyHere: {type: boolean, default: false, description: "Keep the signing key in the volume instead. Anyone who controls the centre can then add sites."}
   settings: {type: object, additionalProperties: true, default: {}, description: "Extra `server.toml` settings, by table and key: `{gateway: {calls_per_s: 100}}`. Do not put secrets here."}
   listen: {type: string, default: "0.0.0.0", description: "Address on which all ports listen; `[::]` accepts IPv4 and IPv6 if nodes have IPv6."}
   storage:

@@ -42,7 +42,7 @@ enrolment:
 rosterAuthority:
   # Public half of a roster signing key kept on another machine, as printed by `fl server roster --init`.
   publicKey: ""
-  # Keep the signing key in the volume instead. Anyone who controls the server can then add sites.
+  # Keep the signing key in the volume instead. Anyone who controls the centre can then add sites.
   keyHere: false
 
 # Extra `server.toml` settings, by table and key: `{gateway: {calls_per_s: 100}}`. Do not put secrets here.

@@ -25,7 +25,7 @@ def demo(
     seed: Annotated[int, typer.Option(help="Random seed.")] = SEED,
     home: Annotated[Path | None, typer.Option(help="State directory. [dim]default: .fedfleet[/]")] = None,
     no_secagg: Annotated[
-        bool, typer.Option("--no-secagg", help="Disable secure aggregation: faster, but the server sees each update.")
+        bool, typer.Option("--no-secagg", help="Disable secure aggregation: faster, but the centre sees each update.")
     ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
 ) -> None:

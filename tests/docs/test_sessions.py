@@ -9,15 +9,15 @@ import pytest
 from tests.support import pages
 from tests.support.sessions import compared, is_for_here, listen_here, steps, write_ward
 
-CENTRE = ["docs/how-to/enrol-and-revoke-sites.md", "docs/how-to/run-a-centre.md"]
-REPORTS = ["docs/how-to/read-a-report.md", "docs/how-to/read-a-simulation.md"]
+REPLICAS = "docs/how-to/run-a-centre.md#run-api-replicas-for-high-availability"
+REPORT = "docs/how-to/compare-runs.md#read-a-report"
 TABLES = "docs/how-to/tabular-data.md"
-QUESTIONS = ["docs/how-to/federated-statistics.md", "docs/how-to/model-registry.md"]
-WATCHED = ["docs/how-to/notifications.md", "docs/how-to/monitor-with-prometheus.md"]
-ORGANISE = "docs/how-to/organise-runs.md"
-FORECAST = "docs/how-to/forecast-a-run.md"
+QUESTIONS = ["docs/how-to/federated-statistics.md#query-the-sites", "docs/how-to/model-registry.md"]
+WATCHED = "docs/how-to/monitor-a-centre.md"
+ORGANISE = "docs/how-to/compare-runs.md#tag-sort-and-compare-runs"
+FORECAST = "docs/how-to/compare-runs.md#forecast-a-run"
 QUICKSTART = "docs/quickstart.md"
-RETENTION = "docs/how-to/retention.md"
+RETENTION = "docs/how-to/run-a-centre.md#delete-old-runs"
 
 
 def test_words_are_compared_and_figures_are_not():
@@ -66,7 +66,7 @@ def test_tabular_training_analytics_and_the_model_registry_work_as_the_pages_say
     session.names |= {"20261126-121541-digits": run.name, " 12 ": " 1 ", " run.toml": " examples/tabular/run.toml"}
     monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
     monkeypatch.setenv("MLFLOW_TRACKING_URI", (session.directory / "mlruns").as_uri())
-    session.follow(REPORTS[0], without=["fl run report"])
+    session.follow(REPORT, without=["fl run report"])
     gate = next(text for _, name, text in pages.blocks(QUESTIONS[1]) if name == "gate.toml")
     (session.directory / "gate.toml").write_text(gate)
     session.prepare("fl model promote 1 production")
@@ -91,12 +91,11 @@ def test_monitoring_sign_in_and_enrolment_work_as_the_pages_say(postgres, collec
     monkeypatch.setenv("FEDFLEET_STORE_URL", postgres.database())
     session.names |= {"127.0.0.1:4318": collector, "authorities.pem": ".fedfleet/server/control/authorities.pem"}
     session.prepare(f"fl server init --address {session.places['fl.example.org:8443']} --roster-key-here")
-    listen_here(session, pages.fences(WATCHED[1], "toml")[0].replace("/etc/fedfleet", session.names["/etc/fedfleet"]))
-    for page in WATCHED:
-        session.follow(page)
+    listen_here(session, pages.fences(WATCHED, "toml")[0].replace("/etc/fedfleet", session.names["/etc/fedfleet"]))
+    session.follow(WATCHED)
     session.beside[-1].until("the control plane is at")
     session.follow("docs/how-to/authentication.md", without=["fl server audit"])  # the page shows an idle centre's log
-    session.follow(CENTRE[1], without=["fl server up", "fl site", "fl run", "fl server backup", "fl server restore"])
+    session.follow(REPLICAS)
 
     def approve():
         joining = session.beside[-1]

@@ -2,7 +2,7 @@
 
 ``apps/contract`` runs on plain Flower, as the reference, in the simulator, and on one federation per route. There,
 ``queued`` gets all layers of the Grid; ``uploaded`` is also confined; ``bystander`` is submitted to SuperLink and only
-shares the sites. Each expectation that depends on the Grid is a difference that ``docs/coming-from-flower.md`` lists.
+shares the sites. Each expectation that depends on the Grid is a difference that ``docs/design/flower-apps.md`` lists.
 """
 
 import json

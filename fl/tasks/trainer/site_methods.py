@@ -33,6 +33,6 @@ def check_method(method: str, task: Task | None, training: TrainingConfig, *, is
     elif task and not overrides(task, "strategy_hooks"):
         raise ConfigError(
             f"the strategy sends variables, but the task {type(task).__name__} would ignore them",
-            hint="implement the task's strategy_hooks method; see docs/how-to/write-a-strategy.md",
+            hint="implement the task's strategy_hooks method; see docs/how-to/choose-a-strategy.md",
             public=True,
         )
