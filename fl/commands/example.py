@@ -1,14 +1,16 @@
 """``fl example``: lists and copies the examples that are installed with fedfleet."""
 
-from __future__ import annotations
-
+import contextlib
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_rows
 from fl.errors import ConfigError
 from fl.system import resources
 from fl.system.files import storage_error
@@ -17,35 +19,50 @@ app = typer.Typer(help="List and copy the bundled examples.", no_args_is_help=Tr
 
 
 @app.command("list")
-def list_examples() -> None:
+def list_examples(as_json: AsJson = False) -> None:
     """List the examples."""
     rows = [(name, _title(resources.folder("examples") / name)) for name in resources.names("examples")]
-    console.print_table(("example", "description"), rows)
+    result = [{"name": name, "description": title} for name, title in rows]
+    print_rows(result, ("example", "description"), rows, as_json=as_json)
 
 
 @app.command()
 def copy(
-    name: Annotated[str, typer.Argument(help="The example; see fl example list.")],
+    name: Annotated[str, typer.Argument(help="The example; see fl init.")],
     to: Annotated[
         Path | None, typer.Argument(metavar="[DIR]", help="The directory to create. [dim]default: examples/NAME[/]")
     ] = None,
 ) -> None:
     """Copy an example into a new directory, and print its path."""
+    console.out.print(str(_copy(name, to)), markup=False, soft_wrap=True)
+
+
+def _copy(name: str, to: Path | None) -> Path:
     known = resources.names("examples")
     if name not in known:
         raise ConfigError(f"unknown example {name}", hint=f"available: {', '.join(known)}")
     to = to or Path("examples") / name
     if to.exists():
-        raise ConfigError(f"{to} already exists", hint=f"choose another directory: fl example copy {name} DIR")
-    part = to.with_name(f".{to.name}.part")
+        raise ConfigError(f"{to} already exists", hint=f"choose another directory: fl init examples/{name} DIR")
+    with _staged(to) as part:
+        shutil.copytree(resources.folder("examples") / name, part, ignore=shutil.ignore_patterns("__pycache__"))
+    return to
+
+
+@contextlib.contextmanager
+def _staged(to: Path) -> Iterator[Path]:
+    """Yield a path at which to create a directory, whose content moves to ``to`` only if the block succeeds."""
+    is_kept = to.is_dir()  # an empty directory is not replaced, because it may be a shell's working directory
+    part = to / ".part" if is_kept else to.with_name(f".{to.name}.part")
     try:
         shutil.rmtree(part, ignore_errors=True)
-        shutil.copytree(resources.folder("examples") / name, part, ignore=shutil.ignore_patterns("__pycache__"))
-        part.rename(to)
+        yield part
+        for path in list(part.iterdir()) if is_kept else [part]:
+            path.rename(to / path.relative_to(part))
     except OSError as err:
-        shutil.rmtree(part, ignore_errors=True)
         raise storage_error(to, err) from err
-    console.out.print(str(to), markup=False, soft_wrap=True)
+    finally:
+        shutil.rmtree(part, ignore_errors=True)
 
 
 def _title(folder: Path) -> str:

@@ -1,0 +1,74 @@
+"""``fl init``: writes a project from one of the templates in ``examples/_templates``, or copies an example."""
+
+import json
+import runpy
+import shlex
+import shutil
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from fl import console
+from fl.commands import _schema, example
+from fl.commands._options import AsJson
+from fl.commands._output import print_result, print_rows
+from fl.config import read_toml, unknown
+from fl.errors import ConfigError
+from fl.system import extras, resources
+
+Name = Annotated[str | None, typer.Argument(help="A template or an example.", autocompletion=lambda: list(_choices()))]
+Directory = Annotated[Path | None, typer.Argument(metavar="[DIR]", help="Where to write it. [dim]default: NAME[/]")]
+
+
+def _templates() -> dict[str, Any]:
+    return read_toml(resources.folder("examples") / "_templates/templates.toml")
+
+
+def _choices() -> dict[str, Path]:
+    """Return the directory of each template and example, by the name that selects it."""
+    root, templates = resources.folder("examples"), _templates()
+    examples = {f"examples/{name}" if name in templates else name: root / name for name in resources.names("examples")}
+    return {name: root / "_templates" / name for name in templates} | examples
+
+
+def init(name: Name = None, to: Directory = None, as_json: AsJson = False) -> None:
+    """Start a project from a template, or copy an example.
+
+    Without NAME, lists the templates and examples. A template is a small project with sample data that runs at once.
+    An example is copied to examples/NAME by default; give that as NAME if a template has the same name.
+    """
+    choices, templates = _choices(), _templates()
+    if name is None:
+        columns = ("name", "kind", "description")
+        rows = [(it, "template" if it in templates else "example", example._title(at)) for it, at in choices.items()]
+        print_rows([dict(zip(columns, row, strict=True)) for row in rows], columns, rows, as_json=as_json)
+    elif name.startswith("examples/") or (name in choices and name not in templates):
+        path = str(example._copy(name.removeprefix("examples/").rstrip("/"), to))
+        print_result({"directory": path}, lambda: console.print_text(path), as_json=as_json)
+    elif (key := name.replace("_", "-")) in templates:
+        to, template = to or Path(key), templates[key]
+        if to.exists() and not (to.is_dir() and not any(to.iterdir())):
+            raise ConfigError(f"{to} already exists", hint=f"choose a new or empty directory: fl init {key} DIR")
+        with example._staged(to) as part:
+            _write_project(template, choices[key], part)
+        steps = [*([] if to == Path() else [f"cd {shlex.quote(str(to))}"]), template["command"]]
+        text = "\n  ".join([f"Wrote the project; see {to / 'README.md'}.\n{template['needs']}\nNext steps:", *steps])
+        result = {"directory": str(to), "needs": template["needs"], "next_steps": steps}
+        print_result(result, lambda: console.print_text(text), as_json=as_json)
+    else:
+        raise unknown("template or example", name, choices)
+
+
+def _write_project(template: dict[str, Any], own_files: Path, to: Path) -> None:
+    extras.require(*template.get("imports", ()))
+    for name, source in ({it.name: it for it in own_files.glob("*.*")} | template.get("files", {})).items():
+        (to / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(resources.folder("examples") / source, to / name)
+    if script := template.get("script"):
+        runpy.run_path(str(to / script))["main"](to)
+    if (run_file := to / "run.toml").exists():
+        tables = run_file.read_text(encoding="utf-8") + template.get("append", "")
+        run_file.write_text(f"#:schema ./run.schema.json\n{tables}", encoding="utf-8")
+        (to / "run.schema.json").write_text(json.dumps(_schema.schema_of("run"), indent=2) + "\n", encoding="utf-8")
+    (to / ".gitignore").write_text(".fedfleet/\nruns/\n__pycache__/\n", encoding="utf-8")  # .fedfleet has private keys
