@@ -152,6 +152,7 @@ class Group(_Layout, TyperGroup):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
+        self.commands = dict(self.commands)
         if self.name == "fl":
             from fl.commands._surface import arrange
 
