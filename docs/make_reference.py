@@ -75,7 +75,7 @@ FIELDS: Mapping[str, str] = {
     "effort": "with `round.work` and `[secagg]`: each site's work as a multiple of `training.epochs`",
     "epsilon": "upper bound on the run's privacy loss so far",
     "fedfleet": "version that wrote it",
-    "fingerprint": "of the site's data, if its [split](../how-to/evaluate-training.md#the-trainevaluation-split) is not stable",
+    "fingerprint": "of the site's data, if its [split](../how-to/evaluate-training.md) is not stable",
     "fold_s": "aggregation time in seconds",
     "format": "version of the journal's format",
     "host": "host name",

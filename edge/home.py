@@ -188,7 +188,7 @@ class SiteFile:
     number of processes, also on a CPU."""
 
     serving: ServingSettings = dataclasses.field(default_factory=ServingSettings)
-    """The [model server](../how-to/release-a-model.md#serve-released-models-at-a-site). Relative paths start at the state directory."""
+    """The [model server](../how-to/release-a-model.md). Relative paths start at the state directory."""
 
     def __post_init__(self) -> None:
         check_site_name(self.id)
