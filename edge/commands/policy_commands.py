@@ -111,6 +111,7 @@ def upgrade(
     password_file: PasswordFile = None,
     *,
     version: Annotated[int, typer.Option(min=2, max=3, help="The version to write.")] = 2,
+    as_json: AsJson = False,
 ) -> None:
     """Convert a policy to version 2 or 3, and show what changes.
 
@@ -127,11 +128,17 @@ def upgrade(
     path = file or state.policy
     if file is None and not path.exists():
         state.site()  # a mistyped --home must not create a policy
+    changes: list[str] = []
+
+    def print_json(written: Path | None = None, text: str | None = None) -> None:
+        if as_json:
+            console.print_json({"version": max(before, version), "changes": changes, "path": written, "text": text})
+
     # An upgrade must not sign a file that someone else has changed, so this also verifies the signature.
     if (before := Policy.from_file(path).version) >= version:
         console.say(f"{path} already has version {before}" + "; --policy-version 3 is stricter" * (before < 3))
         if output is None:
-            return
+            return print_json()
         text = read_text(path)
     else:
         text = policy_upgrade.upgraded(
@@ -142,7 +149,8 @@ def upgrade(
         console.say(f"version {version} is stricter:")
         has_data = bool(offered) or not state.site_file.exists()
         changes = policy_upgrade.changes(found, has_data=has_data) if before == 1 else []
-        for change in changes + (policy_upgrade._added_by_version_3(found) if found.controls_selections else []):
+        changes += policy_upgrade._added_by_version_3(found) if found.controls_selections else []
+        for change in changes:
             console.say(f"  {change}")
         if before == 1 and not found.apps.builtin:
             console.say("apps.builtin = false is added, so that apps.allow still limits the built-in tasks")
@@ -151,10 +159,10 @@ def upgrade(
                 console.warn(gap.message)
     if dry_run:
         console.say("nothing was written")
-        return
+        return print_json(text=text)
     if output == Path("-"):
-        sys.stdout.write(text)
-        return
+        sys.stdout.write("" if as_json else text)
+        return print_json(text=text)
     signer, target = owner_files.read_key(key, password_file), output or path
     if output is None:
         owner_files.check_writable(path, signer, otherwise="--out FILE writes the result elsewhere")
@@ -167,6 +175,7 @@ def upgrade(
     console.say(f"wrote {target}" + (f"; the old policy is in {backup}" if backup else ""))
     if signer is None and signatures.signature_path(path).exists():
         console.warn(f"the new policy is not signed yet: fl site policy sign {target} --key FILE")
+    return print_json(target, text)
 
 
 @policy.command()

@@ -49,7 +49,6 @@ READERS: Mapping[str, Callable[[str], object]] = {
     "site model reset-baseline": _message,
     "site model rollback": _message,
     "site policy template": _tables,
-    "site policy upgrade": _tables,
 }
 """By a command's registered name, the function that converts its stdout."""
 
@@ -64,10 +63,14 @@ def add_option(command: click.Command, path: str) -> None:
         if not as_json:
             return callback(**options)
         written = io.BytesIO()
-        with io.TextIOWrapper(written, "utf-8", newline="", write_through=True) as out, contextlib.redirect_stdout(out):
+        with (
+            io.TextIOWrapper(written, "utf-8", newline="", write_through=True) as file,
+            contextlib.redirect_stdout(file),
+        ):
             callback(**options)
             text = written.getvalue().decode()
-        return console.print_json(READERS[path](text))
+        is_to_file = str(out := options.get("out") or "-") != "-"
+        return console.print_json({"path": str(out)} if is_to_file else READERS[path](text))
 
     command.callback = call
     command.params.append(click.Option(["--json", "as_json"], is_flag=True, help="Print JSON."))

@@ -67,6 +67,7 @@ _EXAMPLES = (
 )
 
 _SYNONYMS = {
+    "cancel": ("stop",),
     "create": ("init", "add", "invite"),
     "describe": ("show",),
     "get": ("show", "list"),
@@ -83,8 +84,11 @@ _SYNONYMS = {
     "superlink": ("server",),
     "supernode": ("site",),
     "validate": ("check",),
+    **dict.fromkeys(("--clients", "--num-clients", "--num-nodes", "--num-supernodes"), ("--num-sites",)),
+    **dict.fromkeys(("--epochs", "--lr", "--rounds", "--strategy"), ("--set",)),
+    "--num-rounds": ("--rounds", "--set"),
 }
-"""Words of other command lines, with what they may mean here. The first that a group has is suggested."""
+"""Words of other command lines, with what they may mean here. The first that exists is suggested."""
 
 
 class _Form(NamedTuple):
@@ -114,7 +118,8 @@ class _Layout(click.Command):
             return super().parse_args(ctx, args)
         except click.NoSuchOption as err:
             known = [name for option in _visible(self) for name in (*documented_names(option), *option.secondary_opts)]
-            close = _closest(err.option_name, [*known, *self._forms])
+            meant = [name for name in _SYNONYMS.get(err.option_name, ()) if name in known]
+            close = meant[:1] or _closest(err.option_name, [*known, *self._forms])
             raise click.NoSuchOption(err.option_name, possibilities=close, ctx=ctx) from None
         except click.BadParameter as err:
             if isinstance(err.param, click.Option):

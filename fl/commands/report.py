@@ -34,7 +34,7 @@ class Choice(enum.StrEnum):
 def report(
     directory: JournalDirectory,
     out: Annotated[
-        Path | None, typer.Option(metavar="FILE|DIR", help="Output path. [dim]default: DIR/report.html[/]")
+        Path | None, typer.Option(metavar="FILE|DIR", help="Output path. [dim]default: report.html in the journal[/]")
     ] = None,
     formats: Annotated[
         list[Choice] | None, typer.Option("--format", help="Output format; repeatable. [dim]default: html[/]")

@@ -31,6 +31,8 @@ SYNONYMS = {
     "holdout.fraction": "test_size test_fraction val_ratio validation_split",
     "privacy.epsilon": "eps target_epsilon noise_multiplier",
     "privacy.clip": "clipping_norm clip_norm max_grad_norm",
+    "secagg": "secure_aggregation secure secaggplus sec_agg",
+    "privacy": "dp differential_privacy dp_sgd",
     "population.sites": "clients num_clients n_clients num_sites num_nodes num_supernodes num_partitions",
 }
 """By key of a run file, its names in Flower, PyTorch and other libraries. They are suggested, never accepted."""

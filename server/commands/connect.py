@@ -139,7 +139,9 @@ def _not_running(home: Path | None) -> UnreachableError:
     where = choose_home(home)
     begin = "fl server up" if (where / "server.toml").exists() else "fl up"
     missing = ": no such directory" if home is not None and not home.exists() else ""
-    return UnreachableError(f"no federation is running in {where}{missing}", hint=f"{begin} --home {where}")
+    is_starting = any(map(discovery._is_locked, {where, home or discovery.choose_home(None)}))
+    hint = "it is still starting or stopping; wait until it prints that it is ready" if is_starting else None
+    return UnreachableError(f"no federation is running in {where}{missing}", hint=hint or f"{begin} --home {where}")
 
 
 def _is_listening(file: Path) -> bool:

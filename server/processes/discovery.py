@@ -124,10 +124,15 @@ def acquire_lock(path: Path, *, hint: str) -> Lock:
             return lock
 
 
+def _is_locked(home: Path) -> bool:
+    """Return whether another live process has a state directory's lock. Trying the lock could make it fail to start."""
+    return (pid := _holder(home / "lock")) != os.getpid() and _is_alive(pid)
+
+
 def _holder(path: Path) -> int:
     try:
         return int(path.read_text())
-    except (FileNotFoundError, ValueError):
+    except (OSError, ValueError):
         return os.getpid()  # the lock is being acquired or released right now
 
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands._options import AsJson, Overrides
 from fl.flower.strategy_factory import _preview_warnings
 from fl.report.formatting import names
 from fl.report.summary import group_by_message
@@ -31,12 +32,20 @@ def check(
         ),
     ],
     as_json: AsJson = False,
+    *,
+    overrides: Overrides = None,
+    num_sites: Annotated[int | None, typer.Option(min=1, help="Number of sites (population.sites).")] = None,
 ) -> None:
     """Validate a scenario or Flower app without running it.
 
     Checks every variant of the scenario's sweep. Exits with status 2 if one is invalid.
     """
-    facts = _app(Path(what)) if sources.is_app(what) else _scenario(sources.find(what))
+    changes = sources.settings(overrides or [])
+    if sources.is_app(what):
+        facts = _app(Path(what), changes)
+    else:
+        source, changes = sources.find(what), changes | ({"population.sites": num_sites} if num_sites else {})
+        facts = _scenario(dataclasses.replace(source, scenario=source.scenario.changed(changes)) if changes else source)
     console.print_runnable(what, facts, as_json=as_json)
 
 
@@ -63,8 +72,8 @@ def _scenario(source: Source) -> dict[str, Any]:
     return {"task": first.task["name"], "strategy": first.strategy["name"], **sizes, **sweep}
 
 
-def _app(directory: Path) -> dict[str, Any]:
+def _app(directory: Path, changes: dict[str, Any]) -> dict[str, Any]:
     from simulations.engine.flower import project
 
-    with project.loaded(directory, {}) as app:
+    with project.loaded(directory, changes) as app:
         return {"app": directory.resolve().name, "keys of its run config": len(app.run_config)}

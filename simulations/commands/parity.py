@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands._options import AsJson, JournalDirectory
 from fl.system.files import check_exists
 from simulations.progress import show_progress
 
@@ -19,7 +19,7 @@ DIGITS = 16
 
 
 def parity(
-    run: Annotated[Path, typer.Argument(metavar="RUN", help="The journal of a deployed run, finished or not.")],
+    run: JournalDirectory,
     out: Annotated[
         Path | None, typer.Option(metavar="DIR", help="Keep the simulation's journal here. [dim]default: not kept[/]")
     ] = None,

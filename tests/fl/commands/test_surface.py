@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 import pytest
 
-from fl import cli
+from fl import cli, simulate
 from fl.commands import _aliases, _json_output
 from fl.commands.help import _EXAMPLES, documented_names
 from tests.support import pages
@@ -116,6 +116,9 @@ def test_an_option_selects_a_form_wherever_it_stands(line, name, arguments):
         ("server stauts", "did you mean 'status'?"),
         ("run stop --puase", "did you mean '--pause'?"),
         ("up --num-site 3", "did you mean '--num-sites'?"),
+        ("up --num-supernodes 3", "did you mean '--num-sites'?"),
+        ("run cancel", "did you mean 'stop'?"),
+        ("sim run --dry-run first-steps --set dp.epsilon=1", "did you mean privacy?"),
         ("zebra", "hint: see fl --help"),
         ("run list --zebra", "hint: see fl run list --help"),
         ("up --sites x", "invalid value for '--sites': "),
@@ -174,6 +177,40 @@ def test_results_in_other_formats_are_also_json(tmp_path, capfd):
     made = result("server", "roster", "--init", "--roster", tmp_path / "roster", "--key", tmp_path / "key")
     assert made["key"] == result("server", "roster", "--list", "--roster", tmp_path / "roster")["authority"]
     assert "serving" in result("model", "key", tmp_path / "release.key")
+
+
+def test_json_names_the_file_that_got_the_result(tmp_path, capfd):
+    home = ["--home", str(tmp_path / "centre")]
+    assert cli.run(["server", "init", "--address", "fl.example.org:8443", "--roster-key-here", *home]) == 0
+    assert cli.run(["server", "audit", "--export", str(tmp_path / "audit.jsonl"), "--json", *home]) == 0
+    assert json.loads(capfd.readouterr().out) == {"path": str(tmp_path / "audit.jsonl")}
+    (policy := tmp_path / "policy.toml").write_text("[apps]\nallow = []\n")
+    assert cli.run(["site", "policy", "upgrade", str(policy), "--json", *home]) == 0
+    upgraded = json.loads(capfd.readouterr().out)
+    assert (upgraded["version"], upgraded["path"], upgraded["text"]) == (2, str(policy), policy.read_text())
+    assert upgraded["changes"]
+
+
+def test_a_dry_run_checks_the_changed_scenario(capfd):
+    assert (
+        cli.run(["sim", "run", "first-steps", "--set", "run.rounds=2", "--num-sites", "4", "--dry-run", "--json"]) == 0
+    )
+    assert json.loads(capfd.readouterr().out).items() >= {"rounds": 2, "sites": 4}.items()
+
+
+def test_a_command_that_reads_a_journal_takes_a_local_runs_name(tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("FEDFLEET_HOME", raising=False)
+    simulate({"task": {"name": "digits", "network": "mlp"}, "run": {"rounds": 1}}, ".fedfleet/runs/first", sites=2)
+    assert cli.run(["run", "report", "first"]) == 0
+    assert (tmp_path / ".fedfleet/runs/first/report.html").is_file()
+    assert completed("fl run report fi", tmp_path) == {"first"}
+
+
+def test_a_federation_that_is_starting_is_not_started_again(tmp_path, capfd):
+    (tmp_path / "lock").write_text(str(os.getppid()))
+    assert cli.run(["model", "list", "--home", str(tmp_path)]) == 4
+    assert "still starting" in capfd.readouterr().err
 
 
 def test_predictions_are_numbers_and_copied_columns_stay_text():
