@@ -24,10 +24,10 @@ import click
 import typer
 
 from fl import console
-from fl.commands._surface import sources
+from fl.commands._surface import Root, sources
 from fl.commands.help import Command, Group
+from fl.config._spelling import british
 from fl.errors import FLError, InputError, StorageError
-from fl.system._spelling import british
 
 # Disable Flower's telemetry and update check, in this process and in its children.
 os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
@@ -44,7 +44,7 @@ def build(
     """Build the Typer app with all installed subcommands, or with those of the given entry points."""
     app = typer.Typer(
         name="fl",
-        cls=Group,
+        cls=Root,
         help="Federated learning across Kubernetes edge sites.",
         no_args_is_help=True,
         pretty_exceptions_enable=False,

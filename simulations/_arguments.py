@@ -12,6 +12,7 @@ from typing import Any
 
 from fl.config import read_toml
 from fl.errors import ConfigError
+from fl.runfile import RunConfig
 from fl.runfile._tables import overridden, plain
 from fl.system.text import counted
 from fl.tasks._inline import reference, site_names
@@ -44,7 +45,7 @@ def load(what: object, changes: Mapping[str, Any], search_path: Path | None) -> 
         names = site_names(tables["task"])
         tables["task"], code = reference(tables["task"], portable=False)
         search_path = search_path or code
-    tables = overridden(plain(tables), plain(changes))
+    tables = overridden(RunConfig, plain(tables), plain(changes))
     if is_object and isinstance(population := tables.setdefault("population", {}), dict):
         if not population.keys() & {"data", "fleet", "column"}:
             population.setdefault("sites", len(names) or DEFAULT_SITES)

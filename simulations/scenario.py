@@ -175,8 +175,8 @@ class Scenario:
         Raises:
             ConfigError: On an unknown key (the hint names the closest), a wrong type, or a value out of its range.
         """
-        with _keys.suggesting(lambda: [*_tables.suggested_keys(tables), *_keys_of(Scenario)], tables):
-            return cls._from_respelled(_tables.respelled(tables))
+        with _keys.suggesting(lambda: [*_tables.suggested_keys(RunConfig, tables), *_keys_of(Scenario)], tables):
+            return cls._from_respelled(_tables.respelled(RunConfig, tables))
 
     @classmethod
     def _from_respelled(cls, tables: dict[str, Any]) -> Scenario:
@@ -194,7 +194,7 @@ class Scenario:
         if not isinstance(sweep, Mapping):
             raise ConfigError(f"sweep is {sweep!r}, must be a table")
         axes = Sweep.from_dict(sweep).to_dict()
-        sweep = _keys.respelled(axes, {**_keys_of(Scenario), **_tables.own_keys(resolved, axes)})
+        sweep = _keys.respelled(axes, {**_keys_of(Scenario), **_tables.own_keys(RunConfig, resolved, axes)})
         for key, kind in (("devices", DeviceConfig), ("links", LinkConfig), ("hostile", HostileConfig)):
             if key in tables:
                 tables[key] = _entries(key, kind, tables[key])
@@ -302,7 +302,7 @@ class Scenario:
             ConfigError: If a key is unknown or a value is invalid.
         """
         tables = copy.deepcopy(self.to_dict())
-        settings = _keys.respelled(settings, _tables.own_keys(tables, settings))
+        settings = _keys.respelled(settings, _tables.own_keys(RunConfig, tables, settings))
         keeps_strategy = "strategy.name" not in settings and any(key.startswith("strategy.") for key in settings)
         for key, value in () if keeps_strategy else self.defaulted.items():
             table, _, name = key.rpartition(".")

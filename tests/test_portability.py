@@ -36,13 +36,21 @@ def test_the_simulator_uses_linux_features_only_through_the_portable_module():
 
 
 @pytest.mark.parametrize(
-    "words", ["demo", "up", "server up", "server gateway", "server api --control-plane https://localhost:1", "site run"]
+    "words",
+    [
+        "demo",
+        "up",
+        "server up",
+        "server gateway",
+        "server up --api-only --control-plane https://localhost:1",
+        "site run",
+    ],
 )
 def test_a_command_that_needs_linux_says_so(words, monkeypatch, capsys, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(portable, "sys", type("sys", (), {"platform": "darwin"}))
     assert cli.run(words.split()) == 2
-    assert f"fl {words.partition(' --')[0]} needs Linux" in capsys.readouterr().err
+    assert f"fl {words.partition(' --control-plane')[0]} needs Linux" in capsys.readouterr().err
     assert not list(tmp_path.iterdir())
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator
+from typing import Any
 
 import click
 
@@ -11,7 +12,15 @@ from fl.commands import _aliases, _json_output
 from fl.commands.help import SECTIONS, Group, _Form, _Layout
 
 
-def arrange(root: Group) -> None:
+class Root(Group):
+    """The ``fl`` command."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        _arrange(self)
+
+
+def _arrange(root: Group) -> None:
     """Give the loaded commands and their options their visible names, and hide the earlier ones."""
     for path in _json_output.READERS:
         if command := _find(root, path):

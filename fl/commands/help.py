@@ -17,7 +17,7 @@ from click.shell_completion import CompletionItem
 from typer.core import TyperCommand, TyperGroup
 
 from fl import console
-from fl.system._spelling import british
+from fl.config._spelling import british
 
 SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
     "fl": {
@@ -157,11 +157,7 @@ class Group(_Layout, TyperGroup):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self.commands = dict(self.commands)
-        if self.name == "fl":
-            from fl.commands._surface import arrange
-
-            arrange(self)
+        self.commands = dict(self.commands)  # a copy, because commands are added under their visible names
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         """Return the usage, without a command if all are hidden."""

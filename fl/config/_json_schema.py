@@ -10,7 +10,7 @@ from typing import Any, Literal, Union, get_args, get_origin
 from fl.config import DOCUMENTED_KEYS, field_docs, type_hints
 from fl.config._bounds import _ShareOrCountRange, field_ranges
 from fl.config._fields import is_required
-from fl.system._spelling import _STEMS, british
+from fl.config._spelling import _STEMS, british
 
 Schema = dict[str, Any]
 

@@ -6,8 +6,8 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
+from fl.config._spelling import british
 from fl.errors import ConfigError
-from fl.system._spelling import british
 
 Keys = Mapping[str, Collection[object]]
 """By dotted key, its enumerated values and the classes of its sub-tables. Empty if the value is the user's own."""

@@ -118,7 +118,7 @@ class RunConfig(_written.RemembersKeys):
             name = getattr(self, table).get("name")
             if not isinstance(name, str) or not name:
                 raise ConfigError(f"{table}.name is missing", hint=f'[{table}]\nname = "…"')
-        object.__setattr__(self, "task", _tables.respelled({"task": self.task})["task"])
+        object.__setattr__(self, "task", _tables.respelled(RunConfig, {"task": self.task})["task"])
         if self.measure:
             object.__setattr__(self, "analysis", None)
             object.__setattr__(self, "labels", None)
@@ -308,11 +308,11 @@ class RunConfig(_written.RemembersKeys):
         Raises:
             ConfigError: On an unknown key, a wrong type, or a value out of its range.
         """
-        note, values = _tables.ignored_note(values), _tables.respelled(_tables.deployed(values))
+        note, values = _tables.ignored_note(values), _tables.respelled(RunConfig, _tables.deployed(values))
         training = values.get("training")
         if isinstance(training, Mapping) and "personalisation" in training:
             raise ConfigError("training.personalisation is not a run file key", hint="use the table [personalisation]")
-        with _keys.suggesting(lambda: _tables.suggested_keys(values), values):
+        with _keys.suggesting(lambda: _tables.suggested_keys(RunConfig, values), values):
             config = load(cls, privacy_defaults.resolve(_without_disabled(values)))
         object.__setattr__(config, "_written", _written.keys_in(values))
         if config.analysis:
@@ -328,7 +328,7 @@ class RunConfig(_written.RemembersKeys):
         Raises:
             ConfigError: If the file is missing, is not valid TOML, or fails the checks of ``from_dict``.
         """
-        return cls.from_dict(_tables.overridden(read_toml(Path(path)), overrides or {}))
+        return cls.from_dict(_tables.overridden(RunConfig, read_toml(Path(path)), overrides or {}))
 
     def to_dict(self) -> dict[str, Any]:
         """Convert to plain data; the inverse of ``from_dict``."""

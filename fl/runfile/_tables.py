@@ -1,4 +1,7 @@
-"""Prepares a run file's tables for validation: applies ``--set``, and separates the tables of a simulation."""
+"""Prepares a run file's tables for validation: applies ``--set``, and separates the tables of a simulation.
+
+``cls`` is ``RunConfig``, which imports this module.
+"""
 
 from __future__ import annotations
 
@@ -19,28 +22,26 @@ _TASK_KEYS: _keys.Keys = {"task": [dict], "task.centre": [], "task.centred": [],
 """The options of built-in tasks that have an American spelling, listed so that a run file loads without the tasks."""
 
 
-def own_keys(tables: Mapping[str, Any], settings: Mapping[str, Any] | None = None) -> _keys.Keys:
+def own_keys(cls: type, tables: Mapping[str, Any], settings: Mapping[str, Any] | None = None) -> _keys.Keys:
     """Return the keys to respell in a run file, and in the overrides or sweep axes that may replace its task."""
-    from fl.runfile import RunConfig
-
     chosen = (settings or {}).get("task.name") or (settings or {}).get("task") or tables.get("task")
     names = [it.get("name") if isinstance(it, Mapping) else it for it in (chosen if type(chosen) is list else [chosen])]
-    return {**_keys_of(RunConfig), **(_TASK_KEYS if all(str(name) in registry.BUILT_IN for name in names) else {})}
+    return {**_keys_of(cls), **(_TASK_KEYS if all(str(name) in registry.BUILT_IN for name in names) else {})}
 
 
-def respelled(tables: Mapping[str, Any]) -> dict[str, Any]:
+def respelled(cls: type, tables: Mapping[str, Any]) -> dict[str, Any]:
     """Return a run file's tables with fedfleet's own names in British spelling."""
-    return dict(_keys.respelled(tables, own_keys(tables)))
+    return dict(_keys.respelled(tables, own_keys(cls, tables)))
 
 
-def suggested_keys(tables: Mapping[str, Any]) -> list[str]:
+def suggested_keys(cls: type, tables: Mapping[str, Any]) -> list[str]:
     """Return the keys that a hint may name, with the options of the file's task and strategy if they are built in."""
     from fl.strategies.registry import STRATEGIES
 
     names = {key: str(table.get("name")) for key, table in tables.items() if isinstance(table, Mapping)}
     task, strategy = names.get("task", ""), names["strategy"] if names.get("strategy") in STRATEGIES else "fedavg"
     options = _keys_of(registry._import(registry.BUILT_IN[task]), "task") if task in registry.BUILT_IN else ()
-    return [*own_keys({}), *_keys.SYNONYMS, *options, *_keys_of(STRATEGIES[strategy], "strategy")]
+    return [*own_keys(cls, {}), *_keys.SYNONYMS, *options, *_keys_of(STRATEGIES[strategy], "strategy")]
 
 
 def deployed(tables: Mapping[str, Any]) -> dict[str, Any]:
@@ -59,13 +60,13 @@ def ignored_note(tables: Mapping[str, Any]) -> str:
     return names and f"ignoring the simulation settings in {names}"
 
 
-def overridden(tables: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+def overridden(cls: type, tables: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of a file's tables with dotted keys replaced, with the same result as ``Scenario.changed``.
 
     Raises:
         ConfigError: As ``put`` does.
     """
-    keys = own_keys(tables, overrides)
+    keys = own_keys(cls, tables, overrides)
     tables, overrides = _keys.respelled(tables, keys), _keys.respelled(overrides, keys)
     if "strategy.name" not in overrides and any(key.startswith("strategy.") for key in overrides):
         tables = {"strategy": {"name": "fedavg"}, **privacy_defaults.resolve(tables)}

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import resource
+import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -16,6 +17,7 @@ from pathlib import Path
 from fl.errors import InputError
 from fl.system._handles import open_descriptor
 
+_PR_SET_PDEATHSIG = 1
 MAX_SOCKET_PATH_BYTES = 103
 """The limit of macOS; that of Linux is 107."""
 
@@ -87,6 +89,17 @@ def glibc_function(name: str) -> Callable[..., int] | None:
 
     found: Callable[..., int] | None = getattr(ctypes.CDLL(None), name, None)
     return found
+
+
+def _descriptor_path(descriptor: int) -> str:
+    """Return a path that opens a descriptor's file again, even if the file has no name."""
+    return f"{'/proc/self' if sys.platform == 'linux' else '/dev'}/fd/{descriptor}"
+
+
+def _die_with_parent() -> None:
+    """Have the kernel kill this process when its parent exits. Only Linux can."""
+    if prctl := glibc_function("prctl"):
+        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
 @contextlib.contextmanager

@@ -186,9 +186,10 @@ def _read_tables(task: str | None, overrides: list[str]) -> dict[str, Any]:
     if not (task and task.endswith(".toml")):
         return {}
     from fl.config import read_toml
+    from fl.runfile import RunConfig
     from fl.runfile._tables import overridden, settings
 
-    return overridden(read_toml(Path(task)), settings(overrides))
+    return overridden(RunConfig, read_toml(Path(task)), settings(overrides))
 
 
 def _read_task(task: str, tables: Mapping[str, Any]) -> tuple[str, Mapping[str, Any], Path | None, Holdout | None, int]:

@@ -125,7 +125,7 @@ class PipelineConfig:
     file's directory. Responses have each file's SHA-256 instead."""
 
     def __post_init__(self) -> None:
-        for key, keys in (("run", _tables.own_keys(self.run or {})), ("gate", _keys_of(Gate))):
+        for key, keys in (("run", _tables.own_keys(RunConfig, self.run or {})), ("gate", _keys_of(Gate))):
             with located(key):
                 object.__setattr__(self, key, _keys.respelled(getattr(self, key), keys))
         if not all(isinstance(text, str) for text in (self.code or {}).values()):

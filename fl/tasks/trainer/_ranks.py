@@ -23,7 +23,7 @@ from collections.abc import Collection, Iterator
 from typing import NoReturn
 
 from fl.errors import TaskError
-from fl.system.portable import glibc_function
+from fl.system import portable
 from fl.system.processes import describe_status
 from fl.tasks.trainer.device import choose
 
@@ -35,7 +35,6 @@ STUCK_AFTER_S, WATCH_INTERVAL_S = 60.0, 1.0
 """How long rank 0 may go on after another rank has failed. A GPU that waits for that rank in NCCL never returns."""
 TIMEOUT = datetime.timedelta(hours=12)
 """For a collective operation, which may wait for rank 0's evaluation. The runner limits the task's time."""
-_PR_SET_PDEATHSIG = 1
 
 _allowed = contextvars.ContextVar("allowed ranks", default=1)
 _current: contextvars.ContextVar[Ranks | None] = contextvars.ContextVar("ranks", default=None)
@@ -99,7 +98,7 @@ def started(device_name: str) -> Iterator[int]:
         return
     children: dict[multiprocessing.connection.Connection, int] = {}
     with tempfile.TemporaryFile() as rendezvous:  # it has no name, so a killed task leaves nothing behind
-        path = f"/proc/self/fd/{rendezvous.fileno()}"
+        path = portable._descriptor_path(rendezvous.fileno())
         try:
             rank, errors = _fork(size, children)
             try:
@@ -157,8 +156,7 @@ def _fork(
         reader, writer = multiprocessing.connection.Pipe(duplex=False)
         if (pid := os.fork()) == 0:
             children.clear()
-            if prctl := glibc_function("prctl"):
-                prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+            portable._die_with_parent()
             if os.getppid() != parent:
                 _exit(1)
             torch.set_num_threads(1)  # OpenMP's threads have not survived the fork

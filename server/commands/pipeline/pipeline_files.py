@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from fl.config import located, names, plugins, uploads
+from fl.config._spelling import british
 from fl.config.toml import read_toml
 from fl.errors import ConfigError, InputError, TaskError
 from fl.runfile import RunConfig, _tables, options
 from fl.system._file_errors import reading
-from fl.system._spelling import british
 from fl.tasks import registry
 from fl.tasks._inline.naming import check_source
 from server.settings.gate import Gate

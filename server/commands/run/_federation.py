@@ -102,7 +102,7 @@ class Federation(Client):
             raise ConfigError("sites must be the labels that select a federation's sites", hint=hint)
         tables, file = _read(run)
         changes = {**(overrides or {}), **({} if rounds is None else {"run.rounds": rounds})}
-        loaded = RunConfig.from_dict(_tables.plain(_tables.overridden(tables, changes)))
+        loaded = RunConfig.from_dict(_tables.plain(_tables.overridden(RunConfig, tables, changes)))
         config = journals._prepare(loaded, file, for_centre=True, is_local=self._has_local_sites)
         printed = _settings.review(loaded, file)
         fields = cast("AppFields", dict(submission))

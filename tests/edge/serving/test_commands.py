@@ -61,7 +61,7 @@ def test_the_owner_rolls_back_without_the_centre(owner, site):
     assert "version 7 of production is not in use" in owner.run("model", "rollback", ALIAS, "--version", 7, status=2)
     assert owner.run("model", "rollback", ALIAS) == "rolled back v2 of production; v1 is active"
     assert (site.answering(), site.served.state, site.served.reason) == (1, "rolled_back", "the owner's decision")
-    assert "add --version 1" in owner.run("model", "rollback", ALIAS, status=2)
+    assert "add --model-version 1" in owner.run("model", "rollback", ALIAS, status=2)
     assert "no version is active" in owner.run("model", "rollback", ALIAS, "--version", 1)
     assert site.answering() is None
 

@@ -12,7 +12,7 @@ from jsonschema import Draft202012Validator
 
 from fl import cli
 from fl.commands._schema import KINDS, schema_of
-from fl.system._spelling import british
+from fl.config._spelling import british
 from simulations.scenario import shipped
 from tests.support import pages
 

@@ -79,7 +79,8 @@ def test_simulation_tables_are_noted_and_leave_the_configuration_unchanged(fl, t
 def test_an_override_means_the_same_as_in_a_simulation(file, option):
     tables, changes = tomllib.loads(file), _tables.settings([option])
     assert (
-        RunConfig.from_dict(_tables.overridden(tables, changes)) == Scenario.from_dict(tables).changed(changes).config
+        RunConfig.from_dict(_tables.overridden(RunConfig, tables, changes))
+        == Scenario.from_dict(tables).changed(changes).config
     )
     assert tables == tomllib.loads(file)
 
@@ -102,7 +103,7 @@ def test_up_gives_each_site_its_simulated_examples(up, keys):
 
 def test_the_options_of_up_take_precedence(up, fl):
     Path("run.toml").write_text(f"{DIGITS}[population]\nsites = 1000\nexamples = 9\npooled = true")
-    assert "choose their number with --sites" in fl("up --task run.toml", 2)
+    assert "choose their number with --num-sites" in fl("up --task run.toml", 2)
     config, printed = up("--sites 3 --split quantity")
     assert config.sites == len({len(site.examples) for site in config.data.sites}) == 3
     assert "do not use population.examples, population.pooled" in printed
