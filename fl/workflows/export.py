@@ -14,6 +14,7 @@ from fl.config.toml import read_toml
 from fl.errors import ConfigError, JournalError, TaskError
 from fl.journal import checkpoint
 from fl.journal.event_log import load_config, load_state
+from fl.runfile import RunConfig
 from fl.runfile import options as task_options
 from fl.runfile._tables import respelled
 from fl.system.digests import is_intact
@@ -145,7 +146,7 @@ def _task_table(trained: TrainedModel, options: ExportOptions) -> tuple[dict[str
                 "cannot export this model: a Flower app trained it, so its network and inputs are unknown",
                 hint="describe them as a task, and add --task FILE.toml",
             )
-        table = respelled(read_toml(options.task_file)).get("task")
+        table = respelled(RunConfig, read_toml(options.task_file)).get("task")
         if not (isinstance(table, dict) and isinstance(table.get("name"), str)):
             raise ConfigError(f"{options.task_file} has no task.name", hint='add [task] with name = "my_module:MyTask"')
         return table, (options.code or options.task_file.parent).resolve()

@@ -179,7 +179,7 @@ def test_failing_sites_are_reported_and_the_run_continues(tmp_path, capsys):
     [
         (["--set", "ruonds=2"], "unknown key of the app's run config ruonds", "did you mean rounds?"),
         (["--set", "rounds={a=1}"], "rounds is {'a': 1}, must be a number, a string, true or false", ""),
-        (["--node-config", "partition-id=3"], "node_config.partition-id is set by the simulator", "--sites"),
+        (["--node-config", "partition-id=3"], "node_config.partition-id is set by the simulator", "--num-sites"),
         (["--node-config", "size=1", "--backend", "ray"], "Ray backend supports no node config", "in-process"),
         (["--out", "somewhere", "--backend", "ray"], "Ray backend supports no journal", "in-process"),
         (["--out", MEAN], "is not an empty directory", "pass a new directory to --out"),

@@ -74,7 +74,7 @@ def test_options_for_rounds_are_refused(study, capsys):
     assert main(["sim", "compare", crude, "--to", "0.9"]) == main(["sim", "report", crude]) == 2
     errors = [line for line in capsys.readouterr().err.splitlines() if "error" in line]
     assert errors == [
-        "fl: error: --to does not apply to analyses",
+        "fl: error: --target does not apply to analyses",
         "fl: error: these runs are analyses, which have no rounds to compare",
     ]
 

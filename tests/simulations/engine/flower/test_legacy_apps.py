@@ -117,7 +117,7 @@ def test_a_client_that_raises_is_one_of_the_strategys_failures():
 def test_a_strategy_that_waits_for_more_clients_than_there_are_names_the_option():
     with pytest.raises(ConfigError, match="the strategy waits for 100 clients, but the simulation has 4") as raised:
         run(FedAvg(min_available_clients=100))
-    assert "--sites 100" in raised.value.hint
+    assert "--num-sites 100" in raised.value.hint
 
 
 def test_all_clients_are_registered_before_the_strategy_first_asks():

@@ -25,7 +25,7 @@ def answer(message, context):
 def test_a_strategy_that_waits_for_more_nodes_names_the_option(make_app):
     with pytest.raises(ConfigError, match="waits for 20 nodes, but the simulation has 3") as raised:
         simulate_app(make_app("FedAvg(min_available_nodes=20).start(grid, ArrayRecord(), 1)", CLIENT), sites=3)
-    assert "--sites 20" in raised.value.hint
+    assert "--num-sites 20" in raised.value.hint
 
 
 @pytest.mark.parametrize("ending", ["", "assert [r.has_content() for r in grid.pull_messages(ids)] == [True] * 9"])
