@@ -134,6 +134,11 @@ class Home:
         return self.artifacts / project / f"{digest}.onnx"
 
     @property
+    def _starting(self) -> Path:
+        """Exists until SuperLink and the gateway are ready. The control plane does not listen before that."""
+        return self.superlink / "starting"
+
+    @property
     def _standby(self) -> Path:
         """A file that exists while SuperLink is stopped for lack of runs; see ``server.processes._standby``."""
         return self.superlink / "standby"

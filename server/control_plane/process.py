@@ -85,6 +85,8 @@ def run(home: Home) -> None:
         for name in recover.adopt(services.store, home.runs):
             log.info("adopted run %s, which was missing from the store", name)
         model_cards.backfill(services.store, home.runs)
+        while home._starting.exists():  # clients take an answer to mean that the whole centre is up
+            stopped.wait(0.05)
         earlier = _read_previous(home.path / CONTROL)
         listening = stack.enter_context(_listen(config.control.listen, again=earlier.get("port")))
         token = str(earlier.get("token") or users.TOKEN_PREFIX + secrets.token_urlsafe(32))

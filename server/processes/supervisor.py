@@ -73,7 +73,7 @@ def _start(group: Group, home: Home, *, say: Callable[[str], None], with_control
     keys = home.superlink / "keys"
     home.superlink.mkdir(mode=0o700, exist_ok=True)
     home._standby.unlink(missing_ok=True)
-    for path in (keys, home.superlink / "reach.json", home.socket, home._standby):
+    for path in (keys, home.superlink / "reach.json", home.socket, home._standby, home._starting):
         group.erase(path)
     files = certificates.create(keys)
     port = ports.free_port()
@@ -85,6 +85,8 @@ def _start(group: Group, home: Home, *, say: Callable[[str], None], with_control
     # They are stopped before the scheduler starts, which resumes them from their journals instead.
     has_unfinished = _has_unfinished(home)
     if with_control_plane and not has_unfinished:
+        with contextlib.suppress(OSError):  # on a full disk, it may listen a moment early
+            home._starting.touch(0o600)
         start_control_plane(group, home)
 
     def ready() -> bool:
@@ -104,6 +106,7 @@ def _start(group: Group, home: Home, *, say: Callable[[str], None], with_control
     env[log_records.SERVERAPP_LOG_ENV_VAR] = str(logs(home)[SERVERAPP].resolve())
     group.rotate(logs(home)[SERVERAPP])
     superlink.start_executor(group, home=home.superlink, port=port, files=files, env=env)
+    home._starting.unlink(missing_ok=True)
 
 
 def _has_unfinished(home: Home) -> bool:

@@ -18,6 +18,7 @@ from fl.system import ports
 from fl.system.files import write_atomic
 from fl.system.processes import Group
 from server.local import shards
+from server.processes import gateway
 from tests.e2e.test_control_plane import model_of, undisturbed
 from tests.support import gates, old_release
 from tests.support.real_centre import RealCentre
@@ -53,6 +54,7 @@ def test_sites_of_both_routes_and_releases_share_rounds_and_a_revoked_site_drops
         return model_of(centre.home.runs / name, 2), undisturbed(centre, config, folder)
 
     try:
+        assert gateway.is_ready(centre.home.path), "the control plane is the last to answer"
         counter = SuperLinkMessages(centre.home)
         centre.start_sites({"site-1": {}, "site-2": {"route": "superlink"}, "site-3": {"python": released}})
         ours, theirs = run(RUN)
