@@ -147,7 +147,8 @@ class Channel:
                     delay_s = self._backoff_s(failures)
                 self._retry_now.clear()
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._retry_now.wait(), delay_s)
+                    async with asyncio.timeout(delay_s):
+                        await self._retry_now.wait()
         finally:
             watchdog.cancel()
             self._connected.clear()
@@ -312,8 +313,10 @@ class Channel:
             LostError: If there is no connection in time, or it is lost during the block.
             RefusedError: If the centre refuses the call.
         """
+        await asyncio.sleep(0)  # a caller that retries at once must not keep ``run`` from reconnecting
         try:
-            await asyncio.wait_for(self._connected.wait(), wait_s)
+            async with asyncio.timeout(wait_s):  # ``wait_for`` can lose a cancellation in Python 3.11
+                await self._connected.wait()
         except TimeoutError as err:
             raise LostError(self.wait_reason or "no connection to the centre") from err
         connection = self._current

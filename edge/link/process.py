@@ -132,8 +132,8 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         endpoint.stop()
         outbox.stop()
         files.stop()
-        for task in tasks:
-            task.cancel()
+        while remaining := [task for task in tasks if task.cancel()]:  # a gRPC call that has just failed absorbs one
+            await asyncio.wait(remaining, timeout=GRACE_S)
         await asyncio.gather(*tasks, return_exceptions=True)
         loop.remove_reader(notifications.fileno())
         notifications.close()

@@ -355,7 +355,8 @@ class Status:
         while True:
             with contextlib.suppress(TimeoutError):
                 has_duplicate = self.centre.channel.message.startswith(waits._DUPLICATE)
-                await asyncio.wait_for(self._changed.wait(), _DUPLICATE_REPORT_S if has_duplicate else REPORT_EVERY_S)
+                async with asyncio.timeout(_DUPLICATE_REPORT_S if has_duplicate else REPORT_EVERY_S):
+                    await self._changed.wait()
             self._changed.clear()
             try:
                 async with self.centre.channel.calling() as stub:

@@ -160,6 +160,44 @@ def test_a_revoked_site_reports_it_and_reconnects_after_approval(tmp_path):
     asyncio.run(scenario())
 
 
+@pytest.mark.parametrize("turns", [1, 2, 3])
+def test_a_cancellation_is_not_lost_while_a_call_starts(tmp_path, turns):
+    async def scenario():
+        async with world(tmp_path) as it:
+
+            async def call():
+                async with channel(it).calling(wait_s=5):
+                    await asyncio.sleep(1)
+
+            task = asyncio.create_task(call())
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            task.cancel()
+            await asyncio.wait([task])
+            assert task.cancelled()
+
+    asyncio.run(scenario())
+
+
+def test_the_link_stops_although_a_task_absorbs_its_cancellation(tmp_path, monkeypatch):
+    ends = []
+
+    async def absorb(self):
+        for _ in range(2):
+            try:
+                await asyncio.sleep(30)
+            except asyncio.CancelledError:
+                ends.append("cancelled")
+
+    async def scenario():
+        async with world(tmp_path):
+            pass
+
+    monkeypatch.setattr(Renewal, "run", absorb)
+    asyncio.run(scenario())
+    assert ends == ["cancelled", "cancelled"]
+
+
 def test_a_quarantined_site_does_not_poll_for_messages(tmp_path):
     async def scenario():
         centre = FleetCentre()
