@@ -179,7 +179,7 @@ def enrol(
     home.path.mkdir(mode=0o700, parents=True, exist_ok=True)
     requested = read_toml(settings) if settings is not None else None
     is_emptied = not store.read()
-    hint = "create a token at the centre with fl site {}, and put it into the Secret that the chart names"
+    hint = "create a token at the centre with fl server site {}, and put it into the Secret that the chart names"
     is_enrolled = restore(home, store)
     has_own_policy = home.policy.is_file() and not home.policy.is_symlink()
     if initial_policy and token and not (is_enrolled or has_own_policy):
@@ -187,7 +187,7 @@ def enrol(
     link_policy(home)
     if not is_enrolled:
         if not token:
-            raise ConfigError("this site has not joined, and there is no join token", hint=hint.format("add"))
+            raise ConfigError("this site has not joined, and there is no join token", hint=hint.format("invite"))
         decoded = decode(token)
         identity.prepare(decoded, home, new_keys=decoded.new_keys)
         save(home, store)
@@ -200,7 +200,7 @@ def enrol(
         elif identity.has_expired(home):
             raise ConfigError(
                 "the Secret is empty, the certificate on the volume has expired, and there is no new join token",
-                hint=hint.format("rejoin"),
+                hint=hint.format("invite --rejoin"),
             )
         else:
             say("the Secret is empty and there is no new join token: using the identity on the volume")

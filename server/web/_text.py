@@ -9,7 +9,9 @@ from markupsafe import Markup, escape
 _NAMES = {"r2": "R²", "epsilon": "ε", "c_index": "C-index", "iou": "IoU"}
 _ACRONYMS = ("auroc", "auprc", "auc", "ece", "f1", "mae", "mape", "mse", "rmse", "nll", "npv", "ppv", "cpu", "os")
 _COMMAND = re.compile(r"\bfl [a-z][^,;]*")
-_ON_A_PAGE = re.compile(r"fl (site (show|approve|list|rejoin)|run (show|log|resume)|model (status|.*--continue))[^,;]*")
+_ON_A_PAGE = re.compile(
+    r"fl (server site (show|approve|list|invite --rejoin)|run (show|log|resume)|model (status|.*--continue))[^,;]*"
+)
 
 
 def sentence(text: str) -> str:

@@ -55,7 +55,7 @@ LINK_FIELDS = {
     "CertificateRequest": "| transport_csr",
     "TrustRequest": "| roster_version",
     "ReleasesRequest": "| releases_version",
-    "FileAsk": "digest size_bytes | message_id offset piece_bytes",
+    "FileAsk": "digest size_bytes | message_id offset piece_bytes stripes stripe transfer",
     "FilePiece": "data ask | state",
     "FileState": "| offset size_bytes is_whole status refusal",
     "FileRef": "digest size_bytes |",
