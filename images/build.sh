@@ -43,8 +43,11 @@ if [ "${BASE:-}" = own ]; then
     BASE=$OWN_BASE
 fi
 
-# Cached layers speed up the next build. Prune them when they exceed the limit.
-[ ! -d "$CACHE/buildah" ] || [ "$(du -sm "$CACHE/buildah" | cut -f 1)" -le "$LAYERS_MB" ] || "${BUILDAH[@]}" rmi --prune >/dev/null
+# Cached layers speed up the next build. Prune them when they exceed the limit. A build that was killed leaves mounted
+# containers, which du must not count and whose layers cannot be pruned.
+[ ! -d "$CACHE/buildah" ] || [ "$(du -smx "$CACHE/buildah" | cut -f 1)" -le "$LAYERS_MB" ] ||
+    "${BUILDAH[@]}" rmi --prune >/dev/null ||
+    say "some cached layers are in use; when no build runs, release them with: ${BUILDAH[*]} rm --all"
 
 context=$work/context
 mkdir "$context"
