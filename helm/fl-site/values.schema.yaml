@@ -289,7 +289,7 @@ properties:
           scalerService: {type: string, minLength: 1, default: keda-add-ons-http-external-scaler, description: "Service of the add-on's external scaler."}
           concurrency: {type: integer, minimum: 1, default: 8, description: "Target number of concurrent requests per pod."}
           cooldownSeconds: {type: integer, minimum: 30, default: 900, description: "Time without requests after which the last pod is removed."}
-  resources: {common: resources, description: "Resource requests and limits of the site's own pod. The defaults cover a run with task pods; in mode `warm`, add the task's memory.", defaults: {requests: {cpu: 50m, memory: 384Mi}, limits: {memory: 1Gi}}}
+  resources: {common: resources, description: "Resource requests and limits of the site's own pod. During a run with task pods, its working set is 280 to 330 MiB, so request `384Mi` where nodes can run short of memory. In mode `warm`, add the task's memory.", defaults: {requests: {cpu: 50m, memory: 256Mi}, limits: {memory: 1Gi}}}
   nodeName: {type: string, maxLength: 63, pattern: "^([A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?)?$", default: "", description: "Pins the site's pod, its task pods and its `hostPath` volumes to the node with this `kubernetes.io/hostname` label, which is usually the node's name. Set it if a cluster with several nodes has the data or the images on only one."}
   nodeSelector: {common: nodeSelector}
   tolerations: {common: tolerations}

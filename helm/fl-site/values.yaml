@@ -378,11 +378,11 @@ serving:
     # Time without requests after which the last pod is removed.
     cooldownSeconds: 900
 
-# Resource requests and limits of the site's own pod. The defaults cover a run with task pods; in mode `warm`, add the
-# task's memory.
+# Resource requests and limits of the site's own pod. During a run with task pods, its working set is 280 to 330 MiB,
+# so request `384Mi` where nodes can run short of memory. In mode `warm`, add the task's memory.
 resources:
   # Resource requests.
-  requests: {"cpu": "50m", "memory": "384Mi"}
+  requests: {"cpu": "50m", "memory": "256Mi"}
   # Resource limits.
   limits: {"memory": "1Gi"}
 

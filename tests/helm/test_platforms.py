@@ -312,3 +312,10 @@ def test_tcp_buffers_are_raised_only_on_request_and_where_their_sysctls_are_safe
     documents = manifests(chart, "minimal", version, "--set", f"tcpBufferMiB={mib}")
     found = [pod["securityContext"].get("sysctls") for _, pod in pods(documents)]
     assert [{one["name"]: one["value"] for one in sysctls} for sysctls in found if sysctls] == expected
+
+
+def test_the_notes_warn_only_of_a_memory_request_or_gpus_that_the_values_leave_unfit():
+    assert "resources.requests.memory is 256Mi" in notes("fl-site", "gpu.count=0")
+    text = notes("fl-site", "resources.requests.memory=384Mi,gpu.count=4,gpu.dataParallel=true")
+    assert "resources.requests.memory" not in text
+    assert "only one" not in text

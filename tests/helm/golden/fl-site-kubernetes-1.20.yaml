@@ -529,7 +529,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 384Mi
+              memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false
@@ -577,7 +577,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 384Mi
+              memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false
@@ -659,7 +659,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 384Mi
+              memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false

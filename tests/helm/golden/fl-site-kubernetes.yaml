@@ -553,7 +553,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 384Mi
+              memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false
@@ -601,7 +601,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 384Mi
+              memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false
@@ -683,7 +683,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 384Mi
+              memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false

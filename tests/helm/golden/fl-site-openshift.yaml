@@ -559,7 +559,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 384Mi
+              memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false
@@ -607,7 +607,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 384Mi
+              memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false
@@ -689,7 +689,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 384Mi
+              memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false
