@@ -14,6 +14,7 @@ from typing import Any
 
 import uvicorn
 
+from edge.connection._tasks import cancel_all
 from edge.connection.centre import CentreClient
 from edge.connection.channel import PROTOCOL, Channel
 from edge.connection.files import Files
@@ -132,9 +133,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         endpoint.stop()
         outbox.stop()
         files.stop()
-        while remaining := [task for task in tasks if task.cancel()]:  # a gRPC call that has just failed absorbs one
-            await asyncio.wait(remaining, timeout=GRACE_S)
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(tasks)
         loop.remove_reader(notifications.fileno())
         notifications.close()
         limits.flush()

@@ -15,6 +15,7 @@ import logging
 import time
 from collections.abc import Callable
 
+from edge.connection._tasks import cancel_all
 from edge.connection.centre import CALL_S, CentreClient
 from edge.connection.channel import JITTER, LostError
 from edge.serving.controller import Controller
@@ -66,7 +67,7 @@ class Assignments:
                 await self._reconcile()
                 await asyncio.sleep(self._controller._interval_s(TICK_S))
         finally:
-            await _cancel([polling, *self._tasks.values()])
+            await cancel_all([polling, *self._tasks.values()])
 
     async def _poll(self) -> None:
         """Fetch the assignments when the centre announces a change, and regularly while the policy lists a model."""
@@ -111,7 +112,7 @@ class Assignments:
         serving = policy.serving if policy else None
         self._once_allowed.update(serving.allowed if serving else ())
         wanted = [(entry, serving, self._controller.losses(entry.project, entry.alias)) for entry in self._assigned]
-        await _cancel([self._tasks.pop(key) for key in list(self._tasks) if key not in wanted])
+        await cancel_all([self._tasks.pop(key) for key in list(self._tasks) if key not in wanted])
         for key in wanted:
             if key not in self._tasks:
                 self._tasks[key] = asyncio.create_task(self._apply_with_retries(key[0], serving))
@@ -188,12 +189,6 @@ class Assignments:
 
 def _number(assignment: Assignment) -> int:
     return signing.claimed_number(assignment.release) if assignment.release else 0
-
-
-async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def _log_failure(task: asyncio.Task[None]) -> None:
