@@ -3,8 +3,13 @@
 At each of these points, unmodified Flower loses a message: it marks the message as delivered and never resends it.
 """
 
+import contextlib
+import socket
+import time
+
 import pytest
 
+from server.processes.superlink import EXECUTOR, HOST, SUPERLINK
 from tests.support import killed_superlink
 from tests.support.centre import centre
 from tests.support.link.sites import Echo, RunningSite, online, wait
@@ -26,10 +31,9 @@ INSTANTS = [
 ]
 
 
-@pytest.fixture(scope="module")
-def it(tmp_path_factory):
+@contextlib.contextmanager
+def start(home):
     """A centre with one site and an endless run."""
-    home = tmp_path_factory.mktemp("killed")
     with pytest.MonkeyPatch.context() as patch:
         for name, value in killed_superlink.environment(home / "wish").items():
             patch.setenv(name, value)
@@ -39,20 +43,57 @@ def it(tmp_path_factory):
             made.run = Echo(made, home, rounds=1_000_000, nodes=1, **{"size-mib": 1.0, "timeout-s": 60.0})
             made.run.until(1)
             made.site, made.wish = site, home / "wish"
-            made.group.children["superlink"].deaths.clear()
             yield made
 
 
+@pytest.fixture(scope="module")
+def federation(tmp_path_factory):
+    """Lends one federation to the tests. After a failure, which may have ended its run, the next test gets another."""
+    made = None
+
+    @contextlib.contextmanager
+    def lend():
+        nonlocal made
+        made = made or ends.enter_context(start(tmp_path_factory.mktemp("killed")))
+        made.group.children[SUPERLINK].deaths.clear()
+        try:
+            yield made
+        except BaseException:
+            print(made.group.children[EXECUTOR].log.read_text()[-3000:], made.site.logs(), sep="\n")
+            made = None
+            ends.close()
+            raise
+
+    with contextlib.ExitStack() as ends:
+        yield lend
+
+
 @pytest.mark.parametrize(("step", "call"), INSTANTS)
-def test_no_round_waits_for_a_message_lost_in_a_superlink_crash(it, step, call):
-    before = len(it.run.rounds)
-    lives = it.group.children["superlink"].lives
-    killed_superlink.die_after(it.wish, step, call)
-    wait(it, lambda: it.group.children["superlink"].lives > lives, 60)
-    it.group.children["superlink"].deaths.clear()
-    at = len(it.run.rounds)
-    it.run.until(at + 2)
-    for facts in it.run.rounds[before:]:
-        assert facts["missing"] == 0, f"the round waited for its timeout: {facts}\n{it.site.logs()}"
-        # The only unrecoverable case: Flower deletes a reply before it returns it.
-        assert facts["answered"] or step == "runtime.pull_messages", facts
+def test_no_round_waits_for_a_message_lost_in_a_superlink_crash(federation, step, call):
+    with federation() as it:
+        before, superlink = len(it.run.rounds), it.group.children[SUPERLINK]
+        lives = superlink.lives
+        killed_superlink.die_after(it.wish, step, call)
+        wait(it, lambda: superlink.lives > lives, 60)
+        it.run.until(len(it.run.rounds) + 2)
+        for facts in it.run.rounds[before:]:
+            assert facts["missing"] == 0, f"the round waited for its timeout: {facts}"
+            # The only unrecoverable case: Flower deletes a reply before it returns it.
+            assert facts["answered"] or step == "runtime.pull_messages", facts
+
+
+def test_a_run_outlives_connections_that_end_inside_tls(federation):
+    """OpenSSL reports this for some of the calls that a crash interrupts. Here it does so for every call."""
+    with federation() as it:
+        superlink, executor = it.group.children[SUPERLINK], it.group.children[EXECUTOR]
+        killed_superlink.die_after(it.wish, "fleet.pull_messages")  # the ServerApp is waiting for a reply
+        superlink.process.wait(60)  # nothing restarts it until the next call of ``wait``
+        with socket.create_server((HOST, int(it.superlink.rpartition(":")[2]))) as port:
+            port.settimeout(0.1)
+            until, cut = time.monotonic() + 4.0, 0  # Flower's first two retries come within 3 s
+            while time.monotonic() < until:
+                with contextlib.suppress(TimeoutError), port.accept()[0] as connection:
+                    cut += bool(connection.recv(65536))
+        assert cut
+        it.run.until(len(it.run.rounds) + 2, 60)
+        assert executor.lives == 1
