@@ -72,11 +72,15 @@ def main(grid, context):
 
 
 class Federation:
-    def __init__(self, centre, client):
-        self.centre, self.client, self.wait = centre, client, centre.wait
+    def __init__(self, centre, stack):
+        self.centre, self.wait, self._stack = centre, centre.wait, stack
+        self.connect()
         self.probe = f"127.0.0.1:{ports.free_port()}"
         sites = {name: {"standby_after_s": AFTER_S, **keys} for name, keys in SITES.items()}
         centre.start_sites(sites | {"site-3": sites["site-3"] | {"health": self.probe}})
+
+    def connect(self):
+        self.client = self._stack.enter_context(self.centre.client())
 
     def running(self, site):
         """Return which of a site's optional processes exist."""
@@ -110,7 +114,7 @@ def it(tmp_path_factory):
     centre = RealCentre(tmp_path_factory.mktemp("standby"), sites=0, control={"standby_after_s": AFTER_S})
     with contextlib.ExitStack() as stack:
         stack.callback(centre.end)
-        yield Federation(centre, stack.enter_context(centre.client()))
+        yield Federation(centre, stack)
 
 
 def test_an_idle_federation_keeps_only_what_it_needs_and_is_healthy(it):
@@ -167,6 +171,16 @@ def test_a_site_stays_warm_during_a_run_and_a_stopped_run_ends_all_ranks(it, tmp
     assert fl("run", "stop", journal.name, home=it.centre.home.path).returncode == 0
     it.wait_for_standby()
     assert not [rank for rank in ranks if rank.is_running() and rank.status() != "zombie"]
+
+
+def test_a_centre_that_is_killed_in_standby_trains_again_and_returns_to_standby(it):
+    it.wait_for_standby()
+    it.centre.kill()
+    it.centre.start()
+    it.connect()
+    it.finish(it.centre.home.runs / it.client.start_run(config=RUN, project="other"))
+    it.wait_for_standby()
+    assert it.client.fleet().counts == {"ready": 4}
 
 
 def test_a_message_through_superlink_starts_the_supernode(it, tmp_path):
