@@ -315,7 +315,7 @@ class Channel:
         """
         await asyncio.sleep(0)  # a caller that retries at once must not keep ``run`` from reconnecting
         try:
-            async with asyncio.timeout(wait_s):  # ``wait_for`` can lose a cancellation in Python 3.11
+            async with asyncio.timeout(wait_s):
                 await self._connected.wait()
         except TimeoutError as err:
             raise LostError(self.wait_reason or "no connection to the centre") from err

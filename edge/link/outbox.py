@@ -182,7 +182,8 @@ class Outbox:
     async def empty(self, timeout_s: float) -> bool:
         """Wait until the outbox is empty, and return whether it is."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._empty.wait(), timeout_s)
+            async with asyncio.timeout(timeout_s):
+                await self._empty.wait()
         return self._empty.is_set()
 
     def answered_message_ids(self) -> list[str]:

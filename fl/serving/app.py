@@ -229,7 +229,8 @@ class _Exchange:
         if self._has_more_body:
             with contextlib.suppress(TimeoutError):
                 while self._has_more_body:
-                    await asyncio.wait_for(self.receive(), _LINGER_S if is_refused else None)
+                    async with asyncio.timeout(_LINGER_S if is_refused else None):
+                        await self.receive()
             await self._send({"type": "http.response.body", "body": b""})
 
 

@@ -134,7 +134,8 @@ class EventHub:
                     yield Batch(self._id(seen), matching, must_reload)
                     continue
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(event.wait(), heartbeat_s)
+                    async with asyncio.timeout(heartbeat_s):
+                        await event.wait()
                     await asyncio.sleep(max(0.0, again_at - time.monotonic()))  # no delay after an idle period
                     again_at = time.monotonic() + BATCH_WINDOW_S
                     event = self._join(asyncio.get_running_loop())

@@ -124,7 +124,8 @@ class Endpoint:
             if self._centre.channel.refused and method in ("activate-node", "get-run", "get-fab", "pull-object"):
                 await asyncio.sleep(HOLD_S / 4)
                 return Response(503, _error_body(self._centre.channel.refused))
-            return await asyncio.wait_for(handler(body), HOLD_S + 2)
+            async with asyncio.timeout(HOLD_S + 2):
+                return await handler(body)
         except (LostError, TimeoutError) as err:
             log.info("%s: %s", method, str(err) or "timed out")
             return Response(503, _error_body(str(err) or "the centre has not answered yet"))
@@ -264,7 +265,8 @@ class Endpoint:
         if task is None:
             task = self._fetches[key] = asyncio.create_task(self._fetch_with_retries(method, body))
         try:
-            return await asyncio.wait_for(asyncio.shield(task), HOLD_S)
+            async with asyncio.timeout(HOLD_S):
+                return await asyncio.shield(task)
         except TimeoutError:
             raise LostError("the download is still in progress") from None
         finally:

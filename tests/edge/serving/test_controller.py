@@ -364,7 +364,8 @@ def test_the_loop_reports_a_change_and_survives_a_failed_tick(empty, monkeypatch
         changed = asyncio.Event()
         running = controller.Controller(empty.home, empty.site, policy, changed.set)
         task = asyncio.create_task(running.run())
-        await asyncio.wait_for(changed.wait(), 60)
+        async with asyncio.timeout(60):
+            await changed.wait()
         task.cancel()
         return running.report()
 

@@ -37,7 +37,7 @@ def since(live, number):
                 return [change.name for change in batch.changes], batch.again
         raise AssertionError("the watch ended")
 
-    return asyncio.run(asyncio.wait_for(look(), 20))
+    return asyncio.run(asyncio.wait_for(look(), 20))  # noqa: TID251 (nothing else cancels it)
 
 
 def test_a_change_reaches_the_other_replicas_in_order_and_is_not_echoed(replicas):

@@ -159,5 +159,6 @@ def test_a_slow_heartbeat_does_not_delay_the_others(nodes):
         await both_sent.wait()
         return True
 
-    asyncio.run(asyncio.wait_for(Leases(GatewayConfig(), nodes, beat, None).tick(), 30))
+    tick = Leases(GatewayConfig(), nodes, beat, None).tick()
+    asyncio.run(asyncio.wait_for(tick, 30))  # noqa: TID251 (nothing else cancels it)
     assert all(node.online_until > time.monotonic() for node in added)

@@ -155,7 +155,8 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
         while not self.mail and (left_s := ends_at - time.monotonic()) > 0:
             self.arrived.clear()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.arrived.wait(), left_s)
+                async with asyncio.timeout(left_s):
+                    await self.arrived.wait()
         if not self.mail:
             return fleet_pb2.PullMessagesResponse()
         message, tree = self.mail.pop(0)
