@@ -61,3 +61,14 @@ def test_a_fork_is_really_stopped_and_killed(start):
         process.kill()
         assert process.wait() == -signal.SIGKILL
     assert not psutil.pid_exists(process.pid)
+
+
+def test_a_server_exits_once_it_is_idle_and_the_next_caller_starts_another(start, monkeypatch):
+    monkeypatch.setitem(forks.PROGRAMS, "probe", "wave")  # a server that no other test uses
+    monkeypatch.setattr(forks, "IDLE_S", 3.0)
+    for _ in range(2):
+        process, facts = start(forked=True)
+        server = psutil.Process(process.pid).parent().parent()
+        assert facts["warm"]
+        process.communicate(b"0\n")
+        server.wait(60)

@@ -57,6 +57,8 @@ PROGRAMS = {
     r"fork_server\.py serve fl": f"fl.flower.serverapp_process fl.flower.server_app httpcore {_ENGINE} {_TORCH}",
 }
 """The modules to preload, by the start of the command. ``package.*`` includes its modules; ``.*.*``, theirs too."""
+IDLE_S = 600.0
+"""A server that is unused for this long exits. Each holds up to 400 MiB, and a whole CI run starts about sixty."""
 
 _READ_ON_IMPORT = re.compile(r"PYTHON(?!UNBUFFERED)|GRPC_|LD_|LC_|LANG$|TZ$|CUDA_|FLWR_LOG_LEVEL|\w+_NUM_THREADS")
 """Environment variables that a fork cannot change. Each combination of their values has its own server."""
@@ -201,10 +203,12 @@ def _connect(servers: Servers, python: str, modules: str, env: dict[str, str]) -
             fixed |= {name: env[name] for name in ("PATH", "OMP_WAIT_POLICY", "OPENBLAS_THREAD_TIMEOUT") if name in env}
             argv = [python, "-u", "-P", __file__]  # the modules are not arguments, so no test finds it by their names
             options = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, "process_group": servers.group}
-            server = _ColdPopen(argv, env=fixed | {"PRELOAD": modules}, cwd=servers.directory, **options)
+            fixed |= {"PRELOAD": modules, "IDLE_S": str(IDLE_S)}
+            server = _ColdPopen(argv, env=fixed, cwd=servers.directory, **options)
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         while (failed := connection.connect_ex(str(path))) and server and server.poll() is None:
             time.sleep(0.02)
+        os.utime(lock.fileno())  # for ``_exit_if_idle``
     if failed:
         connection.close()
         return None
@@ -279,6 +283,21 @@ def _expand(name: str) -> list[str]:
     return [f"{package}.{found.name}" for found in pkgutil.iter_modules([str(folder)]) if found.name != "__main__"]
 
 
+def _exit_if_idle(*_: object) -> None:
+    """End this server if it has no forks and no recent caller. The next caller then starts another."""
+    path, idle_s = Path(os.environ["FEDFLEET_FORK_SOCKET"]), float(os.environ["IDLE_S"])
+    signal.setitimer(signal.ITIMER_REAL, idle_s / 10)
+    with contextlib.suppress(ChildProcessError):
+        os.waitpid(-1, os.WNOHANG)
+        return
+    with contextlib.suppress(OSError), path.with_suffix(".lock").open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if time.time() - os.fstat(lock.fileno()).st_mtime > idle_s:
+            os.truncate(path.with_suffix(".log"), 0)
+            path.unlink()
+            os._exit(0)
+
+
 def _serve() -> None:
     from fl.system import fork_server
 
@@ -288,7 +307,10 @@ def _serve() -> None:
         sys.exit()
 
     _show_in_proc(sys.orig_argv, {})  # fails before any caller depends on it
+    signal.signal(signal.SIGALRM, _exit_if_idle)
+    signal.setitimer(signal.ITIMER_REAL, float(os.environ["IDLE_S"]))  # a fork does not inherit the timer
     connection = fork_server._serve([module for name in os.environ["PRELOAD"].split() for module in _expand(name)])
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
     message, streams, _, _ = socket.recv_fds(connection, fork_server.MAX_REQUEST_BYTES, 3)
     request = json.loads(message)
     if pid := os.fork():
