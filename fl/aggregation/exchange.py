@@ -24,6 +24,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from typing import Any, TypeVar
 
 from fl.aggregation import cohort, data_checks
+from fl.aggregation._reconnection import Reconnects, await_reconnection
 from fl.aggregation.approvals import PROBE, Approvals, ReportsApprovals
 from fl.aggregation.suspension import Suspender
 from fl.data.holdout import parse_split
@@ -147,6 +148,8 @@ class Exchange:
         """Limits the total wait for approvals before the first round."""
         self._lacking_space: set[str] = set()
         """The sites whose latest reply was a failure to write."""
+        self._not_reconnected: set[str] = set()
+        """The sites that the resumed run has waited for in vain, so that its next round does not wait again."""
         self._suspender, last = Suspender(journal), journal.state.last_suspension
         self._offline_until_s = last.resume_by_s if last and last.cause == "sites" else 0.0
 
@@ -228,6 +231,15 @@ class Exchange:
         online = self.sites.online()
         return [site for site in online if site in self._only] if self._only else online
 
+    def _await_reconnection(self) -> None:
+        """In a resumed run, wait up to ``round.rejoin_s`` for the sites that were online before the interruption."""
+        if isinstance(sites := self.sites, Reconnects):
+
+            def connected() -> Collection[str]:
+                return self._only.intersection(sites._connected()) if self._only else sites._connected()
+
+            self._not_reconnected = await_reconnection(self.journal, connected, self.config.rejoin_s)
+
     def await_sites(
         self,
         purpose: str,
@@ -268,7 +280,8 @@ class Exchange:
                 online = [site for site in connected if site not in excluded and site not in unavailable]
             required = needed or cohort.min_sites_online(self.config, len(online), minimum=self.minimum)
             shortfall = required - len(online)
-            expected = [site for site in returning if site not in connected]
+            self._not_reconnected.difference_update(connected)
+            expected = [site for site in returning if site not in connected and site not in self._not_reconnected]
             pending = [site for site in self.approvals.pending(connected) if site not in excluded]
             hold_s = approval_timeout.left_s if shortfall > 0 and not self._is_starting else 0.0
             self.approvals.hold(pending if hold_s else (), hold_s)

@@ -81,6 +81,7 @@ class BaseEngine(abc.ABC):
         self._recover()
         self.journal.append(events.RunStarted(pid=os.getpid(), host=socket.gethostname()))
         try:
+            self.exchange._await_reconnection()
             self._execute()
         except SuspendedError:
             return self.state

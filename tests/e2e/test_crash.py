@@ -9,7 +9,9 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import signal
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -95,6 +97,24 @@ class Fleet:
             self.centre.wait(self.replies, "the reply")
             if victim != "connection":
                 self.kill(victim)
+
+    @contextlib.contextmanager
+    def site_stopped(self):
+        """Stop the site as its owner would, which takes its node offline at once."""
+        child = self.centre.sites.children[SITE]
+        self.centre.sites.stop(SITE, timeout_s=60)
+        try:
+            self.centre.wait(lambda: online_nodes(self.centre.home) == set(SITES) - {SITE}, "the site's departure")
+            yield
+        finally:
+            self.centre.sites.start(SITE, child.argv, env=child.env, log=child.log, restart=child.restart)
+
+    def await_log(self, text):
+        def has_logged():
+            assert load_state(self.journal).status != "completed", "the run did not wait"
+            return text in fl("run", "log", self.journal.name, home=self.centre.home.path, check=True).stdout
+
+        self.centre.wait(has_logged, text)
 
     def replies(self):
         return list(self.home.outbox.glob("*.reply"))
@@ -199,6 +219,39 @@ def test_the_privacy_ledger_is_charged_once_for_a_redelivered_reply(fleet, tmp_p
         lines = ledger_path(Home(fleet.centre.folder / site).secagg, "").read_text().splitlines()
         assert [entry["round"] for entry in map(json.loads, lines) if "rho" in entry] == [1, 2, 3]
         assert fleet.logged(site) == len(victims)
+
+
+def test_a_site_that_reconnects_late_after_a_power_cut_is_in_the_interrupted_round(fleet, tmp_path):
+    config = run_file(2, round={"min_online": 3, "quorum": 2, "deadline_s": 300.0})
+    fleet.start(tmp_path, config)
+    fleet.hold(2)
+    fleet.centre.wait(lambda: len(load_state(fleet.journal).round(2).landed) == 2, "the other sites")
+    with fleet.disconnected():  # SuperLink restarts with the site's lease, and so lists it as online
+        fleet.centre.crash()
+        (fleet.centre.home.path / "control.json").unlink(missing_ok=True)
+        fleet.centre.start()
+        fleet.await_log("to reconnect")
+    assert fleet.finish().round(2).closed.survivors == SITES
+    assert model_of(fleet.journal, 2) == undisturbed(fleet.centre, config, tmp_path)
+
+
+def test_a_resumed_flower_app_samples_a_site_that_reconnects_late(fleet, tmp_path):
+    home, gate = fleet.centre.home.path, tmp_path / "aggregating-1"
+    app = shutil.copytree(Path(__file__).parent / "apps" / "durable", tmp_path / "app")
+    server = app / "durable_app" / "server.py"
+    server.write_text(server.read_text().replace("SITES = 3", "SITES = 2"))
+    fleet.centre.wait(lambda: online_nodes(fleet.centre.home) == set(SITES), "the sites")
+    fleet.gate = gates.Gate(fleet.home.path)
+    gate.touch()
+    started = fl("run", "start", app, "-c", f"rounds=2 gates='{tmp_path}'", "--detach", "--json", home=home)
+    fleet.journal = Path(json.loads(started.stdout)["journal"])
+    fleet.centre.wait(gate.with_suffix(".reached").exists, "the first round")
+    with fleet.site_stopped():
+        assert fleet.centre.kill_part("flwr-serverapp")
+        gate.unlink()
+        fleet.await_log(f"waiting up to 60 s for {SITE} to reconnect")
+    state = fleet.finish()
+    assert [state.round(number).closed.survivors for number in (1, 2)] == [SITES, SITES]
 
 
 def test_stopping_a_run_frees_the_site_and_the_run_resumes_with_the_same_model(fleet, tmp_path):

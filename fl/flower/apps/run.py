@@ -13,6 +13,8 @@ from pathlib import Path
 from flwr.app import Context
 from flwr.serverapp import Grid
 
+from fl import console
+from fl.aggregation._reconnection import await_reconnection
 from fl.aggregation.suspension import SuspendedError
 from fl.errors import ProcessError, RunError, StorageError
 from fl.flower.approvals import await_sites
@@ -22,8 +24,11 @@ from fl.flower.apps.delivery import Delivery
 from fl.flower.apps.recorder import Recorder
 from fl.flower.apps.resume._files import starting_empty
 from fl.flower.apps.resume.replay import Replay
+from fl.flower.gateway_client import GatewayClient
+from fl.flower.grid import _connected_sites
 from fl.journal import _live, app_run, app_sites, events
 from fl.journal.event_log import Journal
+from fl.runfile import RoundConfig
 
 MAX_REASON_CHARS = 2000
 
@@ -50,7 +55,8 @@ def run_with_journal(
     with _live.marking_full(directory), Journal(directory) as journal:
         if journal.state.status == "completed":
             return context
-        delivery = Delivery(grid, _permitted_sites(directory, settings.sites))
+        permitted = _permitted_sites(directory, settings.sites)
+        delivery = Delivery(grid, permitted)
         replay = Replay(delivery, journal, limit_bytes=settings.replay_limit_bytes)
         recorder = Recorder(replay, journal)
         # Before RunStarted, so that an app that only waited has not started, and survives a restore from a backup.
@@ -65,6 +71,8 @@ def run_with_journal(
                 raise
         journal.append(started)
         with _record_end(journal), starting_empty(directory.resolve()):
+            connected = functools.partial(_connected_sites, delivery, GatewayClient.from_environment())
+            await_reconnection(journal, connected, RoundConfig().rejoin_s, only=permitted(), say=console.say)
             recorder._report_replay(replay._is_replaying)
             _check_sites(delivery, journal)
             secret = seed.load_or_create(directory)
