@@ -76,6 +76,7 @@ def page(chart: str, tree: dict[str, Any]) -> str:
         f"<!-- {MADE} -->",
         "",
         "Unknown keys are rejected. `helm show values` prints the same, as a file to start from.",
+        "`enrolment` has only this spelling, because Helm would merge and store a second one as a separate value.",
         "",
         "| key | type | default | description |",
         "|---|---|---|---|",

@@ -83,7 +83,7 @@ def _require_masking(
     check_strategy(strategy, config.strategy["name"])
     if credentials is None:
         raise ConfigError(
-            "the run file has [secagg], but this server has no roster and no aggregator key",
+            "the run file has [secagg], but this centre has no roster and no aggregator key",
             hint="create a roster with fl server roster --init",
         )
     exchange.minimum = max(exchange.minimum, MIN_SITES)
@@ -123,7 +123,7 @@ class SecureCollector:
                     self._exclude(opened, site, "not_on_roster", NOT_IN_ROSTER)
         store = SessionStore(self.journal.round_directory(opened.round), opened.attempt)
         if resumed and not store.exists:
-            return Collected("the server was restarted before the sum was masked", ())
+            return Collected("the run was interrupted before the sum was masked", ())
         started = self.journal.clock.monotonic()
         self._ranges = store.ranges() if resumed else self._negotiate(opened)
         self._broadcast.use_ranges(self._ranges.grown)

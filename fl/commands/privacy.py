@@ -148,7 +148,7 @@ def _plan_analysis(config: RunConfig, file: Path, sites: int, examples: int, *, 
         ("in an attack", f"the best membership inference attack finds {found:.0f} of 100 {unit}s, "
                          "at a false positive rate of 1 %"),
         ("noise", f"standard deviation of {estimate.noise:.1f} {unit}s in each of {counts:,} counts; "
-                  f"{estimate.noise_vs_central_dp:.2f} times that with a trusted server"),
+                  f"{estimate.noise_vs_central_dp:.2f} times that with a trusted centre"),
     ]  # fmt: skip
     console.print_table(("", ""), rows)
     for warning in warnings:
@@ -180,9 +180,9 @@ def _rows(facts: dict[str, Any], estimate: Plan, local_estimate: Plan | None, ev
     unit = facts["protects"]
     strategy = ", ".join(str(value) if key == "name" else f"{key} {value}" for key, value in facts["strategy"].items())
     comparison = {
-        "distributed": f"the server and any {facts['colluding_sites']} of {estimate.sites} sites, colluding",
-        "local": "the server and all other sites, colluding",
-        "central": "anyone who receives a model; the server is trusted",
+        "distributed": f"the centre and any {facts['colluding_sites']} of {estimate.sites} sites, colluding",
+        "local": "the centre and all other sites, colluding",
+        "central": "anyone who receives a model; the centre is trusted",
     }
     rows = [
         (f"each {unit}", f"ε ≤ {facts['epsilon']:.2f} at δ = {_short(facts['delta'])} "
@@ -193,7 +193,7 @@ def _rows(facts: dict[str, Any], estimate: Plan, local_estimate: Plan | None, ev
         ("against", comparison[facts["mode"]]),
         ("training", f"{strategy}; learning_rate {facts['learning_rate']:g}, clip {facts['clip']:g}"),
         ("noise", f"standard deviation of {estimate.noise:.1f} clipped {unit}s per sum; "
-                  f"{estimate.noise_vs_central_dp:.2f} times that with a trusted server"),
+                  f"{estimate.noise_vs_central_dp:.2f} times that with a trusted centre"),
     ]  # fmt: skip
     if estimate.rounding > 1.01:
         rows.append(("", f"quantisation adds {100 * (estimate.rounding - 1):.0f} % to the noise"))

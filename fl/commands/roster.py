@@ -103,7 +103,7 @@ def sign(
     write_atomic(roster, sign_roster(content, authority))
     console.say(
         f"signed version {content.version} with {counted(len(content.active()), 'site')}, valid until "
-        f"{iso(content.expires_s)}; send {roster} to the server"
+        f"{iso(content.expires_s)}; send {roster} to the centre"
     )
 
 

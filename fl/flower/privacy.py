@@ -99,7 +99,7 @@ def privacy_mod(message: Message, context: Context, call_next: ClientAppCallable
     stage_record = message.content.config_records.get(RECORD)
     if not is_training(message.metadata.message_type) or stage_record is None or TERMS not in stage_record:
         hint = "its app needs SecureGrid(…, privacy=…) and fraction_evaluate=0.0"
-        raise mod.refuse(message, context, SecAggError("the server asks for an answer without noise", hint=hint))
+        raise mod.refuse(message, context, SecAggError("the centre asks for an answer without noise", hint=hint))
     site, (secure, request, payload, arrays) = site_of(context), mod.stage_of(message, context)
     release = releases.of_request(request)
     try:

@@ -56,7 +56,7 @@ class RunCreated(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RunStarted(Event):
-    """A server process started or resumed the run."""
+    """A process at the centre started or resumed the run."""
 
     pid: int
     host: str
@@ -64,7 +64,7 @@ class RunStarted(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RunSuspended(Event):
-    """The server process exited, so that the run waits for its sites without a slot. The scheduler resumes it."""
+    """The run's process exited, so that the run waits for its sites without a slot. The scheduler resumes it."""
 
     cause: str
     """``training_window``, ``approval``, or ``sites`` if too few are online."""

@@ -32,12 +32,12 @@ _PLACES = tuple(reversed(PLACES))
 """Metric sources in order of preference: evaluations first, then training."""
 
 ADVICE = {
-    "app_invalid": "install the same versions of fedfleet and the app at the site as on the server",
+    "app_invalid": "install the same versions of fedfleet and the app at the site as at the centre",
     "app_not_loaded": "install the task's dependencies at the site; the site's log names the missing module",
-    "dropped": "check the server's disk; the update was requested again, so nothing was lost",
+    "dropped": "check the centre's disk; the update was requested again, so nothing was lost",
     "flower_error": "check the logs of SuperLink and of the site's SuperNode",
     "late": "raise round.deadline_s or round.deadline_factor, or lower training.epochs",
-    "malformed": "install the same version of fedfleet at the site as on the server",
+    "malformed": "install the same version of fedfleet at the site as at the centre",
     "message_lost": "check the site's SuperNode: it took too long to fetch its message, or was restarted",
     "no_examples": "add training data at the site, or remove the site from the federation",
     "no_parameters": "check the task: its model has no parameters",
@@ -182,7 +182,7 @@ def _status_concerns(facts: Facts) -> Iterator[Concern]:
         yield Concern(
             level="error",
             what="The run was interrupted",
-            why="the journal records no end and no process is writing to it: the server was killed or restarted",
+            why="the journal records no end and no process is writing to it: it was killed, or the centre restarted",
             do=f"{done}{kept}. Resume the run",
             command=resume,
         )
@@ -244,7 +244,7 @@ def _round_concerns(facts: Facts) -> Iterator[Concern]:
     if dropped:
         yield Concern(
             level="warning",
-            what=f"{plural(len(dropped), 'update')} changed on the server's disk after being received",
+            what=f"{plural(len(dropped), 'update')} changed on the centre's disk after being received",
             why=dropped[-1].reason or "",
             do=f"Check the disk. Nothing was lost: the update was requested again from "
             f"{names(sorted({answer.site for answer in dropped}))}",
@@ -316,7 +316,7 @@ def _server_concerns(facts: Facts) -> Iterator[Concern]:
         times = "once" if len(killed) == 1 else f"{len(killed)} times"
         yield Concern(
             level="note",
-            what=f"The server was killed {times} and the run resumed",
+            what=f"The run's process was killed {times} and the run resumed",
             why=f"the journal records no clean shutdown{torn}",
             do="Nothing was lost: received updates were kept, and only the missing ones were requested again",
         )

@@ -77,7 +77,7 @@ def check(
         (
             is_central and secagg is not None,
             '[secagg] and mode "central" are set',
-            "central mode trusts the server with unmasked updates",
+            "central mode trusts the centre with unmasked updates",
             'leave out [secagg], or mode = "distributed"',
         ),
         (

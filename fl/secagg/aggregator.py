@@ -72,7 +72,7 @@ class AggregatorSession:
         if len(sites) > config.n_max:
             raise CohortError(f"{len(sites)} sites are invited, but only {config.n_max} were announced")
         if identity.public.hex() != config.aggregator:
-            raise CohortError("the configuration names a different aggregator key than this server's")
+            raise CohortError("the configuration names a different aggregator key than this centre's")
         self.config, self.identity = config, identity
         self.faults: dict[str, Fault] = {}
         """Why sites were excluded, by site id."""

@@ -184,7 +184,7 @@ class Attempt:
             )
         if model.digest != request.model:
             raise ModelMismatchError(
-                "the global model's digest differs from the one that the server announced", code="digest_differs"
+                "the global model's digest differs from the one that the centre announced", code="digest_differs"
             )
         if model.terms != config.terms:
             raise PolicyError(
@@ -259,10 +259,10 @@ class Attempt:
         if self.identity.name not in survivors:
             raise ConsistencyError("this site's own update is not in the sum", code="own_update_missing")
         if request.sharers != sharers_hash(sharers):
-            raise ConsistencyError("the server names different sharers than before", code="sharers_differ")
+            raise ConsistencyError("the centre names different sharers than before", code="sharers_differ")
         if request.model != state.model:
             raise ModelMismatchError(
-                "the server names a different model than this site trained from", code="model_differs"
+                "the centre names a different model than this site trained from", code="model_differs"
             )
         self.policy.check_survivors(frozenset(survivors), self.ledger.last_survivors(config.run_id))
         self.ledger.check_differencing(config, survivors)

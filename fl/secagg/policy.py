@@ -83,7 +83,7 @@ class SitePolicy:
         """
         if cohort < self.min_cohort:
             actual = (
-                f"the cohort has {counted(cohort, 'site')}" if cohort else "the server does not report the cohort size"
+                f"the cohort has {counted(cohort, 'site')}" if cohort else "the centre does not report the cohort size"
             )
             raise PolicyError(
                 f"the site's policy has secagg.min_cohort = {self.min_cohort}, but {actual}",
@@ -130,7 +130,7 @@ class SitePolicy:
     def _require(self, condition: bool, key: str, proposed: object) -> None:
         if not condition:
             raise PolicyError(
-                f"the site's policy has secagg.{key} = {getattr(self, key)!r}, the server proposes {proposed}",
+                f"the site's policy has secagg.{key} = {getattr(self, key)!r}, the centre proposes {proposed}",
                 hint=f"change the run's [secagg] table, or ask the site owner about secagg.{key}",
                 key=f"secagg.{key}",
             )

@@ -57,7 +57,7 @@ class Findings:
     def in_words(self) -> list[str]:
         """Return sentences that state what the receipt proves and what it does not."""
         limits, config = self.thresholds, self.config
-        subject = "The server's receipt" if self.role == "server" else f"The receipt of site {self.signer}"
+        subject = "The centre's receipt" if self.role == "server" else f"The receipt of site {self.signer}"
         key = f"key {fingerprint(bytes.fromhex(config.aggregator))}" if self.role == "server" else "its roster key"
         honest = limits.min_aggregate - limits.corrupt
         sentences = [
@@ -70,7 +70,7 @@ class Findings:
             "so no other set of sites can have collected enough.",
             f"Proved: they trained from the model with digest {self.model.hex()}.",
             f"It follows that each honest site's update was revealed only inside a sum with at least {honest} honest "
-            f"updates, as long as at most {limits.corrupt} of the {limits.n} sites colluded with the server.",
+            f"updates, as long as at most {limits.corrupt} of the {limits.n} sites colluded with the centre.",
         ]
         if terms := config.terms:
             sentences.append(f"Proved: these sites agreed to noise for {terms.in_words()}, over the whole run.")
@@ -79,9 +79,9 @@ class Findings:
                     f"Not proved: that their app passed each {terms.protects} to clipped_sum only once, as required."
                 )
         if self.result is not None:
-            sentences.append(f"Claimed by the server alone: the mean update has digest {self.result.hex()}.")
+            sentences.append(f"Claimed by the centre alone: the mean update has digest {self.result.hex()}.")
         sentences.append(
-            "Not proved: that the updates were honest, that the server used the sum as agreed, or what the sum "
+            "Not proved: that the updates were honest, that the centre used the sum as agreed, or what the sum "
             "itself reveals about the data."
         )
         return sentences

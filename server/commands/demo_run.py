@@ -80,7 +80,7 @@ def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool) ->
             journal = federation.runs / client.start_run(config=config.to_dict())
         seen = "only the sum of the updates" if secagg else "each site's update"
         console.say(f"run {journal.name}: {counted(rounds, 'round')}, {EPOCHS} epochs each at every site")
-        console.say(f"the server sees {seen}")
+        console.say(f"the centre sees {seen}")
         state = _watch(federation, journal)
         with ThreadPoolExecutor(1) as thread:  # the processes mostly wait for each other while they stop
             stopped = thread.submit(stack.pop_all().close)

@@ -134,7 +134,7 @@ class Rosters:
             roster.check_time(time.time())
             if current and roster.version <= current.version and data != self.signed():
                 raise RosterRollbackError(
-                    f"this roster has version {roster.version}, the server has version {current.version}",
+                    f"this roster has version {roster.version}, the centre has version {current.version}",
                     hint=f"sign the newest draft, {self.draft_file}",
                 )
             write_atomic(self.directory / ROSTER, data)

@@ -496,7 +496,7 @@ class SecureGrid(Grid):
         if True not in training:
             if messages and not self.evaluate_in_clear:
                 raise ConfigError(
-                    "replies to evaluate and query messages would show the server each site's metrics",
+                    "replies to evaluate and query messages would show the centre each site's metrics",
                     hint="set fraction_evaluate=0.0 in the strategy, or SecureGrid(…, evaluate_in_clear=True)",
                 )
             return self.grid.send_and_receive(messages, timeout=timeout)

@@ -48,7 +48,7 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
     if TERMS in message.content.config_records.get(RECORD, {}):
         hint = "use mods=[privacy_mod] instead"
         raise refuse(
-            message, context, SecAggError("the server asks for noise, which secagg_mod does not add", hint=hint)
+            message, context, SecAggError("the centre asks for noise, which secagg_mod does not add", hint=hint)
         )
     secure, request, payload, arrays = stage_of(message, context)
     site, release = site_of(context), releases.of_request(request)
@@ -118,7 +118,7 @@ def stage_of(message: Message, context: Context) -> tuple[SecureSite, Request, b
     stage_record = message.content.config_records.get(RECORD)
     if stage_record is None:
         raise refuse(
-            message, context, SecAggError("the server asks for an unmasked update", hint="its app has no SecureGrid")
+            message, context, SecAggError("the centre asks for an unmasked update", hint="its app has no SecureGrid")
         )
     if secure is None:
         raise ConfigError(NO_KEYS, hint="fl site join creates them", public=True)

@@ -264,7 +264,7 @@ def check_base_unchanged(model: nn.Module, arrays: Arrays) -> Iterator[None]:
     yield
     if changed := next((name for name, sample in samples().items() if sample != before.get(name)), None):
         raise TaskError(
-            f"training changed {changed}, which is not shared with the server",
+            f"training changed {changed}, which is not shared with the centre",
             hint="to keep such tensors at each site, set run.site_state = true and add this method to the task: "
             'def role(self, name, tensor): return "shared" if self.is_shared(name, tensor) else "local"',
             public=True,

@@ -329,7 +329,7 @@ def test_a_refusal_is_recorded_with_its_reason_and_the_round_continues(tmp_path:
     assert state.rounds[1].closed.survivors == ("site-1", "site-3", "site-4")
     code, reason = reasons(tmp_path / "run")["site-2"]
     assert code == "refused"
-    assert reason == "the site's policy has secagg.max_clip = 0.5, the server proposes 2.0"
+    assert reason == "the site's policy has secagg.max_clip = 0.5, the centre proposes 2.0"
 
 
 def test_a_site_that_refused_is_not_invited_again_in_the_same_round(tmp_path: Path) -> None:
@@ -356,13 +356,13 @@ def test_a_site_that_requires_secure_aggregation_refuses_unmasked_requests(tmp_p
     reason, _, hint = reply.failure.reason.partition("; ")
     assert (
         reason
-        == f"the site's policy has secagg.required = True, the server proposes to {phase} without secure aggregation"
+        == f"the site's policy has secagg.required = True, the centre proposes to {phase} without secure aggregation"
     )
     assert hint.startswith("change the run's [secagg] table")
 
 
 @pytest.mark.parametrize(
-    ("cohort", "said"), [(4, "the cohort has 4 sites"), (0, "the server does not report the cohort size")]
+    ("cohort", "said"), [(4, "the cohort has 4 sites"), (0, "the centre does not report the cohort size")]
 )
 def test_a_site_refuses_unmasked_training_below_its_minimum_cohort(tmp_path: Path, cohort: int, said: str) -> None:
     _, simulator = secure_simulator(tmp_path / "keys", secure_sites(3))

@@ -310,7 +310,7 @@ def test_sites_without_the_mod_are_named(tmp_path: Path, caplog: pytest.LogCaptu
 
 def test_unmasked_evaluation_must_be_enabled_explicitly(tmp_path: Path) -> None:
     sites = Sites(client(), tmp_path / "keys")
-    with pytest.raises(ConfigError, match="would show the server each site's metrics"):
+    with pytest.raises(ConfigError, match="would show the centre each site's metrics"):
         start(FedAvg(), secure_grid(sites), rounds=1)
     found = start(FedAvg(), secure_grid(sites, evaluate_in_clear=True), rounds=1)
     assert found.evaluate_metrics_clientapp[1]["loss"] == 1.0

@@ -119,7 +119,9 @@ def test_a_killed_server_asks_again_only_for_what_is_missing(tmp_path: Path) -> 
     assert facts.run.active_s == pytest.approx(first.active_s + second.active_s)
     sent = {answer.site: answer.sent_bytes for answer in facts.rounds[1].answers}
     assert sent == {"site-1": 80, "site-2": 80, "site-3": 160, "site-4": 160}
-    assert [concern.what for concern in advice.concerns(facts)] == ["The server was killed once and the run resumed"]
+    assert [concern.what for concern in advice.concerns(facts)] == [
+        "The run's process was killed once and the run resumed"
+    ]
 
 
 def test_an_update_damaged_on_disk_is_shown_and_so_is_its_replacement(tmp_path: Path) -> None:
@@ -127,7 +129,7 @@ def test_an_update_damaged_on_disk_is_shown_and_so_is_its_replacement(tmp_path: 
     assert [a.outcome for a in answers_of(facts, "site-1", 2)] == ["dropped", "answered"]
     assert facts.rounds[1].survivors == 4
     assert facts.rounds[1].received_bytes == 5 * MODEL_BYTES
-    assert any("changed on the server's disk" in concern.what for concern in advice.concerns(facts))
+    assert any("changed on the centre's disk" in concern.what for concern in advice.concerns(facts))
 
 
 def test_a_truncated_journal_line_is_reported(tmp_path: Path) -> None:

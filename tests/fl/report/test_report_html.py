@@ -99,8 +99,8 @@ def test_text_from_sites_and_run_files_is_escaped(tmp_path: Path) -> None:
 
 def test_a_damaged_update_and_a_killed_server_are_on_the_page(tmp_path: Path) -> None:
     text = Page(render(gather(killed_in_round_two(tmp_path / "run", spoil=True)))).text
-    assert "1 update changed on the server's disk after being received" in text
-    assert "The server was killed once and the run resumed" in text
+    assert "1 update changed on the centre's disk after being received" in text
+    assert "The run's process was killed once and the run resumed" in text
     assert "unexpectedly: the process was killed" in text
 
 

@@ -307,7 +307,7 @@ def test_a_refusal_is_signed_and_recorded_and_the_round_continues_without_the_si
     fault = federation.server.faults[stubborn]
     assert fault.refused
     assert (fault.error, fault.stage) == ("PolicyError", "advertise")
-    assert "secagg.privacy_required = True, the server proposes none" in fault.reason
+    assert "secagg.privacy_required = True, the centre proposes none" in fault.reason
     for stage in STAGES:
         federation.play(stage, {stubborn})
     assert stubborn not in federation.server.result().survivors

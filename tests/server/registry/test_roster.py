@@ -96,7 +96,7 @@ def test_an_older_roster_is_refused(elsewhere):
     first = signed(rosters, authority)
     second = signed(rosters, authority, version=2)
     rosters.install(second)
-    with pytest.raises(RosterRollbackError, match="has version 1, the server has version 2"):
+    with pytest.raises(RosterRollbackError, match="has version 1, the centre has version 2"):
         rosters.install(first)
     assert rosters.install(second).version == 2  # installing it again is allowed
 
