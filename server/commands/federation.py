@@ -47,7 +47,7 @@ def up(
         str | None, typer.Option(help="Task whose data the sites get: a name (fl init --tasks), or a run file (.toml).")
     ] = None,
     data: Annotated[
-        Path | None, typer.Option(help="Dataset to partition, or one directory per site; default: the task's dataset.")
+        Path | None, typer.Option(help="Dataset to partition, or a directory or table per site; default: the task's.")
     ] = None,
     split: Annotated[str, typer.Option(help="Partitioning: iid, dirichlet, label or quantity.")] = "iid",
     alpha: Annotated[float, typer.Option(help="Concentration of --split dirichlet; smaller is more non-IID.")] = 0.5,

@@ -114,17 +114,20 @@ def _settings(
 
 
 def _holds_sites(dataset: SharedDataset, is_custom: bool, say: Callable[[str], None]) -> bool:
-    """Whether there is one directory per site. What the task reads as one dataset, like image classes, stays one."""
+    """Whether each site has a directory or table. What the task reads as one dataset, like image classes, stays one."""
     assert dataset.source is not None
     try:
-        folders = [path for path in site_paths(dataset.source).values() if path.is_dir()]
+        paths = list(site_paths(dataset.source).values())
     except ConfigError:
         return False
     parts = (
-        (path / "site.toml").is_file() or _is_readable(dataclasses.replace(dataset, source=path)) for path in folders
+        (path / "site.toml").is_file() or _is_readable(dataclasses.replace(dataset, source=path)) for path in paths
     )
-    if not folders:
-        return False
+    if not paths[0].is_dir():
+        has_tables = len(paths) > 1 and not dataset.holdout.entry and not _is_readable(dataset) and any(parts)
+        if has_tables:
+            say(f"note: each table in {dataset.source} is a site; if one is the test set, name it in holdout.file")
+        return has_tables
     if not _is_readable(dataset):
         return is_custom or any(parts)
     if not dataset.holdout.entry and all(parts):

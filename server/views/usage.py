@@ -42,6 +42,11 @@ class Amount:
     """In ``currency``; ``None`` without prices."""
     currency: str
 
+    @property
+    def _has_time(self) -> bool:
+        """Whether ``wall_s`` is known. Sites report no time for a Flower app, or under secure aggregation."""
+        return bool(self.wall_s or not (self.trainings or self.up_bytes))
+
 
 NOT_SUMMED = Amount(
     energy_j=None,

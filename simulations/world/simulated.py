@@ -11,7 +11,8 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from fl.arrays import Layout, VectorArrays, vector_of
-from fl.config import unknown
+from fl.config import SITE_NAME, unknown
+from fl.data.site_naming import site_names
 from fl.errors import ConfigError, FLError
 from fl.protocol.hours import Spans
 from fl.protocol.operations import ANALYSIS, RunQuery, Train, operation_of
@@ -66,6 +67,11 @@ def build(scenario: Scenario, task: Task) -> tuple[SimulatedWorld, Task]:
         analysis_rules.check_site_count(len(population), config.analysis, config.round, is_masked=bool(config.secagg))
         if absent := next((name for name in config.round.sites if name not in population.names), None):
             raise unknown("site in round.sites", absent, list(population.names[:1000]))
+    if config.secagg and (invalid := next((name for name in population.names if not SITE_NAME.fullmatch(name)), None)):
+        raise ConfigError(
+            f"{invalid!r} is not a valid site ID, which [secagg] needs",
+            hint=f"rename the site, or its folder in population.data, to {site_names(population.names)[invalid]}",
+        )
     if config.secagg and (hostile := next((attack for attack in scenario.hostile if attack.changes_update), None)):
         raise ConfigError(
             f"hostile.kind {hostile.kind} changes updates, which secure aggregation hides from the simulation",

@@ -58,10 +58,12 @@ def find(directory: Path, owner: str) -> Path:
     if len(tables) == 1:
         return tables[0]
     if tables:
+        fix = "register each table as a dataset with fl site dataset add, or keep only one in the directory"
+        if owner == "task.path":
+            fix = "name one table, or if each is a site's, replace task.path with population.data"
         raise TaskError(
             f"{owner} has {len(tables)} tables in {directory}: {', '.join(path.name for path in tables)}",
-            hint="register each table as a dataset with fl site dataset add, or keep only one in the directory; "
-            "if one is the test set, name it in holdout.file",
+            hint=f"{fix}; if one is the test set, name it in holdout.file",
             public=f"{owner} has {len(tables)} tables in its data directory",
         )
     kinds = "CSV, Parquet or Excel file"

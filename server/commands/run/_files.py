@@ -69,6 +69,8 @@ def _select(files: Sequence[RunFile], paths: Sequence[str], run: str) -> list[Ru
         if all(file.skipped for file in found):
             what = f"file {printable(path)}" if paths else "files"
             hint = f"fl run download --list {run} lists its files; --out sets the destination"
+            if not files:
+                hint = "its ServerApp wrote none; fl model export writes the run's model"
             raise InputError(f"run {run} has no {what} to download", hint=hint)
         selected += found
     return list(dict.fromkeys(selected))

@@ -36,6 +36,7 @@ def overview(
         ("completes", completion(run.row)),
         ("sites", selected_sites(run)),
         ("started by", f"{run.row.submitted_by}, {format_time(run.row.submitted_s)}"),
+        ("aggregation", "secure" if run.is_secure else ""),
         *(_app_rows(run) if run.row.is_app else _privacy(run.config, run.newest)),
         *summary.rows(journal),
         # The usage totals cover the replies of rounds, which queries and analyses do not have.
@@ -145,7 +146,7 @@ def usage_rows(amount: Amount) -> list[tuple[str, str]]:
     if amount.down_bytes is not None:
         sent = formatting.size(amount.down_bytes)
         rows.append(("network traffic", f"{sent} to sites: model data plus the app and protocol overhead"))
-    if amount.wall_s or not amount.trainings:  # a Flower app's sites do not report their time
+    if amount._has_time:
         rows.append(("time at sites", formatting.seconds(amount.wall_s)))
     if amount.gpu_s:
         rows.append(("GPU time", formatting.seconds(amount.gpu_s)))

@@ -265,7 +265,7 @@ def test_rounds_that_a_resumed_app_repeats_replace_the_failed_ones(play, is_inge
     process.die()
 
 
-def test_secure_rounds_are_known_by_their_events_and_give_the_model_its_epsilon(play):
+def test_secure_rounds_are_known_by_their_events_and_give_the_model_its_epsilon(play, capsys, monkeypatch):
     name, process, grid, context = start(play)
     content = RecordDict({"arrays": model(1), "metrics": MetricRecord({"num-examples": 20, "loss": 0.5})})
     result = SecureSum(content=content, survivors=("north", "south"), size_bytes=100, epsilon=1.25)
@@ -277,6 +277,11 @@ def test_secure_rounds_are_known_by_their_events_and_give_the_model_its_epsilon(
     run, (row,), (found,) = play.client.run(name), play.client.rounds(name), play.client.models()
     assert (run.is_secure, run.epsilon, row.outcomes, row.received_bytes) == (True, 1.25, {"landed": 2}, 200)
     assert (found.app.is_secure, found.app.epsilon, found.app.sites) == (True, 1.25, ("north", "south"))
+    monkeypatch.setattr("server.commands.connect.optional_client", lambda *_: contextlib.nullcontext(play.client))
+    capsys.readouterr()
+    assert cli.run(["run", "show", name]) == 0
+    assert "aggregation secure" in (text := shown(capsys))
+    assert "time at sites" not in text  # which secure aggregation hides
 
 
 def test_run_config_keys_that_are_tables_of_a_run_file_mean_nothing_to_the_centre(play):

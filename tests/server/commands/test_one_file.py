@@ -118,6 +118,36 @@ def test_up_takes_one_directory_per_site(up, fl, tmp_path):
     assert "is in the state directory" in fl("up --task run.toml --data sites --home .", 2)
 
 
+def test_up_and_a_simulation_take_one_table_per_site(up, fl):
+    Path("tables").mkdir()
+    for site in ("north", "St Mary", "west"):
+        Path("tables", f"{site}.csv").write_text("x,y\n" + "".join(f"{row},{row % 2}\n" for row in range(40)))
+    task = '[run]\nrounds = 1\n[task]\nname = "tabular"\ntarget = "y"\nclasses = [0, 1]\ncolumns = ["x"]\n'
+    Path("run.toml").write_text(task)
+    config, printed = up("--data tables")
+    assert {site.id: site.data_dir.stem for site in config.data.sites} == {
+        "north": "north",
+        "st-mary": "St Mary",
+        "west": "west",
+    }
+    assert "each table in tables is a site" in printed
+    journal = Path(json.loads(fl("sim run run.toml --data tables --out runs/a --json"))["journal"])
+    assert load_state(journal).round(1).closed.survivors == tuple(config.names)
+
+    Path("run.toml").write_text(f'{task}path = "tables"')
+    assert "replace task.path with population.data" in fl("sim run run.toml", 3)
+
+
+def test_a_secure_simulation_names_a_folder_that_is_no_site_id(fl, tmp_path):
+    study(tmp_path)
+    shutil.copytree("sites/north", "sites/St Mary")
+    Path("run.toml").write_text(f"{RUN}\n[secagg]\n")
+    printed = fl("sim run run.toml --out runs/a", 2)
+    assert "'St Mary' is not a valid site ID" in printed
+    assert "to st-mary" in printed
+    assert not Path("runs/a").exists()
+
+
 def test_folders_of_image_classes_are_not_sites(up):
     for folder in (Path("sites", site, label) for site in ("graz", "Ulm Nord") for label in ("cat", "dog")):
         folder.mkdir(parents=True)

@@ -184,3 +184,11 @@ def test_files_count_towards_a_deletion_and_growing_ones_towards_the_disk_alert(
                 os.utime(path, (0, 10 * number + 5))
         session.flush()
         assert remaining_bytes(session, row, tmp_path) == 10 * 1000
+
+
+def test_an_app_without_files_is_not_sent_to_their_list(centre, fl):
+    with centre.store.write() as session:
+        session.add(control_planes.a_run("silent", kind="app", project="xray", state="completed", config="{}"))
+    with pytest.raises(InputError, match="has no files to download") as raised:
+        fl("download silent")
+    assert "its ServerApp wrote none" in raised.value.hint
