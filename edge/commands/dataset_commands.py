@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import shlex
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -130,9 +131,10 @@ def _propose_command(
     from edge import datasets, owner_files
 
     state = home_of(home)
-    state.site()
+    data_dir = state.site().data_dir
     if not (declared := datasets.load(state)):
-        raise ConfigError("this site declares no dataset", hint="fl site dataset add NAME PATH")
+        path = shlex.quote(str(data_dir)) if data_dir and name == "default" else "PATH"
+        raise ConfigError("this site declares no dataset", hint=f"fl site dataset add {shlex.quote(name)} {path}")
     if name not in declared:
         raise unknown("dataset", name, declared)
     facts = _propose(state, declared[name], owner_files.read_key(key, password_file), accept=accept, as_json=as_json)

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import Protocol, runtime_checkable
 
-from fl.journal import events
+from fl.journal import events, expected_sites
 from fl.journal.event_log import Journal
 from fl.journal.participation import Absence
 from fl.journal.state import RunState
@@ -36,6 +36,7 @@ def await_reconnection(
     connected: Callable[[], Collection[str]],
     timeout_s: float,
     *,
+    has_crashed: bool,
     only: Collection[str] | None = None,
     say: Callable[[str], None] = log.info,
 ) -> set[str]:
@@ -45,10 +46,14 @@ def await_reconnection(
         journal: The run's journal. A new run has no such sites.
         connected: Returns the run's sites that are connected.
         timeout_s: The longest wait.
+        has_crashed: Whether the previous process neither ended nor suspended the run. If the journal names no site yet,
+            all that the centre expects in the run are then waited for.
         only: The sites that the run may still use; ``None`` for all.
         say: Reports the start of the wait, and its timeout.
     """
     sites, count = _last_online(journal.state)
+    if has_crashed and not (sites or any(entry.opened for entry in journal.state.rounds.values())):
+        sites = set(expected_sites.load(journal.directory))
     if only is not None:
         sites, count = sites.intersection(only), min(count - len(sites.difference(only)), len(only))
     clock, is_announced = journal.clock, False
@@ -71,13 +76,12 @@ def await_reconnection(
 
 def _last_online(state: RunState) -> tuple[set[str], int]:
     """Return the sites that were last online, and their number, which includes those that were never sampled."""
-    sites = {site for sums in state.sums.values() for recorded in sums[-1:] for site in recorded.survivors}
-    for participation in (state.training, state.queries):
-        sites |= participation.selected - _offline(participation.absent)
     entry = next((entry for _, entry in sorted(state.rounds.items(), reverse=True) if entry.opened), None)
     if entry is None:
-        return sites, 0
+        return {site for sums in state.sums.values() for recorded in sums[-1:] for site in recorded.survivors}, 0
     opened, lost = entry.opened[-1], _offline(entry.failed)
+    sites = (state.training.selected | state.queries.selected) - _offline(state.training.absent)
+    sites -= _offline(state.queries.absent)
     sites.update(opened.cohort, entry.evaluation.opened.cohort if entry.evaluation else ())
     return sites - lost, opened.online - len(lost)
 

@@ -235,6 +235,17 @@ def test_a_site_that_reconnects_late_after_a_power_cut_is_in_the_interrupted_rou
     assert model_of(fleet.journal, 2) == undisturbed(fleet.centre, config, tmp_path)
 
 
+def test_a_run_that_crashed_before_its_first_round_waits_for_the_enrolled_sites(fleet, tmp_path):
+    fleet.centre.wait(lambda: online_nodes(fleet.centre.home) == set(SITES), "the sites")
+    fleet.gate = gates.Gate(fleet.home.path)
+    with fleet.site_stopped():
+        fleet.journal = gates.start(fleet.centre.home.path, tmp_path, run_file(1))
+        fleet.await_log("waiting for 1 more site")
+        assert fleet.centre.kill_part("flwr-serverapp")
+        fleet.await_log(f"waiting up to 60 s for {SITE} to reconnect")
+    assert fleet.finish().round(1).closed.survivors == SITES
+
+
 def test_a_resumed_flower_app_samples_a_site_that_reconnects_late(fleet, tmp_path):
     home, gate = fleet.centre.home.path, tmp_path / "aggregating-1"
     app = shutil.copytree(Path(__file__).parent / "apps" / "durable", tmp_path / "app")

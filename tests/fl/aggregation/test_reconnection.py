@@ -6,8 +6,8 @@ import math
 
 import pytest
 
-from fl.journal import events
-from fl.journal.event_log import load_state, read
+from fl.journal import events, expected_sites
+from fl.journal.event_log import Journal, load_state, read
 from fl.protocol.port import Failure, Reply
 from tests.support.rounds.killed import Killed, model_after
 from tests.support.rounds.secure_simulator import (
@@ -91,10 +91,11 @@ def result(directory):
 def test_late_sites_change_neither_the_model_nor_its_evaluations(tmp_path, count, cohort):
     config = run_config(3, round={"cohort": cohort}, evaluation={"sites_every": 1, "cohort": cohort})
     run_securely(tmp_path / "whole", plain(count), config)
-    for step in itertools.count(2):  # from the first round on
+    for step in itertools.count():
         directory = tmp_path / str(step)
         if not interrupt(directory, plain(count, crash_at=step), config):
             break
+        expected_sites.save(directory, federation(count))  # as the scheduler does
         run_securely(directory, plain(count, connects_after_s=LATE), config)
         assert result(directory) == result(tmp_path / "whole"), f"killed at step {step}"
     assert step > 15
@@ -146,9 +147,27 @@ def test_a_site_that_was_lost_before_the_interruption_is_not_awaited(tmp_path):
     before.sites["site-4"].fail = leave
     assert interrupt(tmp_path / "run", before, config)
     assert load_state(tmp_path / "run").committed_rounds == 2
+    expected_sites.save(tmp_path / "run", before.sites)
+    with Journal(tmp_path / "run") as journal:  # it also took part in the statistics of [data]
+        sites = tuple(before.sites)
+        journal.append(events.SumRecorded(workflow="measure", step=1, query_digest="", survivors=sites, digest=""))
     after = plain(connects_after_s={"site-4": math.inf})
     assert run_securely(tmp_path / "run", after, config).status == "completed"
     assert after.passed_s < 5
+
+
+SUSPENDED = events.RunSuspended(cause="approval", reasons={}, opens_s={}, needed=1)
+
+
+@pytest.mark.parametrize("ending", [events.RunEnded(status="stopped", reason=""), SUSPENDED, None])
+def test_only_a_crash_before_the_first_round_waits_for_all_expected_sites(tmp_path, ending):
+    assert interrupt(tmp_path / "run", plain(crash_at=0), run_config(1))
+    expected_sites.save(tmp_path / "run", federation(4))
+    if ending:
+        with Journal(tmp_path / "run") as journal:
+            journal.append(ending)
+    state = run_securely(tmp_path / "run", plain(connects_after_s=LATE), run_config(1))
+    assert len(state.round(1).closed.survivors) == (2 if ending else 4)
 
 
 def test_a_new_run_and_a_simulation_do_not_wait(tmp_path):
