@@ -74,7 +74,7 @@ def test_whole_sites_take_turns_drop_out_and_learn_with_a_trusted_centre(tmp_pat
     [
         ({"strategy": {"name": "median"}}, "strategy median needs individual updates"),
         ({"journal": {"keep_updates": True}}, "the updates have no noise"),
-        ({"secagg": {}}, "central mode trusts the server"),
+        ({"secagg": {}}, "central mode trusts the centre"),
     ],
 )
 def test_features_that_would_bypass_central_noise_are_rejected(tmp_path, tables, words):
