@@ -13,6 +13,7 @@ from typing import Protocol, runtime_checkable
 from fl.journal import events, expected_sites
 from fl.journal.event_log import Journal
 from fl.journal.participation import Absence
+from fl.journal.state import RunState
 from fl.system._formatting import join_names
 from fl.system.text import counted
 
@@ -35,19 +36,24 @@ def await_reconnection(
     connected: Callable[[], Collection[str]],
     timeout_s: float,
     *,
+    has_crashed: bool,
     only: Collection[str] | None = None,
     say: Callable[[str], None] = log.info,
 ) -> set[str]:
     """Wait for the sites that the journal last knew to be online, and return those that did not connect in time.
 
     Args:
-        journal: The run's journal, with this process's ``RunStarted``. A new run has no such sites.
+        journal: The run's journal. A new run has no such sites.
         connected: Returns the run's sites that are connected.
         timeout_s: The longest wait.
+        has_crashed: Whether the previous process neither ended nor suspended the run. If the journal names no site yet,
+            all that the centre expects in the run are then waited for.
         only: The sites that the run may still use; ``None`` for all.
         say: Reports the start of the wait, and its timeout.
     """
-    sites, count = _last_online(journal)
+    sites, count = _last_online(journal.state)
+    if has_crashed and not (sites or any(entry.opened for entry in journal.state.rounds.values())):
+        sites = set(expected_sites.load(journal.directory))
     if only is not None:
         sites, count = sites.intersection(only), min(count - len(sites.difference(only)), len(only))
     clock, is_announced = journal.clock, False
@@ -68,18 +74,11 @@ def await_reconnection(
     return set()
 
 
-def _last_online(journal: Journal) -> tuple[set[str], int]:
-    """Return the sites that were last online, and their number, which includes those that were never sampled.
-
-    After a crash before the first round or sum, they are all that the centre expects in the run.
-    """
-    state = journal.state
+def _last_online(state: RunState) -> tuple[set[str], int]:
+    """Return the sites that were last online, and their number, which includes those that were never sampled."""
     entry = next((entry for _, entry in sorted(state.rounds.items(), reverse=True) if entry.opened), None)
     if entry is None:
-        sites = {site for sums in state.sums.values() for recorded in sums[-1:] for site in recorded.survivors}
-        if not sites and state._follows_crash:
-            sites = set(expected_sites.load(journal.directory))
-        return sites, 0
+        return {site for sums in state.sums.values() for recorded in sums[-1:] for site in recorded.survivors}, 0
     opened, lost = entry.opened[-1], _offline(entry.failed)
     sites = (state.training.selected | state.queries.selected) - _offline(state.training.absent)
     sites -= _offline(state.queries.absent)

@@ -231,14 +231,15 @@ class Exchange:
         online = self.sites.online()
         return [site for site in online if site in self._only] if self._only else online
 
-    def _await_reconnection(self) -> None:
+    def _await_reconnection(self, *, has_crashed: bool) -> None:
         """In a resumed run, wait up to ``round.rejoin_s`` for the sites that were online before the interruption."""
         if isinstance(sites := self.sites, Reconnects):
 
             def connected() -> Collection[str]:
                 return self._only.intersection(sites._connected()) if self._only else sites._connected()
 
-            self._not_reconnected = await_reconnection(self.journal, connected, self.config.rejoin_s)
+            timeout_s = self.config.rejoin_s
+            self._not_reconnected = await_reconnection(self.journal, connected, timeout_s, has_crashed=has_crashed)
 
     def await_sites(
         self,

@@ -183,8 +183,6 @@ class RunState:
     queries: Participation = dataclasses.field(default_factory=Participation)
     failures: int = 0
     _opened_at: datetime.datetime | None = dataclasses.field(default=None, compare=False, repr=False)
-    _follows_crash: bool = dataclasses.field(default=False, kw_only=True, compare=False, repr=False)
-    """Whether the process before the latest one neither ended nor suspended the run."""
 
     @classmethod
     def of(cls, records: Iterable[Record]) -> RunState:
@@ -218,7 +216,6 @@ class RunState:
             case events.ResumeDisabled() as event:
                 self.resume_disabled = event.reason
             case events.RunStarted():
-                self._follows_crash = bool(self.sessions and not (self.ended or self.suspended))
                 self.sessions += 1
                 if self.status == "failed" and not (self.planned_rounds or self.is_app or self.measured):
                     self.sums, self.fingerprints, self.data_warnings = {}, {}, {}  # an analysis or a query starts again
@@ -402,6 +399,11 @@ class RunState:
             return self.completed_models[self.committed_rounds]
         last = self.rounds[self.committed_rounds].committed if self.committed_rounds else None
         return last.model_digest if last else self.initialised.digest if self.initialised else None
+
+    @property
+    def _is_unfinished(self) -> bool:
+        """Whether the latest process has neither ended nor suspended the run: it is still running, or it crashed."""
+        return bool(self.sessions and not (self.ended or self.suspended))
 
     @property
     def status(self) -> str:

@@ -59,6 +59,7 @@ def run_with_journal(
         delivery = Delivery(grid, permitted)
         replay = Replay(delivery, journal, limit_bytes=settings.replay_limit_bytes)
         recorder = Recorder(replay, journal)
+        has_crashed = journal.state._is_unfinished
         # Before RunStarted, so that an app that only waited has not started, and survives a restore from a backup.
         started = events.RunStarted(pid=os.getpid(), host=socket.gethostname())
         try:
@@ -72,7 +73,10 @@ def run_with_journal(
         journal.append(started)
         with _record_end(journal), starting_empty(directory.resolve()):
             connected = functools.partial(_connected_sites, delivery, GatewayClient.from_environment())
-            await_reconnection(journal, connected, RoundConfig().rejoin_s, only=permitted(), say=console.say)
+            timeout_s = RoundConfig().rejoin_s
+            await_reconnection(
+                journal, connected, timeout_s, has_crashed=has_crashed, only=permitted(), say=console.say
+            )
             recorder._report_replay(replay._is_replaying)
             _check_sites(delivery, journal)
             secret = seed.load_or_create(directory)
