@@ -85,9 +85,10 @@ RUN python3 -B -m compileall -q -f --invalidation-mode checked-hash -x '/(test|s
 COPY --from=dependencies /opt/fedfleet /opt/fedfleet
 COPY --from=package /package /opt/fedfleet
 # Without USER and HOME, getpass.getuser() and Path.home() raise an error under a UID that is not in /etc/passwd.
+# Without TORCH_DISABLE_NATIVE_JIT, PyTorch sends some CUDA operators to Triton, which needs a C compiler at run time.
 ENV PATH=/opt/fedfleet/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     USER=fedfleet HOME=/tmp FLWR_HOME=/tmp/flower FLWR_TELEMETRY_ENABLED=0 FLWR_DISABLE_UPDATE_CHECK=1 \
-    PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 PYTHONSAFEPATH=1
+    PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 PYTHONSAFEPATH=1 TORCH_DISABLE_NATIVE_JIT=1
 LABEL org.opencontainers.image.title="fedfleet ${IMAGE}" org.opencontainers.image.licenses=Apache-2.0
 USER 10001:10001
 WORKDIR /tmp

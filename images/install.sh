@@ -65,7 +65,11 @@ package)
         if pip check | grep -v '^fedfleet .* which is not installed' >&2; then exit 1; fi
     else
         compile "$site/fl" "$site/server" "$site/edge" "$site/simulations"
-        pip check >&2
+        if [ "$IMAGE" = site-jetson ]; then
+            "$home/bin/python" -B /context/images/check_jetson.py "$(ls $wheels/tools/pip-*.whl)/pip"
+        else
+            pip check >&2
+        fi
     fi
     # For the SBOM, which build.sh generates.
     "$home/bin/python" - >$home/packages.json <<'PYTHON'
