@@ -123,7 +123,7 @@ def _import_custom_analysis(config: RunConfig, directory: Path) -> None:
 
 def _centre_evaluation(config: RunConfig, directory: Path) -> CentreEvaluation | None:
     """Return the run's centralised evaluation, if it has one. An uploaded task is never imported in this process."""
-    if not config.evaluation.centre_every or not config.kind.has_rounds:
+    if not _effects.evaluates_at_centre(config):
         return None
     if files := uploads.load(directory):
         from fl.workflows.confined import ConfinedEvaluator

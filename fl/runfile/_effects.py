@@ -367,6 +367,11 @@ def warnings(
     return found
 
 
+def evaluates_at_centre(config: RunConfig) -> bool:
+    """Return whether the centre evaluates the run's models, the only use that it makes of an uploaded task's code."""
+    return bool(config.evaluation.centre_every) and config.kind.has_rounds
+
+
 def with_task_directions(config: RunConfig, task: Outline) -> RunConfig:
     """Add the task's directions to the run file's, so that readers of the journal do not need the task."""
     if not task.directions or config.analysis:

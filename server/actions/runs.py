@@ -436,15 +436,15 @@ class RunActions:
                     hint="download the model, and convert its arrays to the task's parameters",
                 ) from None
 
-    def _check_may_upload(self, actor: Actor, kind: str) -> None:
+    def _check_may_upload(self, actor: Actor, kind: str, *, config: RunConfig | None = None) -> None:
         with self._context.store.read() as session:
             permissions = permissions_of(session, actor.who)
         if actor.via != "cli" and not (permissions and permissions.may_submit_code):
             raise _may_not_submit_code(actor.who, kind)
-        uploaded_tasks.check_confinement(self._context.home, kind)
+        uploaded_tasks.check_confinement(self._context.home, kind, config=config)
 
     def _check_upload(self, actor: Actor, config: RunConfig, upload: Mapping[str, bytes]) -> None:
-        self._check_may_upload(actor, "task")
+        self._check_may_upload(actor, "task", config=config)
         task, strategy = str(config.task["name"]), str(config.strategy["name"])
         uploads.check(task, upload)
         if config.kind.runs_task_at_centre:

@@ -10,6 +10,9 @@ from fl.config import uploads
 from fl.errors import ConfigError
 from fl.flower.apps import uploaded
 from fl.journal.app_run import BUNDLE, AppRun
+from fl.journal.event_log import load_config
+from fl.runfile import RunConfig
+from fl.runfile._effects import evaluates_at_centre
 from fl.system import confinement
 from server.home import FEDERATION, Home
 from server.settings.projects import grants_of
@@ -17,28 +20,34 @@ from server.settings.projects import grants_of
 log = logging.getLogger(__name__)
 
 
-def check_confinement(home: Home, kind: str = "task") -> None:
+def check_confinement(home: Home, kind: str = "task", *, config: RunConfig | None = None) -> None:
     """Require that uploaded code can be kept out of the centre's own processes.
 
     Args:
         home: The centre's state directory.
         kind: ``task`` or ``app``, for the message.
+        config: A task's run. If only the sites run its code, the kernel need not support confinement.
 
     Raises:
         ConfigError: If it cannot.
     """
-    reason = confinement.unavailable_reason(home.path)
+    refused = f"uploaded {kind}s"
+    hint = f"an admin can review the {kind} and submit it on the centre's host"
     # Without fedfleet's launcher, Flower puts the bundle, and with it the upload, first on the ServerApp's import path.
     directory = next(path for path in (home.superlink / "bin", home.superlink, home.path) if path.exists())
-    if not reason and os.statvfs(directory).f_flag & os.ST_NOEXEC:
+    reason = ""
+    if os.statvfs(directory).f_flag & os.ST_NOEXEC:
         reason = "its state directory is mounted noexec"
-    if not reason and _is_local_federation(home):
+    elif _is_local_federation(home):
         reason = "the sites of fl up run on its host and under its account, where they could read its keys"
+    elif config is None:
+        reason = confinement.unavailable_reason(home.path)
+    elif evaluates_at_centre(config):
+        reason = confinement.unavailable_reason(home.path)
+        refused += " with evaluation.centre_every"
+        hint = f"set evaluation.centre_every = 0, or {hint}"
     if reason:
-        raise ConfigError(
-            f"this centre refuses uploaded {kind}s: {reason}",
-            hint=f"an admin can review the {kind} and submit it on the centre's host",
-        )
+        raise ConfigError(f"this centre refuses {refused}: {reason}", hint=hint)
 
 
 def prepare(home: Home, journal: Path, project: str) -> None:
@@ -54,7 +63,10 @@ def prepare(home: Home, journal: Path, project: str) -> None:
         return
     from fl.workflows.confined import _save_cpu_limit, save_grants, save_secagg_directory
 
-    check_confinement(home, "app" if is_app else "task")
+    if is_app:
+        check_confinement(home, "app")
+    else:
+        check_confinement(home, config=RunConfig.from_dict(load_config(journal)))
     try:
         granted = grants_of(home.config().projects, project)
     except ConfigError as err:  # its message may name other projects and their paths

@@ -321,7 +321,6 @@ def test_nobody_may_upload_code_by_default_and_only_an_admin_grants_it(centre):
     assert not centre.client("local").runs()
 
 
-@needs_confinement
 def test_an_upload_is_audited_and_reaches_the_bundle_but_is_never_a_module_in_the_journal(centre):
     journal = centre.home.runs / upload(centre)
     assert [(row.who, row.subject) for row in centre.audit("user.grant")] == [("local", "bob")]
@@ -331,7 +330,6 @@ def test_an_upload_is_audited_and_reaches_the_bundle_but_is_never_a_module_in_th
     assert not list(centre.home.path.rglob("*.py"))
 
 
-@needs_confinement
 @pytest.mark.parametrize("who", ["local", "both"])
 def test_an_upload_stays_an_upload_when_another_user_evaluates_its_model(centre, who):
     centre.add_model("xray", of_run=upload(centre))
@@ -341,13 +339,11 @@ def test_an_upload_stays_an_upload_when_another_user_evaluates_its_model(centre,
     assert not list(centre.home.path.rglob("*.py"))
 
 
-@needs_confinement
 def test_a_data_query_uploads_its_custom_task(centre):
     centre.fl("local", "user grant bob submit-code")
     assert uploads.load(centre.home.runs / centre.query("bob", "data check custom.toml").row.name)
 
 
-@needs_confinement
 def test_a_revoked_permission_prevents_submission_and_resume(centre):
     name = upload(centre)
     centre.client("bob").change_run(name, "stop")
@@ -357,7 +353,6 @@ def test_a_revoked_permission_prevents_submission_and_resume(centre):
             centre.fl("bob", command)
 
 
-@needs_confinement
 @pytest.mark.parametrize(
     ("tables", "files", "message"),
     [
@@ -376,20 +371,40 @@ def test_the_centre_checks_an_upload_itself(centre, tables, files, message):
 
 
 @needs_confinement
-def test_without_confinement_an_upload_is_refused_at_submission_and_at_each_start(centre, monkeypatch):
-    journal = centre.home.runs / upload(centre)
+def test_without_confinement_evaluation_at_the_centre_is_refused_at_submission_and_at_each_start(centre, monkeypatch):
+    centre.fl("local", "user grant bob submit-code")
+    command = "run start custom.toml --detach --set evaluation.centre_every=1"
+    centre.fl("bob", command)
+    journal = centre.home.runs / centre.newest().row.name
     monkeypatch.setattr(confinement, "landlock_abi", lambda: 5)
-    with pytest.raises(ConfigError, match=r"refuses uploaded tasks: .*Landlock ABI 6 .* has ABI 5"):
-        centre.fl("bob", "run start custom.toml --detach")
+    with pytest.raises(ConfigError, match=r"refuses uploaded tasks with .*Landlock ABI 6 .* has ABI 5") as refusal:
+        centre.fl("bob", command)
+    assert "set evaluation.centre_every = 0" in refusal.value.hint
     with pytest.raises(ConfigError, match="refuses uploaded tasks"):
         uploaded_tasks.prepare(centre.home, journal, "xray")
 
 
-@needs_confinement
+@pytest.mark.parametrize("abi", [0, 2])
+def test_a_task_that_only_the_sites_run_is_accepted_resumed_and_evaluated_on_any_kernel(centre, monkeypatch, abi):
+    monkeypatch.setattr(confinement, "landlock_abi", lambda: abi)
+    name = upload(centre)
+    centre.client("bob").change_run(name, "stop")
+    centre.fl("bob", f"run resume {name} --detach")
+    centre.add_model("xray", of_run=name)
+    queries = [centre.query("bob", command).row.name for command in ("model evaluate 1", "data check custom.toml")]
+    for queued in (name, *queries):
+        journal = centre.home.runs / queued
+        uploaded_tasks.prepare(centre.home, journal, "xray")
+        assert zipfile.ZipFile(io.BytesIO(build_app(journal))).read("lab.py") == MODULE
+    assert not list(centre.home.path.rglob("*.py"))
+
+
 def test_a_centre_whose_sites_share_its_account_refuses_uploads(centre):
     (centre.home.path.parent / "federation.json").write_text("{}")
     with pytest.raises(ConfigError, match="refuses uploaded tasks: the sites of fl up"):
         uploaded_tasks.check_confinement(centre.home)
+    with pytest.raises(ConfigError, match="refuses uploaded tasks: the sites of fl up"):
+        upload(centre)
 
 
 @needs_confinement
