@@ -12,10 +12,11 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-# A loopback server that runs for longer than this should use real certificates.
-VALID_FOR = datetime.timedelta(days=30)
-# Clocks of containers on one machine may differ a little.
-BACKDATE_BY = datetime.timedelta(minutes=5)
+# A throwaway certificate is trusted only through a file that the next start replaces, so its dates protect nothing. It
+# must outlast its process and any correction of the clock, as on a device that boots in 1970.
+VALID_FOR = datetime.timedelta(days=36_525)
+BACKDATE_BY = VALID_FOR
+_EARLIEST = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 
 def for_loopback(name: str, valid_for: datetime.timedelta = VALID_FOR) -> tuple[bytes, bytes, bytes]:
@@ -23,14 +24,15 @@ def for_loopback(name: str, valid_for: datetime.timedelta = VALID_FOR) -> tuple[
 
     Args:
         name: The CA's name.
-        valid_for: The certificates' lifetime.
+        valid_for: The time from now until the certificates expire.
 
     Guarantees:
         The CA's private key is discarded, so it never signs a second certificate.
     """
     ca_key, key = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
     now = datetime.datetime.now(datetime.UTC)
-    since, until = now - BACKDATE_BY, now + valid_for
+    since = max(now - BACKDATE_BY, _EARLIEST)
+    until = now + valid_for
     ca = authority(ca_key, name, since=since, until=until)
     names = server_names(("localhost", "127.0.0.1", "::1"))
     server = issue(key.public_key(), names, ca, ca_key, is_server=True, since=since, until=until)

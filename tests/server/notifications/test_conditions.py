@@ -4,9 +4,10 @@ import datetime
 import time
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from fl.config import load
-from fl.link.certificates import for_loopback
+from fl.link.certificates import authority, pem
 from fl.link.report import SiteReport
 from server.notifications import conditions
 from server.notifications.notifier import AFTER_START_S, Notifier
@@ -125,7 +126,10 @@ def test_expiring_certificates_of_the_centre_are_notified(store, tmp_path):
     files = []
     for name, days in (("gateway", 0.0005), ("control room", 7)):
         path = tmp_path / name
-        path.write_bytes(for_loopback("test", datetime.timedelta(days=days))[1])
+        issued = datetime.datetime.now(datetime.UTC)
+        since = issued - datetime.timedelta(minutes=5)
+        until = issued + datetime.timedelta(days=days)
+        path.write_bytes(pem(authority(ec.generate_private_key(ec.SECP256R1()), "test", since=since, until=until)))
         files.append((name, path))
     (found,) = now(store, certificates=[*files, ("nothing", tmp_path / "none")])
     assert found.summary.startswith("the gateway's certificate expires at ")
