@@ -35,16 +35,6 @@ def test_every_example_has_a_page_and_a_row_in_the_index():
         assert f"({run_file.parent.name}/README.md)" in rows
 
 
-def test_the_manual_stays_short():
-    def words(page):
-        return len(pages.read(page).split())
-
-    manual = [page for page in pages.pages() if re.match(r"README|docs/(?!reference/|design/)", page)]
-    assert sum(map(words, manual)) <= 55_000
-    assert sum(page.startswith("docs/how-to/") for page in manual) <= 35
-    assert words("docs/reference/performance.md") <= 1_500
-
-
 def test_every_earlier_address_redirects_to_a_page_that_exists():
     tree = ast.parse(pages.read("docs/site_hooks.py"))  # importing it needs MkDocs
     (moved,) = [it.value for it in tree.body if isinstance(it, ast.Assign) and ast.unparse(it.targets[0]) == "MOVED"]

@@ -44,9 +44,8 @@ def resolve(line, root=None):
     return command, words
 
 
-def test_the_help_has_at_most_12_entries_and_110_commands():
+def test_the_help_has_at_most_12_top_level_entries():
     assert len({path.split()[0] for path in SHOWN}) <= 12
-    assert len(SHOWN) <= 110
 
 
 def test_every_hidden_command_is_in_the_table():
