@@ -151,13 +151,13 @@ class SiteFile:
     """Number of compute threads per process; unset uses the libraries' defaults."""
 
     memory_mib: Annotated[int | None, Range(at_least=64)] = None
-    """Memory limit of one task execution; unset means 12 hours."""
+    """Memory limit of one task execution; unset leaves only the [container's limit](site.md#memory), if any."""
 
     time_s: Positive | None = None
     """Wall-clock time limit of one task execution; unset means 12 hours."""
 
     cpu_s: Annotated[int | None, Range(above=0)] = None
-    """CPU time limit of one task execution; unset means 12 hours."""
+    """CPU time limit of one task execution; unset means no limit."""
 
     warm_apps: NonNegativeInt = 3
     """Number of apps that stay imported between messages; 0 imports the app for each message, as Flower does."""

@@ -18,6 +18,8 @@ class Outcome:
     used_gpu: bool
     detail: str = ""
     """Details of a failure for the site's owner only, such as the message from Kubernetes."""
+    is_out_of_memory: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether the task was ended because its container was nearly full."""
 
 
 class MessageCancelledError(Exception):

@@ -41,7 +41,7 @@ class Site:
     def node(self):
         return self.direct if self.route == "direct" else self.supernode
 
-    def start(self, within_s=100, script=""):
+    def start(self, within_s=100, script="", wrap=list):
         """Start the runner, or a script that runs it; it is at work on return, however slow the machine is."""
         argv = command(self.home, self.supernode.address, self.preload)
         if script:
@@ -51,7 +51,7 @@ class Site:
             env = processes.environment(home=self.home / "flower")
             # An earlier test may have imported the pods' agent, which sets these in this process.
             env = {name: value for name, value in env.items() if name not in SINGLE_THREAD_ENV}
-            self.process = subprocess.Popen(argv, env=env, stdout=log, stderr=log)
+            self.process = subprocess.Popen(wrap(argv), env=env, stdout=log, stderr=log)
         wait_until((self.home / "runner.sock").exists, within_s, "the runner did not start")
 
     def restart(self):

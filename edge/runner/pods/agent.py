@@ -126,12 +126,15 @@ class Agent:
                 if file.exists():
                     self._runner.upload(number, "file", file)
                 self._runner.upload(number, "answered", reply_file)
+            usage = self._meter.report()
+            if outcome.is_out_of_memory:
+                usage["oom_kills"] += 1
             report = {"failure": outcome.failure, "raised": outcome.raised, "passed_s": outcome.passed_s}
             report |= {
                 "peak_mib": outcome.peak_mib,
                 "used_gpu": outcome.used_gpu,
                 "output": self._log.take_output(),
-                **self._meter.report(),
+                **usage,
             }
             self._runner.post_status(number, "outcome", report)
             self._log.task_ended(number, outcome)

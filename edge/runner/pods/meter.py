@@ -14,7 +14,8 @@ import contextlib
 import os
 from pathlib import Path
 
-from edge.runner.warm.limits import MIB, _counters, descendants
+from edge.runner.warm.limits import MIB, descendants
+from fl.system._cgroup import read_counters
 
 CGROUPS = Path("/sys/fs/cgroup")
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108
@@ -42,13 +43,11 @@ class Meter:
     def sample(self) -> None:
         """Update the peak memory."""
         pids = self._pids()
-        if os.getpid() not in pids:  # this kernel does not list child processes, and a partial sum would mislead
-            return
-        mapped_bytes = max(_counters(Path(f"/proc/{pid}/status")).get("RssFile", 0) for pid in pids)
+        mapped_bytes = max(read_counters(Path(f"/proc/{pid}/status")).get("RssFile", 0) for pid in pids)
         if self._cgroup:
             used_bytes = _cgroup_bytes(self._cgroup, mapped_bytes)
         else:
-            sizes = [_counters(Path(f"/proc/{pid}/smaps_rollup")) for pid in pids]
+            sizes = [read_counters(Path(f"/proc/{pid}/smaps_rollup")) for pid in pids]
             anonymous_bytes, shared_bytes = (sum(one.get(key, 0) for one in sizes) for key in ("Pss_Anon", "Pss_Shmem"))
             volume_bytes = _shared_memory_bytes() if self._owns_shared_memory else 0
             used_bytes = anonymous_bytes + max(shared_bytes, volume_bytes) + mapped_bytes
@@ -94,13 +93,13 @@ class Meter:
     def _oom_kills(self) -> int:
         if self._cgroup is None:
             return 0
-        events = _counters(self._cgroup / "memory.events") or _counters(self._cgroup / "memory.oom_control")
+        events = read_counters(self._cgroup / "memory.events") or read_counters(self._cgroup / "memory.oom_control")
         return events.get("oom_kill", 0)
 
 
 def _cgroup_bytes(cgroup: Path, mapped_bytes: int) -> int:
     """Return the cgroup's working set, in which the page cache counts as at least ``mapped_bytes``."""
-    stat = _counters(cgroup / "memory.stat")
+    stat = read_counters(cgroup / "memory.stat")
     usage_file, prefix = ("memory.usage_in_bytes", "total_") if "total_rss" in stat else ("memory.current", "")
     try:
         usage_bytes = int((cgroup / usage_file).read_text())

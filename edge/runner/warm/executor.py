@@ -26,6 +26,7 @@ from edge.runner.warm.limits import Watch
 from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes, expect
 from edge.runner.wheelhouse.supply import Supply
 from fl.protocol.requirements import Report
+from fl.system._cgroup import MemoryGuard
 
 POLL_S = 0.1
 EXIT_GRACE_S = 5.0
@@ -162,10 +163,16 @@ class Executor:
         order |= {"state": str(state.store.path) if state else ""}
         order |= {"limits": dataclasses.asdict(self._limits), "threads": self._threads}
         try:
-            failure, raised = self._run(app, order, reuse_key, beat, check_limits, watch)
+            with MemoryGuard(watch.kill_for_memory):
+                failure, raised = self._run(app, order, reuse_key, beat, check_limits, watch)
         finally:
             self.gpu_s = time.monotonic() - began if watch.used_gpu else 0.0
-        return Outcome(failure, raised, time.monotonic() - began, watch.peak_mib, watch.used_gpu)
+        is_out_of_memory = bool(failure and watch.memory_failure)
+        if is_out_of_memory:
+            failure = watch.memory_failure
+            self._zygotes.clear()
+        passed_s = time.monotonic() - began
+        return Outcome(failure, raised, passed_s, watch.peak_mib, watch.used_gpu, is_out_of_memory=is_out_of_memory)
 
     def _run(
         self,
@@ -179,8 +186,8 @@ class Executor:
         """Return why there is no reply, and what the app raised. Either may be empty."""
 
         def tick(pid: int) -> None:
+            check_limits(pid)  # first, so that the memory guard has the process while a heartbeat is slow
             beat()
-            check_limits(pid)
 
         waiting, self._ending = self._ending, None
         zygote, pid, modules = (waiting.zygote, waiting.pid, waiting.modules) if waiting else (self._base, 0, [])
@@ -225,12 +232,12 @@ class Executor:
         began = time.monotonic()
 
         def tick(pid: int) -> None:
+            check_limits(pid)
             try:
                 beat()
             except MessageCancelledError:
                 if time.monotonic() > began + IMPORT_GRACE_S:
                     raise
-            check_limits(pid)
 
         for attempt in itertools.count(1):
             zygote = self._zygotes.zygote(app, tick)

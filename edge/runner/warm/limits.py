@@ -11,13 +11,18 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from edge.runner.config import Limits
+from edge.runner.warm import _process_tree
+from fl.system import _cgroup
 from fl.system.processes import describe_status
 
 MIB = 1024 * 1024
 # RLIMIT_DATA makes one huge allocation fail immediately in the app, with a traceback. It counts mapped memory, so it
 # needs slack for thread stacks and the GPU driver, which map more than they use.
 SLACK_MIB = 4096
-GPU_DEVICES = ("/dev/nvidia-uvm", "/dev/kfd", "/dev/dri/render")
+GPU_DEVICES = ("/dev/nvidia-uvm", "/dev/kfd", "/dev/dri/render", "/dev/nvgpu/", "/dev/nvhost-ctrl-gpu")
+"""Prefixes of the compute devices of NVIDIA, AMD and Intel, and of Jetson's integrated GPU."""
+_OOM_SCORE_FILE = Path("/proc/self/oom_score_adj")
+_TASK_OOM_SCORE = 700
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _SYS_PIDFD_OPEN = 434
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -39,10 +44,13 @@ def apply(limits: Limits) -> None:
     if limits.cpu_s is not None:
         resource.setrlimit(resource.RLIMIT_CPU, (limits.cpu_s, limits.cpu_s + 5))
     if limits.memory_mib is not None:
-        mapped = _counters(Path("/proc/self/status")).get("VmData", 0) + (limits.memory_mib + SLACK_MIB) * MIB
+        status = _cgroup.read_counters(Path("/proc/self/status"))
+        mapped = status.get("VmData", 0) + (limits.memory_mib + SLACK_MIB) * MIB
         resource.setrlimit(resource.RLIMIT_DATA, (mapped, mapped))
-    # Make the OOM killer prefer a task to the SuperNode.
-    Path("/proc/self/oom_score_adj").write_text("700")
+    # Make the OOM killer prefer a task to the SuperNode. A container's initial score is often higher, and is a floor.
+    with contextlib.suppress(OSError):
+        if int(_OOM_SCORE_FILE.read_text()) < _TASK_OOM_SCORE:
+            _OOM_SCORE_FILE.write_text(str(_TASK_OOM_SCORE))
 
 
 class Watch:
@@ -56,13 +64,32 @@ class Watch:
     def __init__(self, limits: Limits, gpu_left_s: float | None = None) -> None:
         self._limits = limits
         self._gpu_left_s = gpu_left_s
-        self._kills = _oom_kills()
+        self._kills = _cgroup.oom_kills()
         self.used_gpu = False
         self.peak_mib = 0
+        self._pid = 0
+        self.memory_failure = ""
+        """Why ``kill_for_memory`` has ended the task; empty if it has not."""
+
+    def kill_for_memory(self, limit: _cgroup.MemoryLimit) -> None:
+        """Kill the task's processes, because the container is nearly full. Called from the memory guard's thread."""
+        pid = self._pid
+        if not pid:
+            return
+        self.memory_failure = (
+            f"the app ran out of memory: its container came within {limit.margin_bytes // MIB} MiB "
+            f"of the {limit.max_bytes // MIB} MiB that the site allows"
+        )
+        for member in [pid, *descendants(pid)]:
+            with contextlib.suppress(OSError):
+                os.kill(member, signal.SIGKILL)
 
     def check_limits(self, pid: int, passed_s: float) -> str:
         """Measure the task's usage, and return a description of the limit that it exceeds, or an empty string."""
-        family = [pid, *descendants(pid)]
+        self._pid = pid
+        if self.memory_failure:
+            return self.memory_failure
+        family = [pid, *descendants(pid)] if pid else []
         self.used_gpu = self.used_gpu or any(holds_gpu(member) for member in family)
         used_mib = sum(_resident(member) for member in family) // MIB
         self.peak_mib = max(self.peak_mib, used_mib)
@@ -85,7 +112,7 @@ class Watch:
         description = f"the app's process {describe_status(code)}"
         if code == -signal.SIGXCPU:
             return f"the app used the {self._limits.cpu_s} s of processor time that the site allows"
-        if code == -signal.SIGKILL and _oom_kills() > self._kills:
+        if code == -signal.SIGKILL and _cgroup.oom_kills() > self._kills:
             return f"{description}: the machine's memory ran out"
         if code == -signal.SIGKILL:
             return f"{description}, by a user at the site or for lack of memory"
@@ -96,18 +123,12 @@ class Watch:
 
 def descendants(pid: int) -> Iterator[int]:
     """Yield the ids of a process's descendants."""
-    try:
-        threads = os.listdir(f"/proc/{pid}/task")
-    except OSError:
-        return
-    for thread in threads:
-        try:
-            children = Path(f"/proc/{pid}/task/{thread}/children").read_text().split()
-        except OSError:
-            continue
-        for child in map(int, children):
-            yield child
-            yield from descendants(child)
+    children_of = _process_tree.reader()
+    pending = children_of(pid)
+    while pending:
+        child = pending.pop()
+        yield child
+        pending += children_of(child)
 
 
 def holds_gpu(pid: int) -> bool:
@@ -127,33 +148,8 @@ def resident_mib(pid: int) -> int:
 
 def _resident(pid: int) -> int:
     """Return the resident anonymous and shared memory in bytes, excluding file-backed pages."""
-    status = _counters(Path(f"/proc/{pid}/status"))
+    status = _cgroup.read_counters(Path(f"/proc/{pid}/status"))
     return status.get("RssAnon", 0) + status.get("RssShmem", 0)
-
-
-def _counters(path: Path) -> dict[str, int]:
-    """Parse lines such as ``anon 4096`` or ``RssFile: 4 kB``, with sizes in bytes. A missing file has none."""
-    try:
-        lines = [line.split() for line in path.read_text(errors="replace").splitlines()]
-    except OSError:
-        return {}
-    return {
-        words[0].rstrip(":"): int(words[1]) * (1024 if words[-1] == "kB" else 1)
-        for words in lines
-        if len(words) > 1 and words[1].isdecimal()
-    }
-
-
-def _oom_kills() -> int:
-    """Return the number of OOM kills in this cgroup (v1 or v2). A container sees its own at the mount point."""
-    with contextlib.suppress(OSError, ValueError):
-        groups = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
-        controller, name = ("memory", "memory.oom_control") if "memory" in groups else ("", "memory.events")
-        mount = f"/sys/fs/cgroup/{controller}"
-        for events_file in (f"{mount}{groups.get(controller, '')}/{name}", f"{mount}/{name}"):
-            if os.path.exists(events_file):
-                return _counters(Path(events_file)).get("oom_kill", 0)
-    return 0
 
 
 def _pidfd_open(pid: int) -> int:

@@ -6,6 +6,8 @@ import os
 import sys
 from collections.abc import Mapping
 
+from fl.system import _cgroup
+
 try:
     import threadpoolctl
 except ImportError:  # installed with scikit-learn; without it, NumPy stays at one thread
@@ -27,9 +29,14 @@ def limit_to_one() -> dict[str, str]:
 
 
 def thread_count(original: Mapping[str, str], threads: int | None) -> int:
-    """Return the number of compute threads: ``threads``, else ``OMP_NUM_THREADS``, else the available cores."""
+    """Return the number of compute threads: ``threads``, else ``OMP_NUM_THREADS``, else the cores within the quota."""
+    if threads:
+        return threads
     configured = original.get("OMP_NUM_THREADS", "").partition(",")[0]
-    return threads or (int(configured) if configured.isdigit() and int(configured) else len(os.sched_getaffinity(0)))
+    if configured.isdecimal() and int(configured):
+        return int(configured)
+    cores = len(os.sched_getaffinity(0))
+    return min(cores, _cgroup.cpu_limit() or cores)
 
 
 def restore(original: Mapping[str, str], number: int) -> None:

@@ -26,7 +26,7 @@ from typing import Any, NoReturn
 
 from edge.runner import clientapp
 from edge.runner.config import Limits
-from edge.runner.warm import limits, seeds, threads
+from edge.runner.warm import _process_tree, limits, seeds, threads
 from edge.runner.warm.channel import Channel
 from fl.config import resolve_types
 from fl.system import random_state
@@ -272,5 +272,5 @@ def _task_main(
 
 
 def _child_pids() -> list[int]:
-    own = os.getpid()
-    return [int(pid) for pid in Path(f"/proc/{own}/task/{own}/children").read_text().split()]
+    children_of = _process_tree.reader()
+    return children_of(os.getpid())

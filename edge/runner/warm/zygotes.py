@@ -111,6 +111,12 @@ class Zygotes:
             if cached.channel is channel:
                 self._discard(digest, "it ended")
 
+    def clear(self) -> None:
+        """Discard all app zygotes after memory ran out, because their imports may be what fills the container."""
+        self._cold.clear()
+        for digest in list(self._cached):
+            self._discard(digest, "the container ran out of memory")
+
     def _start(self, app: App, tick: Callable[[int], None]) -> _CachedZygote | None:
         parent_end, child_end = Channel.pair()
         order = {"do": "app", "directory": str(app.directory), "reference": app.reference}

@@ -1,0 +1,117 @@
+"""A real runner under the conditions of an ordinary container: an OOM score, a memory limit and a smaller kernel."""
+
+import contextlib
+from pathlib import Path
+
+import pytest
+
+from tests.support import cgroups
+from tests.support.runner import sites
+from tests.support.supernode import app_of
+from tests.support.waiting import wait_until
+
+MIB = 1 << 20
+RUN = "\nimport runpy\nrunpy.run_module('edge.runner', run_name='__main__')"
+SCORE = """
+@app.train()
+def train(message, context):
+    return reply(message, score=int(open("/proc/self/oom_score_adj").read()))
+"""
+ORPHAN = """
+import subprocess
+@app.train()
+def train(message, context):
+    return reply(message, pid=subprocess.Popen(["sleep", "600"], start_new_session=True).pid)
+"""
+MEMORY = """
+import os, subprocess, sys, time
+{at_import}
+@app.train()
+def train(message, context):
+    {in_task}
+    return reply(message, pid=os.getpid())
+"""
+TOO_MUCH = "held = b'x' * (2000 << 20)"
+
+
+def answer(site, body):
+    reply = site.ask(app_of(body))
+    assert not reply.has_error(), reply.error
+    return reply.content["answer"]
+
+
+@pytest.mark.parametrize(("initial", "expected"), [(938, 938), (650, 700)])
+def test_a_task_only_raises_its_oom_score(make_site, initial, expected):
+    site = make_site(start=False)
+    site.start(script=f"import pathlib; pathlib.Path('/proc/self/oom_score_adj').write_text('{initial}')" + RUN)
+    assert answer(site, SCORE)["score"] == expected
+
+
+def test_tasks_run_and_leave_no_process_on_a_kernel_that_hides_children_and_refuses_the_score(make_site):
+    smaller_kernel = """
+import os, sys
+exists = os.path.exists
+os.path.exists = lambda path: not str(path).endswith("/children") and exists(path)
+def refuse(event, arguments):
+    if event == "open" and str(arguments[0]).endswith("/children"):
+        raise FileNotFoundError(arguments[0])
+    if event == "open" and str(arguments[0]).endswith("/oom_score_adj") and "w" in arguments[1]:
+        raise PermissionError(arguments[0])
+sys.addaudithook(refuse)
+"""
+    site = make_site(start=False)
+    site.start(script=smaller_kernel + RUN)
+    for _ in range(2):
+        orphan = Path(f"/proc/{answer(site, ORPHAN)['pid']}")
+        wait_until(lambda orphan=orphan: not orphan.exists())
+    assert "Traceback" not in site.log.read_text()
+
+
+@pytest.fixture(scope="module")
+def container(tmp_path_factory):
+    """A site in a cgroup of 1 GiB, whose tasks may share a process as built-in tasks do."""
+    if not cgroups.available():
+        pytest.skip("this user cannot create memory cgroups")
+    reuse = """
+from edge.runner.warm import threads
+threads.limit_to_one()
+from edge.runner.oversight import Oversight
+Oversight.reuse_key = "built-in"
+"""
+    cgroup = cgroups.MemoryCgroup(1024 * MIB)
+    with contextlib.closing(cgroup), sites(tmp_path_factory.mktemp("container")) as make:
+        site = make(start=False, route="direct")
+        site.start(script=reuse + RUN, wrap=cgroup.command)
+        yield site, cgroup
+
+
+@pytest.mark.parametrize(
+    ("at_import", "in_task"),
+    [("", TOO_MUCH), (TOO_MUCH, "pass"), ("", f'subprocess.run([sys.executable, "-c", "{TOO_MUCH}"])')],
+    ids=["task", "import", "child"],
+)
+def test_a_task_that_fills_the_container_is_ended_before_the_kernel_kills(container, at_import, in_task):
+    site, cgroup = container
+    reply = site.ask(app_of(MEMORY.format(at_import=at_import, in_task=in_task)))
+    assert "within 64 MiB of the 1024 MiB" in reply.error.reason
+    assert cgroup.oom_kills() == 0
+    assert answer(site, SCORE)["score"] >= 700
+
+
+def test_a_task_may_use_most_of_the_container_with_shared_pages_and_a_full_page_cache(container):
+    site, _ = container
+    in_task = """held = b'x' * (700 << 20)
+    with __import__("tempfile").TemporaryFile(dir="/var/tmp") as file:
+        for _ in range(400):
+            file.write(bytes(1 << 20))
+        if os.fork() == 0:
+            time.sleep(0.5)
+            os._exit(0)
+        os.wait()"""
+    assert answer(site, MEMORY.format(at_import="", in_task=in_task))["pid"] > 0
+
+
+def test_the_containers_limit_leaves_the_reuse_of_processes_on(container):
+    site, _ = container
+    body = MEMORY.format(at_import="", in_task="pass")
+    assert answer(site, body)["pid"] == answer(site, body)["pid"]
