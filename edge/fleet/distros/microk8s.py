@@ -107,7 +107,8 @@ def _renewal(certificate: str) -> str:
 MICROK8S: Final = Distro(
     title="MicroK8s",
     kubectl=f"{PROGRAM} kubectl",
-    ctr=f"{PROGRAM} ctr -n k8s.io",
+    # The wrapper passes --namespace k8s.io (default-args/ctr), and ctr refuses a second form of that flag.
+    ctr=f"{PROGRAM} ctr",
     kubeconfig=f"{DATA}/credentials/client.config",
     units=("snap.microk8s.daemon-kubelite", "snap.microk8s.daemon-containerd"),
     certificates={f"{DATA}/certs/{name}": _renewal(name) for name in ("server.crt", "front-proxy-client.crt")},

@@ -119,6 +119,9 @@ def fleet(net, tmp_path):
     yield fleet
     for host in made_hosts:
         host.power_off()
+    for host in made_hosts:
+        refused = host.file("/var/lib/doubles/refused")
+        assert not refused.exists(), refused.read_text()
 
 
 def test_from_bare_hosts_to_sites_and_back(fleet):

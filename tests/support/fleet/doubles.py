@@ -10,9 +10,13 @@ The name under which this file is invoked selects the program. Each double keeps
 * Helm 3 does not know the flags of Helm 4, and either takes a release away whose pods are not ready in time
 * the device plugin goes to nodes with a label only, and a RuntimeClass' handler cannot be changed
 
+A command line that ``GRAMMAR`` does not describe fails, and is recorded in ``refused``, because the fleet's facts
+discard errors. If the directory ``DOUBLES_PARSERS`` has the real ctr, kubectl or Helm, that parses the line first.
+
 A host is configured in ``nature.json``: ``internet``, ``gpus``, ``driver``, ``knows_nvidia`` (a containerd that
 is not the fleet's), ``approval``, ``sick``, ``helm_s``, ``helm_fails``, ``capability``, ``cuda_error``,
-``storage_class`` (the default one of an existing cluster). All calls are recorded in ``log``.
+``storage_class`` (the default one of an existing cluster), ``checks`` (the conformance test's results), ``old_image``
+(one without that test), ``exec_error``, ``start_fails``. All calls are recorded in ``log``.
 ``DOUBLES_ROOT`` is the host's root, if that is a folder.
 """
 
@@ -35,8 +39,57 @@ HELM_FLAGS = {
     "4": "--install --rollback-on-failure --atomic --wait --timeout --history-max --description --kubeconfig -n -f -o "
     "--max --template --set --set-string",
 }
-WITH_VALUE = {"--timeout", "--history-max", "--description", "--kubeconfig", "-n", "-f", "-o", "--max", "--template"}
-WITH_VALUE |= {"--set", "--set-string"}
+GRAMMAR = {
+    "systemctl": {"is-active": "NAME...", "enable": "NAME", "restart": "NAME", "stop": "NAME"},
+    "snap": {
+        "list": "NAME",
+        "ack": "FILE",
+        "install": "NAME --classic --channel=",
+        "refresh": "NAME --hold --channel=",
+        "enable": "NAME",
+        "remove": "NAME --purge",
+    },
+    "k3s": {"--version": ""},
+    "microk8s": {"start": "", "enable": "NAME", "status": "--wait-ready --timeout= --format="},
+    "containerd": {"config dump": ""},
+    "ctr": {"version": "", "images ls": "", "images import": "FILE", "images label": "NAME LABEL"},
+    "kubectl": {
+        "get": "NAME... -o= -l= --ignore-not-found --sort-by=",
+        "apply": "-f= --server-side --force-conflicts",
+        "create secret generic": "NAME --from-file=",
+        "create configmap": "NAME --from-file=",
+        "create": "-f=",
+        "delete": "NAME... --ignore-not-found --timeout= --wait=",
+        "label node": "NAME LABEL --overwrite",
+        "logs fl-gpu-test": "--tail=",
+        "logs": "-l= -c= --tail= --since= --all-containers --prefix",
+        "rollout restart": "NAME",
+        "wait": "KIND --for= --all --timeout=",
+        "exec": "NAME -c= --",
+    },
+    "helm": {
+        "version": "--template=",
+        "history": "NAME --max= -o=",
+        "upgrade": "NAME CHART --install --rollback-on-failure --atomic --wait --timeout= --history-max= "
+        "--description= -f= --set= --set-string=",
+        "rollback": "NAME REVISION --wait --timeout= --history-max=",
+        "uninstall": "NAME --wait --timeout=",
+    },
+    "fl": {"site conformance": "--json --timeout= --no-gpu"},
+    "journalctl": {"": "-u= -n= --no-pager"},
+}
+"""The operands and flags of each command. A flag that ends in ``=`` takes a value, and ``--`` takes the rest."""
+
+GLOBAL_FLAGS = {
+    "ctr": "--address= --namespace= -n=",
+    "kubectl": "--kubeconfig= --request-timeout= -n=",
+    "helm": "--kubeconfig= -n=",
+}
+ADDONS = ("rbac", "dns", "hostpath-storage")
+
+
+class UsageError(Exception):
+    """A command line that a double does not understand."""
 
 
 def main():
@@ -48,7 +101,75 @@ def main():
             log.write(json.dumps([program, *words]) + "\n")
     programs = {"k3s": k3s, "helm": helm, "snap": snap, "microk8s": microk8s, "systemctl": systemctl, "ctr": ctr,
                 "kubectl": existing, "containerd": containerd, "nvidia-smi": nvidia_smi, "sysctl": sysctl}  # fmt: skip
-    return programs[program](words) if program in programs else 0
+    programs["journalctl"] = journalctl
+    try:
+        return programs[program](words)
+    except UsageError as error:
+        message = f"{program} {' '.join(words)}: {error}"
+        with open(f"{HOME}/refused", "a") as file:
+            file.write(message + "\n")
+        return fail(message, 2)
+
+
+def parse(program, words):
+    """Return the command, operands and flags of a command line."""
+    rest = list(words)
+    flags = {}
+    global_flags = GLOBAL_FLAGS.get(program, "").split()
+    while global_flags and rest and rest[0].startswith("-"):
+        take_flag(rest, global_flags, flags)
+    command = next((name for name in GRAMMAR[program] if rest[: len(name.split())] == name.split()), None)
+    if command is None:
+        raise UsageError("unknown command")
+    del rest[: len(command.split())]
+    parse_with_real_program(program, [*words[: len(words) - len(rest)], "--help", *rest])
+
+    allowed = GRAMMAR[program][command].split()
+    if program != "ctr":  # ctr takes its global flags only before the command
+        allowed += global_flags
+    operands = []
+    while rest:
+        if rest[0].startswith("-") and rest[0] != "-":
+            take_flag(rest, allowed, flags)
+        else:
+            operands.append(rest.pop(0))
+    expected = [word for word in allowed if not word.startswith("-")]
+    if len(operands) < len(expected) or (len(operands) > len(expected) and "NAME..." not in expected):
+        raise UsageError(f"expected the operands {expected}")
+    return command, operands, flags
+
+
+def take_flag(rest, allowed, flags):
+    """Move the first flag of ``rest`` and its value into ``flags``."""
+    name, equals, value = rest.pop(0).partition("=")
+    if f"{name}=" in allowed and (equals or rest):
+        flags[name] = value if equals else rest.pop(0)
+    elif name not in allowed or equals:
+        raise UsageError(f"unknown flag: {name}")
+    elif name == "--":
+        flags[name] = rest.copy()
+        rest.clear()
+    else:
+        flags[name] = ""
+
+
+def parse_with_real_program(program, words):
+    """Let the real program parse each distinct line once. ``words`` has ``--help``, so it connects to nothing."""
+    folder = os.environ.get("DOUBLES_PARSERS")
+    if not folder or not os.path.exists(f"{folder}/{program}"):
+        return
+    line = re.sub(r"[0-9a-f]{16,}", "0", json.dumps([program, *words]).replace(ROOT, "")) + "\n"
+    if line in read(f"{folder}/accepted"):
+        return
+    import subprocess
+
+    env = {"HOME": folder, "KUBECONFIG": f"{folder}/none", "CONTAINERD_ADDRESS": f"{folder}/none"}
+    argv = [f"{folder}/{program}", *words]
+    done = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=env, check=False)
+    if done.returncode:
+        raise UsageError(f"the real {program}: {' '.join(done.stderr.split())}")
+    with open(f"{folder}/accepted", "a") as file:
+        file.write(line)
 
 
 def fail(words, status=1):
@@ -98,19 +219,25 @@ def write(path, text):
 
 def systemctl(words):
     state = load()
-    units = [word for word in words[1:] if not word.startswith("-")]
-    if words[0] == "is-active":
+    command, units, _ = parse("systemctl", words)
+    if command == "is-active":
         print("\n".join("active" if unit in state["active"] else "inactive" for unit in units))
         return 0 if set(units) <= set(state["active"]) else 3
     for unit in units:
         if not os.path.exists(f"{ROOT}/etc/systemd/system/{unit}.service"):
-            return fail(f"Failed to {words[0]} {unit}.service: Unit {unit}.service not found.", 5)
-        if words[0] in ("restart", "start"):
+            return fail(f"Failed to {command} {unit}.service: Unit {unit}.service not found.", 5)
+        if command == "restart":
             start_k3s(unit)
             state["active"] = sorted({*state["active"], unit})
-        elif words[0] == "stop":
+        elif command == "stop":
             state["active"] = [other for other in state["active"] if other != unit]
     save(state)
+    return 0
+
+
+def journalctl(words):
+    parse("journalctl", words)
+    print("-- No entries --")
     return 0
 
 
@@ -149,21 +276,31 @@ def nvidia_smi(words):
 
 def snap(words):
     state = load()
-    names = [word for word in words[1:] if not word.startswith("-")]
-    if words[0] == "list":
+    command, names, flags = parse("snap", words)
+    if command in ("refresh", "enable") and names[0] not in state["snaps"]:
+        return fail(f'error: snap "{names[0]}" is not installed')
+    if command == "list":
         if names[0] not in state["snaps"]:
             return fail("error: no matching snaps installed")
         entry = state["snaps"][names[0]]
         print("Name      Version  Rev   Tracking       Publisher   Notes")
         print(f"{names[0]}  v1.34.1  {entry['revision']}  {entry['channel']}  canonical✓  {entry['notes']}")
-    elif words[0] == "ack":
+    elif command == "ack":
         state["acked"] += re.findall(r"^snap-name: (\S+)", read(names[0]), re.MULTILINE)
-    elif words[0] == "install":
-        if status := install_snap(state, names[0], words):
+    elif command == "install":
+        if status := install_snap(state, names[0], flags):
             return status
-    elif words[0] == "refresh" and "--hold" in words:
+    elif command == "refresh" and "--hold" in flags:
         state["snaps"][names[0]]["notes"] = "classic,held"
-    elif words[0] == "remove":
+    elif command == "refresh":
+        entry = state["snaps"][names[0]]
+        entry["channel"] = flags.get("--channel", entry["channel"])
+    elif command == "enable":
+        entry = state["snaps"][names[0]]
+        if "disabled" not in entry["notes"]:
+            return fail(f'error: cannot enable "{names[0]}": snap "{names[0]}" already enabled')
+        entry["notes"] = entry["notes"].replace("disabled,", "")
+    elif command == "remove":
         state["snaps"].pop(names[0], None)
         os.remove(f"{ROOT}/snap/bin/{names[0]}")
         import shutil
@@ -174,7 +311,7 @@ def snap(words):
     return 0
 
 
-def install_snap(state, what, words):
+def install_snap(state, what, flags):
     """overlord/snapstate/handlers.go, installPrereqs; a file needs the store's signature."""
     if os.path.exists(what):
         found = json.loads(read(what))
@@ -183,9 +320,11 @@ def install_snap(state, what, words):
         channel = "-"
     elif nature("internet", True):
         found = {"name": what, "revision": 8511, "base": "core22"}
-        channel = next((word.partition("=")[2] for word in words if word.startswith("--channel=")), "latest/stable")
+        channel = flags.get("--channel", "latest/stable")
     else:
         return fail(f'error: cannot install "{what}": Post "https://api.snapcraft.io": dial tcp: lookup failed')
+    if found["name"] == "microk8s" and "--classic" not in flags:
+        return fail('error: This revision of snap "microk8s" was published using classic confinement')
     for name in ("snapd", found.get("base")):
         if name and found["name"] not in ("snapd", name) and found.get("base") and name not in state["snaps"]:
             if not nature("internet", True):
@@ -205,20 +344,22 @@ def install_snap(state, what, words):
 
 
 def k3s(words):
-    if words == ["--version"]:
-        print("k3s version v1.34.1+k3s1 (24fc436e)\ngo version go1.24.6")
-        return 0
-    if words[0] == "kubectl":
+    if words[:1] == ["kubectl"]:
         return kubectl(words[1:], "k3s" in load()["active"])
-    return ctr(words[1:])
+    if words[:1] == ["ctr"]:
+        return ctr(words[1:], default_namespace="k8s.io")  # pkg/ctr/main.go changes defaults, and adds no arguments
+    parse("k3s", words)
+    print("k3s version v1.34.1+k3s1 (24fc436e)\ngo version go1.24.6")
+    return 0
 
 
 def existing(words):
-    return kubectl(words[2:], True)  # --kubeconfig FILE
+    return kubectl(words, True)
 
 
 def containerd(words):
     """``containerd config dump`` of an existing cluster, with or without the NVIDIA runtime."""
+    parse("containerd", words)
     names = ["runc", *(["nvidia"] if nature("knows_nvidia") else [])]
     print("\n".join(f"[plugins.'io.containerd.cri.v1.runtime'.containerd.runtimes.{name}]" for name in names))
     return 0
@@ -226,28 +367,45 @@ def containerd(words):
 
 def microk8s(words):
     state = load()
-    if words[0] == "kubectl":
+    if words[:1] == ["kubectl"]:
         return kubectl(words[1:], is_microk8s_ready(state))
-    if words[0] == "ctr":
-        return ctr(words[1:])
-    if words[0] == "start":
+    if words[:1] == ["ctr"]:  # the wrapper prepends microk8s-resources/default-args/ctr
+        address = f"{ROOT}/var/snap/microk8s/common/run/containerd.sock"
+        return ctr([f"--address={address}", "--namespace", "k8s.io", *words[1:]])
+    command, names, flags = parse("microk8s", words)
+    if command == "status":
+        return microk8s_status(state, flags)
+    if command == "start":
+        if nature("start_fails"):
+            return fail("Failed to start microk8s services.")
         state["active"] = sorted({*state["active"], "microk8s"})
-    elif words[0] == "enable":
-        if not is_microk8s_ready(state):
-            return fail("microk8s is not running, try microk8s start")
-        state["addons"] = sorted({*state["addons"], words[1]})
-    elif words[0] == "status" and "--wait-ready" in words:
-        if not is_microk8s_ready(state):
-            return fail("microk8s is not running. Use microk8s inspect for a deeper inspection.")
-    elif words[0] == "status" and "yaml" in words:
-        if not is_microk8s_ready(state):
-            print("microk8s is not running. Use microk8s inspect for a deeper inspection.")
-            return 0
-        print("microk8s:\n  running: True\naddons:")
-        for name in state["addons"]:
-            print(f"  - name: {name}\n    status: enabled")
+    elif names[0] not in ADDONS:
+        raise UsageError("unknown add-on")
+    elif not is_microk8s_ready(state):
+        return fail("microk8s is not running, try microk8s start")
+    else:
+        state["addons"] = sorted({*state["addons"], names[0]})
+        if names[0] == "rbac":
+            write(f"{MICROK8S}/args/kube-apiserver", "--authorization-mode=RBAC,Node\n")
     save(state)
     return 0
+
+
+def microk8s_status(state, flags):
+    """scripts/wrappers/status.py, whose exit status is 0 if MicroK8s is stopped."""
+    if flags.get("--format", "yaml") != "yaml" or not flags.get("--timeout", "0").isdigit():
+        raise UsageError("unknown format or timeout")
+    if "microk8s" not in state["active"]:
+        print("microk8s is not running, try microk8s start")
+        return 0
+    is_running = is_microk8s_ready(state)
+    if "--format" in flags:
+        print(f"microk8s:\n  running: {is_running}\naddons:")
+        for name in state["addons"]:
+            print(f"  - name: {name}\n    status: enabled")
+    else:
+        print("microk8s is running" if is_running else "microk8s is not running.")
+    return 0 if is_running else 1
 
 
 def is_microk8s_ready(state):
@@ -258,56 +416,88 @@ def is_microk8s_ready(state):
 
 
 def kubectl(words, is_up):
+    command, names, flags = parse("kubectl", words)
+    if flags.get("-f", "-") != "-":
+        raise UsageError("only standard input is read")
     if not is_up:
         return fail("The connection to the server 127.0.0.1:6443 was refused - did you specify the right host or port?")
-    state, line = load(), " ".join(words)
+    state = load()
     settle(state)
-    if "get storageclass,pvc" in line:
-        items(*storage_classes(state))
-    elif "get deployment" in line:
-        print("deployment.apps/fl-site" if state["revisions"].get("fl-site") else "")
-    elif "get secret " in line:
-        secret = state["objects"].get(f"secret/{words[words.index('secret') + 1]}")
-        if secret is None:
-            return fail("Error from server (NotFound): secrets not found")
-        print(secret["data"].get(words[-1].removeprefix("jsonpath={.data.")[:-1], ""), end="")
-    elif "create -f -" in line:
+    status = 0
+    if command == "get":
+        status = get(state, names, flags)
+    elif command == "exec":
+        status = conformance(state, names[0], flags)
+    elif command == "create":
         state["gpu_tests"] = [*state.get("gpu_tests", []), json.load(sys.stdin)]
-    elif "get pod fl-gpu-test" in line:
-        print("Failed" if nature("cuda_error") else "Succeeded" if gpus(state) else "Pending", end="")
-    elif "logs fl-gpu-test" in line:
+    elif command == "logs fl-gpu-test":
         print(nature("cuda_error", ""))
-    elif "get nodes" in line and "jsonpath" in line:
-        print("edge" if boot_id() in line else "")
-    elif "get nodes" in line:
-        items(node(state))
-    elif "label node" in line:
-        state["labels"] = sorted({*state["labels"], *(word for word in words if re.fullmatch(r"[\w./-]+=\w+", word))})
-    elif "get pods" in line and "-o json" in line:
-        revisions = state["revisions"].get("fl-site", [])
-        items(*([pod(state, revisions)] if revisions else []))
-    elif "--ignore-not-found" in line and " get " in f" {line}":
-        names = [word for word in words if re.fullmatch(r"[a-z]+/[a-z0-9-]+", word)]
-        if any(name.startswith("secret/") for name in names) and not can_read_secrets():
-            return fail("Error from server (InternalError): unable to transform key: no matching prefix found")
-        items(*(state["objects"][name] for name in names if name in state["objects"]))
-    elif "apply -f -" in line:
+    elif command == "label node":
+        state["labels"] = sorted({*state["labels"], names[1]})
+    elif command == "apply":
         document = json.load(sys.stdin)
         name = f"{document['kind'].lower()}/{document['metadata']['name']}"
         if document.get("handler") != state["objects"].get(name, document).get("handler"):
             return fail('The RuntimeClass "nvidia" is invalid: handler: field is immutable')
         state["objects"][name] = document
-    elif "create" in words:
-        kind = words[words.index("create") + 1]
-        name = words[words.index("create") + (3 if kind == "secret" else 2)]
-        content = sys.stdin.read()
-        write(f"{HOME}/secret", content)
-        made = {"kind": kind.capitalize(), "metadata": {"name": name}}
-        state["objects"][f"{kind}/{name}"] = made | ({"data": {"token": ""}} if kind == "secret" else {})
-    elif "delete" in words:
-        rest = [word for word in words[words.index("delete") + 1 :] if not word.startswith("-")]
-        state["objects"].pop(rest[0] if "/" in rest[0] else "/".join(rest[:2]), None)
+    elif command.startswith("create "):
+        kind = command.split()[1]
+        write(f"{HOME}/secret", sys.stdin.read())
+        made = {"kind": kind.capitalize(), "metadata": {"name": names[0]}}
+        state["objects"][f"{kind}/{names[0]}"] = made | ({"data": {"token": ""}} if kind == "secret" else {})
+    elif command == "delete":
+        state["objects"].pop("/".join(names), None)
     save(state)
+    return status
+
+
+def get(state, names, flags):
+    output, _, jsonpath = flags.get("-o", "wide").partition("=")
+    revisions = state["revisions"].get("fl-site", [])
+    match [*names, output]:
+        case ["storageclass,pvc", "json"]:
+            items(*storage_classes(state))
+        case ["deployment", "name"]:
+            print("deployment.apps/fl-site" if revisions else "")
+        case ["secret", name, "jsonpath"]:
+            secret = state["objects"].get(f"secret/{name}")
+            if secret is None:
+                return fail("Error from server (NotFound): secrets not found")
+            print(secret["data"].get(jsonpath.removeprefix("{.data.")[:-1], ""), end="")
+        case ["pod", "fl-gpu-test", "jsonpath"]:
+            print("Failed" if nature("cuda_error") else "Succeeded" if gpus(state) else "Pending", end="")
+        case ["nodes", "jsonpath"]:
+            print("edge" if boot_id() in jsonpath else "")
+        case ["nodes", "json"]:
+            items(node(state))
+        case ["pods", "json"]:
+            items(*([pod(state, revisions)] if revisions else []))
+        case ["pods" | "events", "wide"]:
+            print("NAME")
+        case _ if "--ignore-not-found" in flags and all("/" in name for name in names):
+            if any(name.startswith("secret/") for name in names) and not can_read_secrets():
+                return fail("Error from server (InternalError): unable to transform key: no matching prefix found")
+            items(*(state["objects"][name] for name in names if name in state["objects"]))
+        case _:
+            raise UsageError("unknown resource or output format")
+    return 0
+
+
+def conformance(state, target, flags):
+    """``fl site conformance`` in the site's container. kubectl adds a line to the errors of a command that fails."""
+    program, *words = flags.get("--") or [""]
+    if (target, flags.get("-c"), program) != ("deployment.apps/fl-site", "site", "fl"):
+        raise UsageError("unknown pod, container or program")
+    parse("fl", words)
+    if nature("exec_error"):
+        return fail(nature("exec_error"))
+    if nature("old_image"):
+        return fail("fl: error: no such command 'conformance'\ncommand terminated with exit code 2", 2)
+    state["conformance"] = words
+    checks = nature("checks", [{"name": "task", "status": "ok", "detail": "", "fix": "", "values": {}}])
+    print(json.dumps(checks, indent=2))
+    if any(check["status"] == "failed" for check in checks):
+        return fail("fl: error: a check failed\ncommand terminated with exit code 1")
     return 0
 
 
@@ -386,16 +576,20 @@ def pod(state, revisions):
     return {"kind": "Pod", "metadata": {"name": name}, "status": {**status, "conditions": conditions}}
 
 
-def ctr(words):
-    words = words[2:]  # -n k8s.io
+def ctr(words, default_namespace="default"):
+    command, names, flags = parse("ctr", words)
+    if "-n" in flags and "--namespace" in flags:
+        raise UsageError("Cannot use two forms of the same flag: n namespace")
+    if flags.get("-n", flags.get("--namespace", default_namespace)) != "k8s.io":
+        raise UsageError("the kubelet uses only the namespace k8s.io")
     state = load()
-    if words == ["version"]:
-        return 0
-    if words[:2] == ["images", "ls"]:
+    if command == "images label" and names[0] not in state["images"]:
+        return fail(f'ctr: image "{names[0]}": not found')
+    if command == "images ls":
         print("REF TYPE DIGEST SIZE PLATFORMS LABELS")
         for name, found in state["images"].items():
             print(f"{name} application/vnd.oci.image.manifest.v1+json {found} 1.0 MiB linux/amd64 -")
-    elif words[:2] == ["images", "import"]:
+    elif command == "images import":
         import io
         import tarfile  # takes longer than all the rest
 
@@ -419,34 +613,30 @@ def ctr(words):
 def helm(words):
     # The last line of a copy can say which version it is.
     version = (re.findall(r"^# helm (v\S+)$", read(os.path.realpath(sys.argv[0])), re.MULTILINE) or ["v4.1.4"])[-1]
-    plain, flags = [], {}
-    rest = iter(words)
-    for word in rest:
-        if not word.startswith("-"):
-            plain.append(word)
-        elif word not in HELM_FLAGS[version[1]].split():
-            return fail(f"Error: unknown flag: {word}")
-        else:
-            flags[word] = next(rest) if word in WITH_VALUE else ""
-    if plain[0] == "version":
+    command, names, flags = parse("helm", words)
+    for flag in flags:
+        if flag not in HELM_FLAGS[version[1]].split():
+            raise UsageError(f"unknown flag: {flag}")
+    if command == "version":
         print(version)
         return 0
-    state, name = load(), plain[1]
+    state = load()
+    name = names[0]
     settle(state)
     revisions = state["revisions"].setdefault(name, [])
-    if plain[0] == "history":
+    if command == "history":
         if not revisions:
             return fail("Error: release: not found")
         print(json.dumps(revisions))
-    elif plain[0] == "upgrade":
+    elif command == "upgrade":
         return upgrade(state, name, flags)
-    elif plain[0] == "rollback":
+    elif command == "rollback":
         for entry in revisions:
             entry["status"] = "superseded" if entry["status"] == "deployed" else entry["status"]
             if entry["status"].startswith("pending"):
                 entry["status"] = "failed"
-        revise(state, name, "deployed", f"Rollback to {plain[2]}")
-    elif plain[0] == "uninstall":
+        revise(state, name, "deployed", f"Rollback to {names[1]}")
+    elif command == "uninstall":
         del state["revisions"][name]
         save(state)
     return 0

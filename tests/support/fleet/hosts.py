@@ -31,10 +31,15 @@ unit=k3s; remove=k3s-uninstall.sh
 [ "$INSTALL_K3S_EXEC" = agent ] && unit=k3s-agent && remove=k3s-agent-uninstall.sh
 mkdir -p $root/etc/systemd/system
 echo "[Service]" > $root/etc/systemd/system/$unit.service
+: > $root/etc/systemd/system/$unit.service.env
+echo "#!/bin/sh" > $bin/k3s-killall.sh
+[ -e $bin/crictl ] || ln -sf k3s $bin/crictl
 cat > $bin/$remove <<EOF
 #!/bin/sh
 systemctl stop $unit
 rm -rf $root/etc/systemd/system/$unit.service $root/etc/rancher/k3s $root/var/lib/rancher/k3s $bin/k3s
+rm -f $root/etc/systemd/system/$unit.service.env $bin/k3s-killall.sh
+for name in kubectl crictl ctr; do [ ! -L $bin/\\$name ] || rm $bin/\\$name; done
 rm -f "\\$0"
 EOF
 chmod 755 $bin/$remove

@@ -1,5 +1,6 @@
 """Build test fleets: a bundle with small files, a fleet file and fake sites."""
 
+import contextlib
 import hashlib
 import io
 import json
@@ -15,7 +16,7 @@ from edge.fleet.commands.session import Session, open_fleet
 from edge.fleet.connections import Connections
 from edge.fleet.inventory import hosts
 from tests.support.fleet.hosts import INSTALL_SH
-from tests.support.fleet.sandbox import Sandbox
+from tests.support.fleet.sandbox import PARSERS, Sandbox
 
 WORKER = (sys.executable, str(Path(__file__).parent / "fake_site.py"))
 SANDBOX = (sys.executable, str(Path(__file__).parent / "sandbox.py"))
@@ -135,8 +136,23 @@ def sandboxes(folder, sites, **changes):
     """A fleet whose hosts are folders, beside its bundle."""
     (folder / "fleet.yaml").write_text(yaml.safe_dump(fleet_values(sites, **changes)))
     session = open_fleet(folder / "fleet.yaml", home=folder / "home")
-    (session.store.directory / "sites").mkdir(exist_ok=True)
+    link_parsers(session.store.directory / "sites")
     return SandboxSession(session.fleet, session.wanted, session.store, SANDBOX)
+
+
+def link_parsers(folder):
+    """Let the real ctr, kubectl and Helm, where available, parse the command lines of the sandboxes in a folder."""
+    from tests.support.charts import tools
+
+    if (folder / PARSERS).exists():
+        return
+    (folder / PARSERS).mkdir(parents=True)
+    if ctr := shutil.which("ctr"):
+        (folder / PARSERS / "ctr").symlink_to(ctr)
+    with contextlib.suppress(tools.NoHelmError):
+        # Not the kubectl on PATH, which can be a dispatcher that first asks a server for its version.
+        for name in ("kubectl", "helm"):
+            (folder / PARSERS / name).symlink_to(tools.program(name, tools.PACKAGE))
 
 
 def site_state(session, name):

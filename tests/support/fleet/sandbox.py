@@ -19,7 +19,7 @@ SECURE_PATH = ("usr/local/sbin", "usr/local/bin", "usr/sbin", "usr/bin", "sbin",
 
 TOOLS = """awk base64 basename cat chmod cp cut date dd df dirname du env flock getent grep head hostname install ln ls
 mkdir mktemp mv od openssl printf rm sed seq sh sha256sum sleep sort stat sync tail tar tee test timeout touch tr true
-uname"""
+uname find readlink rmdir"""
 """What a command finds of this machine; anything else would change it."""
 
 DPKG = """#!/bin/sh
@@ -29,8 +29,12 @@ exec dpkg --root="$DOUBLES_ROOT" --force-not-root --force-script-chrootless --fo
 """The real one, with a list of packages of the host's own."""
 
 PLACES = "var/lib|var/snap|etc/rancher|etc/systemd|etc/sysctl.d|etc/fedfleet|usr/local/bin|snap/bin|run/lock"
+PLACES += "|var/backups|etc/nvidia-container-runtime|etc/microk8s|root/snap|sys/fs/cgroup"
 PATH = re.compile(rf"(?<![\w./-])/(?=(?:{PLACES})\b)")
 """Paths that belong to the host."""
+
+PARSERS = ".parsers"
+"""The directory beside the hosts that has links to the real ctr, kubectl and Helm."""
 
 
 class Sandbox:
@@ -74,14 +78,24 @@ class Sandbox:
 
     def run(self, command, stdin=None):
         """Whether a command succeeded, and its lines."""
+        ok, stdout, stderr = self.run_with_streams(command, stdin)
+        return ok, stdout if ok else stdout + stderr
+
+    def run_with_streams(self, command, stdin=None):
+        """Whether a command succeeded, and the lines of both streams. It fails if a double refused its arguments."""
         places = [str(self.root / place) for place in SECURE_PATH]
         env = {"DOUBLES_ROOT": str(self.root), "PATH": os.pathsep.join(places)}
+        env["DOUBLES_PARSERS"] = str(self.root.parent / PARSERS)
         line = PATH.sub(f"{self.root}/", command)
+        refused = self.file("var/lib/doubles/refused")
+        refused.unlink(missing_ok=True)
         done = subprocess.run(
             ["sh", "-c", line], input=stdin or "", capture_output=True, text=True, env=env, check=False
         )
-        said = (done.stdout + (done.stderr if done.returncode else "")).replace(str(self.root), "")
-        return done.returncode == 0, said.splitlines()
+        if refused.exists():
+            return False, [], refused.read_text().splitlines()
+        stdout, stderr = (text.replace(str(self.root), "").splitlines() for text in (done.stdout, done.stderr))
+        return done.returncode == 0, stdout, stderr
 
     def put(self, source, path):
         shutil.copyfile(source, self.file(path))
@@ -112,8 +126,10 @@ def main(socket_path):
         text = command if isinstance(command, str) else command.get_raw_value()
         if text == "sudo -n true":
             return True, CommandOutput([])
-        ok, lines = sandbox(self).run(text, arguments.get("_stdin"))
-        return ok, CommandOutput([OutputLine("stdout" if ok else "stderr", line) for line in lines])
+        ok, stdout, stderr = sandbox(self).run_with_streams(text, arguments.get("_stdin"))
+        lines = [OutputLine("stdout", line) for line in stdout]
+        lines += [OutputLine("stderr", line) for line in stderr]
+        return ok, CommandOutput(lines)
 
     def put_file(self, filename_or_io, remote_filename, *args, **arguments):
         sandbox(self).put(filename_or_io, remote_filename)
