@@ -35,6 +35,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from fl.errors import ProcessError
+from fl.system._confined_memory import BOOTSTRAP, ContainerGuard
 
 MIN_LANDLOCK_ABI = 6
 """The first ABI that restricts signals; Linux 6.12."""
@@ -53,7 +54,6 @@ _SYSTEM_PATHS = (
     *("/dev/urandom", "/proc/cpuinfo", "/proc/meminfo", "/sys/devices/system/cpu"),
 )
 _INHERITED_VARIABLES = ("LD_LIBRARY_PATH", "OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
-_BOOTSTRAP = "import sys; sys.path.append(sys.argv[1]); from fl.system.confinement import _main; _main()"
 
 # From linux/landlock.h.
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
@@ -138,7 +138,7 @@ def call(
         The result. It is untrusted, because any code in the process can write it.
 
     Raises:
-        ProcessError: If the process cannot be confined, dies, takes too long or returns too much.
+        ProcessError: If the process cannot be confined, dies, fills the container, takes too long or returns too much.
     """
     with (
         tempfile.TemporaryDirectory(prefix="fedfleet-confined-", ignore_cleanup_errors=True) as scratch,
@@ -146,6 +146,7 @@ def call(
         start(
             function, argument, scratch=Path(scratch), readable=readable, result=result, cpu_limit_s=cpu_limit_s
         ) as process,
+        ContainerGuard(process) as guard,
     ):
         try:
             status = process.wait(timeout_s)
@@ -153,7 +154,7 @@ def call(
             raise ProcessError(f"the confined process did not finish within {timeout_s:g} s") from None
         content = os.pread(result.fileno(), MAX_RESULT_BYTES + 1, 0)
     if status:
-        raise exit_error(status)
+        raise guard.error or exit_error(status)
     if len(content) > MAX_RESULT_BYTES:
         raise ProcessError(f"the confined process returned more than {MAX_RESULT_BYTES:,} bytes")
     return content
@@ -195,7 +196,7 @@ def start(
         pickle.dump(argument, request)
         request.seek(0)
         process = subprocess.Popen(
-            [sys.executable, "-P", "-B", "-X", "utf8", "-c", _BOOTSTRAP, str(_PACKAGE.parent)],
+            [sys.executable, "-P", "-B", "-X", "utf8", "-c", BOOTSTRAP, str(_PACKAGE.parent)],
             stdin=request,
             stdout=result,
             stderr=output,

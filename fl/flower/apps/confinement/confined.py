@@ -30,6 +30,7 @@ from fl.flower.apps.confinement.confined_calls import _SCRATCH, GridService
 from fl.flower.apps.grid import AppGrid
 from fl.journal.app_run import _KEPT_FILES, BUNDLE, FILES
 from fl.system import confinement, quotas
+from fl.system._confined_memory import ContainerGuard
 from fl.system._file_errors import reading, writing
 from fl.workflows.confined import _load_cpu_limit, load_grants
 
@@ -52,6 +53,7 @@ class Limits:
 
     Attributes:
         memory_bytes: The child's resident memory, plus what its calls add to this process; half of the machine's.
+            In a container, ``ContainerGuard`` may end it earlier.
         disk_bytes: The size of its output and temporary files.
         files: The number of its output and temporary files and directories, including those of its bundle.
         log_bytes: Its standard output and error since it started; the rest is dropped.
@@ -158,9 +160,10 @@ class _Supervisor:
         for channel in channels[1:]:
             self._thread(self._serve, *channel)  # not joined: it may be waiting for a site
         try:
-            self._guarded(self._serve, *channels[0])
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self._child.wait(EXIT_TIMEOUT_S)
+            with ContainerGuard(self._child) as guard:
+                self._guarded(self._serve, *channels[0])
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    self._child.wait(EXIT_TIMEOUT_S)
             status = self._child.poll()
         finally:
             self._ended.set()
@@ -171,6 +174,8 @@ class _Supervisor:
         if self._exceeds_disk_quota():
             quotas._trim(self._directories[0], max_bytes=self._limits.disk_bytes, max_entries=self._limits.files)
             raise self._disk_error()
+        if guard.error:  # not a crash, because a restart would fill the container again
+            raise RunError(guard.error.message, hint=guard.error.hint)
         outcome = self._errors[0] if self._errors else self._service.outcome
         if status is None and not self._errors and outcome is not None:
             sys.stdout.write(
