@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 
 from fastapi import FastAPI, Request
 from fastapi.exceptions import RequestValidationError
-from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.exc import DataError, SQLAlchemyError
 from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse, Response
 
@@ -20,6 +20,7 @@ from fl.errors import (
     UnreachableError,
 )
 from server.actions.authorisation import MissingPermissionError
+from server.store._outages import is_outage
 from server.views.page import NotFoundError
 
 log = logging.getLogger(__name__)
@@ -122,6 +123,11 @@ def install(app: FastAPI) -> None:
 
     @app.exception_handler(SQLAlchemyError)
     def _store(request: Request, error: SQLAlchemyError) -> Response:
+        if isinstance(error, DataError) and "cannot contain NUL" in str(error.orig):  # psycopg gives it no SQLSTATE
+            message = "the request contains a NUL character, which PostgreSQL does not accept"
+            return problem(request, InputError(message, hint="remove it"))
+        if not is_outage(error):  # a retry would not help
+            return _bug(request, error)
         log.error("the store failed: %s", error)
         down = StorageError("the store is unavailable", hint="retry; each request reconnects")
         return problem(request, down)

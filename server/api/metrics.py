@@ -41,6 +41,7 @@ from server.api.auth import address_of, bearer_of, current_user
 from server.api.context import Context, context_of
 from server.api.errors import ForbiddenError
 from server.notifications.conditions import budgets
+from server.scheduler.ingest import MAX_INTEGER
 from server.scheduler.states import DELETED, FINISHED, TRANSITIONS
 from server.store.tables import Certificate, Counter, Metric, Round, RoundReply, Run, Site
 from server.views.disk import DiskSpace, disk_space
@@ -164,7 +165,7 @@ class _Collector:
                 # Into a copy, so that a failed read counts nothing twice.
                 total = copy.deepcopy(self._completed)
                 total.until = 0
-                _add(session, total, number, 2**31)
+                _add(session, total, number, MAX_INTEGER)
                 self._completed = total
                 self._completed_runs.add(number)
                 self._history.pop(number, None)
@@ -174,7 +175,7 @@ class _Collector:
                 continue
             # Late replies change completed rounds, so recompute a run's totals when it finishes or resumes.
             fresh = _History() if state in FINISHED or known.is_whole else known
-            _add(session, fresh, number, done if state not in FINISHED else 2**31)
+            _add(session, fresh, number, done if state not in FINISHED else MAX_INTEGER)
             fresh.is_whole = state in FINISHED
             self._history[number] = fresh
         yield from _families([self._completed, *self._history.values()])

@@ -17,12 +17,13 @@ from typing import Any, Protocol
 
 import sqlalchemy
 from sqlalchemy import event
-from sqlalchemy.exc import ArgumentError, DBAPIError, OperationalError
+from sqlalchemy.exc import ArgumentError, DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from fl.errors import ConfigError, StorageError
 from fl.system import installing
 from fl.system.files import read_secret
+from server.store._outages import is_outage
 
 BUSY_MS = 15_000
 """How long a writer waits for the lock."""
@@ -190,7 +191,7 @@ def translated_errors(place: Backend) -> Iterator[None]:
     except PoolTimeoutError as err:
         raise StorageError(f"cannot use {place.words}: all connections are busy", hint=place.hint) from err
     except DBAPIError as err:
-        if isinstance(err, OperationalError) or err.connection_invalidated:
+        if is_outage(err):
             raise unusable(place, err.orig) from err
         raise
 

@@ -72,7 +72,7 @@ def number_of(after: str, *, what: str = "after") -> int | None:
         raise InputError(
             f"{what} is {after[:40]!r}, which is not a valid cursor", hint=f"omit {what} to get the first page"
         )
-    return int(after)
+    return min(int(after), 2**31 - 1)  # PostgreSQL refuses to compare an INTEGER column with a larger parameter
 
 
 def restrict(query: Query, visible: Visible) -> Query:

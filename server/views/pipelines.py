@@ -210,7 +210,7 @@ def executions(
             raise InputError(f"unknown state {state[:40]!r}", hint=f"known: {', '.join(STATES)}")
         wanted &= Execution.state == state
     if (cursor := number_of(after)) is not None:
-        wanted &= Execution.id < min(cursor, 2**31 - 1)
+        wanted &= Execution.id < cursor
     query = select(Execution.id).join(Pipeline, Pipeline.number == Execution.pipeline).where(wanted)
     ids = session.scalars(query.order_by(Execution.id.desc()).limit(check_limit(limit) + 1)).all()
     rows = _execution_rows(session, Execution.id.in_(ids[:limit]))

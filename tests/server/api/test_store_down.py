@@ -1,9 +1,11 @@
 """While its store is unavailable, the control plane returns 503 everywhere, and it recovers automatically."""
 
 import pytest
+from sqlalchemy import select
 
 from server import web
 from server.store.backends import VARIABLE
+from server.store.tables import Run
 from tests.support import control_planes
 from tests.support.postgres import PostgresServer, programs
 
@@ -38,3 +40,19 @@ def test_a_stopped_postgresql_gives_503_everywhere_until_it_restarts(tmp_path, m
         control_plane.store.close()
     finally:
         server.end()
+
+
+def test_a_statement_that_postgresql_rejects_is_a_bug_and_not_an_outage(tmp_path, monkeypatch, postgres, caplog):
+    monkeypatch.setenv(VARIABLE, postgres.database())
+    control_plane = control_planes.create(tmp_path)
+
+    @control_plane.app.get("/overflow")
+    def overflow():
+        with control_plane.store.read() as session:
+            session.execute(select(Run).where(Run.number < 2**31))
+
+    answer = control_plane.client().get("/overflow")
+    control_plane.store.close()
+    assert (answer.status_code, answer.json()["code"]) == (500, "bug")
+    assert "Retry-After" not in answer.headers
+    assert "integer out of range" in caplog.text
