@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import re
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
@@ -30,6 +31,8 @@ _OOM_MESSAGES = (
     "cudnn_status_internal_error_device_allocation_failed",
     "cufft_alloc_failed",
 )
+# After a failed allocation, PyTorch asks NVML for the details of its error message. MIG instances and Jetson refuse.
+_NVML_ASSERT = re.compile(r"nvml_success == r internal assert failed at .*cudacachingallocator\.cpp")
 
 
 class MicroBatches:
@@ -129,5 +132,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 
     if isinstance(error, (MemoryError, torch.OutOfMemoryError)):
         return True
+    if not isinstance(error, RuntimeError):
+        return False
     text = str(error).lower()
-    return isinstance(error, RuntimeError) and any(words in text for words in _OOM_MESSAGES)
+    return any(words in text for words in _OOM_MESSAGES) or bool(_NVML_ASSERT.search(text))

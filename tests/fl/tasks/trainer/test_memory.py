@@ -37,6 +37,21 @@ def test_micro_batches_give_the_same_update(fits, micro_batch_size, halvings):
     assert (hindered.report.micro_batch_size, hindered.report.out_of_memory) == (micro_batch_size, halvings)
 
 
+def test_the_nvml_assert_of_mig_and_jetson_halves_the_batch_only_if_the_allocator_raised_it():
+    message = 'NVML_SUCCESS == r INTERNAL ASSERT FAILED at "../c10/cuda/{}.cpp":830, please report a bug to PyTorch. '
+
+    class OnMig(Largest):
+        def use_memory(self, number):
+            if number > 8:
+                raise RuntimeError(message.format("CUDACachingAllocator"))
+
+    arrays = initial_arrays(Largest(), 1)
+    result = train(OnMig(), arrays, SITE, CPU, seed=1)
+    assert result.report.micro_batch_size == 8
+    assert close(result.update, train(Largest(), arrays, SITE, CPU, seed=1).update)
+    assert not is_out_of_memory(RuntimeError(message.format("PeerToPeerAccess")))
+
+
 def test_running_out_of_memory_is_logged(caplog):
     with caplog.at_level(logging.WARNING, logger="fl.tasks"):
         train(Largest(fits=20), initial_arrays(Largest(), 1), SITE, CPU, seed=1)
