@@ -613,6 +613,12 @@ def clip_and_sum(
     return [((first * scale).T @ rest[0]).flatten() if rest else (first * scale).sum(0) for first, *rest in parts]
 
 
+@functools.lru_cache(maxsize=16)  # once for each cause, not in every round of every simulated site
+def _warn_about_loop(cause: str) -> None:
+    """Warn only in the site's log, because the cause and its occurrence may depend on a record."""
+    log.warning("[privacy] computes one record at a time, which is much slower, because torch.vmap failed: %s", cause)
+
+
 class _PerRecord:
     """Maps a function of a batch of one over records: with ``vmap``, or in a loop if the model branches on values."""
 
@@ -636,11 +642,13 @@ class _PerRecord:
             except (RuntimeError, IndexError) as err:  # an embedding raises IndexError
                 if memory.is_out_of_memory(err):
                     raise
+                cause = disclosure.private(err)
             # Failing on a placeholder does not depend on the data, so that error may be reported.
             self._nan_result = [
                 torch.full_like(output.float(), torch.nan)
                 for output in _dry_run.on_placeholder(self._of_one, batches.slice_batch(batch, 0, 1))
             ]
+            _warn_about_loop(cause)
         per_record = (
             self._try_record(batches.slice_batch(batch, place, place + 1)) or self._nan_result
             for place in range(batches.size(batch))

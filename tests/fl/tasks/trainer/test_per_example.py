@@ -189,6 +189,21 @@ def test_a_metric_that_is_not_per_example_is_named():
         per_example.sum_metrics(Own(), initial_arrays(Own(), 1), SITE, CPU, limits=LIMITS)
 
 
+def test_an_error_that_only_vmap_meets_is_logged_once_with_its_cause(caplog):
+    class CompiledWhenBatched(nn.Module):
+        def forward(self, values):
+            if "BatchedTensor" in repr(values):
+                raise RuntimeError("Failed to find C compiler")
+            return values
+
+    expected = gradients(Given(data=examples(20)))
+    for _ in range(2):
+        assert np.allclose(gradients(Given(data=examples(20), layers=(CompiledWhenBatched(),))), expected, atol=1e-5)
+    (warning,) = caplog.messages
+    assert "one record at a time" in warning
+    assert "Failed to find C compiler" in warning
+
+
 def test_a_model_that_branches_on_values_is_taken_and_a_record_that_it_fails_on_counts_for_nothing():
     class Choosy(nn.Module):
         def forward(self, values):
