@@ -156,6 +156,14 @@ static void run_kernel(const c10::OperatorHandle& op, torch::jit::Stack* stack) 
     Depth() { kernel_depth++; }
     ~Depth() { kernel_depth--; }
   } depth;
+  // These update their running statistics although their schemas do not say so, and the fallback would update a copy.
+  std::vector<Tensor> statistics;  // keeps the memory of the views alive
+  if (name == "aten::native_batch_norm" || name == "aten::batch_norm_update_stats")
+    for (size_t i = 0; i < parameters.size(); i++)
+      if (parameters[i].name().starts_with("running_") && arguments[i].isTensor()) {
+        statistics.push_back(arguments[i].toTensor());
+        torch::jit::peek(*stack, i, parameters.size()) = host_view(statistics.back());
+      }
   try {
     at::native::cpu_fallback(op, stack, true);
   } catch (const c10::Error& error) {  // CUDA kernels check values with asserts, where CPU kernels raise errors

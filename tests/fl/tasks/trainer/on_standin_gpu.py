@@ -348,7 +348,16 @@ def test_the_selftest_passes_and_warns_of_a_second_gpu(monkeypatch):
     monkeypatch.setattr("fl.tasks.trainer.selftest.BATCH_SIZE", 4)
     monkeypatch.setattr("fl.tasks.trainer.selftest.THROUGHPUT_S", 0.001)
     checks = {check.name: check for check in selftest.run(require_gpu=True)}
-    assert list(checks) == ["torch", "driver", "device", "kernels", "training step", "throughput", "data parallel"]
+    assert list(checks) == [
+        "torch",
+        "driver",
+        "device",
+        "kernels",
+        "outer product",
+        "training step",
+        "throughput",
+        "data parallel",
+    ]
     # The ranks start in a new process, which has no stand-in. A site need not use them, so that is not a failure.
     problems = {name: check.status for name, check in checks.items() if check.status != "ok"}
     assert problems == {"device": "warning", "data parallel": "warning"}
@@ -395,3 +404,19 @@ def test_the_selftest_detects_a_wrong_result(monkeypatch, factor):
     check = selftest.run()[-1]
     assert (check.name, check.status) == ("training step", "failed")
     assert "the float32 update differs from the CPU's" in check.detail
+
+
+@pytest.mark.parametrize("kind", [nn.BatchNorm1d, nn.InstanceNorm1d])
+def test_running_statistics_are_updated_in_training_as_on_the_cpu(kind):
+    inputs = 5 + torch.randn(8, 3, 4)
+    on_cpu = kind(3, track_running_stats=True)
+    on_gpu = kind(3, track_running_stats=True).cuda()
+    for is_training in (True, True, False):
+        expected = on_cpu.train(is_training)(inputs)
+        torch.testing.assert_close(on_gpu.train(is_training)(inputs.cuda()).cpu(), expected)
+        torch.testing.assert_close(on_gpu.state_dict(), on_cpu.state_dict(), check_device=False)
+
+
+def test_the_update_of_a_model_with_batch_normalisation_equals_the_cpus():
+    task = Largest(normalised=True)
+    assert distance(trained(task), trained(task, "cpu")) < 1e-5
