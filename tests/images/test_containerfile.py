@@ -51,6 +51,18 @@ def test_the_labels_state_the_driver_that_the_selftest_requires(image):
     assert int(found["min-driver"]) == MIN_DRIVERS[int(found["cuda"].partition(".")[0])]
 
 
+def test_the_environment_of_every_image_keeps_pytorch_from_compiling_its_own_operators(monkeypatch):
+    native = pytest.importorskip("torch._native.common_utils")
+    is_jit_disabled = native.check_native_jit_disabled.__wrapped__  # without its cache
+    final_stage = CONTAINERFILE.rpartition("\nFROM ")[2]
+    (variables,) = re.findall(r"^ENV (.*)", final_stage, re.MULTILINE)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "environ", {})
+        assert not is_jit_disabled()
+        os.environ.update(pair.split("=", 1) for pair in shlex.split(variables))
+        assert is_jit_disabled()
+
+
 def test_the_cuda_12_image_installs_the_build_of_pytorch_that_its_label_states():
     assert IMAGES["site-cuda12"].torch_build == "cu" + labels("site-cuda12")["cuda"].replace(".", "")
 
