@@ -170,7 +170,8 @@ def build(source: Path, out: Path, *, key: Path | None = None) -> Manifest:
     if key is not None:
         _sign(out, key)
     for stale in blobs.iterdir():
-        if stale.name not in manifest.blobs:
+        is_blob = re.fullmatch(r"\.?[0-9a-f]{64}(\.part)?", stale.name)
+        if is_blob and stale.name not in manifest.blobs:
             stale.unlink()
     sync_directory(blobs)
     return manifest

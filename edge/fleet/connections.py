@@ -38,6 +38,8 @@ class Answer:
     error: str = ""
     """A one-line error message."""
     seconds: float = 0.0
+    notes: Sequence[str] = ()
+    """Lines for the operator, such as where an owner's file was copied. A failed action can have them too."""
 
 
 class Connections:

@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 from edge.fleet import tools
 from edge.fleet.config import serving_config
-from edge.fleet.deploys import k3s_files, tcp
+from edge.fleet.deploys import _ownership, k3s_files, tcp
 from edge.fleet.deploys.site import PLUGIN, placement_facts, preflight_facts
 from edge.fleet.desired_state import IDENTITY_SECRET, JOIN_SECRET, POLICY, DesiredState
 from edge.fleet.distros import k3s
@@ -144,6 +144,8 @@ def _files(desired: DesiredState) -> list[str]:
             files += [k3s_files.PSA, k3s_files.AUDIT] if site.kubernetes.role == "server" else []
         if airgap := desired.first("k3s-images"):
             files += [f"{k3s.IMAGES}/{airgap.name}"]
+    if site.distro == "microk8s":
+        files += _ownership.PREFERRED_LAUNCH_CONFIGURATIONS
     if site.gpu.count:
         files += [RUNTIME_MARKER, gpu_test.MARKER, f"{tools.HOME}/values-{PLUGIN}.yaml"]
     return files

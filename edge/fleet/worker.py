@@ -39,6 +39,7 @@ from edge.fleet.deploys import collection, removal, site  # noqa: E402
 from edge.fleet.desired_state import DesiredState  # noqa: E402
 from edge.fleet.facts.network import LOGIN_VARIABLE  # noqa: E402
 from edge.fleet.facts.survey import Part, Survey, plain  # noqa: E402
+from edge.fleet.operations import _owner_files  # noqa: E402
 from edge.fleet.operations.command import FACT_CACHE  # noqa: E402
 from edge.fleet.transfer import FAILURE, _privileges  # noqa: E402
 from fl.system import portable  # noqa: E402
@@ -143,11 +144,14 @@ class Worker:
             host.connector_data[ON_STEP] = lambda step: self._send({"id": number, "step": step})
             host.connector_data[STEP] = "the survey"
             began = time.monotonic()
+            earlier_operations = set(self.state.ops[host])
             try:
                 result = self._actions[request["do"]](host, **request.get("arguments", {}))
                 answer: dict[str, Any] = {"ok": True, "result": result}
             except Exception as error:
                 answer = {"ok": False, **self._failure_result(host, error)}
+            if copies := self._kept_copies(host, earlier_operations):
+                answer["notes"] = copies
             if request["do"] in FINAL_ACTIONS:
                 self._disconnect(host)
             answer["seconds"] = round(time.monotonic() - began, 3)
@@ -265,6 +269,14 @@ class Worker:
         operations = {key: data.operation_meta for key, data in self.state.ops[host].items() if key not in before}
         names = [name_of(host, key) for key, operation in operations.items() if operation.executed]
         return {"operations": len(operations), "changed": names}
+
+    def _kept_copies(self, host: Host, earlier_operations: set[str]) -> list[str]:
+        """Return the lines in which this request's operations announced a copy of an owner's file."""
+        lines: set[str] = set()
+        for key, data in self.state.ops[host].items():
+            if key not in earlier_operations and data.operation_meta.is_complete():
+                lines.update(data.operation_meta.stdout_lines)
+        return sorted(line for line in lines if line.startswith(_owner_files.ANNOUNCEMENT))
 
     def _failure_result(self, host: Host, error: Exception) -> dict[str, str]:
         """Convert an exception into a failure result. Never raises, so that every request gets a reply."""

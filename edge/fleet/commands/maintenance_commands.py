@@ -63,6 +63,8 @@ def remove(
     if as_json:
         console.print_json([{"site": result.site, "ok": result.ok, "error": result.error} for result in answers])
     for answer in answers:
+        for note in answer.notes:
+            console.say(f"{answer.site}: {note}")
         if answer.ok and not as_json:
             console.say(f"{answer.site}: removed; at the centre: fl server site revoke {answer.site}")
     _raise_for_failures(answers)
@@ -196,6 +198,9 @@ def inventory(
     from fl.system.files import write_atomic
 
     session = open_session(file, home, names, labels)
+    existing = out.read_bytes() if out.is_file() else b""
+    if existing and not existing.startswith(b'"""Inventory of the fleet '):
+        raise InputError(f"{out} exists and is not a generated inventory", hint="move it away, or name another file")
     config = write_ssh_config(session.fleet, session.store.directory)
     write_atomic(out, inventory_text(session.fleet, session.wanted, config), mode=0o600)
     console.say(f"wrote {out} with {counted(len(session.wanted), 'host')}")

@@ -5,9 +5,12 @@ from __future__ import annotations
 from pyinfra.api.deploy import deploy
 
 from edge.fleet import tools
-from edge.fleet.deploys import k3s_files, tcp
-from edge.fleet.deploys.site import PLUGIN, host_desired_state
-from edge.fleet.operations import files, gpu, helm, k3s, kube, microk8s
+from edge.fleet.deploys import _ownership, k3s_files, tcp
+from edge.fleet.deploys.site import PLUGIN, PLUGIN_PART, host_desired_state
+from edge.fleet.desired_state import DesiredState
+from edge.fleet.facts.release import HelmRelease, InstalledParts
+from edge.fleet.operations import _home, gpu, helm, k3s, kube, microk8s
+from edge.fleet.operations.command import read_fact
 
 
 @deploy("Remove")
@@ -15,8 +18,12 @@ def remove() -> None:
     """Remove the release, namespaces (with the site's keys), cluster, GPU toolkit, Helm and files."""
     desired = host_desired_state()
     site, kubectl = desired.site, desired.kubectl
+    _ownership.check_volumes(site)
     if desired.has_release:
-        for release, namespace in ((site.release_name, site.namespace), (PLUGIN, PLUGIN)):
+        releases = [(site.release_name, site.namespace)]
+        if _has_installed_plugin(desired):
+            releases.append((PLUGIN, PLUGIN))
+        for release, namespace in releases:
             helm.uninstalled(
                 name=f"helm: remove {release}", helm=desired.helm, release_name=release, namespace=namespace
             )
@@ -27,5 +34,12 @@ def remove() -> None:
     tcp.restore()
     gpu.toolkit_removed(name="host: remove the toolkit")
     helm.program_removed(name="host: remove helm")
-    files.absent(name=f"host: remove {tools.HOME}", path=tools.HOME)
-    files.absent(name="host: remove /etc/fedfleet", path="/etc/fedfleet")
+    _home.removed(name=f"host: remove {tools.HOME}")
+
+
+def _has_installed_plugin(desired: DesiredState) -> bool:
+    """Return whether the device plugin is the fleet's. An owner's release can have the same name."""
+    if PLUGIN_PART in read_fact(InstalledParts):
+        return True
+    release = read_fact(HelmRelease, helm=desired.helm, release=PLUGIN, namespace=PLUGIN)
+    return release is not None and any(revision.digest for revision in release.revisions)

@@ -15,7 +15,7 @@ from pyinfra.context import host
 from edge.fleet import gate, placement, preflight, task_images, tools
 from edge.fleet.config import serving_config
 from edge.fleet.config.proxy_config import read_credentials
-from edge.fleet.deploys import k3s_files, tcp
+from edge.fleet.deploys import _ownership, k3s_files, tcp
 from edge.fleet.desired_state import IDENTITY_SECRET, JOIN_SECRET, POLICY, DesiredState
 from edge.fleet.distros import k3s as k3s_host
 from edge.fleet.distros import microk8s as microk8s_host
@@ -180,6 +180,7 @@ def roll_back(revision: int | None) -> None:
 def _check_host(desired: DesiredState, requires_task_image: bool) -> None:
     """Raise ``FactError`` if the site cannot work on this host. Runs before anything is uploaded or installed."""
     config, values = desired.site, desired.parsed_values
+    _ownership.check_cluster(desired)
     if desired.has_release:
         available = [*(image.reference for image in desired.images), *read_fact(Images, ctr=desired.distro.ctr)]
         if problem := task_images.problem(config, values, desired.version, available):

@@ -10,6 +10,7 @@ from pyinfra.context import host
 
 from edge.fleet import tools
 from edge.fleet.facts.system import FileOf
+from edge.fleet.operations import _owner_files
 from edge.fleet.operations.command import Commands, command, read_fact
 
 NAMESPACE = "fedfleet-bundle"
@@ -33,6 +34,7 @@ def verified(manifest: str, signature: str, signers: str) -> Commands:
         host.noop("this bundle is already verified")
         return
     own = shlex.quote(tools.SIGNERS)
+    install = _owner_files.writing([tools.SIGNERS], f"install -m 644 new.signers {own}")
     lines = [
         "set -e",
         "umask 022",
@@ -40,7 +42,7 @@ def verified(manifest: str, signature: str, signers: str) -> Commands:
         f"cd {tools.BUNDLE}",
         # Standard input carries three files, which are split by length.
         f"head -c {len(manifest.encode())} > new.json; head -c {len(signature.encode())} > new.sig; cat > new.signers",
-        f"[ -e {own} ] || install -m 644 new.signers {own}",
+        f"[ -e {own} ] || {{ {install}; }} || exit 1",
         f"ssh-keygen -Y verify -f {own} -I {SIGNER} -n {NAMESPACE} -s new.sig < new.json",
         "mv new.json bundle.json && rm -f new.sig new.signers",
     ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import shlex
 from collections.abc import Mapping
 from pathlib import PurePosixPath
@@ -14,13 +15,14 @@ from pyinfra.context import host
 from edge.fleet import tools
 from edge.fleet.facts.release import Blobs
 from edge.fleet.facts.system import FileOf
+from edge.fleet.operations import _owner_files
 from edge.fleet.operations.command import Commands, command, read_fact
 from edge.fleet.transfer import send
 
 
 @operation()
 def text(path: str, content: str, mode: str = "644") -> Commands:
-    """Ensure that a file has this content and mode, replacing it atomically.
+    """Ensure that a file has this content and mode, replacing it atomically. An owner's file is copied first.
 
     Args:
         path: Path on the host.
@@ -34,16 +36,17 @@ def text(path: str, content: str, mode: str = "644") -> Commands:
     file, part = shlex.quote(path), shlex.quote(f"{path}.part")
     folder = shlex.quote(str(PurePosixPath(path).parent))
     written = f"umask 077 && mkdir -p -m 755 {folder} && cat > {part} && chmod {mode} {part} && sync {part}"
-    yield command(f"{written} && mv {part} {file}", timeout_s=60, stdin=content)
+    line = _owner_files.writing([path, f"{path}.part"], f"{written} && mv {part} {file}")
+    yield command(line, timeout_s=60, stdin=content)
 
 
 @operation()
 def absent(path: str) -> Commands:
-    """Ensure that a file or directory does not exist."""
+    """Ensure that a file or directory does not exist. The owner's files are copied first."""
     if read_fact(FileOf, path=path) is None:
         host.noop(f"{path} is not there")
         return
-    yield command(f"rm -rf {shlex.quote(path)}", timeout_s=120)
+    yield command(_owner_files.keep([path]), f"&& rm -rf {shlex.quote(path)}", timeout_s=120)
 
 
 @operation()
@@ -67,7 +70,8 @@ def blobs(sources: Mapping[str, tuple[str, int]]) -> Commands:
 @operation()
 def pruned(keep: tuple[str, ...]) -> Commands:
     """Delete all complete and partial blobs except those in ``keep``."""
-    unused = sorted(name for name in read_fact(Blobs) if name.partition(".")[0] not in keep)
+    names = [name for name in read_fact(Blobs) if re.fullmatch(r"[0-9a-f]{64}(\.part)?", name)]
+    unused = sorted(name for name in names if name.partition(".")[0] not in keep)
     if not unused:
         host.noop("no blob is left over")
         return

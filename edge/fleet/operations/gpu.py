@@ -16,6 +16,7 @@ from edge.fleet.facts.release import InstalledParts
 from edge.fleet.facts.system import BootId, FileOf
 from edge.fleet.gpu import nvidia
 from edge.fleet.gpu.nvidia import plugin_digest, plugin_values
+from edge.fleet.operations import _owner_files
 from edge.fleet.operations.command import Commands, FactError, blob, command, mark_installed, read_fact
 from edge.fleet.operations.kube import digested
 
@@ -32,6 +33,9 @@ __all__ = [
 ]  # fmt: skip
 
 RUNTIME_MARKER = f"{tools.HOME}/gpu-runtime"
+
+_TOOLKIT_CONFIG = "/etc/nvidia-container-runtime/config.toml"
+"""Rewritten in place by the ``postinst`` of ``nvidia-container-toolkit-base``."""
 
 
 def check_driver(oldest: str, min_capability: str = "") -> None:
@@ -75,7 +79,8 @@ def toolkit(packages: Sequence[str] = ()) -> Commands:
         missing = "NVIDIA's package repository is not set up on this host, and the bundle has no gpu_packages"
         known = f"apt-cache show {nvidia.TOOLKIT} >/dev/null 2>&1"
         install = f"{{ {known} || {{ echo {shlex.quote(missing)} >&2; exit 1; }}; }} && {apt} {nvidia.TOOLKIT}"
-    yield command(mark_installed("toolkit"), f"export DEBIAN_FRONTEND=noninteractive; {install}", timeout_s=600)
+    line = _owner_files.writing([_TOOLKIT_CONFIG], f"export DEBIAN_FRONTEND=noninteractive; {install}")
+    yield command(mark_installed("toolkit"), line, timeout_s=600)
 
 
 @operation()
@@ -166,7 +171,6 @@ def toolkit_removed() -> Commands:
     if "toolkit" not in read_fact(InstalledParts):
         host.noop("the toolkit is not ours")
         return
-    uninstall = (
-        f"DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=120 remove -y --autoremove {nvidia.TOOLKIT}"
-    )
+    # Not apt-get, which also removes the owner's packages: those that depend on these, and unused ones with autoremove.
+    uninstall = f"dpkg --remove {nvidia.TOOLKIT} {nvidia.TOOLKIT}-base"
     yield command(f"{uninstall} && rm -f {RUNTIME_MARKER} {tools.INSTALLED}/toolkit", timeout_s=600)

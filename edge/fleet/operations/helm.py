@@ -12,6 +12,7 @@ from pyinfra.context import host
 
 from edge.fleet import tools
 from edge.fleet.facts.release import HelmRelease, HelmVersion, InstalledParts, Release
+from edge.fleet.operations import _owner_files
 from edge.fleet.operations.command import Commands, FactError, blob, command, read_fact
 
 TIMEOUT_S = 300
@@ -31,7 +32,7 @@ def program(version: str, sha256: str) -> Commands:
         return
     target = f"{tools.PROGRAMS}/helm"
     install = f"install -D -m 755 {blob(sha256)} {target}.new && mv {target}.new {target}"
-    yield command(install, timeout_s=60)
+    yield command(_owner_files.writing([target, f"{target}.new"], install), timeout_s=60)
 
 
 def check_host_helm() -> None:
@@ -143,7 +144,8 @@ def program_removed() -> Commands:
     if "helm" not in read_fact(InstalledParts):
         host.noop("helm is not ours")
         return
-    yield command(f"rm -f /usr/local/bin/helm {tools.INSTALLED}/helm", timeout_s=30)
+    path = "/usr/local/bin/helm"
+    yield command(f"{_owner_files.keep([path])} && rm -f {path} {tools.INSTALLED}/helm", timeout_s=30)
 
 
 def _recovery(helm: str, names: str, state: Release) -> PyinfraCommand:

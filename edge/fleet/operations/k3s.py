@@ -9,15 +9,38 @@ from pyinfra.api.operation import operation
 from pyinfra.context import host
 
 from edge.fleet import tools
-from edge.fleet.distros.k3s import IMAGES, PROGRAM, UNINSTALLERS
+from edge.fleet.distros.k3s import CONTAINERD, IMAGES, PROGRAM, SERVER, SERVER_FILES, UNINSTALLERS
 from edge.fleet.distros.k3s import unit as unit_of
 from edge.fleet.facts.cluster import K3sState
 from edge.fleet.facts.release import InstalledParts
 from edge.fleet.facts.system import FileOf
+from edge.fleet.operations import _owner_files
 from edge.fleet.operations.command import Commands, FactError, blob, command, mark_installed, read_fact
 
 APPLIED = f"{tools.HOME}/k3s-applied"
 """File with the digest of the configuration that K3s last started with. K3s reads its files only at startup."""
+
+_INSTALLER_FILES = (
+    PROGRAM,
+    *(f"/usr/local/bin/{script}" for script in ("k3s-killall.sh", *UNINSTALLERS)),
+    *(f"/etc/systemd/system/{unit}.service{suffix}" for unit in SERVER.units for suffix in ("", ".env")),
+)
+"""Files that ``install.sh`` replaces at every upgrade. The ``.env`` file is where owners configure a proxy."""
+
+_LINKS = tuple(f"/usr/local/bin/{name}" for name in ("kubectl", "crictl", "ctr"))
+"""The uninstaller deletes these if they are symbolic links, whatever they point to."""
+
+_CONFIGURATION = (
+    "/etc/rancher/k3s",
+    IMAGES,
+    *(f"/var/lib/rancher/k3s/agent/etc/{name}" for name in ("containerd", "kubelet.conf.d")),
+    *(f"{SERVER_FILES}/{name}" for name in ("manifests", "static", "db/snapshots")),
+)
+"""Directories in which K3s takes an administrator's files, and which the uninstaller deletes."""
+
+_PACKAGED = ("ccm.yaml", "coredns.yaml", "local-storage.yaml", "rolebindings.yaml", "runtimes.yaml", "metrics-server/*")
+_GENERATED = (SERVER.kubeconfig, CONTAINERD, *(f"{SERVER_FILES}/manifests/{name}" for name in _PACKAGED))
+"""Files in those directories that K3s rewrites at each start."""
 
 
 @operation()
@@ -29,7 +52,8 @@ def airgap_images(file: str, sha256: str) -> Commands:
         host.noop(f"{file} is there")
         return
     target = shlex.quote(path)
-    yield command(f"mkdir -p {IMAGES} && cp {blob(sha256)} {target}.part && mv {target}.part {target}", timeout_s=300)
+    copy = f"mkdir -p {IMAGES} && cp {blob(sha256)} {target}.part && mv {target}.part {target}"
+    yield command(_owner_files.writing([path, f"{path}.part"], copy), timeout_s=300)
 
 
 @operation()
@@ -52,14 +76,13 @@ def installed(version: str, role: str, binary: str, script: str) -> Commands:
         return
     if state and not is_managed:
         raise FactError(f"k3s {state.version} was not installed by the fleet; set distro: existing for this site")
-    target = PROGRAM
-    yield command(
-        mark_installed("k3s"),
-        f"install -m 755 {blob(binary)} {target}.new && mv {target}.new {target} &&",
-        f"INSTALL_K3S_SKIP_DOWNLOAD=true INSTALL_K3S_SKIP_START=true INSTALL_K3S_EXEC={role} sh {blob(script)} &&",
-        f"rm -f {APPLIED}",
-        timeout_s=300,
+    install = (
+        f"install -m 755 {blob(binary)} {PROGRAM}.new && mv {PROGRAM}.new {PROGRAM} && "
+        f"INSTALL_K3S_SKIP_DOWNLOAD=true INSTALL_K3S_SKIP_START=true INSTALL_K3S_EXEC={role} sh {blob(script)} && "
+        f"rm -f {APPLIED}"
     )
+    line = _owner_files.writing([*_INSTALLER_FILES, f"{PROGRAM}.new"], install)
+    yield command(mark_installed("k3s"), line, timeout_s=300)
 
 
 @operation()
@@ -91,6 +114,13 @@ def removed() -> Commands:
     if "k3s" not in read_fact(InstalledParts):
         host.noop("k3s is not ours")
         return
+    not_generated = [word for pattern in _GENERATED for word in ("!", "-path", pattern)]
+    copies = [
+        _owner_files.keep([*_INSTALLER_FILES, *_CONFIGURATION], only=not_generated),
+        _owner_files.keep([SERVER_FILES], only=["-maxdepth", "1", "-name", "*.y*ml"]),
+        _owner_files.keep(_LINKS, only=["-type", "l", "!", "-lname", "k3s"]),
+    ]
+    yield command(" && ".join(copies), timeout_s=900)
     scripts = f"for s in {' '.join(UNINSTALLERS)}; do"
     uninstall = f'{scripts} [ -x "/usr/local/bin/$s" ] && "/usr/local/bin/$s"; done;'
     left = f"rm -rf /etc/rancher/k3s {PROGRAM} {APPLIED}"
@@ -113,7 +143,8 @@ def kernel(path: str, content: str, part: str = "sysctl") -> Commands:
     )
     # Move the file into place last, so that its presence implies that the settings were applied.
     apply_and_save = f"cat > {file}.new && sysctl -q -p {file}.new && mv {file}.new {file}"
-    yield command(f"{before}; {apply_and_save}", timeout_s=60, stdin=content)
+    line = _owner_files.writing([path, f"{path}.new"], f"{before}; {apply_and_save}")
+    yield command(line, timeout_s=60, stdin=content)
 
 
 @operation()
@@ -123,4 +154,5 @@ def kernel_restored(path: str, part: str = "sysctl") -> Commands:
         host.noop("the kernel is as it was")
         return
     saved = f"{tools.INSTALLED}/{part}"
-    yield command(f"rm -f {shlex.quote(path)}; sysctl -q -p {saved}; rm -f {saved}", timeout_s=60)
+    restore = f"rm -f {shlex.quote(path)}; sysctl -q -p {saved}; rm -f {saved}"
+    yield command(f"{_owner_files.keep([path])} && {{ {restore}; }}", timeout_s=60)

@@ -9,12 +9,19 @@ from pyinfra.api.operation import operation
 from pyinfra.context import host
 
 from edge.fleet import tools
-from edge.fleet.distros.microk8s import LAUNCH_CONFIGURATION, PROGRAM
+from edge.fleet.distros.microk8s import DATA, LAUNCH_CONFIGURATION, PROGRAM
 from edge.fleet.facts.cluster import MicroK8sState, SnapState
 from edge.fleet.facts.release import InstalledParts
+from edge.fleet.operations import _owner_files
 from edge.fleet.operations.command import Commands, FactError, blob, command, mark_installed, read_fact
 
 SNAPD = "{ command -v snap >/dev/null || { echo 'the host has no snapd: apt-get install snapd' >&2; exit 1; }; }"
+
+_CONFIGURATION = (f"{DATA}/args", f"{DATA}/certs/csr.conf.template", "/etc/sysctl.d/10-microk8s.conf")
+"""The files that an administrator edits, and that the snap's hooks and add-ons rewrite or delete."""
+
+_UNIT_OVERRIDES = "/etc/systemd/system/snap.microk8s.daemon-kubelite.service.d"
+"""Deleted by snap/hooks/remove."""
 
 
 @operation()
@@ -49,8 +56,9 @@ def installed(
     if snap and not is_managed:
         raise FactError(f"microk8s {snap.tracking} was not installed by the fleet; set distro: existing for this site")
     if snap is None and launch_configuration:
-        write = f"umask 022 && mkdir -p $(dirname {LAUNCH_CONFIGURATION}) && cat > {LAUNCH_CONFIGURATION}"
-        yield command(write, timeout_s=30, stdin=launch_configuration)
+        path = LAUNCH_CONFIGURATION
+        write = f"umask 022 && mkdir -p $(dirname {path}) && rm -f {path} && cat > {path}"
+        yield command(_owner_files.writing([path], write), timeout_s=30, stdin=launch_configuration)
     if is_wanted:
         yield command("snap enable microk8s", timeout_s=300)
     elif snaps:
@@ -60,11 +68,13 @@ def installed(
             for assertion, file in snaps
         )
         prerequisites = " && ".join([SNAPD, *(_require_snap(name, channel) for name in missing)])
-        yield command(f"{prerequisites} &&", mark_installed("microk8s"), offline, timeout_s=900)
+        install = _owner_files.writing(_CONFIGURATION, offline)
+        yield command(f"{prerequisites} &&", mark_installed("microk8s"), install, timeout_s=900)
     elif snap:
-        yield command(f"snap enable microk8s; snap refresh microk8s --channel={channel}", timeout_s=900)
+        refresh = f"snap enable microk8s; snap refresh microk8s --channel={channel}"
+        yield command(_owner_files.writing(_CONFIGURATION, refresh), timeout_s=900)
     else:
-        store = f"snap install microk8s --classic --channel={channel}"
+        store = _owner_files.writing(_CONFIGURATION, f"snap install microk8s --classic --channel={channel}")
         yield command(f"{SNAPD} &&", mark_installed("microk8s"), store, timeout_s=900)
 
 
@@ -93,8 +103,14 @@ def running() -> Commands:
         host.noop("microk8s runs")
         return
     message = "MicroK8s is not ready after 300 s; an air-gapped host needs the MicroK8s system images in the bundle"
-    ready = f"{PROGRAM} status --wait-ready --timeout 300"
-    yield command(f"{PROGRAM} start; {ready} || {{ echo {shlex.quote(message)} >&2; exit 1; }}", timeout_s=360)
+    stopped = "MicroK8s did not start; see journalctl -u snapd.service"
+    lines = [
+        f"{PROGRAM} start",
+        f"report=$({PROGRAM} status --wait-ready --timeout 300) || {{ echo {shlex.quote(message)} >&2; exit 1; }}",
+        # The exit status is also 0 if MicroK8s is stopped (exit_if_stopped in scripts/wrappers/common/utils.py).
+        f'case "$report" in *"is not running"*) echo {shlex.quote(stopped)} >&2; exit 1;; esac',
+    ]
+    yield command("; ".join(lines), timeout_s=360)
 
 
 @operation()
@@ -106,7 +122,8 @@ def addons(addons: Sequence[str]) -> Commands:
         host.noop("all add-ons are on")
         return
     for name in missing:
-        yield command(f"{PROGRAM} enable {name} && {PROGRAM} status --wait-ready --timeout 120", timeout_s=300)
+        enable = f"{PROGRAM} enable {name} && {PROGRAM} status --wait-ready --timeout 120"
+        yield command(_owner_files.writing(_CONFIGURATION, enable), timeout_s=300)
 
 
 @operation()
@@ -115,4 +132,5 @@ def removed() -> Commands:
     if "microk8s" not in read_fact(InstalledParts):
         host.noop("microk8s is not ours")
         return
-    yield command(f"snap remove --purge microk8s && rm -f {tools.INSTALLED}/microk8s", timeout_s=600)
+    copies = _owner_files.keep([*_CONFIGURATION, LAUNCH_CONFIGURATION, _UNIT_OVERRIDES])
+    yield command(f"{copies} && snap remove --purge microk8s && rm -f {tools.INSTALLED}/microk8s", timeout_s=600)

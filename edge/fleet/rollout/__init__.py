@@ -464,6 +464,8 @@ class Rollout:
         for answer in answers:
             site = self.state.sites[answer.site]
             site.seconds = round(site.seconds + answer.seconds, 1)
+            for note in answer.notes:
+                self._say(f"{answer.site}: {note}")
             yield answer
 
     def _status(self, name: str) -> str:

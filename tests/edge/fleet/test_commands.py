@@ -181,6 +181,20 @@ def test_the_inventory_for_plain_pyinfra_is_python_with_every_host(fleet):
     assert scope["hosts"][0][1]["ssh_strict_host_key_checking"] == "yes"
 
 
+def test_an_inventory_replaces_only_a_generated_one(fleet):
+    assert run(["fleet", "inventory", "fleet.yaml"]) == 0
+    assert run(["fleet", "inventory", "fleet.yaml"]) == 0
+    (fleet / "inventory.py").write_text("hosts = ['mine']\n")
+    assert run(["fleet", "inventory", "fleet.yaml"]) == 2
+    assert (fleet / "inventory.py").read_text() == "hosts = ['mine']\n"
+
+
+def test_rebuilding_a_bundle_deletes_only_blobs(fleet):
+    (fleet / "bundle/blobs/notes.txt").touch()
+    bundle.build(fleet / "source/bundle.yaml", fleet / "bundle")
+    assert (fleet / "bundle/blobs/notes.txt").exists()
+
+
 def test_a_pinned_key_replaces_the_one_before_and_no_other(fleet):
     site = open_fleet(fleet / "fleet.yaml").fleet.sites[0]
     site.ssh.known_hosts.write_text("other ssh-ed25519 AAAA\na ssh-ed25519 BBBB\n")

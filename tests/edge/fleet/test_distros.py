@@ -34,10 +34,12 @@ SITES = {
     "old-driver": {"gpu": {"count": 1}},
     "other-base": {"distro": "microk8s", "kubernetes": {"channel": "1.33/stable"}},
     "no-snapd": {"distro": "microk8s"},
+    "stopped": {"distro": "microk8s"},
     "no-kernels": {"gpu": {"count": 1}},
     "no-task-image": {"values": {"tasks": None}},
 }
 NATURES = {
+    "stopped": {"start_fails": True},
     "k3s": {"programs": {"usr/local/bin/helm": "v3.19.0"}},
     "k3s-gpu": {"gpus": 2},
     "k3s-agent": {"gpus": 1},
@@ -49,6 +51,7 @@ NATURES = {
     "no-kernels": {"gpus": 1, "cuda_error": "RuntimeError: CUDA error: no kernel image is available"},
 }
 REFUSED = {
+    "stopped": "start MicroK8s: MicroK8s did not start",
     "no-driver": "no GPU detected: no nvidia-smi; install NVIDIA's driver 550 or newer",
     "old-driver": "NVIDIA's driver is 470.256.02, but 550 is required",
     "other-base": "MicroK8s 1.33/stable requires the snap core20, which the host and the bundle lack: add it to snaps",

@@ -160,6 +160,18 @@ def test_from_bare_hosts_to_sites_and_back(fleet):
     assert {host.name: snapshot(host) for host in it.hosts} == before
 
 
+def test_apply_and_remove_say_where_they_keep_an_owners_file(fleet):
+    it = fleet(1)
+    host = it.hosts[0]
+    path = "/etc/sysctl.d/90-kubelet.conf"
+    for words in (["apply", "fleet.yaml"], ["remove", "fleet.yaml", "--yes"]):
+        host.file(path).write_text(f"# before {words[0]}\n")
+        done = it.fl(*words)
+        assert done.returncode == 0, done.stderr
+        copy = done.stderr.partition(f"{host.name}: kept a copy of {path} as ")[2].split()[0]
+        assert host.file(copy).read_text() == f"# before {words[0]}\n"
+
+
 def test_a_bad_release_stops_at_the_canary_and_is_rolled_back(fleet):
     it = fleet(2)
     canary, other = it.hosts

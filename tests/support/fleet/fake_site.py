@@ -118,7 +118,7 @@ class FakeSite:
         state["log"].append(line)
         for part in re.findall(r"touch /var/lib/fedfleet/installed/(\S+)", line):
             state["installed"] = sorted({*state["installed"], part})
-        if found := re.search(r"cat > \S+ && chmod (\d+) .* && mv \S+ (\S+)$", line):
+        if found := re.search(r"cat > \S+ && chmod (\d+) .* && mv \S+ (\S+); \}", line):
             state["files"][found[2]] = [_sha(stdin), found[1]]
         elif "sysctl -q -p" in line and "cat >" in line:
             state["files"][re.search(r"cat > (\S+)\.new", line)[1]] = [_sha(stdin), "644"]
