@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edge.fleet import distros, gpu, task_images, tools
+from edge.fleet import _architectures, _task_gpus, distros, gpu, task_images, tools
 from edge.fleet.config import Fleet, merged, serving_config
 from edge.fleet.config.proxy_config import PROXY_SECRET, Proxy
 from edge.fleet.config.site_config import Site
@@ -59,6 +59,8 @@ class DesiredState:
     """Content of the allowed signers file."""
     supports_node_name: bool = False
     """Whether the bundle's chart has the value ``nodeName``. Earlier charts reject it."""
+    architectures: Mapping[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
+    """CPU architectures of its files and images, by name, where they are known."""
 
     @property
     def parsed_values(self) -> dict[str, Any]:
@@ -157,6 +159,8 @@ def wanted(fleet: Fleet) -> dict[str, DesiredState]:
     found = {}
     cuda = task_images.cuda_requirements(bundle, manifest.images)
     chart_defaults = _chart_defaults(bundle, manifest.first("chart"))
+    architectures = _architectures.read(bundle, manifest)
+    _task_gpus.warn_of_unused(fleet.sites)
     for site in fleet.sites:
         policy = _policy(site)
         if chart_defaults:
@@ -172,6 +176,9 @@ def wanted(fleet: Fleet) -> dict[str, DesiredState]:
         values = dump_yaml(parsed)
         task_image = task_images.reference(parsed, manifest.version)
         required = next((cuda.get(image.reference) for image in images if task_image.endswith(image.digest)), None)
+        if required is None and re.search(r"(^|/)fl-site-jetson[:@]", task_image):
+            required = task_images.UNLABELLED["fl-site-jetson"]
+        names = [file.name for file in files] + [image.reference for image in images]
         chart = next((file.sha256 for file in files if file.kind == "chart"), "")
         desired = DesiredState(
             site=dataclasses.replace(site, gpu=task_images.with_requirements(site.gpu, required)),
@@ -186,6 +193,7 @@ def wanted(fleet: Fleet) -> dict[str, DesiredState]:
             signature=signature if signers else "",
             signers=signers,
             supports_node_name="nodeName" in chart_defaults,
+            architectures={name: architectures[name] for name in names if name in architectures},
         )
         for kind in _needed(site):
             desired.need(kind)
@@ -205,7 +213,7 @@ def chart_values(fleet: Fleet, site: Site, images: tuple[Image, ...]) -> dict[st
         values["gateway"]["proxy"] = proxy
         if site.proxy.secret or site.proxy.credentials_file:
             values["gateway"]["proxySecret"] = {"existingSecret": site.proxy.secret or PROXY_SECRET}
-    if site.gpu.count:
+    if _task_gpus.are_used(site):
         maker = gpu.VENDORS[site.gpu.vendor]
         if maker.runtime_class:
             values["gpu"]["runtimeClassName"] = maker.runtime_class
@@ -244,8 +252,12 @@ def _parts(manifest: Manifest, site: Site) -> tuple[tuple[File, ...], tuple[Imag
     if has_release:
         kinds |= {"chart", "helm"}
     if site.gpu.count:
-        kinds |= {"gpu-package"} | ({"gpu-chart"} if has_release else set())
-    applicable = {"", site.distro} | ({"gpu"} if site.gpu.count else set())
+        kinds.add("gpu-package")
+    applicable = {"", site.distro}
+    if _task_gpus.are_used(site):
+        applicable.add("gpu")
+        if has_release:
+            kinds.add("gpu-chart")
     images = tuple(image for image in manifest.images if image.only in applicable)
     if not site.is_serving:
         images = tuple(image for image in images if image.value != serving_config.IMAGE_VALUE)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal
 from urllib.parse import urlsplit
 
-from edge.fleet import distros, preflight, tools
+from edge.fleet import _architectures, distros, preflight, tools
 from edge.fleet.config import Fleet
 from edge.fleet.config.proxy_config import Proxy
 from edge.fleet.config.site_config import Site
@@ -48,10 +48,21 @@ class Finding:
     """Suggested command to run on the host."""
 
 
-def findings(fleet: Fleet, site: Site, answers: Mapping[str, Any], *, now: datetime.datetime) -> list[Finding]:
-    """Run all checks on a site's facts, from the operating system up to the cluster."""
+def findings(
+    fleet: Fleet,
+    site: Site,
+    answers: Mapping[str, Any],
+    *,
+    now: datetime.datetime,
+    architectures: Mapping[str, Sequence[str]] | None = None,
+) -> list[Finding]:
+    """Run all checks on a site's facts. ``architectures`` are those of its desired state."""
     checks = (_system, _preflight, _clock, _resources, _network, _data, _certificates, _gpu, _cluster, _versions)
-    return [finding for check in checks for finding in check(fleet, site, answers, now)]
+    results = [finding for check in checks for finding in check(fleet, site, answers, now)]
+    os = fact_value(answers, "OsRelease")
+    if os and (mismatch := _architectures.mismatch(architectures or {}, os["arch"])):
+        results.append(Finding("architecture", "problem", *mismatch))
+    return results
 
 
 Findings = Iterator[Finding]
@@ -67,11 +78,11 @@ def _system(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) 
     elif os["id"] in preflight.SYSTEMS or site.distro == "existing":
         yield Finding("system", "ok", f"{os['name']}, {os['arch']}, kernel {os['kernel']}")
     cgroup = fact_value(answers, "CgroupVersion")
-    if cgroup == 2:
-        yield Finding("cgroup", "ok", "version 2")
-    else:
+    if cgroup != 2:
         message = f"version {cgroup}: Kubernetes 1.35 and later need 2" if cgroup else "none is mounted"
         yield Finding("cgroup", "warning", message, CGROUP_2)
+    elif not (fact_value(answers, "HostSetup") or {}).get("missing_controllers"):  # _preflight reports those
+        yield Finding("cgroup", "ok", "version 2")
     others = fact_value(answers, "ContainerRuntimes") or {}
     if others and site.distro != "existing":
         listed = ", ".join(f"{name} {version}".strip() for name, version in sorted(others.items()))

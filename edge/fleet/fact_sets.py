@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from urllib.parse import urlsplit
 
-from edge.fleet import tools
+from edge.fleet import _task_gpus, tools
 from edge.fleet.config import serving_config
 from edge.fleet.deploys import _ownership, k3s_files, tcp
 from edge.fleet.deploys.site import PLUGIN, placement_facts, preflight_facts
@@ -107,7 +107,7 @@ def _objects(desired: DesiredState, namespace: str, *names: str) -> list[Part]:
 
 def _of_release(desired: DesiredState) -> list[Part]:
     site = desired.site
-    namespaces = [f"namespace/{site.namespace}"] + ([f"namespace/{PLUGIN}"] if site.gpu.count else [])
+    namespaces = [f"namespace/{site.namespace}"] + ([f"namespace/{PLUGIN}"] if _task_gpus.are_used(site) else [])
     own = [f"secret/{JOIN_SECRET}", f"secret/{IDENTITY_SECRET}"] + ([f"configmap/{POLICY}"] if desired.policy else [])
     if token := serving_config.token_secret(desired.parsed_values):
         own += [f"secret/{token[0]}"]
@@ -117,7 +117,7 @@ def _of_release(desired: DesiredState) -> list[Part]:
         secret = {"namespace": site.namespace, "secret": proxy.secret, "key": proxy.key}
         parts += [(cluster.SecretDigest, {"kubectl": desired.kubectl, **secret})]
     parts += [(system.TextOf, {"path": f"{tools.HOME}/values-{site.release_name}.yaml"})]
-    if site.gpu.count:
+    if _task_gpus.are_used(site):
         parts += _objects(desired, "default", "runtimeclass/nvidia")
         plugin = {"helm": desired.helm, "release": PLUGIN, "namespace": PLUGIN}
         parts += [(release.HelmRelease, plugin)]
@@ -146,6 +146,6 @@ def _files(desired: DesiredState) -> list[str]:
             files += [f"{k3s.IMAGES}/{airgap.name}"]
     if site.distro == "microk8s":
         files += _ownership.PREFERRED_LAUNCH_CONFIGURATIONS
-    if site.gpu.count:
+    if _task_gpus.are_used(site):
         files += [RUNTIME_MARKER, gpu_test.MARKER, f"{tools.HOME}/values-{PLUGIN}.yaml"]
     return files

@@ -80,6 +80,10 @@ def _problems(site: Site, answers: Mapping[str, Any], remote_hosts: Iterable[str
         yield "route", "there is no default route, without which Kubernetes does not start", DUMMY_ROUTE
     if host["lacks_selinux_policy"] and site.distro == "k3s":
         yield "selinux", "SELinux is enforcing, and the policy for K3s is missing", "install the package k3s-selinux"
+    if missing := host.get("missing_controllers"):
+        options = " ".join(f"cgroup_enable={name}" for name in missing)
+        fix = f"add {options} to the kernel's command line (Raspberry Pi: /boot/firmware/cmdline.txt), and reboot"
+        yield "cgroup", f"cgroup v2 has no {' or '.join(missing)} controller, so Kubernetes does not start", fix
     ranges = cidrs(site)
     peers = [site.host, *remote_hosts, *host["name_servers"], *(fact_value(answers, "Resolves") or ())]
     pods, services = (ipaddress.IPv4Network(cidr) for cidr in ranges.values())

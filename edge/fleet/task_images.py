@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from edge.fleet import _task_gpus
 from edge.fleet.config.site_config import GpuConfig, Site
 from edge.fleet.manifest import BLOBS, Image
 from edge.fleet.skew import numbers
@@ -26,8 +27,11 @@ class CudaRequirements:
     min_compute_capability: str
 
 
-UNLABELLED = {"fl-site-cuda": CudaRequirements("13.0", "580", "7.5")}
-"""Requirements of the images that earlier releases built without labels, by name."""
+UNLABELLED = {
+    "fl-site-cuda": CudaRequirements("13.0", "580", "7.5"),
+    "fl-site-jetson": CudaRequirements("12", "540", ""),
+}
+"""Requirements of the images without CUDA labels, by name: earlier releases' CUDA image, and JetPack 6."""
 
 
 def cuda_requirements(bundle: Path, images: Iterable[Image]) -> dict[str, CudaRequirements]:
@@ -45,6 +49,8 @@ def cuda_requirements(bundle: Path, images: Iterable[Image]) -> dict[str, CudaRe
             found[image.reference] = CudaRequirements(
                 cuda, labels.get("dev.fedfleet.min-driver", ""), labels.get("dev.fedfleet.min-compute-capability", "")
             )
+        elif labels.get("dev.fedfleet.torch") == "jetson":
+            found[image.reference] = UNLABELLED["fl-site-jetson"]
         elif known := UNLABELLED.get(image.reference.rpartition(":")[0].rpartition("/")[2]):
             found[image.reference] = known
     return found
@@ -56,7 +62,7 @@ def select(site: Site, images: tuple[Image, ...], cuda: Mapping[str, CudaRequire
     Raises:
         ConfigError: If ``gpu.cuda`` matches none of the bundle's CUDA images.
     """
-    if not site.gpu.count:
+    if not _task_gpus.are_used(site):
         return images
     if site.gpu.vendor != "nvidia":
         images = tuple(image for image in images if image.reference not in cuda)
@@ -116,7 +122,7 @@ def problem(site: Site, values: Mapping[str, Any], version: str, available: Iter
             f"site {site.id} has no image for its task pods: add fl-site-torch to bundle.yaml with "
             "value: tasks.image, or set values.tasks.image"
         )
-    if site.gpu.count and image.rpartition("/")[2].startswith(("fl-site-torch:", "fl-site-torch@")):
+    if _task_gpus.are_used(site) and image.rpartition("/")[2].startswith(("fl-site-torch:", "fl-site-torch@")):
         return (
             f"site {site.id} has GPUs, but its task image fl-site-torch supports only CPUs: add a GPU image such as "
             "fl-site-cuda to bundle.yaml with value: tasks.image and only: gpu, or set gpu.count to 0"

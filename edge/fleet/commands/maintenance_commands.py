@@ -121,7 +121,13 @@ def doctor(
     answers = run_on_sites(session, "examine", parallel, arguments, executes=False)
     now = datetime.datetime.now(datetime.UTC)
     found = {
-        answer.site: findings(session.fleet, session.wanted[answer.site].site, answer.result, now=now)
+        answer.site: findings(
+            session.fleet,
+            session.wanted[answer.site].site,
+            answer.result,
+            now=now,
+            architectures=session.wanted[answer.site].architectures,
+        )
         for answer in answers
         if answer.ok
     }

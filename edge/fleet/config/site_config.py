@@ -157,7 +157,7 @@ class KubernetesConfig:
     """IPv4 range for Services, fixed when the cluster is created. Unset: ``10.43.0.0/16`` on K3s, ``10.152.183.0/24``
     on MicroK8s."""
 
-    ignore_preflight: tuple[Literal["os", "route", "selinux", "cidr", "firewall"], ...] = ()
+    ignore_preflight: tuple[Literal["os", "route", "selinux", "cidr", "firewall", "cgroup"], ...] = ()
     """Preflight checks that must not block the installation of the cluster."""
 
     def __post_init__(self) -> None:
@@ -175,7 +175,7 @@ class GpuConfig:
     """The ``gpu`` key of a site."""
 
     count: Annotated[int, Range(at_least=0, at_most=64)] = 0
-    """Number of GPUs in the host. 0 skips GPU setup."""
+    """Number of GPUs in the host. For GPUs in its agents, a K3s server sets ``values.gpu.count`` instead."""
 
     sharing: Literal["none", "time-slicing"] = "none"
     """Whether pods share a GPU by time slicing, which gives no memory isolation."""
@@ -194,7 +194,7 @@ class GpuConfig:
     newest."""
 
     test: bool = True
-    """Run a computation on an NVIDIA GPU in the task image whenever that image or the driver has changed."""
+    """Check the GPU in the health gate's conformance test, or with a test pod if the site's image has no such test."""
 
     vendor: Literal["nvidia", "amd", "intel"] = "nvidia"
     """GPU vendor. The fleet sets up NVIDIA GPUs; for the others, install the driver and device plugin first."""

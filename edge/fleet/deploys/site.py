@@ -12,7 +12,7 @@ from pyinfra import logger
 from pyinfra.api.deploy import deploy
 from pyinfra.context import host
 
-from edge.fleet import gate, placement, preflight, task_images, tools
+from edge.fleet import _architectures, _task_gpus, gate, placement, preflight, task_images, tools
 from edge.fleet.config import serving_config
 from edge.fleet.config.proxy_config import read_credentials
 from edge.fleet.deploys import _ownership, k3s_files, tcp
@@ -126,7 +126,7 @@ def release(join_token: str | None = None, rejoins: bool = False) -> None:
     if token := serving_config.token_secret(desired.parsed_values):
         kube.random_secret(name="cluster: create the serving token", kubectl=kubectl, namespace=config.namespace,
                            secret=token[0], key=token[1])  # fmt: skip
-    if _sets_up_gpus(desired):
+    if _sets_up_device_plugin(desired):
         _gpu_cluster(desired)
     if join_token is not None:
         enrolment.token(name="identity: store the join token", kubectl=kubectl, namespace=config.namespace,
@@ -181,6 +181,9 @@ def _check_host(desired: DesiredState, requires_task_image: bool) -> None:
     """Raise ``FactError`` if the site cannot work on this host. Runs before anything is uploaded or installed."""
     config, values = desired.site, desired.parsed_values
     _ownership.check_cluster(desired)
+    os = read_fact(OsRelease)
+    if os and (mismatch := _architectures.mismatch(desired.architectures, os.arch)):
+        raise FactError("; fix: ".join(mismatch))
     if desired.has_release:
         available = [*(image.reference for image in desired.images), *read_fact(Images, ctr=desired.distro.ctr)]
         if problem := task_images.problem(config, values, desired.version, available):
@@ -321,15 +324,20 @@ def _encrypts(desired: DesiredState) -> bool:
 
 
 def _sets_up_gpus(desired: DesiredState) -> bool:
-    """Return whether the fleet must set up GPUs: NVIDIA only, and not if an existing cluster already offers them."""
+    """Return whether the fleet must set up GPUs in this host."""
+    return bool(desired.site.gpu.count) and _sets_up_device_plugin(desired)
+
+
+def _sets_up_device_plugin(desired: DesiredState) -> bool:
+    """Return whether the fleet must offer GPUs to pods: NVIDIA only, and not if the owner's plugin already does."""
     config = desired.site
-    if not config.gpu.count or config.gpu.vendor != "nvidia":
+    if not _task_gpus.are_used(config) or config.gpu.vendor != "nvidia":
         return False
-    if config.distro != "existing" or PLUGIN_PART in read_fact(InstalledParts):
+    if (config.gpu.count and config.distro != "existing") or PLUGIN_PART in read_fact(InstalledParts):
         return True
-    return not any(
-        node.devices.get(config.gpu.resource_name) for node in read_fact(Nodes, kubectl=desired.kubectl) or ()
-    )
+    resources = {config.gpu.resource_name, _task_gpus.resource(config)}
+    nodes = read_fact(Nodes, kubectl=desired.kubectl) or ()
+    return not any(node.devices.get(resource) for node in nodes for resource in resources)
 
 
 def _toolkit(desired: DesiredState) -> None:
@@ -340,7 +348,8 @@ def _toolkit(desired: DesiredState) -> None:
 def _gpu_cluster(desired: DesiredState) -> None:
     kubectl, handler = desired.kubectl, desired.distro.nvidia_handler
     gpu.runtime_class(name="cluster: create the RuntimeClass", kubectl=kubectl, handler=handler)
-    gpu.labelled(name="cluster: label the node", kubectl=kubectl)
+    if desired.site.gpu.count:  # agents label their own nodes
+        gpu.labelled(name="cluster: label the node", kubectl=kubectl)
     chart = desired.first("gpu-chart")
     if chart is None:
         return

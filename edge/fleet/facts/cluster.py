@@ -189,11 +189,14 @@ class Pods(FactBase[tuple[Pod, ...] | None]):
         return f"{kubectl} get pods {chosen} -o json 2>/dev/null || true"
 
     def process(self, output: list[str]) -> tuple[Pod, ...] | None:
-        """Parse the pods, skipping those that have succeeded, such as hooks."""
+        """Parse the pods, skipping those that have succeeded, such as hooks, and failed ones that were replaced."""
         items = _items(output)
         if items is None:
             return None
-        return tuple(_pod(item) for item in items if item.get("status", {}).get("phase") != "Succeeded")
+        items = [item for item in items if item.get("status", {}).get("phase") != "Succeeded"]
+        # A pod that was evicted, or rejected after a reboot, stays until it is garbage collected.
+        alive = [item for item in items if item["status"].get("phase") != "Failed"]
+        return tuple(_pod(item) for item in alive or items)
 
 
 class ServingPods(Pods):
@@ -328,6 +331,8 @@ def _pod(item: dict[str, Any]) -> Pod:
     reason = ""
     if item["metadata"].get("deletionTimestamp"):
         ready, reason = False, "Terminating"
+    elif not ready and status.get("reason"):
+        reason = status["reason"]
     elif not ready:
         states = [
             state for entry in containers for state in (entry.get("state") or {}).values() if isinstance(state, dict)

@@ -1,4 +1,4 @@
-"""The fact behind the preflight checks: a host's routes, name servers, firewall and SELinux mode."""
+"""The fact behind the preflight checks: a host's routes, name servers, firewall, SELinux mode and cgroups."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ from edge.fleet.distros import k3s
 
 CLUSTER_DEVICES = re.compile(r"\bdev (cni\d|flannel|cali|vxlan\.calico)|^blackhole ")
 """Matches the routes that the network plugins of K3s and MicroK8s create."""
+
+_CONTROLLERS = ("cpu", "cpuset", "memory")
+"""K3s does not start without these (``validateCgroupsV2`` in pkg/cgroups)."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -31,10 +34,12 @@ class Setup:
     """Whether SELinux is enforcing without the policy for K3s."""
     k3s_cidrs: dict[str, str]
     """``cluster-cidr`` and ``service-cidr``, where the K3s configuration sets them."""
+    missing_controllers: tuple[str, ...] = dataclasses.field(default=(), kw_only=True)
+    """The cgroup v2 controllers that Kubernetes needs and the kernel has not enabled."""
 
 
 class HostSetup(FactBase[Setup | None]):
-    """Routes, name servers, firewall and SELinux mode."""
+    """Routes, name servers, firewall, SELinux mode and cgroups."""
 
     def command(self) -> str:
         """Print one prefixed line per item."""
@@ -46,6 +51,7 @@ class HostSetup(FactBase[Setup | None]):
             "LC_ALL=C ufw status verbose | sed 's/^/ufw /'",
             "firewall-cmd --state >/dev/null && firewall-cmd --get-active-zones | sed 's/^/firewalld /'",
             "grep -qx 1 /sys/fs/selinux/enforce && [ ! -f /usr/share/selinux/packages/k3s.pp ] && echo selinux",
+            "sed 's/^/controllers /' /sys/fs/cgroup/cgroup.controllers",
         ]
         return f"{{ {'; '.join(lines)}; }} 2>/dev/null; true"
 
@@ -58,6 +64,7 @@ class HostSetup(FactBase[Setup | None]):
         routes = [route for route in found.get("route", ()) if not CLUSTER_DEVICES.search(route)]
         networks = {route.split()[0]: " via " in route for route in routes if re.match(r"\d+\.\d+\.\d+\.\d", route)}
         firewall = "ufw" if "Status: active" in found.get("ufw", ()) else "firewalld" if "firewalld" in found else ""
+        controllers = found["controllers"][0].split() if "controllers" in found else _CONTROLLERS
         return Setup(
             has_default_route=any(route.startswith("default") for route in routes) if "has-ip" in found else None,
             # A VPN client's 0.0.0.0/1 and 128.0.0.0/1 are default routes, not attached networks.
@@ -68,4 +75,5 @@ class HostSetup(FactBase[Setup | None]):
             firewall_rules="\n".join(found.get(firewall, ())) if firewall else "",
             lacks_selinux_policy="selinux" in found,
             k3s_cidrs={key: found[f"{key}:"][0] for key in ("cluster-cidr", "service-cidr") if f"{key}:" in found},
+            missing_controllers=tuple(name for name in _CONTROLLERS if name not in controllers),
         )

@@ -1,7 +1,7 @@
 """Constants and configuration for NVIDIA GPUs: the host's driver and container toolkit, and the device plugin.
 
 Checked against the chart of k8s-device-plugin 0.17.4 and its changes up to 0.20.0, ``packaging/debian/control`` of
-nvidia-container-toolkit 1.18, and docs.nvidia.com.
+nvidia-container-toolkit 1.20, and docs.nvidia.com.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ TOOLKIT: Final = "nvidia-container-toolkit"
 TOOLKIT_PACKAGES: Final = ("libnvidia-container1", "libnvidia-container-tools", f"{TOOLKIT}-base", TOOLKIT)
 """All packages that an air-gapped host needs. Debian's repository has none of them."""
 
-TOOLKIT_CHECKED_VERSION: Final = "1.18"
+TOOLKIT_CHECKED_VERSION: Final = "1.20"
 """Newest toolkit version that this code was checked against."""
 
 PLUGIN: Final = "nvidia-device-plugin"
@@ -68,13 +68,14 @@ def driver_installation(version: str, *, is_ubuntu: bool) -> str:
 
 
 def incompatibility(driver: str, capabilities: Iterable[str], *, min_driver: str, min_capability: str) -> str:
-    """Return why a host's GPUs cannot run the task image, or an empty string. Unknown capabilities are accepted."""
+    """Return why a host's GPUs cannot run the task image, or an empty string. Unknown versions are accepted."""
     is_cuda_13 = numbers(min_driver) >= (580,)
     older = ", or bundle fl-site-cuda12 and set gpu.cuda: 12" if is_cuda_13 else ""
     for capability in capabilities:
         if capability and numbers(capability) < numbers(min_capability):
             return f"a GPU has compute capability {capability}, but {min_capability} is required: replace it{older}"
-    if numbers(driver) < numbers(min_driver):
+    # Some JetPack 6 releases report the driver as N/A (OE4T/linux-tegra-5.10#17).
+    if numbers(driver) and numbers(driver) < numbers(min_driver):
         return f"NVIDIA's driver is {driver}, but {min_driver} is required: install a newer one{older}"
     return ""
 

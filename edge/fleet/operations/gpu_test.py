@@ -58,6 +58,8 @@ def pod(image: str, values: Mapping[str, Any], node: str) -> dict[str, Any]:
     }
     if not (values.get("podSecurity") or {}).get("assignedIds"):
         spec["securityContext"]["runAsUser"] = 10001
+    if gpu.get("groups"):
+        spec["securityContext"]["supplementalGroups"] = list(gpu["groups"])
     if gpu.get("runtimeClassName"):
         spec["runtimeClassName"] = gpu["runtimeClassName"]
     if node:

@@ -14,7 +14,7 @@ CONFIG = "/etc/rancher/k3s/config.yaml"
 MICROK8S = {"distro": "microk8s", "kubernetes": {"pod_cidr": "172.28.0.0/16"}}
 DISTROS = {"k3s": {"gpu": {"count": 1}}, "microk8s": MICROK8S}
 STATE = re.compile(
-    r"/var/lib/(dpkg|fedfleet/(blobs|installed|written|k3s-applied|gpu-runtime))|/run/|/snap/bin/|/usr/bin/nvidia-"
+    r"/var/lib/(dpkg|fedfleet/(blobs|installed|written|k3s-applied|gpu-))|/run/|/snap/bin/|/usr/bin/nvidia-"
     r"|/var/lib/rancher/k3s/(server/cred|agent/etc/containerd/config.toml)"
 )
 """The state of the fleet, of the package managers and of K3s, where no owner writes."""
