@@ -27,6 +27,8 @@
     crashes.json         the latest crash of each process, for the link to report
     usage.json           today's traffic and GPU time
     devices.json         in a cluster: requested and available GPUs
+    tasks-not-isolated   present while task pods find their NetworkPolicy unenforced (edge.status._isolation)
+    conformance*         the lock, socket, log and files of the conformance test (edge.status._conformance)
     *.sock               datagrams between the link, the runner and fl site run
     *.standby            present while that process is stopped (edge.spool._standby)
 """
@@ -291,6 +293,8 @@ class Home:
     """The SuperNode's signing key."""
     executor_secret = _Entry("keys/executor.secret")
     """The secret shared by the SuperNode and the runner, regenerated at every start."""
+    conformance_token = _Entry("keys/conformance.token")
+    """In a cluster: the bearer token with which ``helm test`` starts the conformance test."""
     secagg = _Entry("secagg")
     """Directory of secure aggregation state."""
     app_state = _Entry("app-state")

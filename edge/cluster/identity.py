@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import secrets
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Protocol
@@ -33,6 +34,7 @@ FILES: Mapping[str, str] = {
     **{name.lstrip("."): name for name in _history.MARKERS.values()},
     "transport.key": "keys/transport.key",
     "node.key": "keys/node.key",
+    "conformance.token": "keys/conformance.token",
     "chain.pem": "certificates/chain.pem",
     "authorities.pem": "certificates/authorities.pem",
     "used-tokens": "certificates/used-tokens",
@@ -122,7 +124,7 @@ def save(home: Home, store: Store) -> bool:
     """Save the identity files to the store if they changed, and return whether they did."""
     found = {name: path.read_bytes() for name, path in _paths(home).items() if path.is_file()}
     if "chain.pem" not in found:  # the fleet takes any key other than joining.* as a completed enrolment
-        for name in (INITIAL_POLICY, *_history.MARKERS.values()):
+        for name in (INITIAL_POLICY, "conformance.token", *_history.MARKERS.values()):
             found.pop(name.lstrip("."), None)
     ledgers = sorted((name for name in found if name.endswith(".jsonl")), key=lambda name: len(found[name]))
     while sum(len(found[name]) for name in ledgers) > MAX_LEDGER_BYTES:
@@ -205,6 +207,8 @@ def enrol(
         else:
             say("the Secret is empty and there is no new join token: using the identity on the volume")
     apply_settings(home, settings)
+    if not home.conformance_token.exists():
+        write_atomic(home.conformance_token, secrets.token_urlsafe(32), mode=0o600)
     if save(home, store):
         say("the site's identity is stored in the Secret")
 

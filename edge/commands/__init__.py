@@ -24,7 +24,7 @@ def site() -> None:
     """Run a site, and control what leaves it."""
 
 
-for _command in (site_commands.run, site_commands.status, site_commands.selftest):
+for _command in (site_commands.run, site_commands.status, site_commands.selftest, site_commands.conformance):
     app.command()(_command)
 app.add_typer(policy_commands.policy, name="policy")
 app.add_typer(dataset_commands.app, name="dataset")

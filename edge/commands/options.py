@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -10,7 +11,9 @@ import typer
 if TYPE_CHECKING:
     from edge.home import Home
 
-HomeOption = Annotated[Path | None, typer.Option(help="Site state directory; defaults to .fedfleet/site.")]
+HomeOption = Annotated[
+    Path | None, typer.Option(help="Site state directory; defaults to FEDFLEET_SITE_HOME, or .fedfleet/site.")
+]
 PolicyOption = Annotated[
     str | None,
     typer.Option(
@@ -26,4 +29,4 @@ def home_of(option: Path | None) -> Home:
     """Return the state directory that ``--home`` names, or the default."""
     from edge.home import DEFAULT_HOME, Home
 
-    return Home(option or DEFAULT_HOME)
+    return Home(option or Path(os.environ.get("FEDFLEET_SITE_HOME") or DEFAULT_HOME))

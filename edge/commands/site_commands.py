@@ -1,11 +1,10 @@
-"""``fl site run``, ``status`` and ``selftest``."""
+"""``fl site run``, ``status``, ``selftest`` and ``conformance``."""
 
 from __future__ import annotations
 
-import dataclasses
 import signal
 import time
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -15,6 +14,9 @@ from fl.commands._options import AsJson
 from fl.commands._output import print_rows
 from fl.errors import ConfigError, FLError
 from fl.system import portable
+
+if TYPE_CHECKING:
+    from edge.status.selftest import Check
 
 
 def run(
@@ -83,14 +85,47 @@ def selftest(
     from edge.status import selftest as checks
 
     results = checks.run(require_gpu=require_gpu, analyses_only=analyses_only)
-    last = results[-1]
+    return _report_checks(results, as_json=as_json)
+
+
+def conformance(
+    home: HomeOption = None,
+    as_json: AsJson = False,
+    timeout: Annotated[
+        int, typer.Option(metavar="SECONDS", min=1, max=86_400, help="Time limit of the whole test.")
+    ] = 600,
+    no_gpu: Annotated[bool, typer.Option("--no-gpu", help="Do not check the GPU.")] = False,
+) -> int:
+    """Run a small task in the way that this site runs real ones.
+
+    Checks that a task starts and replies, can open each dataset, trains on the GPU, and in a task pod is isolated by
+    its NetworkPolicy. It reads no record, needs no approval, and gives way to running tasks. In a cluster, run it in
+    the site's pod. Exits with status 1 if a check fails.
+    """
+    portable.require_linux("fl site conformance")
+    from edge.status import _conformance
+
+    state = home_of(home)
+    site = state.site()
+    if not as_json:
+        console.say(f"{site.id}: running test tasks in {'pods' if site.pods else 'processes'}, for up to {timeout} s")
+    results = _conformance.run(state, _conformance.Request(timeout_s=timeout, checks_gpu=not no_gpu))
+    return _report_checks(results, as_json=as_json)
+
+
+def _report_checks(results: list[Check], *, as_json: bool) -> int:
+    """Print the results with their fixes, and end with the first failure."""
+    from edge.status._conformance import as_document
+
+    failure = next((result for result in results if result.status == "failed"), None)
     if as_json:
-        console.print_json({"ok": last.status != "failed", "checks": [dataclasses.asdict(it) for it in results]})
-        return int(last.status == "failed")
-    console.print_table(("check", "status", "detail"), [(it.name, it.status, it.detail) for it in results])
+        console.print_json(as_document(results))
+        return 1 if failure else 0
+    rows = [(result.name, result.status.replace("skipped", "not checked"), result.detail) for result in results]
+    console.print_table(("check", "status", "detail"), rows)
     for result in results:
-        if result.status == "warning":
+        if result.status != "ok" and result is not failure:
             console.warn(f"{result.name}: {result.fix}")
-    if last.status == "failed":
-        raise FLError(f"the {last.name} check failed: {last.detail}", hint=last.fix)
+    if failure:
+        raise FLError(f"the {failure.name} check failed: {failure.detail}", hint=failure.fix)
     return 0

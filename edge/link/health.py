@@ -1,19 +1,26 @@
-"""The link's endpoints for Kubernetes liveness and readiness probes: plain HTTP, read-only, without secrets."""
+"""The link's endpoints for Kubernetes' probes and for ``helm test``: plain HTTP, with no secrets in responses."""
 
 from __future__ import annotations
 
+import asyncio
+import hmac
 import json
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
 from edge.link.status import Status
+from fl.errors import FLError
 from fl.system import disk
 
 Scope = MutableMapping[str, Any]
+_CONFORMANCE_S = 270.0
+"""The time for the conformance test, within the five minutes for which ``helm test`` waits by default."""
 
 
 class Health:
     """An ASGI application: ``/livez`` (the link runs), ``/readyz`` (connected, and has disk space), ``/status``.
+
+    ``POST /conformance`` runs the conformance test for the bearer of its token.
 
     Args:
         status: The link's status.
@@ -36,9 +43,24 @@ class Health:
                 payload, code = {"status": "waiting", "waits_for": self._status.waits_for()}, 503
         elif scope["path"] == "/status":
             payload = self._status.as_dict()
+        elif scope["path"] == "/conformance" and scope["method"] == "POST":
+            payload, code = await self._run_conformance(dict(scope["headers"]).get(b"authorization", b""))
         elif scope["path"] != "/livez":
             payload, code = {"status": "no such path"}, 404
         body = json.dumps(payload).encode()
         headers = [(b"content-type", b"application/json"), (b"content-length", str(len(body)).encode())]
         await send({"type": "http.response.start", "status": code, "headers": headers})
         await send({"type": "http.response.body", "body": body if scope["method"] != "HEAD" else b""})
+
+    async def _run_conformance(self, authorization: bytes) -> tuple[dict[str, Any], int]:
+        from edge.status import _conformance
+
+        home = self._status.home
+        token = home.conformance_token.read_bytes() if home.conformance_token.exists() else b""
+        if not token or not hmac.compare_digest(authorization, b"Bearer " + token):
+            return {"status": "the test needs conformance.token from the site's identity Secret"}, 401
+        try:
+            checks = await asyncio.to_thread(_conformance.run, home, _conformance.Request(timeout_s=_CONFORMANCE_S))
+        except FLError as err:
+            return {"status": err.message_with_hint}, 503
+        return _conformance.as_document(checks), 200

@@ -196,7 +196,7 @@ def _handle_notifications(notifications: NotificationSocket, exchange: Exchange,
             status.refuse(refused, int(notification.get("run", 0)), until_s)
         if isinstance(reason := notification.get("pod_lost"), str):
             status.crash("task pod", f"was lost: {reason}")
-        if "pending" in notification or "crashes" in notification:
+        if "pending" in notification or "crashes" in notification or "isolation" in notification:
             status.change()
         if isinstance(digest := notification.get("wanted"), str):
             files.prefetch(str(notification.get("message")), digest)

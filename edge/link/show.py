@@ -12,7 +12,7 @@ from edge.link._site_status import SiteStatus
 from edge.link.status import _NO_SPACE, read
 from edge.reports import policy_report
 from edge.spool import _standby
-from edge.status import crashes, devices, pod_usage, probe
+from edge.status import _isolation, crashes, devices, pod_usage, probe
 from fl.config import to_dict
 from fl.config._records import as_record
 from fl.console import human_bytes, human_seconds
@@ -52,7 +52,10 @@ def status_now(home: Home, now_s: float | None = None) -> dict[str, Any]:
         status = {**status, "standby": stopped}
     if site.pods is not None:
         status = {**status, "pod_usage": [to_dict(run) for run in pod_usage.read(home)]}
-    return {**status, "gpus": gpus, "gpu_problem": problem, "warnings": policy_report.warnings(home)}
+    warnings = policy_report.warnings(home)
+    if _isolation.is_unenforced(home, site):
+        warnings.append(f"{_isolation.UNENFORCED}; {_isolation.FIX}")
+    return {**status, "gpus": gpus, "gpu_problem": problem, "warnings": warnings}
 
 
 def rows(status: SiteStatus | Mapping[str, Any], now_s: float) -> list[tuple[str, str]]:

@@ -24,7 +24,7 @@ from edge.egress._serving import ServingLog
 from edge.home import Home, SiteFile
 from edge.link._site_status import Failure, LinkStatus, OutboxStatus, UsageToday
 from edge.spool import _standby
-from edge.status import crashes, devices
+from edge.status import _isolation, crashes, devices
 from fl.errors import FLError
 from fl.link import link_pb2, waits
 from fl.link.envelope import DIRECT_PROTOCOL
@@ -297,6 +297,7 @@ class Status:
             serving=self._served(),
             crashes=self._crashes(self.centre.channel.clock_offset_s),
             disk_bytes=self._disk_bytes(),
+            lacks_task_isolation=_isolation.is_unenforced(self.home, self.site),
         )
 
     async def _logged_report(self) -> link_pb2.SiteReport:

@@ -48,6 +48,7 @@ def main() -> int:
 
 def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
     """Run tasks in Kubernetes pods. Nothing is forked, so this process needs no torch and tasks cannot access it."""
+    from edge.runner._conformance import pods as conformance
     from edge.runner.pods.cluster import Cluster
     from edge.runner.pods.config import PodConfig
     from edge.runner.pods.executor import PodExecutor
@@ -66,6 +67,7 @@ def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
         wheelhouse=site.wheelhouse,
         wheelhouse_mib=site.wheelhouse_mib,
     )
+    conformance.serve(arguments.home, executor, config)
     # Treat SIGTERM like Ctrl-C, so that an idle pod is deleted immediately.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:

@@ -34,7 +34,7 @@ class Check:
     """The result of one check."""
 
     name: str
-    status: Literal["ok", "warning", "failed"]
+    status: Literal["ok", "warning", "failed", "skipped"]
     detail: str
     """The finding, or the cause of a warning or failure."""
     fix: str = ""
@@ -100,6 +100,8 @@ def _checks(require_gpu: bool) -> Iterator[Check]:
         yield from _cuda_checks(build, gpus)
     else:
         yield Check("device", "ok", device)
+    if device != "cpu":
+        yield _outer_product_check(device)
     yield from _training_checks(device)
     if device == "cuda" and (count := _hardware.cuda_device().count) > 1:
         yield _parallel_check(device, count)
@@ -161,6 +163,18 @@ def _cuda_checks(build: TorchBuild, gpus: Sequence[Mapping[str, Any]]) -> Iterat
             yield Check("kernels", "failed", _first_line(err), _FAULT_FIX)
     else:
         yield Check("kernels", "ok", f"this build of torch supports {capability}")
+
+
+def _outer_product_check(device: str) -> Check:
+    from fl.tasks.trainer import selftest
+
+    name = "outer product"
+    try:
+        selftest.run_outer_product(device)
+    except Exception as err:  # Triton and the compiler that it calls raise errors of many classes
+        fix = "set TORCH_DISABLE_NATIVE_JIT=1 in the task image or the chart's tasks.env, or install a C compiler"
+        return Check(name, "failed", _first_line(err), fix)
+    return Check(name, "ok", "the bmm of rotary embeddings is correct")
 
 
 def _training_checks(device: str) -> Iterator[Check]:

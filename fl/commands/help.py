@@ -36,7 +36,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "Control access": ("site", "user", "roster", "audit", "rotate-ca"),
     },
     "site": {
-        "Operate the site": ("join", "run", "status", "selftest", "state"),
+        "Operate the site": ("join", "run", "status", "selftest", "conformance", "state"),
         "Control its data": ("policy", "dataset", "study", "log", "privacy", "key"),
         "Use models": ("model", "personal"),
     },

@@ -146,6 +146,8 @@ class SiteReport:
     """The version that the policy has had, if the file is now missing or has no version; otherwise 0."""
     has_policy_file: bool | None = dataclasses.field(default=None, kw_only=True)
     """Whether ``policy.toml`` exists; ``None`` from a site that does not report it."""
+    lacks_task_isolation: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether the site's latest task pod found that the cluster does not enforce its NetworkPolicy."""
     duplicate: tuple[str, float] | None = dataclasses.field(default=None, kw_only=True)
     """Added by the gateway: the address of a second machine with this site's identity, and since when it is refused."""
 
@@ -200,6 +202,7 @@ def from_json(text: str) -> SiteReport:
             values["serving"] = serving_report.parse(values["serving"])
         values["ledger_marks"] = {str(budget): str(mark) for budget, mark in values.get("ledger_marks", {}).items()}
         values["has_approvals"] = bool(values.get("has_approvals"))
+        values["lacks_task_isolation"] = bool(values.get("lacks_task_isolation"))
         values["checks_requirements"] = bool(values.get("checks_requirements"))
         if values.get("has_policy_file") is not None:
             values["has_policy_file"] = bool(values["has_policy_file"])

@@ -36,6 +36,7 @@ from fl.protocol.release import Release
 from fl.protocol.site_state import StateRef
 from fl.queries.base import HEAD
 from fl.secagg.errors import PolicyError
+from fl.system import _assigned_gpu
 from fl.tasks import fingerprints
 from fl.tasks.base import Site, Task
 from fl.tasks.frozen import OTHER_BASE, BaseMismatchError
@@ -113,8 +114,9 @@ class Worker:
             reply = self._with_data_checks(job, reply, warnings, recording)
         if job and job.site.access.is_lenient and not reply.failure and (job.release.columns or job.release.rows):
             reply = dataclasses.replace(reply, warnings=(BLANK_ROWS_WARNING,))  # for any data, so it reveals nothing
-        if (note := data_warnings._NO_ACCURACY) not in reply.warnings and any(it.public == note for it in warnings):
-            reply = dataclasses.replace(reply, warnings=(note, *reply.warnings))
+        for note in (data_warnings._NO_ACCURACY, _assigned_gpu.UNUSABLE):  # these depend on no record
+            if note not in reply.warnings and any(warning.public == note for warning in warnings):
+                reply = dataclasses.replace(reply, warnings=(note, *reply.warnings))
         if job and job.state_warning:
             data_warnings.log_once(f"site {self.site.id}: {job.state_warning}")
             reply = dataclasses.replace(reply, warnings=(*reply.warnings, job.state_warning))

@@ -24,9 +24,9 @@ properties:
       valueMap: {type: object, additionalProperties: {type: object, additionalProperties: {type: [string, number, boolean, array]}}, default: {}, description: "The site's own spellings of values, by the run file's column and value, as `sex: {male: M, female: [F, W]}`. Quote `yes` and `no`."}
       missingValues: {type: [array, object], default: [], description: "The site's codes for a missing value: `[-999]` for all columns, or `{chol: [0]}` by column."}
       header: {type: array, items: {type: string}, default: [], description: "The names of all columns, in order, if the site's table has no header row."}
-      threads: {type: [integer, "null"], minimum: 1, default: null, description: "Compute threads per task; unset: the task decides."}
+      threads: {type: [integer, "null"], minimum: 1, default: null, description: "Compute threads per task; unset: the node's cores, within the container's CPU limit."}
       taskSeconds: {type: [number, "null"], exclusiveMinimum: 0, default: null, description: "Time limit of one task, in seconds; unset: 12 hours, as long as Flower keeps a message."}
-      taskMemoryMiB: {type: [integer, "null"], minimum: 64, default: null, description: "Memory limit of one task, in MiB; unset sets no limit beyond the pod's."}
+      taskMemoryMiB: {type: [integer, "null"], minimum: 64, default: null, description: "Memory limit of one task, in MiB; unset ends a task only near its container's limit."}
       standbyAfterSeconds: {type: [number, "null"], minimum: 0, default: null, description: "Time without a run after which the SuperNode, and in mode `warm` the runner with torch, are stopped until the next message; 0 never stops them; unset: 300."}
       warmApps: {type: integer, minimum: 0, default: 3, description: "Mode `warm`: number of apps that stay imported for their next task."}
       outboxMiB: {type: integer, minimum: 1, default: 4096, description: "Disk space limit for replies that are waiting to be sent, in MiB."}
@@ -102,7 +102,7 @@ properties:
       startSeconds: {type: number, exclusiveMinimum: 0, default: 600, description: "Maximum time that a task waits for its pod to start, including scheduling and the image pull."}
       pullSeconds: {type: number, exclusiveMinimum: 0, default: 120, description: "Maximum time for which the image pull may keep failing."}
       retries: {type: integer, minimum: 0, default: 2, description: "Number of retries after a task's pod is evicted or deleted."}
-      port: {type: integer, minimum: 1024, maximum: 65535, default: 9443, description: "Port at which task pods reach the runner, over TLS."}
+      port: {type: integer, minimum: 1024, maximum: 65535, default: 9443, description: "Port at which task pods reach the runner, over TLS. They test their NetworkPolicy on the next port."}
       resources: {common: resources, defaults: {requests: {cpu: "1", memory: 1Gi}, limits: {memory: 4Gi}}}
       autoSize: {type: boolean, default: false, description: "After three rounds of a run, give its pods the CPU and memory requests that `fl site status` recommends. A request never exceeds its limit or, without a limit, its value in `resources.requests`."}
       scratchMiB: {type: integer, minimum: 16, default: 2048, description: "Ephemeral storage for a task's files, in MiB."}
@@ -289,7 +289,7 @@ properties:
           scalerService: {type: string, minLength: 1, default: keda-add-ons-http-external-scaler, description: "Service of the add-on's external scaler."}
           concurrency: {type: integer, minimum: 1, default: 8, description: "Target number of concurrent requests per pod."}
           cooldownSeconds: {type: integer, minimum: 30, default: 900, description: "Time without requests after which the last pod is removed."}
-  resources: {common: resources, description: "Resource requests and limits of the site's own pod. During a run with task pods, its working set is 280 to 330 MiB, so request `384Mi` where nodes can run short of memory. In mode `warm`, add the task's memory.", defaults: {requests: {cpu: 50m, memory: 256Mi}, limits: {memory: 1Gi}}}
+  resources: {common: resources, description: "Resource requests and limits of the site's own pod. During a run with task pods, its working set is 280 to 330 MiB. In mode `warm`, the site's container has `tasks.resources` instead.", defaults: {requests: {cpu: 50m, memory: 384Mi}, limits: {memory: 1Gi}}}
   nodeName: {type: string, maxLength: 63, pattern: "^([A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?)?$", default: "", description: "Pins the site's pod, its task pods and its `hostPath` volumes to the node with this `kubernetes.io/hostname` label, which is usually the node's name. Set it if a cluster with several nodes has the data or the images on only one."}
   nodeSelector: {common: nodeSelector}
   tolerations: {common: tolerations}
@@ -305,6 +305,7 @@ properties:
     description: NetworkPolicies that deny all traffic not explicitly allowed, in both namespaces (if the network plugin enforces them).
     properties:
       enabled: {type: boolean, default: true, description: "Create the NetworkPolicies."}
+      required: {type: boolean, default: false, description: "Refuse tasks whose pod finds its NetworkPolicy unenforced. Otherwise that is a warning in the site's status."}
       gatewayCidrs: {type: array, items: {type: string}, default: ["0.0.0.0/0", "::/0"], description: "CIDRs of the gateway or proxy, because a NetworkPolicy cannot use host names. The ports come from `gateway`."}
       apiServer:
         type: object

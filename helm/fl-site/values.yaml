@@ -45,11 +45,11 @@ site:
   missingValues: []
   # The names of all columns, in order, if the site's table has no header row.
   header: []
-  # Compute threads per task; unset: the task decides.
+  # Compute threads per task; unset: the node's cores, within the container's CPU limit.
   threads: null
   # Time limit of one task, in seconds; unset: 12 hours, as long as Flower keeps a message.
   taskSeconds: null
-  # Memory limit of one task, in MiB; unset sets no limit beyond the pod's.
+  # Memory limit of one task, in MiB; unset ends a task only near its container's limit.
   taskMemoryMiB: null
   # Time without a run after which the SuperNode, and in mode `warm` the runner with torch, are stopped until the next
   # message; 0 never stops them; unset: 300.
@@ -168,7 +168,7 @@ tasks:
   pullSeconds: 120
   # Number of retries after a task's pod is evicted or deleted.
   retries: 2
-  # Port at which task pods reach the runner, over TLS.
+  # Port at which task pods reach the runner, over TLS. They test their NetworkPolicy on the next port.
   port: 9443
   # Resource requests and limits of the container.
   resources:
@@ -378,11 +378,11 @@ serving:
     # Time without requests after which the last pod is removed.
     cooldownSeconds: 900
 
-# Resource requests and limits of the site's own pod. During a run with task pods, its working set is 280 to 330 MiB,
-# so request `384Mi` where nodes can run short of memory. In mode `warm`, add the task's memory.
+# Resource requests and limits of the site's own pod. During a run with task pods, its working set is 280 to 330 MiB.
+# In mode `warm`, the site's container has `tasks.resources` instead.
 resources:
   # Resource requests.
-  requests: {"cpu": "50m", "memory": "256Mi"}
+  requests: {"cpu": "50m", "memory": "384Mi"}
   # Resource limits.
   limits: {"memory": "1Gi"}
 
@@ -433,6 +433,8 @@ env: {}
 networkPolicy:
   # Create the NetworkPolicies.
   enabled: true
+  # Refuse tasks whose pod finds its NetworkPolicy unenforced. Otherwise that is a warning in the site's status.
+  required: false
   # CIDRs of the gateway or proxy, because a NetworkPolicy cannot use host names. The ports come from `gateway`.
   gatewayCidrs: ["0.0.0.0/0", "::/0"]
   # The Kubernetes API server, which the site calls to store its identity and create task pods.

@@ -8,7 +8,9 @@ import torch
 from edge.commands import site_commands
 from edge.status import probe, selftest
 from fl.errors import FLError
+from fl.protocol.operations import Train
 from fl.system import extras
+from tests.support.policy_site import PolicySite, privacy
 
 pytestmark = pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
 
@@ -60,3 +62,27 @@ def test_without_torch_it_names_the_task_image(monkeypatch):
     (check,) = selftest.run()
     assert (check.status, check.detail) == ("failed", "torch is not installed here")
     assert "fl-site-torch" in check.fix
+
+
+def test_a_gpu_whose_kernels_need_a_missing_compiler_fails_with_the_fix(monkeypatch):
+    def compile_kernel(*_):
+        raise RuntimeError("Failed to find C compiler. Please specify via CC environment variable.")
+
+    assert selftest._outer_product_check("cpu").status == "ok"
+    monkeypatch.setattr(torch, "bmm", compile_kernel)
+    check = selftest._outer_product_check("cpu")
+    assert check.status == "failed"
+    assert "TORCH_DISABLE_NATIVE_JIT=1" in check.fix
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_a_task_that_cannot_use_its_assigned_gpu_warns_the_centre(monkeypatch, tmp_path, is_private):
+    def warns(name, **training):
+        reply = PolicySite(tmp_path / name).ask(Train(), private=privacy() if is_private else None, **training)
+        assert reply.failure is None
+        return any("GPU" in warning for warning in reply.warnings)
+
+    assert not warns("unassigned")
+    monkeypatch.setenv("FEDFLEET_HAS_GPU", "1")
+    assert warns("assigned")
+    assert not warns("unwanted", device="cpu")

@@ -169,7 +169,7 @@ def test_a_new_enrolment_revision_restarts_the_pod():
 def test_node_name_pins_every_pod_and_host_directory():
     documents = manifests("fl-site", "every-option")
     found = all_pods("fl-site", documents)
-    assert [(pod["nodeSelector"][HOSTNAME], pod.get("nodeName")) for pod in found] == [("gpu-1", None)] * 5
+    assert [(pod["nodeSelector"][HOSTNAME], pod.get("nodeName")) for pod in found] == [("gpu-1", None)] * 6
     term = {"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": ["gpu-1"]}]}
     for volume in of_kind(documents, "PersistentVolume"):
         expected = {"required": {"nodeSelectorTerms": [term]}} if "hostPath" in volume["spec"] else None
@@ -315,7 +315,7 @@ def test_tcp_buffers_are_raised_only_on_request_and_where_their_sysctls_are_safe
 
 
 def test_the_notes_warn_only_of_a_memory_request_or_gpus_that_the_values_leave_unfit():
-    assert "resources.requests.memory is 256Mi" in notes("fl-site", "gpu.count=0")
-    text = notes("fl-site", "resources.requests.memory=384Mi,gpu.count=4,gpu.dataParallel=true")
+    assert "resources.requests.memory is 256Mi" in notes("fl-site", "resources.requests.memory=256Mi")
+    text = notes("fl-site", "gpu.count=4,gpu.dataParallel=true")
     assert "resources.requests.memory" not in text
     assert "only one" not in text

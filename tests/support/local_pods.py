@@ -27,6 +27,7 @@ class LocalPods(http.server.ThreadingHTTPServer):
         """The manifests of all pods so far."""
         self.refusal = lambda pod: ""
         """The message with which admission control rejects a pod, if it does."""
+        self.nodes = []
         folder.mkdir()
         self.kubeconfig = folder / "kubeconfig"
         named = {"name": "local"}
@@ -112,6 +113,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         *_, parent, last = self._parts()
         if parent == "serviceaccounts":
             self._send({"metadata": {"uid": "uid"}})
+        elif last == "nodes":
+            self._send({"items": self.server.nodes})
         elif parent == "pods":
             self._send(self.server.pods.get(last))
         else:

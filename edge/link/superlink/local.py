@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import datetime
-
 from edge.home import Home
-from fl.link.certificates import for_loopback
+from fl.link.certificates import VALID_FOR, for_loopback
 from fl.system.files import write_atomic
 
 LOCAL = ("local.pem", "local.key")
 # Must outlast any SuperNode process. The certificate is used only on this machine.
-LOCAL_LIFE = datetime.timedelta(days=3650)
+LOCAL_LIFE = VALID_FOR
 
 
 def local_certificate(home: Home) -> None:

@@ -69,6 +69,7 @@ class Agent:
     def serve(self) -> None:
         """Execute tasks until the runner dismisses this pod or becomes unreachable."""
         self._zygotes.preload()
+        self._runner.probe_isolation()
         while True:
             order = self._runner.ask()
             if order is None:

@@ -13,6 +13,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from edge.runner.pods import _network_probe
+
 ORPHANED_S = 60.0
 """The pod exits if it cannot reach the runner for this long."""
 CALL_S = 40.0
@@ -50,6 +52,14 @@ class RunnerClient:
         self._tls = ssl.create_default_context(cadata=(secrets / "authority.pem").read_text())
         self._tls.minimum_version = ssl.TLSVersion.TLSv1_3
         self._connection: http.client.HTTPConnection | None = None
+        self._secrets = secrets
+        self._capabilities = [OWNER_CONTROLS, REQUIREMENTS]
+
+    def probe_isolation(self) -> None:
+        """Test the pod's NetworkPolicy. Call it before ``ask``, because the runner trusts only the first request."""
+        result = _network_probe.probe(self._host.strip("[]"), self._port, self._secrets, ORPHANED_S)
+        if result:
+            self._capabilities.append(result)
 
     def ask(self) -> dict[str, Any] | None:
         """Long-poll for the next task; return ``None`` if there is none yet.
@@ -105,7 +115,7 @@ class RunnerClient:
 
     def _once(self, method: str, path: str, body: _Body) -> http.client.HTTPResponse:
         connection = self._connect()
-        headers = {"Authorization": f"Bearer {self._token}", CAPABILITIES_HEADER: f"{OWNER_CONTROLS},{REQUIREMENTS}"}
+        headers = {"Authorization": f"Bearer {self._token}", CAPABILITIES_HEADER: ",".join(self._capabilities)}
         if isinstance(body, Path):
             with body.open("rb") as file:
                 headers["Content-Length"] = str(os.fstat(file.fileno()).st_size)

@@ -44,6 +44,13 @@ class PodConfig:
     port: Port = 9443
     """Port at which pods reach the runner over TLS."""
 
+    probe_port: Port | None = None
+    """A second port of the runner, which the runner's NetworkPolicy allows and that of task pods denies. Each new pod
+    tries it. Unset uses the environment variable `FEDFLEET_PROBE_PORT`; without that, isolation is not tested."""
+
+    require_network_policy: bool = False
+    """Refuse a task unless its pod has found `probe_port` blocked. Otherwise an unenforced policy is a warning."""
+
     idle_s: NonNegative | None = None
     """How long a pod waits for the next task of the same app and dataset. Defaults to 60 without a GPU, and to 0
     with one, so that the GPU is held only while a task runs."""

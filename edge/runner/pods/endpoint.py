@@ -35,7 +35,9 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from edge.runner import clientapp
+from edge.runner.pods import _network_probe
 from edge.runner.pods.client import CAPABILITIES_HEADER, OWNER_CONTROLS, REQUIREMENTS
+from edge.status import _isolation
 from fl.errors import BusyError
 from fl.link.certificates import for_loopback
 from fl.system.files import write_atomic
@@ -64,6 +66,8 @@ class Job:
     """Destinations of the files that the pod may upload, by name."""
     needs_owner_controls: bool = False
     """Whether the task has restrictions that images of earlier releases ignore."""
+    needs_isolation: bool = False
+    """Whether only a pod that has found its NetworkPolicy enforced may receive the task."""
     has_model: bool = False
     """Whether the pod has downloaded the attached model."""
     taken_at: float | None = None
@@ -83,6 +87,8 @@ class PodSession:
         self.token = secrets.token_urlsafe(32)
         self.last_request_at: float | None = None
         """Monotonic time of its last request; ``None`` before the first."""
+        self.is_isolated: bool | None = None
+        """The result of ``_network_probe``; ``None`` if the pod has reported none."""
         self._job: Job | None = None
         self._is_dismissed = False
         self._changed = endpoint.changed
@@ -228,7 +234,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             return
         if self.path == "/v1/task":
             status, job = session.next_job()
-            if job and (failure := self._unsupported(job)):
+            if job and (failure := self._unsupported(session, job)):
                 session.close_job(job, {"failure": failure})
                 status, job = GONE, None
             self._json(status, {"number": job.number} | job.order if job else None)
@@ -298,8 +304,15 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             # A dismissed pod and an unknown client get the same response.
             self._json(GONE)
             return None
+        if session.last_request_at is None:  # a later request could come from an app
+            capabilities = self._capabilities()
+            if _network_probe.ISOLATED in capabilities or _network_probe.NOT_ISOLATED in capabilities:
+                session.is_isolated = _network_probe.ISOLATED in capabilities
         session.last_request_at = time.monotonic()
         return session
+
+    def _capabilities(self) -> list[str]:
+        return self.headers.get(CAPABILITIES_HEADER, "").split(",")
 
     def _job(self, session: PodSession) -> tuple[Job, str] | None:
         """Return the pod's task and the requested name, if the path refers to that task."""
@@ -311,9 +324,12 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self._json(GONE)
         return None
 
-    def _unsupported(self, job: Job) -> str:
-        """Return why the pod's image must not receive the task, or an empty string."""
-        capabilities = self.headers.get(CAPABILITIES_HEADER, "").split(",")
+    def _unsupported(self, session: PodSession, job: Job) -> str:
+        """Return why the pod must not receive the task, or an empty string."""
+        if job.needs_isolation and not session.is_isolated:
+            cause = _isolation.UNKNOWN if session.is_isolated is None else _isolation.UNENFORCED
+            return f"the site's owner requires an enforced NetworkPolicy, but {cause}; at the site: fl site conformance"
+        capabilities = self._capabilities()
         if job.needs_owner_controls and OWNER_CONTROLS not in capabilities:
             return OUTDATED_IMAGE
         return IMAGE_CANNOT_CHECK if job.order.get("check") and REQUIREMENTS not in capabilities else ""

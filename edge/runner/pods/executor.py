@@ -10,6 +10,7 @@ therefore starts next to the warm pod, and takes over at the start of a round. P
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import itertools
 import os
@@ -24,7 +25,7 @@ from edge.home import Home
 from edge.runner.clientapp import App, embed_objects
 from edge.runner.config import Limits
 from edge.runner.outcome import MessageCancelledError, Outcome
-from edge.runner.pods import datasets, failures, secagg_files, spec, state_files
+from edge.runner.pods import _network_probe, datasets, failures, secagg_files, spec, state_files
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.devices import DeviceWatch
@@ -35,6 +36,7 @@ from edge.runner.pods.spec import Owner, PodParameters
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
 from edge.spool import datagrams
+from edge.status import _isolation
 from fl import disclosure
 from fl.data.access import DataAccess
 from fl.errors import BusyError, FLError, RefusedError, UnreachableError
@@ -112,6 +114,8 @@ class _Pod:
     """Monotonic time of the last task of each run that has used the pod recently."""
     outdated_at: float | None = None
     """Monotonic time since which other requests are wanted."""
+    has_called: bool = False
+    """Whether the executor has seen its first request."""
 
 
 class PodExecutor:
@@ -158,6 +162,7 @@ class PodExecutor:
         self._threads = threads
         self._site, self._link_socket = site, Home(home).link_socket
         self._home = home
+        self._secagg = home / "secagg"
         self._work = work
         self._say = say
         self._host = config.host or os.environ.get("FEDFLEET_POD_IP", "")
@@ -169,13 +174,40 @@ class PodExecutor:
         self._sizer = Sizer(config, Home(home), say)
         self.gpu_s = 0.0
         """How long the last task held a GPU; all the time that it ran in a GPU pod, if it was cancelled."""
+        self.problem: PodProblem | None = None
+        """What last kept the pod of the current or latest task from running."""
+        self.is_isolated: bool | None = None
+        """Whether the latest task's pod found its NetworkPolicy enforced; ``None`` if it did not test that."""
         check_permissions(cluster, config)
         self._owner = self._find_owner()
         self.sweep()
         work.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._endpoint = Endpoint(work, config.port)
+        probe_port = config.probe_port or int(os.environ.get(_network_probe.PORT_VARIABLE) or 0)
+        self._probe = _network_probe.Listener(probe_port) if probe_port else None
         self._devices = DeviceWatch(cluster, config, Home(home), say)
         self._devices.look()
+
+    def sibling(self, cluster: Cluster, config: PodConfig, work: Path, *, is_isolated: bool | None) -> PodExecutor:
+        """Return an executor for another thread, whose pods use the same ports but get none of the site's keys.
+
+        ``is_isolated`` is the result of the caller's previous pod. Do not ``close`` a sibling, which would stop the
+        shared endpoint.
+        """
+        sibling = copy.copy(self)
+        sibling._cluster = cluster
+        sibling._config = config
+        sibling._work = work
+        sibling._secagg = work / "secagg"
+        sibling._pod = None
+        sibling._replacement = None
+        sibling.is_isolated = is_isolated
+        return sibling
+
+    @property
+    def has_pod(self) -> bool:
+        """Whether a pod runs a task or waits for one."""
+        return self._pod is not None
 
     def prepare(self) -> None:
         """Do nothing, because a pod is created only when a task's app is known."""
@@ -266,6 +298,7 @@ class PodExecutor:
     ) -> Outcome:
         began = time.monotonic()
         self._cluster.tick = beat
+        self.problem = None
         try:
             state = state if state and state.prefixes else None
             workload = _Workload(app, dataset_path, datasets.access_of(received), is_check, state, step)
@@ -312,6 +345,8 @@ class PodExecutor:
         """Delete the current pod and stop the endpoint."""
         self._delete_pod()
         self._endpoint.close()
+        if self._probe is not None:
+            self._probe.close()
 
     def _attempt(
         self,
@@ -324,6 +359,7 @@ class PodExecutor:
     ) -> Outcome:
         job = self._job(workload.app, message_file, reply_file, gpu_left_s, began)
         job.needs_owner_controls = workload.dataset_path is not None or workload.access != DataAccess()
+        job.needs_isolation = self._config.require_network_policy
         job.order["check"] = workload.is_check
         if workload.state:
             job.inputs["state"], job.order["state"] = self._work / "state.out", True
@@ -344,7 +380,7 @@ class PodExecutor:
             if workload.state and job.outputs["state"].exists():
                 state_files.keep(job.outputs["state"], workload.state)
             if job.outputs["secagg"].exists():
-                secagg_files.keep(job.outputs["secagg"], self._home / "secagg")
+                secagg_files.keep(job.outputs["secagg"], self._secagg)
         except BaseException as err:
             pod.session.withdraw()
             if self._config.has_gpu and job.taken_at is not None:
@@ -375,7 +411,7 @@ class PodExecutor:
         bundle = self._work / "bundle.fab"
         bundle.write_bytes(app.bundle)
         secagg_input = self._work / "secagg.out"
-        secagg_files.pack(self._home / "secagg", secagg_input)
+        secagg_files.pack(self._secagg, secagg_input)
         left_s = max(1.0, began + self._limits.time_s - time.monotonic())
         limits = dataclasses.replace(self._limits, time_s=left_s)
         order: dict[str, Any] = {"digest": app.digest, "limits": dataclasses.asdict(limits), "threads": self._threads}
@@ -457,7 +493,7 @@ class PodExecutor:
 
     def _start_pod(self, workload: _Workload, beat: Callable[[], None], began: float) -> _Pod:
         """Create the pod for a task, waiting for quota if necessary."""
-        requests = self._sizer.requests(workload.run)
+        requests = self._sizer.requests(workload.run) if workload.step else self._config.requests
         is_raised = self._sizer.exceeds(requests, self._config.requests)
         within_s = self._resize_within_s if is_raised else self._start_within_s
         try:
@@ -507,6 +543,10 @@ class PodExecutor:
             # The Secret is owned by the pod, so it is created second; the pod waits for it.
             owner = Owner("Pod", parameters.name, created["metadata"]["uid"])
             files = {"token": session.token.encode(), "authority.pem": self._endpoint.authority}
+            if self._probe is not None:
+                # A cluster that has ignored the policy before must not delay every pod.
+                waits_for_policy = self._config.require_network_policy or self.is_isolated is not False
+                files[_network_probe.FILE] = self._probe.instructions(waits_for_policy=waits_for_policy)
             secret = spec.secret(self._config, parameters, owner, files)
             submit(lambda: self._cluster.create_secret(secret))
         except BaseException:
@@ -521,6 +561,7 @@ class PodExecutor:
             try:
                 return make()
             except BusyError as err:
+                self.problem = PodProblem("its pod exceeds the quota", err.message, is_waiting=True)
                 waited_s = time.monotonic() - began
                 if waited_s > within_s:
                     raise _FailedError(f"the task waited {waited_s:.0f} s for a pod", err.message) from err
@@ -538,6 +579,7 @@ class PodExecutor:
         image_bad_since: float | None = None
         while job.outcome is None:
             pod.session.wait(job, TICK_S)
+            self._note_isolation(pod)
             beat()
             now = time.monotonic()
             if job.outcome is not None or now < poll_at:
@@ -545,6 +587,7 @@ class PodExecutor:
             poll_at = now + (POLL_STARTING_S if job.taken_at is None else POLL_RUNNING_S)
             found = self._read_pod(pod)
             problem = failures.diagnose(found)
+            self.problem = problem
             self._check_requests(pod, workload, problem, now - offered)
             if problem is not None and not problem.is_waiting:
                 raise (_LostError if problem.is_lost else _FailedError)(problem.summary, problem.detail)
@@ -562,9 +605,20 @@ class PodExecutor:
                 wait = failures.describe_wait(found)
                 details = dict.fromkeys(filter(None, [wait.detail, *self._cluster.warnings(pod.name)[-1:]]))
                 raise _FailedError(f"no pod for the task within {within_s:g} s: {wait.summary}", "; ".join(details))
+        self._note_isolation(pod)
+        self.problem = None
         if job.taken_at is None:  # the pod is too old for the task, or could not download it
             raise _FailedError(_outcome(job).failure)
         return _outcome(job)
+
+    def _note_isolation(self, pod: _Pod) -> None:
+        """Record the result of a new pod's probe, which arrives with its first request."""
+        if pod.has_called or pod.session.last_request_at is None:
+            return
+        pod.has_called = True
+        self.is_isolated = pod.session.is_isolated
+        if self.is_isolated is not None:
+            _isolation.record(Home(self._home), is_isolated=self.is_isolated)
 
     def _check_requests(self, pod: _Pod, workload: _Workload, problem: PodProblem | None, waited_s: float) -> None:
         """Revert to the configured requests if the pod was evicted, ran out of memory, or is too large to schedule."""
@@ -573,8 +627,7 @@ class PodExecutor:
         if problem.is_resource_kill and (pod.is_sized or not problem.is_lost):
             reason = "its pod was evicted" if problem.is_lost else "its pod was killed for lack of memory"
         elif (
-            problem.is_waiting
-            and not problem.is_image
+            problem.lacks_room
             and waited_s > self._resize_within_s
             and self._sizer.exceeds(pod.requests, self._config.requests)
         ):

@@ -64,6 +64,11 @@ class PodProblem:
     is_resource_kill: bool = False
     """Whether node pressure or a lack of memory ended the pod, which its requests make more or less likely."""
 
+    @property
+    def lacks_room(self) -> bool:
+        """Whether the pod waits for a node, a queue or the quota."""
+        return self.is_waiting and not self.is_image
+
 
 def diagnose(pod: Mapping[str, Any] | None) -> PodProblem | None:
     """Return a pod's problem, or ``None`` if it has none.

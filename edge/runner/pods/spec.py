@@ -15,6 +15,7 @@ from typing import Any
 
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.datasets import Mount, mounts_for
+from fl.system import _assigned_gpu
 
 MANAGED_BY = "fedfleet-runner"
 SITE, APP = "fedfleet.dev/site", "fedfleet.dev/app"
@@ -147,6 +148,8 @@ def _container(config: PodConfig, parameters: PodParameters, mounts: tuple[Mount
     if config.claims:
         resources["claims"] = [{"name": name} for name in config.claims]
     own = {"HOME": WORK_DIRECTORY, "FLWR_HOME": f"{WORK_DIRECTORY}/flower", "TMPDIR": "/tmp"}  # noqa: S108
+    if config.has_gpu:
+        own[_assigned_gpu.VARIABLE] = "1"
     quiet = {"FLWR_TELEMETRY_ENABLED": "0", "FLWR_DISABLE_UPDATE_CHECK": "1", "PYTHONUNBUFFERED": "1"}
     return {
         "name": TASK,

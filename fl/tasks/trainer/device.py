@@ -6,7 +6,9 @@ import logging
 from typing import TYPE_CHECKING, Literal
 
 from fl.config import unknown
+from fl.data import data_warnings
 from fl.errors import ConfigError
+from fl.system import _assigned_gpu
 from fl.system.extras import require
 
 if TYPE_CHECKING:
@@ -39,6 +41,8 @@ def choose(name: str) -> torch.device:
         return torch.device(name)
     devices = available()
     if name == "auto":
+        if devices[0] == "cpu" and _assigned_gpu.is_assigned():
+            data_warnings.warn(_assigned_gpu.UNUSABLE, public=_assigned_gpu.UNUSABLE)
         return torch.device(devices[0])
     if name not in devices:
         raise ConfigError(

@@ -68,6 +68,7 @@ logFormat: json
 env: {TZ: Europe/Berlin}
 networkPolicy:
   enabled: true
+  required: true
   gatewayCidrs: [203.0.113.7/32]
   apiServer: {cidrs: [10.152.183.1/32], ports: [443]}
   dnsPorts: [53, 5353]

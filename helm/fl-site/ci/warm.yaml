@@ -5,7 +5,7 @@ image: {repository: registry.example.org/fl-site-cuda12}
 identity: {create: false}
 runner: {mode: warm}
 tasks: {priority: {className: training}, quota: {enabled: false}, limitRange: {enabled: false}, namespace: {create: false}}
-gpu: {count: 1, resourceName: amd.com/gpu}
+gpu: {count: 1, resourceName: amd.com/gpu, groups: [44]}
 data: [{name: scans, hostPath: /srv/scans}]
 datasets:
   - {name: default, volume: scans}

@@ -4,6 +4,12 @@
 
 {{- define "site.isPod" -}}{{- if eq .Values.runner.mode "pod" }}true{{ end }}{{- end }}
 
+{{/* The runner's port on which task pods test their NetworkPolicy: the next one, unless that is taken or invalid. */}}
+{{- define "site.probePort" -}}
+{{- $port := int .Values.tasks.port -}}
+{{- if has $port (list 8079 65535) }}{{ sub $port 1 }}{{ else }}{{ add1 $port }}{{ end -}}
+{{- end }}
+
 {{- define "site.tasksAccount" -}}{{ include "fl.fullname" . }}-tasks{{- end }}
 
 {{- define "site.dataNamespace" -}}
@@ -218,6 +224,7 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- $requests := dict -}}
 {{- range $name, $amount := $t.resources.requests }}{{ $_ := set $requests $name (toString $amount) }}{{ end -}}
 {{- $_ := set $toml "requests" $requests -}}
+{{- if $v.networkPolicy.required }}{{ $_ := set $toml "require_network_policy" true }}{{ end -}}
 {{- if $t.autoSize }}{{ $_ := set $toml "auto_size" true }}{{ end -}}
 {{- $_ := set $toml "limits" (include "site.taskLimits" . | fromJson) -}}
 {{- if and (include "site.hasGpu" .) (eq $v.gpu.mode "dra") -}}
@@ -274,6 +281,9 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- if regexMatch "^/|(^|/)[.][.](/|$)" .subPath -}}
 {{- fail (printf "wheelhouse.subPath is %q: it must be relative to the volume, without '..'" .subPath) -}}
 {{- end -}}
+{{- end -}}
+{{- if and .Values.networkPolicy.required (not (include "site.isPod" .)) -}}
+{{- fail "networkPolicy.required needs runner.mode pod: in mode warm, tasks have the network of the site's own pod" -}}
 {{- end -}}
 {{- if and .Values.tasks.autoSize (not (include "site.isPod" .)) -}}
 {{- fail "tasks.autoSize needs runner.mode pod: in mode warm, tasks run in the site's own pod" -}}

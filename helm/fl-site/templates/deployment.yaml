@@ -39,6 +39,9 @@ spec:
       terminationGracePeriodSeconds: 30
       securityContext:
         {{- include "fl.podSecurity" . | nindent 8 }}
+        {{- if and (not $isPod) (include "site.hasGpu" .) .Values.gpu.groups }}
+        supplementalGroups: {{ toJson .Values.gpu.groups }}
+        {{- end }}
         {{- with include "fl.tcpBuffers" . }}
         {{- . | nindent 8 }}
         {{- end }}
@@ -161,6 +164,16 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
+            - name: FEDFLEET_SITE_HOME
+              value: {{ $home }}
+            {{- if $isPod }}
+            # Not in pods.toml, because an image of an earlier release refuses unknown keys.
+            - name: FEDFLEET_PROBE_PORT
+              value: {{ include "site.probePort" . | quote }}
+            {{- else if include "site.hasGpu" . }}
+            - name: FEDFLEET_HAS_GPU
+              value: "1"
+            {{- end }}
           ports:
             - name: health
               containerPort: 8080
@@ -168,6 +181,9 @@ spec:
             {{- if $isPod }}
             - name: tasks
               containerPort: {{ .Values.tasks.port }}
+              protocol: TCP
+            - name: probe
+              containerPort: {{ include "site.probePort" . }}
               protocol: TCP
             {{- end }}
           startupProbe:

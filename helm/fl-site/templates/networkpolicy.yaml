@@ -50,6 +50,9 @@ spec:
       ports:
         - port: {{ .Values.tasks.port }}
           protocol: TCP
+        # Only the task pods' egress rule denies this port, so a connection shows that the rule is not enforced.
+        - port: {{ include "site.probePort" . }}
+          protocol: TCP
     {{- end }}
   egress:
     {{- include "fl.egressDns" $policy.dnsPorts | nindent 4 }}

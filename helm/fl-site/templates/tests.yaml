@@ -103,3 +103,83 @@ spec:
       emptyDir:
         sizeLimit: 64Mi
 {{- end }}
+---
+# helm test: have the site run its conformance test. The pod is kept, because its log may have warnings.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ include "fl.fullname" . }}-test-task
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "fl.labels" (dict "root" . "component" "test") | nindent 4 }}
+  annotations:
+    helm.sh/hook: test
+    helm.sh/hook-weight: "1"
+    helm.sh/hook-delete-policy: before-hook-creation
+spec:
+  restartPolicy: Never
+  activeDeadlineSeconds: 480
+  automountServiceAccountToken: false
+  enableServiceLinks: true
+  securityContext:
+    {{- include "fl.podSecurity" . | nindent 4 }}
+  {{- with .Values.imagePullSecrets }}
+  imagePullSecrets:
+    {{- include "fl.pullSecrets" . | nindent 4 }}
+  {{- end }}
+  {{- include "site.scheduling" (dict "root" . "runsTasks" false) | nindent 2 }}
+  containers:
+    - name: test
+      image: {{ $image }}
+      imagePullPolicy: {{ .Values.image.pullPolicy }}
+      # Plain Python, because the image may be of a release that has no conformance test.
+      command:
+        - python
+        - -c
+        - |
+          import http.client, json, os, pathlib, sys, time
+          name = "{{ include "fl.fullname" . }}"
+          host = os.environ.get(name.upper().replace("-", "_") + "_SERVICE_HOST", name)
+          token_file = pathlib.Path("/etc/fedfleet/test/token")
+          token = token_file.read_text() if token_file.exists() else "none"
+          site = http.client.HTTPConnection(host, 8080, timeout=5)
+          until = time.monotonic() + 30
+          while site.sock is None:  # the site's NetworkPolicy admits a new pod only after a moment
+              try:
+                  site.connect()
+              except OSError as err:
+                  if time.monotonic() > until:
+                      sys.exit(f"the site does not answer: {err}; see the log of its pod")
+                  time.sleep(1)
+          site.sock.settimeout(None)
+          site.request("POST", "/conformance", headers={"Authorization": f"Bearer {token}"})
+          response = site.getresponse()
+          result = json.load(response)
+          if response.status == 404:
+              print("task: not checked: the site's image is too old for the conformance test")
+              sys.exit(0)
+          if response.status != 200:
+              sys.exit(result["status"])
+          for check in result["checks"]:
+              print(check["name"], check["status"].replace("skipped", "not checked"), check["detail"], sep=": ")
+              if check["fix"]:
+                  print("  fix:", check["fix"])
+          sys.exit(0 if result["ok"] else 1)
+      resources:
+        requests: {cpu: 10m, memory: 32Mi}
+        limits: {memory: 128Mi}
+      securityContext:
+        {{- include "fl.security" . | nindent 8 }}
+      volumeMounts:
+        - name: token
+          mountPath: /etc/fedfleet/test
+          readOnly: true
+  volumes:
+    - name: token
+      secret:
+        secretName: {{ .Values.identity.secretName }}
+        optional: true
+        defaultMode: 0440
+        items:
+          - key: conformance.token
+            path: token

@@ -334,6 +334,8 @@ def _notes(facts: Facts, now_s: float) -> dict[str, str]:
         return notes
     if report.lost_policy_version:
         notes[f"lost its version {report.lost_policy_version} policy"] = "at the site: fl site policy check"
+    if report.lacks_task_isolation:
+        notes["its task pods' NetworkPolicy is not enforced"] = "at the site: fl site conformance"
     for crash in _recent_crashes(report, now_s):
         notes[_describe_crash(crash, now_s)] = AT_THE_SITE
     if facts.certificate:

@@ -130,6 +130,8 @@ def test_an_empty_secret_without_a_token_is_an_error(tmp_path):
 def test_a_damaged_token_is_ignored_once_the_secret_has_an_identity(tmp_path):
     kept = Kept()
     identity.save(joined(tmp_path / "old"), kept)
+    identity.enrol(Home(tmp_path / "upgraded"), kept, "", None, say=print)
+    assert len(kept.read()["conformance.token"]) >= 32
     said = []
     identity.enrol(Home(tmp_path / "new"), kept, "not a token", None, say=said.append)
     assert said[0].startswith("the join token is not used, and the site keeps its identity: this is not a join token")

@@ -10,7 +10,7 @@ import pytest
 
 from edge.link import show
 from edge.spool import datagrams
-from edge.status import probe
+from edge.status import _isolation, probe
 from fl import cli
 from fl.link import report
 from fl.system import ports
@@ -33,6 +33,35 @@ def test_probes_are_answered(tmp_path):
             assert answer.status_code == 503
             assert "revoked" in answer.json()["waits_for"]
             assert (await probe_of.get(f"{url}/livez")).status_code == 200
+
+    asyncio.run(scenario())
+
+
+def test_only_the_bearer_of_the_token_starts_the_conformance_test(tmp_path):
+    async def scenario():
+        address = f"127.0.0.1:{ports.free_port()}"
+        async with world(tmp_path, health=address, time_s=1e-6) as it, httpx.AsyncClient(timeout=120) as client:
+
+            def post(authorization):
+                return client.post(f"http://{address}/conformance", headers={"Authorization": authorization})
+
+            await until(lambda: it.status.centre.channel.connection)
+            assert (await post("Bearer")).status_code == 401
+            it.home.conformance_token.write_text("right")
+            assert (await post("Bearer wrong")).status_code == 401
+            return (await post("Bearer right")).json()
+
+    result = asyncio.run(scenario())
+    assert not result["ok"]
+    assert "ran longer" in result["checks"][0]["detail"]
+
+
+def test_an_unenforced_network_policy_is_in_the_report_for_the_centre(tmp_path):
+    async def scenario():
+        async with world(tmp_path, pods="pods.toml") as it:
+            for is_isolated in (False, True):
+                _isolation.record(it.home, is_isolated=is_isolated)
+                assert report.from_json(it.status.report().to_json()).lacks_task_isolation is not is_isolated
 
     asyncio.run(scenario())
 

@@ -79,6 +79,9 @@ spec:
       ports:
         - port: 9443
           protocol: TCP
+        # Only the task pods' egress rule denies this port, so a connection shows that the rule is not enforced.
+        - port: 9444
+          protocol: TCP
   egress:
     # any pod --> DNS
     - ports:
@@ -553,7 +556,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 256Mi
+              memory: 384Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false
@@ -601,7 +604,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 256Mi
+              memory: 384Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false
@@ -651,12 +654,20 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
+            - name: FEDFLEET_SITE_HOME
+              value: /var/lib/fedfleet/site
+            # Not in pods.toml, because an image of an earlier release refuses unknown keys.
+            - name: FEDFLEET_PROBE_PORT
+              value: "9444"
           ports:
             - name: health
               containerPort: 8080
               protocol: TCP
             - name: tasks
               containerPort: 9443
+              protocol: TCP
+            - name: probe
+              containerPort: 9444
               protocol: TCP
           startupProbe:
             httpGet:
@@ -683,7 +694,7 @@ spec:
               memory: 1Gi
             requests:
               cpu: 50m
-              memory: 256Mi
+              memory: 384Mi
           securityContext:
             allowPrivilegeEscalation: false
             privileged: false
@@ -860,3 +871,97 @@ spec:
     - name: tmp
       emptyDir:
         sizeLimit: 64Mi
+---
+# Source: fl-site/templates/tests.yaml
+# helm test: have the site run its conformance test. The pod is kept, because its log may have warnings.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: fl-fl-site-test-task
+  namespace: fl-system
+  labels:
+    app.kubernetes.io/name: fl-site
+    app.kubernetes.io/instance: fl
+    app.kubernetes.io/component: test
+    app.kubernetes.io/version: "0.3.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: fl-site-0.3.0
+  annotations:
+    helm.sh/hook: test
+    helm.sh/hook-weight: "1"
+    helm.sh/hook-delete-policy: before-hook-creation
+spec:
+  restartPolicy: Never
+  activeDeadlineSeconds: 480
+  automountServiceAccountToken: false
+  enableServiceLinks: true
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    runAsGroup: 10001
+    fsGroup: 10001
+    # Preserve file modes: keys are 0600 and are rejected if others can read them.
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile:
+      type: RuntimeDefault
+  
+  containers:
+    - name: test
+      image: localhost/fl-site:0.3.0
+      imagePullPolicy: IfNotPresent
+      # Plain Python, because the image may be of a release that has no conformance test.
+      command:
+        - python
+        - -c
+        - |
+          import http.client, json, os, pathlib, sys, time
+          name = "fl-fl-site"
+          host = os.environ.get(name.upper().replace("-", "_") + "_SERVICE_HOST", name)
+          token_file = pathlib.Path("/etc/fedfleet/test/token")
+          token = token_file.read_text() if token_file.exists() else "none"
+          site = http.client.HTTPConnection(host, 8080, timeout=5)
+          until = time.monotonic() + 30
+          while site.sock is None:  # the site's NetworkPolicy admits a new pod only after a moment
+              try:
+                  site.connect()
+              except OSError as err:
+                  if time.monotonic() > until:
+                      sys.exit(f"the site does not answer: {err}; see the log of its pod")
+                  time.sleep(1)
+          site.sock.settimeout(None)
+          site.request("POST", "/conformance", headers={"Authorization": f"Bearer {token}"})
+          response = site.getresponse()
+          result = json.load(response)
+          if response.status == 404:
+              print("task: not checked: the site's image is too old for the conformance test")
+              sys.exit(0)
+          if response.status != 200:
+              sys.exit(result["status"])
+          for check in result["checks"]:
+              print(check["name"], check["status"].replace("skipped", "not checked"), check["detail"], sep=": ")
+              if check["fix"]:
+                  print("  fix:", check["fix"])
+          sys.exit(0 if result["ok"] else 1)
+      resources:
+        requests: {cpu: 10m, memory: 32Mi}
+        limits: {memory: 128Mi}
+      securityContext:
+        allowPrivilegeEscalation: false
+        privileged: false
+        readOnlyRootFilesystem: true
+        runAsNonRoot: true
+        capabilities:
+          drop: [ALL]
+      volumeMounts:
+        - name: token
+          mountPath: /etc/fedfleet/test
+          readOnly: true
+  volumes:
+    - name: token
+      secret:
+        secretName: fl-site-identity
+        optional: true
+        defaultMode: 0440
+        items:
+          - key: conformance.token
+            path: token

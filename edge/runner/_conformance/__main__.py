@@ -1,0 +1,91 @@
+"""Runs the conformance test of a site without task pods, with a base process and an executor like the runner's."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import json
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+# First, because it prepares the environment of the base process before NumPy is imported.
+from edge.runner.__main__ import original_threads
+
+# isort: split
+from edge.home import Home
+from edge.runner import clientapp
+from edge.runner._conformance import task
+from edge.runner._conformance.checks import Conformance, NoReplyError
+from edge.runner.config import Limits
+from edge.runner.outcome import Outcome
+from edge.runner.warm import limits, threads
+from edge.runner.warm.channel import Channel
+from edge.runner.warm.executor import Executor
+from edge.runner.warm.zygote import fork_and_serve
+from edge.runner.warm.zygotes import Zygotes
+from edge.status import _conformance, probe
+from edge.status.selftest import Check
+from fl import console
+from fl.system import _assigned_gpu
+from fl.system.files import write_atomic
+
+
+class ProcessTarget:
+    """Runs each task in a fork of the base process."""
+
+    shares_memory = True
+
+    def __init__(self, home: Home, base: Channel) -> None:
+        self._home = home
+        self._site = home.site()
+        self._base = base
+        self._zygotes = Zygotes(base, (), self._site.warm_apps, console.say)
+        nvidia_gpus, _ = probe.nvidia_gpus()
+        self.requires_gpu = _assigned_gpu.is_assigned()
+        self.has_gpu = self.requires_gpu or bool(nvidia_gpus) or os.path.exists("/dev/kfd")
+
+    def run(
+        self, question: task.Question, received: Path, answered: Path, *, beat: Callable[[], None], within_s: float
+    ) -> Outcome:
+        """Execute a task within the site's limits, and wait for its process to exit."""
+
+        def give_way() -> None:
+            beat()
+            if _conformance.is_short_of_memory(self._home):
+                raise NoReplyError(_conformance.NO_MEMORY, _conformance.TRY_WHEN_IDLE, is_failure=False)
+
+        content, digest = task.bundle()
+        app = clientapp.unpack(content, digest, received.parent)
+        thread_count = threads.thread_count(original_threads, self._site.threads)
+        executor = Executor(self._zygotes, self._base, Limits.of(self._site), thread_count)
+        outcome = executor.run(app, received, answered, beat=give_way)
+        executor.settle()
+        return outcome
+
+    def suggest_fix(self) -> str:
+        """Return what to do about a task that did not reply."""
+        return f"check the limits in site.toml and those of the container; see {self._home.path / _conformance.LOG}"
+
+    def network_checks(self) -> list[Check]:
+        """Return nothing, because a process has the site's network."""
+        return []
+
+
+def _run(home: Home, request: _conformance.Request, base: Channel) -> None:
+    test = Conformance(home, ProcessTarget(home, base), request.timeout_s)
+    results = [dataclasses.asdict(check) for check in test.run(checks_gpu=request.checks_gpu)]
+    write_atomic(_conformance.work_directory(home) / _conformance.RESULTS, json.dumps(results), sync=False)
+
+
+def main() -> None:
+    """Write the results to the work directory. The arguments are the state directory and the request."""
+    limits.die_with_parent()
+    home = Home(Path(sys.argv[1]))
+    request = _conformance.Request(**json.loads(sys.argv[2]))
+    fork_and_serve(functools.partial(_run, home, request), original_threads)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,193 @@
+"""Runs the conformance tasks on a target: one for each dataset, because each has its own mounts, and one for a GPU."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+from edge import datasets
+from edge.home import Home
+from edge.runner._conformance import task
+from edge.runner._conformance.task import Question
+from edge.runner.outcome import Outcome
+from edge.status import _conformance
+from edge.status._conformance import TRY_WHEN_IDLE
+from edge.status.selftest import Check
+from fl.errors import FLError
+from fl.system._formatting import one_line
+
+OVERRUN_S = 5.0
+"""How long after the deadline a task is cancelled, so that the executor's more exact timeouts come first."""
+MAX_DETAIL_CHARS = 1000
+BUSY_GPU_ERRORS = ("out of memory", "busy or unavailable")
+"""Phrases of CUDA's errors for a GPU that another program fills or holds exclusively."""
+RAISE_TIMEOUT = "run fl site conformance with a higher --timeout"
+
+
+class NoReplyError(Exception):
+    """A task has failed, or has given way to other work."""
+
+    def __init__(self, cause: str, fix: str, *, is_failure: bool) -> None:
+        super().__init__(one_line(cause, MAX_DETAIL_CHARS))
+        self.fix = fix
+        self.is_failure = is_failure
+
+    def as_check(self, name: str) -> Check:
+        """Return the result of the check that needed the task."""
+        return Check(name, "failed" if self.is_failure else "skipped", str(self), self.fix)
+
+
+class Target(Protocol):
+    """Where the site's tasks run."""
+
+    has_gpu: bool
+    requires_gpu: bool
+    """Whether the site's settings ask for the GPU."""
+    shares_memory: bool
+    """Whether a conformance task takes its memory from that of real tasks."""
+
+    def run(
+        self, question: Question, received: Path, answered: Path, *, beat: Callable[[], None], within_s: float
+    ) -> Outcome:
+        """Execute a task and free what it held, or raise ``NoReplyError``."""
+
+    def suggest_fix(self) -> str:
+        """Return what to do about the failure of the last task."""
+
+    def network_checks(self) -> list[Check]:
+        """Return what the last task's pod found out about its isolation."""
+
+
+class Conformance:
+    """One execution of the test.
+
+    Args:
+        home: The state directory.
+        target: Executes the tasks.
+        timeout_s: The time for all tasks together.
+    """
+
+    def __init__(self, home: Home, target: Target, timeout_s: float) -> None:
+        self._home = home
+        self._target = target
+        self._deadline = time.monotonic() + timeout_s
+        self._last_task_s = 0.0
+
+    def run(self, *, checks_gpu: bool) -> Iterator[Check]:
+        """Yield the result of each check. Nothing can be checked if the first task does not reply."""
+        questions, refusals = self._dataset_questions()
+        first_question = next(iter(questions.values()), Question())
+        must_save_memory = self._target.shares_memory and _conformance.is_busy(self._home)
+        trains_on_cpu = not (self._target.has_gpu or must_save_memory)
+        try:
+            findings = self._ask(dataclasses.replace(first_question, trains=trains_on_cpu))
+        except NoReplyError as err:
+            yield err.as_check("task")
+            return
+        yield Check("task", "ok", f"a task started and replied within {self._last_task_s:.1f} s")
+        yield from self._target.network_checks()
+        if findings.get("training"):
+            yield _summarise_training("training", findings["training"])
+        if self._target.has_gpu and checks_gpu:
+            yield self._check_gpu(first_question.mount)
+        yield from refusals
+        for name, question in questions.items():
+            try:
+                reply = findings if question == first_question else self._ask(question)
+            except NoReplyError as err:
+                yield err.as_check(name)
+            else:
+                yield _describe_dataset(name, question, reply["dataset"])
+
+    def _dataset_questions(self) -> tuple[dict[str, Question], list[Check]]:
+        """Return a question for each dataset by the name of its check, and the results for those that are refused."""
+        site = self._home.site()
+        fix = "fl site dataset check"
+        try:
+            offered = datasets.offered(self._home, site)
+        except FLError as err:  # a new site may still wait for its owner's signature
+            return {}, [Check("datasets", "warning", err.message, fix)]
+        questions = {}
+        refusals = []
+        for name, dataset in offered.items():
+            if dataset.path is None:
+                continue
+            try:
+                datasets.resolve(self._home, site, name)
+            except FLError:
+                cause = f"{dataset.path} is missing, or leads to other files than the dataset's"
+                refusals.append(Check(f"dataset {name}", "failed", cause, fix))
+            else:
+                mount = dataset.path if dataset.name else None
+                questions[f"dataset {name}"] = Question(path=dataset.path, mount=mount)
+        return questions, refusals
+
+    def _check_gpu(self, mount: Path | None) -> Check:
+        question = Question(mount=mount, trains=True, uses_gpu=True, requires_gpu=self._target.requires_gpu)
+        try:
+            results = self._ask(question)["training"]
+        except NoReplyError as err:
+            return err.as_check("gpu")
+        upgrade = "use a task image of the site's release, with torch"
+        if not results:
+            return Check("gpu", "skipped", "tasks have no self-test or no torch", upgrade)
+        check = _summarise_training("gpu", results)
+        if check.status == "failed" and any(phrase in check.detail for phrase in BUSY_GPU_ERRORS):
+            return Check("gpu", "skipped", f"the GPU is busy: {check.detail}", TRY_WHEN_IDLE)
+        if check.status == "ok" and "outer product" not in check.values:
+            return Check("gpu", "warning", "the task image trains, but is too old to check an outer product", upgrade)
+        return check
+
+    def _ask(self, question: Question) -> dict[str, Any]:
+        """Run one task, and return its findings."""
+
+        def beat() -> None:
+            if question.uses_gpu and _conformance.is_busy(self._home):
+                raise NoReplyError("the GPU is busy with a run", TRY_WHEN_IDLE, is_failure=False)
+            if time.monotonic() > self._deadline + OVERRUN_S:
+                raise NoReplyError("the task did not reply in time", RAISE_TIMEOUT, is_failure=True)
+
+        began = time.monotonic()
+        within_s = self._deadline - began
+        if within_s <= self._last_task_s:
+            raise NoReplyError("no time was left for it", RAISE_TIMEOUT, is_failure=False)
+        beat()
+        work = _conformance.work_directory(self._home)
+        received = work / "received.parcel"
+        answered = work / "answered.parcel"
+        answered.unlink(missing_ok=True)
+        task.write_input(received, question)
+        outcome = self._target.run(question, received, answered, beat=beat, within_s=within_s)
+        self._last_task_s = time.monotonic() - began
+        if outcome.failure or outcome.raised:
+            cause = ": ".join(filter(None, (outcome.failure, outcome.detail, outcome.raised)))
+            fix = self._target.suggest_fix()
+            if time.monotonic() > self._deadline:
+                fix += f"; if it is only slow, {RAISE_TIMEOUT}"
+            raise NoReplyError(cause, fix, is_failure=True)
+        return task.read_findings(answered)
+
+
+def _summarise_training(name: str, results: Sequence[Mapping[str, Any]]) -> Check:
+    """Reduce the results of ``fl site selftest`` to the worst one."""
+    details = {result["name"]: result["detail"] for result in results}
+    for status in ("failed", "warning"):
+        for result in results:
+            if result["status"] == status:
+                return Check(name, result["status"], f"{result['name']}: {result['detail']}", result["fix"], details)
+    return Check(name, "ok", f"a training step is correct on {details['device']}", values=details)
+
+
+def _describe_dataset(name: str, question: Question, finding: Mapping[str, Any]) -> Check:
+    path = question.path
+    if finding["error"]:
+        fix = f"check the path, and give the user {finding['user']} or the group {finding['group']} read access"
+        if finding["has_readable_file"]:
+            return Check(name, "warning", f"a task cannot open all of {path}: {finding['error']}", fix)
+        return Check(name, "failed", f"a task cannot open {path}: {finding['error']}", fix)
+    if not finding["has_readable_file"]:
+        return Check(name, "warning", f"a task finds no file in {path}", "check the path, and which node has the data")
+    return Check(name, "ok", f"a task can open the files of {path}")

@@ -1,0 +1,164 @@
+"""Runs the conformance test in task pods, beside the runner's own, for a client of the runner's Unix socket."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import select
+import socket
+import socketserver
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from edge.home import PRIVATE_LOG, Home
+from edge.runner._conformance import task
+from edge.runner._conformance.checks import Conformance, NoReplyError
+from edge.runner.clientapp import App
+from edge.runner.outcome import Outcome
+from edge.runner.pods.cluster import Cluster
+from edge.runner.pods.config import PodConfig
+from edge.runner.pods.devices import DeviceWatch
+from edge.runner.pods.executor import PodExecutor
+from edge.status import _conformance, _isolation
+from edge.status._conformance import TRY_WHEN_IDLE
+from edge.status.selftest import Check
+from fl.errors import FLError
+from fl.system._file_errors import writing
+from fl.system.portable import socket_name
+
+ROOM_WITHIN_S = 20.0
+"""How long a pod waits for room that others may hold. The test's previous pod frees its room within this time."""
+
+
+def serve(home: Home, runner_executor: PodExecutor, config: PodConfig) -> None:
+    """Answer requests for the test in a thread, one at a time, until the process exits."""
+
+    class Handler(socketserver.StreamRequestHandler):
+        def handle(self) -> None:
+            request = _conformance.Request(**json.loads(self.rfile.readline()))
+            with contextlib.closing(Cluster(config.namespace)) as cluster:
+                target = PodTarget(home, runner_executor, config, cluster, self.connection)
+                checks = Conformance(home, target, request.timeout_s).run(checks_gpu=request.checks_gpu)
+                with contextlib.suppress(ConnectionError):
+                    results = [dataclasses.asdict(check) for check in checks]
+                    self.wfile.write(json.dumps(results).encode())
+
+    path = home.path / _conformance.SOCKET
+    with writing(path), socket_name(path) as name:
+        path.unlink(missing_ok=True)
+        server = socketserver.UnixStreamServer(name, Handler)
+        path.chmod(0o600)
+    threading.Thread(target=server.serve_forever, name="conformance", daemon=True).start()
+
+
+class PodTarget:
+    """Runs each task in a new pod.
+
+    Args:
+        home: The state directory.
+        runner_executor: The executor of real tasks.
+        config: The configuration of their pods.
+        cluster: A Kubernetes client for this thread.
+        client: The connection of whoever asked. The test stops when it closes.
+    """
+
+    shares_memory = False
+
+    def __init__(
+        self, home: Home, runner_executor: PodExecutor, config: PodConfig, cluster: Cluster, client: socket.socket
+    ) -> None:
+        self._home = home
+        self._runner_executor = runner_executor
+        self._config = config
+        self._cluster = cluster
+        self._client = client
+        self._executor: PodExecutor
+        self._is_isolated: bool | None = None
+        self.has_gpu = config.has_gpu
+        self.requires_gpu = config.has_gpu
+
+    def run(
+        self, question: task.Question, received: Path, answered: Path, *, beat: Callable[[], None], within_s: float
+    ) -> Outcome:
+        """Execute a task in a pod, which is then deleted."""
+        config = self._config
+        if question.uses_gpu:
+            self._check_devices()
+        elif config.has_gpu:
+            config = dataclasses.replace(config.without_gpu(), runtime_class="")
+        config = dataclasses.replace(
+            config,
+            idle_s=0.0,
+            retries=0,
+            auto_size=False,
+            require_network_policy=False,  # network_checks reports it, and the other checks can still run
+            start_within_s=min(config.start_within_s, within_s),
+        )
+        self._executor = self._runner_executor.sibling(
+            self._cluster, config, received.parent, is_isolated=self._is_isolated
+        )
+        began = time.monotonic()
+
+        def give_way() -> None:
+            beat()
+            self._give_way(question, time.monotonic() - began)
+
+        content, digest = task.bundle()
+        app = App(digest, received.parent, task.REFERENCE, content)
+        try:
+            return self._executor.run(app, received, answered, beat=give_way, dataset_path=question.mount)
+        finally:
+            self._executor.settle()
+            self._is_isolated = self._executor.is_isolated
+
+    def _check_devices(self) -> None:
+        """Tell a missing GPU from a busy one, which the scheduler describes in the same words."""
+        with contextlib.suppress(FLError):
+            devices = DeviceWatch(self._cluster, self._config, self._home, lambda _: None).found()
+            if devices.problem:
+                fix = "install the GPU's device plugin, or correct the chart's gpu.count and gpu.resourceName"
+                raise NoReplyError(f"the cluster lacks {devices.problem}", fix, is_failure=True)
+
+    def _give_way(self, question: task.Question, waited_s: float) -> None:
+        has_hung_up, _, _ = select.select([self._client], [], [], 0)
+        if has_hung_up:
+            raise ConnectionAbortedError
+        runner_problem = self._runner_executor.problem
+        if runner_problem and runner_problem.lacks_room and _conformance.is_busy(self._home):
+            cause = f"a run's task waits for room in the cluster: {runner_problem.detail or runner_problem.summary}"
+            raise NoReplyError(cause, TRY_WHEN_IDLE, is_failure=False)
+        problem = self._executor.problem
+        if problem is None or not problem.lacks_room or waited_s < ROOM_WITHIN_S:
+            return
+        obstacle = problem.detail or problem.summary
+        if question.uses_gpu:  # the same pod without a GPU has run
+            raise NoReplyError(f"the GPU is busy: {obstacle}", TRY_WHEN_IDLE, is_failure=False)
+        if self._runner_executor.has_pod:
+            raise NoReplyError(f"there is no room beside a run's pod: {obstacle}", TRY_WHEN_IDLE, is_failure=False)
+
+    def suggest_fix(self) -> str:
+        """Return what to do about a task that did not reply."""
+        problem = self._executor.problem
+        if problem and problem.is_image:
+            return f"import {self._config.image} on the node, or correct the chart's tasks.image and data"
+        if problem and problem.lacks_room:
+            return "lower the chart's tasks.resources.requests, or correct tasks.quota, tasks.nodeSelector or data"
+        if problem and problem.is_resource_kill:
+            return "raise the chart's tasks.resources.limits.memory"
+        return (
+            "check the chart's data, tasks.image and tasks.resources, and that task pods reach the site's port "
+            f"{self._config.port}; see kubectl -n {self._config.namespace} get events, and the site's {PRIVATE_LOG}"
+        )
+
+    def network_checks(self) -> list[Check]:
+        """Return whether the last pod could connect to the port that its NetworkPolicy denies."""
+        name = "network policy"
+        is_required = self._config.require_network_policy
+        if self._is_isolated:
+            return [Check(name, "ok", "a task pod cannot connect to a port that its NetworkPolicy denies")]
+        if self._is_isolated is None:
+            return [Check(name, "failed" if is_required else "skipped", _isolation.UNKNOWN, _isolation.UNKNOWN_FIX)]
+        return [Check(name, "failed" if is_required else "warning", _isolation.UNENFORCED, _isolation.FIX)]

@@ -1,0 +1,120 @@
+"""Starts the conformance test (``edge.runner._conformance``) for ``fl site conformance`` and for ``helm test``."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import shutil
+import socket
+import subprocess
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from edge import supernode
+from edge.home import PRIVATE_LOG, Home
+from edge.status.selftest import Check
+from fl.errors import ProcessError, UnreachableError
+from fl.system import _cgroup, processes
+from fl.system._file_errors import writing
+from fl.system.files import Lock
+from fl.system.portable import socket_name
+
+SOCKET = "conformance.sock"
+LOG = "conformance.log"
+RESULTS = "results.json"
+GRACE_S = 60.0
+"""Time beyond the timeout, for imports and for deleting a pod."""
+RUNNER_WITHIN_S = 60.0
+"""How long to wait for the runner, which may start after the site has become ready."""
+BETWEEN_TASKS_S = 60.0
+"""A site counts as busy for this long after a task of an unfinished run, because the next is likely to follow."""
+SPARE_MEMORY_BYTES = 512 << 20
+TRY_WHEN_IDLE = "run the test again when the site is idle"
+NO_MEMORY = "a run's task may need the rest of the container's memory"
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """The options of one test."""
+
+    timeout_s: float
+    checks_gpu: bool = True
+
+
+def work_directory(home: Home) -> Path:
+    """Return the directory that exists while a test runs."""
+    return home.path / "conformance"
+
+
+def is_busy(home: Home) -> bool:
+    """Return whether the runner has a task, or is between two tasks of a run."""
+    from edge.spool.inbox import Inbox  # it imports Flower, which a client of the runner does not need
+
+    has_task = (home.path / "runner" / "task.json").exists()
+    return has_task or Inbox(home).has_active_run(BETWEEN_TASKS_S)
+
+
+def is_short_of_memory(home: Home) -> bool:
+    """Return whether a test in this container could take the memory that a run's task needs."""
+    limit = _cgroup.memory_limit()
+    if limit is None or not is_busy(home):
+        return False
+    return limit.free_bytes() < limit.margin_bytes + SPARE_MEMORY_BYTES
+
+
+def as_document(checks: Sequence[Check]) -> dict[str, Any]:
+    """Return the results for JSON output."""
+    has_passed = all(check.status != "failed" for check in checks)
+    return {"ok": has_passed, "checks": [dataclasses.asdict(check) for check in checks]}
+
+
+def run(home: Home, request: Request) -> list[Check]:
+    """Run the test in the site's task mode.
+
+    Raises:
+        BusyError: If another test is running.
+        UnreachableError: If the site has task pods, and its runner is not running.
+        ProcessError: If the test ends without results.
+    """
+    site = home.site()
+    if site.pods is None and is_short_of_memory(home):
+        return [Check("task", "skipped", NO_MEMORY, TRY_WHEN_IDLE)]
+    work = work_directory(home)
+    execute = _run_in_processes if site.pods is None else _ask_runner
+    with Lock(home.path / "conformance.lock", hint="wait for the other conformance test to end"):
+        shutil.rmtree(work, ignore_errors=True)
+        with writing(work):
+            work.mkdir(mode=0o700)
+        try:
+            results = json.loads(execute(home, request))
+        except (OSError, ValueError, subprocess.TimeoutExpired) as err:
+            log = home.path / (LOG if site.pods is None else PRIVATE_LOG)
+            raise ProcessError("the conformance test ended without results", hint=f"see {log}") from err
+        finally:
+            shutil.rmtree(work, ignore_errors=True)
+    return [Check(**result) for result in results]
+
+
+def _run_in_processes(home: Home, request: Request) -> bytes:
+    options = json.dumps(dataclasses.asdict(request))
+    argv = processes.python("edge.runner._conformance", str(home.path.resolve()), options)
+    environment = supernode.environment(home, home.site())
+    with (home.path / LOG).open("wb") as log:
+        subprocess.run(argv, env=environment, stdout=log, stderr=log, timeout=request.timeout_s + GRACE_S, check=False)
+    return (work_directory(home) / RESULTS).read_bytes()
+
+
+def _ask_runner(home: Home, request: Request) -> bytes:
+    deadline = time.monotonic() + min(RUNNER_WITHIN_S, request.timeout_s)
+    with socket.socket(socket.AF_UNIX) as connection, socket_name(home.path / SOCKET) as name:
+        while connection.connect_ex(name) != 0:
+            if time.monotonic() > deadline:
+                hint = f"run the test in the site's pod, and see {home.path / PRIVATE_LOG}"
+                raise UnreachableError("the site's runner, which starts the task pods, is not running", hint=hint)
+            time.sleep(0.5)
+        connection.settimeout(request.timeout_s + GRACE_S)
+        connection.sendall(json.dumps(dataclasses.asdict(request)).encode() + b"\n")
+        with connection.makefile("rb") as reply:
+            return reply.read()
