@@ -5,6 +5,7 @@ go over its image as one more layer, which takes seconds.
 """
 
 import compileall
+import fcntl
 import functools
 import hashlib
 import io
@@ -24,7 +25,10 @@ from tests.support.cluster.kube import CACHE, ROOT, script
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 VERSION = PROJECT["version"]
-BUILT, TESTED = CACHE / "images", CACHE / "images/tested"
+BUILT = CACHE / "images"
+RECIPES = BUILT / "tested"
+TESTED = Path(os.environ.get("FEDFLEET_TESTED_IMAGES", BUILT / "tested"))
+"""Each suite has its own directory, so that making its images does not change the digests of a running suite."""
 PACKAGES = ("fl", "server", "edge", "simulations")
 INSTALLED = f"opt/fedfleet/lib/python3.{sys.version_info.minor}/site-packages"
 
@@ -45,11 +49,14 @@ def load_images(*names):
 def make(name):
     """An image's archive and digest, in ``TESTED``."""
     TESTED.mkdir(parents=True, exist_ok=True)
-    noted = TESTED / f"{name}.recipe"
-    if not noted.exists() or noted.read_text() != recipe(name):
-        script("images/build.sh", name, BASE="own", UNPACKED="1")
-        noted.write_text(recipe(name))
-    (TESTED / f"{name}.digest").write_text(_add_layer(BUILT / f"{name}.tar", _sources(), TESTED / f"{name}.tar"))
+    RECIPES.mkdir(parents=True, exist_ok=True)
+    noted = RECIPES / f"{name}.recipe"
+    with (BUILT / "build.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not noted.exists() or noted.read_text() != recipe(name):
+            script("images/build.sh", name, BASE="own", UNPACKED="1")
+            noted.write_text(recipe(name))
+        (TESTED / f"{name}.digest").write_text(_add_layer(BUILT / f"{name}.tar", _sources(), TESTED / f"{name}.tar"))
 
 
 def recipe(name):

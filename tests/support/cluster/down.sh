@@ -16,9 +16,7 @@ if [ -e "$STATE/pid" ] && [ -e "/proc/$(cat "$STATE/pid")" ]; then
         kill -KILL "$pid" 2>/dev/null || true
     fi
 fi
-# The pods' network namespaces had names, which outlive them; one that is mounted is somebody else's.
-for name in /run/netns/cni-*; do [ ! -e "$name" ] || mountpoint -q "$name" || rm -f "$name"; done
-! ip link show "$LINK" >/dev/null 2>&1 || ip link delete "$LINK"
+ip link delete "$LINK" 2>/dev/null || true # it also vanishes with the node's namespace
 # The SSH hosts of a test that was killed before its teardown.
 if [ -e "$STATE/hosts" ] && read -r net bridge forwards folder <"$STATE/hosts"; then
     for name in "/run/netns/$net"-*; do [ ! -e "$name" ] || ip netns delete "${name##*/}"; done
@@ -37,10 +35,13 @@ for controller in /sys/fs/cgroup/*/; do
     [ ! -d "$group" ] || say "cannot remove $group: processes are left in it: $(cat "$group"/cgroup.procs | tr '\n' ' ')"
 done
 
-if [ -e "$STATE/sysctls" ]; then
-    while IFS= read -r line; do [ -z "$line" ] || sysctl -qw "$line"; done <"$STATE/sysctls"
-fi
-if [ -e "$STATE/not-there" ]; then
-    while IFS= read -r path; do [ -z "$path" ] || rm -rf "$path"; done <"$STATE/not-there"
-fi
+(
+    flock 9
+    rm -f "$SHARED/running/$INDEX"
+    if rmdir "$SHARED/running" 2>/dev/null; then
+        sysctl -qp "$SHARED/sysctls"
+        while IFS= read -r path; do rmdir "$path" 2>/dev/null || true; done <"$SHARED/not-there"
+        rm -r "$SHARED"
+    fi
+) 9>"$SHARED.lock"
 rm -rf "$STATE"

@@ -8,6 +8,11 @@ ip address add "$INNER/24" dev eth0
 ip link set eth0 up
 ip route add default via "$OUTER"
 sysctl -qw net.ipv4.ip_forward=1 net.bridge.bridge-nf-call-iptables=1
+mount -t tmpfs -o mode=0755 tmpfs /run
+for path in $NODE_DIRECTORIES; do
+    mkdir -p "$path" "$STATE/private$path"
+    mount --bind "$STATE/private$path" "$path"
+done
 cd "$STATE"
 export GOGC=400 # fewer garbage collections in the daemons
 

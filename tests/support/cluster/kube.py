@@ -26,10 +26,16 @@ UNSCHEDULABLE = {"key": "node.kubernetes.io/unschedulable", "operator": "Exists"
 
 
 class Kube:
-    """The cluster, as its administrator."""
+    """A cluster, as its administrator. ``index`` is that of ``settings.sh``; the constants above describe cluster 0."""
 
-    def __init__(self):
-        self._api = config.new_client_from_config(str(KUBECONFIG))
+    def __init__(self, index=0):
+        self.index = index
+        self.state = Path(f"{STATE}-{index}") if index else STATE
+        self.kubeconfig = self.state / "pki/admin.kubeconfig"
+        self.outer_address = f"10.232.{index}.1"
+        self.node_address = f"10.232.{index}.2"
+        self.pod_cidr = f"10.244.{index}.0/24"
+        self._api = config.new_client_from_config(str(self.kubeconfig))
         self._dynamic = dynamic.DynamicClient(self._api)
         self.core = client.CoreV1Api(self._api)
 
@@ -147,6 +153,12 @@ class Kube:
         assert answer.returncode == 0, f"{' '.join(command)} in {pod}: {answer.returncode}\n{out}\n{err}"
         return out
 
+    def on_node_network(self, *command, stdin=None):
+        """Return the output of a command of this machine, run in the node's network namespace."""
+        node_pid = (self.state / "init").read_text().strip()
+        argv = ["nsenter", f"--net=/proc/{node_pid}/ns/net", *command]
+        return subprocess.run(argv, input=stdin, stdout=subprocess.PIPE, text=True, check=True).stdout
+
     def describe(self, *namespaces):
         """Return diagnostics for some namespaces: pods, their waiting reasons, events and logs."""
         lines = []
@@ -180,7 +192,7 @@ class Kube:
         self.wait(lambda: self.get("ServiceAccount", account, namespace), f"account {account}")
         asked = {"spec": {"audiences": [], "expirationSeconds": 7200}}
         token = self.core.create_namespaced_service_account_token(account, namespace, asked).status.token
-        text = json.loads(KUBECONFIG.read_text())
+        text = json.loads(self.kubeconfig.read_text())
         text["users"][0]["user"] = {"token": token}
         path.touch(mode=0o600)
         path.write_text(json.dumps(text))

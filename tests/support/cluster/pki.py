@@ -1,4 +1,4 @@
-"""Certificates and kubeconfigs of the test cluster: ``python pki.py DIRECTORY --node NAME --address ADDRESS``."""
+"""Certificates and kubeconfigs of the test cluster, which ``up.sh`` writes with this script."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 LIFE = datetime.timedelta(days=30)
-SERVICE = "10.96.0.1"
 Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
@@ -126,18 +125,22 @@ def main() -> None:
     parser.add_argument("directory", type=Path)
     parser.add_argument("--node", required=True)
     parser.add_argument("--address", required=True)
+    parser.add_argument("--service", required=True, help="the address of the API server's Service")
+    parser.add_argument("--worker", required=True, nargs=2, metavar=("NAME", "ADDRESS"), help="a node that may join")
     given = parser.parse_args()
     given.directory.mkdir(parents=True, mode=0o700)
     authority = Authority(given.directory)
     service = [f"kubernetes{rest}" for rest in ("", ".default", ".default.svc", ".default.svc.cluster.local")]
-    authority.issue("apiserver", "kube-apiserver", names=["127.0.0.1", SERVICE, given.address, "localhost", *service])
+    addresses = ["127.0.0.1", given.service, given.address]
+    authority.issue("apiserver", "kube-apiserver", names=[*addresses, "localhost", *service])
     authority.issue("admin", "admin", "system:masters")
     authority.issue("controller-manager", "system:kube-controller-manager")
     authority.issue("scheduler", "system:kube-scheduler")
     authority.issue("kubelet", f"system:node:{given.node}", "system:nodes", [given.address, given.node, "127.0.0.1"])
+    authority.issue("worker", f"system:node:{given.worker[0]}", "system:nodes", given.worker)
     authority.issue("proxy", "system:kube-proxy")
     authority.account_key()
-    for user in ("admin", "controller-manager", "scheduler", "kubelet", "proxy"):
+    for user in ("admin", "controller-manager", "scheduler", "kubelet", "worker", "proxy"):
         authority.kubeconfig(user, f"https://{given.address}:6443")
 
 

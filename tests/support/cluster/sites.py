@@ -30,9 +30,9 @@ weight_cap = 500
 """
 
 
-def helm(*arguments, check=True, timeout_s=300):
+def helm(*arguments, check=True, timeout_s=300, kubeconfig=KUBECONFIG):
     done = subprocess.run(
-        [str(program()), *map(str, arguments), "--kubeconfig", str(KUBECONFIG)], capture_output=True, text=True,
+        [str(program()), *map(str, arguments), "--kubeconfig", str(kubeconfig)], capture_output=True, text=True,
         timeout=timeout_s, check=False,
     )  # fmt: skip
     assert not check or done.returncode == 0, f"helm {arguments}\n{done.stdout}{done.stderr}"

@@ -27,9 +27,17 @@ bash "$here/build.sh"
 bash "$here/down.sh"
 
 mkdir -p "$STATE"/{logs,cni,etcd,kubelet,containerd}
-for name in $SYSCTLS; do echo "$name=$(sysctl -n "$name")"; done >"$STATE/sysctls"
-for path in /var/log/pods /var/log/containers /var/lib/cni; do [ -e "$path" ] || echo "$path"; done >"$STATE/not-there"
-"$python" "$here/pki.py" "$STATE/pki" --node "$NODE" --address "$INNER"
+(
+    flock 9
+    if [ ! -d "$SHARED" ]; then
+        mkdir -p "$SHARED/running"
+        for name in $SYSCTLS; do echo "$name=$(sysctl -n "$name")"; done >"$SHARED/sysctls"
+        for path in $NODE_DIRECTORIES; do [ -e "$path" ] || echo "$path"; done >"$SHARED/not-there"
+    fi
+    touch "$SHARED/running/$INDEX"
+) 9>"$SHARED.lock"
+"$python" "$here/pki.py" "$STATE/pki" --node "$NODE" --address "$INNER" --service "$API_SERVICE" \
+    --worker "$VM_NODE" "$VM_ADDRESS"
 
 # A control group of version 1 hands no processors to the groups made below it until they are named.
 for controller in /sys/fs/cgroup/*/; do
@@ -53,7 +61,8 @@ fill bridge.conflist cni/10-bridge.conflist
 
 say "starting"
 STATE=$STATE KUBERNETES=$KUBERNETES NODE=$NODE LINK=$LINK OUTER=$OUTER INNER=$INNER PODS=$PODS SERVICES=$SERVICES \
-    COREDNS=$COREDNS setsid unshare --fork --kill-child --pid --mount --propagation private --mount-proc --net --ipc --uts \
+    COREDNS=$COREDNS NODE_DIRECTORIES=$NODE_DIRECTORIES \
+    setsid unshare --fork --kill-child --pid --mount --propagation private --mount-proc --net --ipc --uts \
     catatonit -- bash "$here/inside.sh" </dev/null >"$STATE/logs/inside.log" 2>&1 &
 echo $! >"$STATE/pid"
 for _ in $(seq 100); do
