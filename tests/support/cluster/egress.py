@@ -8,6 +8,7 @@ import contextlib
 import subprocess
 
 from tests.support.cluster.kube import STATE
+from tests.support.cluster.network_policies import allowed_matches
 
 
 @contextlib.contextmanager
@@ -20,12 +21,14 @@ def enforced(policies, pod, *, neighbours=(), cut=""):
         neighbours: Pods of the same namespace, which the policies may select as peers.
         cut: An ``address:port`` to which all packets are dropped, also those of open connections.
     """
+    allowed = allowed_matches(policies, pod, "Egress", neighbours, {})
+    assert allowed is not None, "no policy isolates the pod"
     address, _, port = cut.partition(":")
     rules = [f"-d {address} -p tcp --dport {port} -j DROP"] if cut else []
     rules += [
         "-o lo -j ACCEPT",
         "-m conntrack --ctdir REPLY -j ACCEPT",
-        *_allowed(policies, pod, neighbours),
+        *(f"{match} -j ACCEPT" for match in allowed),
         "-j REJECT",
     ]
     _restore(pod, rules)
@@ -33,22 +36,6 @@ def enforced(policies, pod, *, neighbours=(), cut=""):
         yield
     finally:
         _restore(pod, [])
-
-
-def _allowed(policies, pod, neighbours):
-    labels = pod["metadata"]["labels"].items()
-    own = [it["spec"] for it in policies if it["spec"]["podSelector"].get("matchLabels", {}).items() <= labels]
-    assert any("Egress" in spec["policyTypes"] for spec in own), "no policy isolates the pod"
-    for rule in (rule for spec in own for rule in spec.get("egress", ())):
-        peers = rule.get("to", [{"ipBlock": {"cidr": "0.0.0.0/0"}}])
-        selectors = [peer["podSelector"]["matchLabels"].items() for peer in peers if set(peer) == {"podSelector"}]
-        selected = [it for it in neighbours if any(one <= it["metadata"]["labels"].items() for one in selectors)]
-        blocks = [{"cidr": it["status"]["podIP"]} for it in selected]
-        for block in (*blocks, *(peer["ipBlock"] for peer in peers if "ipBlock" in peer)):
-            assert "except" not in block
-            if ":" not in block["cidr"]:
-                for port in rule["ports"]:
-                    yield f"-d {block['cidr']} -p {port['protocol']} --dport {port['port']} -j ACCEPT"
 
 
 def _restore(pod, rules):
