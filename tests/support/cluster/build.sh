@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Install the test cluster's programs: Kubernetes, CoreDNS and Traefik from conda-forge; the others from Debian.
 #
+# usage: build.sh [vm]        vm adds QEMU and the file system of the node that vm.sh starts
 # Needs root and micromamba, mamba or conda. What is there already is not fetched again.
 set -euo pipefail
 # shellcheck source-path=SCRIPTDIR source=settings.sh
@@ -43,9 +44,27 @@ fetch() { # directory of the programs, package of conda-forge
     touch "$prefix/complete"
 }
 
+make_vm_root() {
+    local packages=linux-image-cloud-amd64,apparmor,containerd,runc,containernetworking-plugins,iproute2,iptables,catatonit
+    exec 9>"$VM_ROOT.lock"
+    flock 9
+    [ "$(cat "$VM_ROOT/complete" 2>/dev/null)" != "$packages" ] || return 0
+    say "installing Debian for the virtual machine"
+    rm -rf "$VM_ROOT"
+    # In its own mount namespace, an interrupted debootstrap leaves no mounts behind.
+    unshare --mount debootstrap --variant=minbase --include="$packages" bookworm "$VM_ROOT" >"$VM_ROOT.log" ||
+        { say "debootstrap failed; see $VM_ROOT.log"; exit 1; }
+    rm -rf "$VM_ROOT/var/cache/apt"
+    echo "$packages" >"$VM_ROOT/complete"
+}
+
 [ "$(id -u)" -eq 0 ] || { say "root is needed: it installs packages"; exit 2; }
 # shellcheck disable=SC2086
 install_packages $PACKAGES
 fetch "$KUBERNETES" "kubernetes-server=$KUBERNETES_VERSION"
 fetch "$COREDNS" "coredns=$COREDNS_VERSION"
 fetch "$TRAEFIK" "traefik=$TRAEFIK_VERSION"
+if [ "${1:-}" = vm ]; then
+    install_packages qemu-system-x86 e2fsprogs
+    make_vm_root
+fi

@@ -1,0 +1,45 @@
+"""The objects that K3s's own controllers would create, and on which the charts' K3s presets rely."""
+
+import uuid
+
+NODE = "n1"
+
+
+def provide_volume(kube):
+    """Create a volume for one claim of the class ``local-path``: of type ``local``, so that ``fsGroup`` applies."""
+    name = f"pvc-{uuid.uuid4()}"
+    directory = kube.state / "volumes" / name
+    directory.mkdir(parents=True)
+    directory.chmod(0o777)
+    kube.apply(f"""
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {{name: local-path}}
+provisioner: kubernetes.io/no-provisioner
+volumeBindingMode: WaitForFirstConsumer
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata: {{name: {name}}}
+spec:
+  capacity: {{storage: 20Gi}}
+  accessModes: [ReadWriteOnce]
+  storageClassName: local-path
+  local: {{path: {directory}}}
+  nodeAffinity:
+    required:
+      nodeSelectorTerms: [{{matchExpressions: [{{key: kubernetes.io/hostname, operator: In, values: [{NODE}]}}]}}]
+""")
+
+
+def provide_load_balancer(kube, namespace, service):
+    """Open the port of a LoadBalancer Service at the node's address."""
+    status = {"loadBalancer": {"ingress": [{"ip": kube.node_address}]}}
+    kube.core.patch_namespaced_service_status(service, namespace, {"status": status})
+
+
+def advertise_gpu(kube):
+    """Create the RuntimeClass ``nvidia``, and have the node offer a GPU that does not exist."""
+    kube.apply("{apiVersion: node.k8s.io/v1, kind: RuntimeClass, metadata: {name: nvidia}, handler: runc}")
+    kube.core.patch_node_status(NODE, {"status": {"capacity": {"nvidia.com/gpu": "1"}}})
+    kube.wait(lambda: kube.get("Node", NODE)["status"]["allocatable"].get("nvidia.com/gpu"), "the advertised GPU")
