@@ -1,7 +1,8 @@
 """The rollout's health gate: decide from collected facts whether upgraded sites are healthy. Does no I/O.
 
 A site passes if its release is deployed, its pods are ready, its GPUs are offered and the centre sees it online. It
-must then stay so, with no pod restart, for the soak time. Used by ``edge.fleet.rollout``.
+must then pass its conformance test, and stay healthy with no pod restart for the soak time. Used by
+``edge.fleet.rollout``.
 """
 
 from __future__ import annotations
@@ -181,6 +182,11 @@ class HealthGate:
         self.lost.pop(name, None)
         self.awaiting_approval[name] = self.waiting[name] = words
         self._since_s[name] = at_s
+
+    def postpone(self, names: Iterable[str], seconds: float) -> None:
+        """Extend the timeouts of sites that were not checked for that long."""
+        for name in names:
+            self._since_s[name] += seconds
 
     def missed(self, name: str, error: str) -> None:
         """Record that a site is unreachable. The gate does not wait for it."""

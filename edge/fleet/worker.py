@@ -12,6 +12,7 @@ monkey.patch_all()
 # gevent must patch the standard library before anything else is imported.
 import base64  # noqa: E402
 import contextlib  # noqa: E402
+import dataclasses  # noqa: E402
 import json  # noqa: E402
 import os  # noqa: E402
 import socket  # noqa: E402
@@ -33,10 +34,11 @@ from pyinfra.api.state import BaseStateCallback, State  # noqa: E402
 from pyinfra.connectors import util as connectors  # noqa: E402
 from pyinfra.context import ctx_host, ctx_state  # noqa: E402
 
-from edge.fleet import fact_sets, gate  # noqa: E402
+from edge.fleet import _conformance, _task_gpus, fact_sets, gate, placement  # noqa: E402
 from edge.fleet.config.proxy_config import read_credentials  # noqa: E402
-from edge.fleet.deploys import collection, removal, site  # noqa: E402
+from edge.fleet.deploys import _gpu_pod, collection, removal, site  # noqa: E402
 from edge.fleet.desired_state import DesiredState  # noqa: E402
+from edge.fleet.facts.cluster import Nodes  # noqa: E402
 from edge.fleet.facts.network import LOGIN_VARIABLE  # noqa: E402
 from edge.fleet.facts.survey import Part, Survey, plain  # noqa: E402
 from edge.fleet.operations import _owner_files  # noqa: E402
@@ -125,6 +127,7 @@ class Worker:
             "roll_back": partial(self._run_without_survey, deploy=site.roll_back),
             "remove": partial(self._run_without_survey, deploy=removal.remove),
             "health": self._health,
+            "conformance": self._test_conformance,
             "examine": self._examine,
             "collect": self._collect,
         }
@@ -172,7 +175,7 @@ class Worker:
         answers = self._survey(host)
         before = set(self.state.ops[host])
         # The token is a placeholder, which is unused if the site has an identity.
-        site.site(join_token="-", requires_task_image=True)  # noqa: S106
+        site.site(join_token="-", requires_task_image=True, tests_gpu=False)  # noqa: S106
         changes = []
         for op_hash, data in self.state.ops[host].items():
             if op_hash not in before and data.operation_meta.will_change:
@@ -189,7 +192,7 @@ class Worker:
     def _release(self, host: Host, token: str | None = None, rejoins: bool = False) -> dict[str, Any]:
         if not host.connector_data.get(FACT_CACHE):
             self._survey(host)
-        return self._run(host, site.release, join_token=token, rejoins=rejoins)
+        return self._run(host, site.release, join_token=token, rejoins=rejoins, tests_gpu=False)
 
     def _run_without_survey(self, host: Host, deploy: Callable[..., Any], **arguments: Any) -> dict[str, Any]:
         self._connect(host)
@@ -200,6 +203,24 @@ class Worker:
         desired = self._connect(host)
         more = fact_sets.joining(desired) if joining else []
         return self._collect_facts(host, fact_sets.health(desired) + more, SURVEY_TIMEOUT_S)
+
+    def _test_conformance(self, host: Host) -> dict[str, Any]:
+        desired = self._connect(host)
+        # A server is rolled out before its agents, which need its token.
+        awaits_agent = _task_gpus.are_on_agents(desired.site) and not self._offers_gpus(host, desired)
+        line = _conformance.command(desired, checks_gpu=desired.site.gpu.test and not awaits_agent)
+        timeout_s = _conformance.timeout_s(desired) + 2 * _conformance.GRACE_S
+        host.connector_data[STEP] = "the conformance test"
+        host.connector_data[ON_STEP]("cluster: run the conformance test")
+        _, output = host.run_shell_command(line, _timeout=timeout_s, **_privileges(host))
+        verdict = _conformance.read_verdict(output.stdout_lines, output.stderr_lines)
+        if awaits_agent:
+            remark = "gpu: not checked: no node offers a GPU yet; fix: roll out the agents, and then this site again"
+            verdict = dataclasses.replace(verdict, remarks=[*verdict.remarks, remark])
+        if verdict.outcome == "unavailable" and desired.site.gpu.count:
+            node, _warning = placement.node_name(desired, self._survey(host))
+            self._run(host, _gpu_pod.run, desired=desired, node=node)
+        return dataclasses.asdict(verdict)
 
     def _examine(self, host: Host, authorities: str = "") -> dict[str, Any]:
         desired = self._connect(host)
@@ -269,6 +290,11 @@ class Worker:
         operations = {key: data.operation_meta for key, data in self.state.ops[host].items() if key not in before}
         names = [name_of(host, key) for key, operation in operations.items() if operation.executed]
         return {"operations": len(operations), "changed": names}
+
+    def _offers_gpus(self, host: Host, desired: DesiredState) -> bool:
+        answers = self._collect_facts(host, [(Nodes, {"kubectl": desired.kubectl})], SURVEY_TIMEOUT_S)
+        nodes = gate.fact_value(answers, "Nodes") or ()
+        return any(node["devices"].get(_task_gpus.resource(desired.site)) for node in nodes)
 
     def _kept_copies(self, host: Host, earlier_operations: set[str]) -> list[str]:
         """Return the lines in which this request's operations announced a copy of an owner's file."""

@@ -15,7 +15,7 @@ from pyinfra.context import host
 from edge.fleet import _architectures, _task_gpus, gate, placement, preflight, task_images, tools
 from edge.fleet.config import serving_config
 from edge.fleet.config.proxy_config import read_credentials
-from edge.fleet.deploys import _ownership, k3s_files, tcp
+from edge.fleet.deploys import _gpu_pod, _ownership, k3s_files, tcp
 from edge.fleet.desired_state import IDENTITY_SECRET, JOIN_SECRET, POLICY, DesiredState
 from edge.fleet.distros import k3s as k3s_host
 from edge.fleet.distros import microk8s as microk8s_host
@@ -27,7 +27,7 @@ from edge.fleet.facts.release import HelmRelease, Images, InstalledParts
 from edge.fleet.facts.survey import Part
 from edge.fleet.facts.system import BootId, FileOf, OsRelease
 from edge.fleet.gpu import nvidia
-from edge.fleet.operations import bundle, enrolment, files, gpu, gpu_test, helm, images, k3s, kube, microk8s, proxy
+from edge.fleet.operations import bundle, enrolment, files, gpu, helm, images, k3s, kube, microk8s, proxy
 from edge.fleet.operations.command import FactError, read_fact, read_facts
 
 PLUGIN = nvidia.PLUGIN
@@ -64,10 +64,10 @@ def placement_facts(desired: DesiredState) -> list[Part]:
 
 
 @deploy("Site")
-def site(join_token: str | None = None, requires_task_image: bool = False) -> None:
+def site(join_token: str | None = None, requires_task_image: bool = False, *, tests_gpu: bool = True) -> None:
     """Stage and release: take a bare host to a running site."""
     stage(requires_task_image=requires_task_image)
-    release(join_token=join_token)
+    release(join_token=join_token, tests_gpu=tests_gpu)
 
 
 @deploy("Stage")
@@ -106,12 +106,13 @@ def stage(requires_task_image: bool = False) -> None:
 
 
 @deploy("Release")
-def release(join_token: str | None = None, rejoins: bool = False) -> None:
+def release(join_token: str | None = None, rejoins: bool = False, *, tests_gpu: bool = True) -> None:
     """Install or upgrade the Helm release.
 
     Args:
         join_token: Used only if the site has no identity yet, or with ``rejoins``.
         rejoins: Whether the site must enrol again, for example because its certificate has expired.
+        tests_gpu: Whether to run the GPU test pod. ``fl fleet`` leaves that to its health gate.
     """
     desired = host_desired_state()
     if not desired.has_release:
@@ -150,7 +151,8 @@ def release(join_token: str | None = None, rejoins: bool = False) -> None:
         waits=not rejoins and enrolment.has_identity(kubectl, config.namespace, IDENTITY_SECRET),
         options=options,
     )
-    _test_gpu(desired, node)
+    if tests_gpu:
+        _gpu_pod.run(desired, node)
 
 
 @deploy("Enrolled")
@@ -227,23 +229,6 @@ def _proxy_secret(desired: DesiredState) -> None:
             f"namespace {config.namespace} has no Secret {used.secret} with the key {used.key}: "
             "create it, or set proxy.credentials_file"
         )
-
-
-def _test_gpu(desired: DesiredState, node: str) -> None:
-    config = desired.site
-    if not config.gpu.count or config.gpu.vendor != "nvidia" or not config.gpu.test:
-        return
-    values = desired.parsed_values
-    if task_images.is_warm(values) or values["gpu"].get("mode", "devicePlugin") != "devicePlugin":
-        return  # the site's own pod holds the GPU, or the GPU is not a device plugin resource
-    gpu_test.passed(
-        name="cluster: test the task image on the GPU",
-        kubectl=desired.kubectl,
-        namespace=((values.get("tasks") or {}).get("namespace") or {}).get("name", "fl-tasks"),
-        manifest=gpu_test.pod(task_images.reference(values, desired.version), values, values.get("nodeName", node)),
-        driver=next((device.driver for device in read_fact(NvidiaGpus).devices), ""),
-        timeout_s=int(config.release_s),
-    )
 
 
 def _images(desired: DesiredState) -> None:

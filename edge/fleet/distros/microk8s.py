@@ -1,6 +1,6 @@
 """The paths, units and commands of MicroK8s as set up by its snap.
 
-Checked against ``snap/snapcraft.yaml``, ``snap/hooks/install``, ``scripts`` and ``microk8s-resources`` of tag v1.34
+Checked against ``snap/snapcraft.yaml``, ``snap/hooks``, ``scripts`` and ``microk8s-resources`` of tag v1.34
 and the main branch. Commands use absolute paths, because Debian's sudo does not search ``/snap/bin``.
 """
 

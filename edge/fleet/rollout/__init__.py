@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from edge.fleet import gate
+from edge.fleet._conformance import Verdict
 from edge.fleet.centre import Centre, CentreSiteStatus, approval_command
 from edge.fleet.config import Fleet
 from edge.fleet.connections import Answer, Connections
@@ -130,7 +131,7 @@ class Rollout:
         if changed and self.fleet.rollout.smoke is not None and not self.state.smoke:
             self._smoke(wave, changed)
         for name in healthy:
-            self._set(name, "done" if name in changed else "unchanged")
+            self._set(name, "done" if name in changed else "unchanged", self.state.sites[name].reason)
         wave.is_done = True
         self._save()
         self._wave_done(wave)
@@ -302,7 +303,8 @@ class Rollout:
         self._delete_join_tokens(wave, [name for name in healthy if self.state.sites[name].is_enrolling])
 
     def _poll_health(self, wave: WaveState, watch: gate.HealthGate) -> None:
-        """Check the health of each watched site once."""
+        """Check the health of each watched site once, and test those that have just become healthy."""
+        untested = {}
         seen = self._sites_at_centre()
 
         def arguments(name: str) -> Mapping[str, Any]:
@@ -317,7 +319,39 @@ class Rollout:
                 self._report_join_request(watch, name, seen[name].fingerprint, answer.result)
                 continue
             reason = gate.health_problem(answer.result, self.wanted[name], seen.get(name), asks_centre=asks_centre)
+            if not reason and name in watch.waiting and self.wanted[name].has_release:
+                untested[name] = gate.restarts(answer.result)
+                reason = "the conformance test has not run"
             watch.record_check(name, reason, gate.restarts(answer.result))
+        if untested:
+            self._record_approval_status(watch, untested)
+            self._test_conformance(wave, watch, untested)
+
+    def _test_conformance(
+        self, wave: WaveState, watch: gate.HealthGate, restarts: Mapping[str, Mapping[str, int]]
+    ) -> None:
+        """Run the conformance test at the sites in ``restarts``, which has their pods' restart counts."""
+        began_s = time.monotonic()
+        for answer in self._each(wave, restarts, "conformance"):
+            name = answer.site
+            if answer.kind == UNREACHABLE:
+                watch.missed(name, answer.error)
+                continue
+            verdict = Verdict(**answer.result) if answer.ok else Verdict(outcome="failed", summary=answer.error)
+            if verdict.outcome == "interrupted":
+                watch.record_check(name, verdict.summary, restarts[name])
+                continue
+            lines = [verdict.summary, *verdict.remarks]
+            for line in lines:
+                self._say(f"{name}: {line}")
+            if verdict.outcome == "failed":
+                watch.unhealthy[name] = verdict.summary
+                continue
+            watch.record_check(name, "", restarts[name])
+            # fl fleet status shows the reason, so that a warning outlasts the rollout's output.
+            self._set(name, "released", " | ".join(verdict.remarks if verdict.outcome == "passed" else lines))
+        watch.postpone(watch.waiting.keys() - restarts.keys(), time.monotonic() - began_s)
+        self._pause_if_asked()  # otherwise a site whose test was not started could time out
 
     def _report_join_request(
         self, watch: gate.HealthGate, name: str, fingerprint: str, answers: Mapping[str, Any]

@@ -181,6 +181,13 @@ def test_sites_whose_only_way_out_is_a_proxy_are_rolled_out_and_enrol(hospitals,
     assert password not in installation + hospitals.describe() + json.dumps(hospitals.kube.list("ConfigMap"))
 
 
+def test_the_gate_runs_the_conformance_test_at_each_site(installation):
+    for site in SITES:
+        assert re.search(rf"^{site}: conformance checks passed: task, .*dataset sepsis", installation, re.MULTILINE), (
+            installation
+        )
+
+
 def test_the_tutorial_ends_with_secure_rounds_in_task_pods(hospitals, installation):
     output = hospitals.run(documented("fl run start secure.toml"))
     assert "round 2: 3 sites" in output
@@ -248,6 +255,7 @@ def test_a_helm_that_is_killed_in_the_middle_is_recovered(hospitals, long_certif
 def test_an_upgrade_of_all_sites_during_a_run_loses_no_round(hospitals, upgrade):
     assert "wave canary: waiting for round 1 " in upgrade["rollout"]
     assert "run completed: 7 " in upgrade["run"]
+    assert all(f"{site}: conformance checks passed: " in upgrade["rollout"] for site in SITES), upgrade["rollout"]
     assert [statuses(hospitals, site)[-1] for site in SITES] == ["deployed"] * 3
 
 

@@ -9,7 +9,7 @@ import pytest
 import yaml
 from paramiko import SSHConfig
 
-from edge.fleet import bundle
+from edge.fleet import _conformance, bundle
 from edge.fleet.commands.session import open_fleet
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import wanted
@@ -187,6 +187,18 @@ def test_an_inventory_replaces_only_a_generated_one(fleet):
     (fleet / "inventory.py").write_text("hosts = ['mine']\n")
     assert run(["fleet", "inventory", "fleet.yaml"]) == 2
     assert (fleet / "inventory.py").read_text() == "hosts = ['mine']\n"
+
+
+def test_the_gate_understands_the_errors_of_the_real_fl(fleet, capsys):
+    line = _conformance.command(open_fleet(fleet / "fleet.yaml").wanted["a"], checks_gpu=False)
+    words = line.partition(" -- fl ")[2].replace(_conformance.SITE_HOME, "no-site").split()
+    run(words)
+    verdict = _conformance.read_verdict(capsys.readouterr().out.splitlines(), [])
+    assert verdict.outcome == "interrupted"
+    assert "no-site" in verdict.summary
+
+    run(["fleet", *words[1:]])  # a group without that command, like fl site in an older image
+    assert _conformance.read_verdict(capsys.readouterr().out.splitlines(), []).outcome == "unavailable"
 
 
 def test_rebuilding_a_bundle_deletes_only_blobs(fleet):

@@ -21,15 +21,16 @@ KUBECONFIG = {"kubeconfig": "/etc/kubernetes/admin.conf"}
 OWN = {f"usr/local/bin/{name}": "" for name in ("kubectl", "ctr", "containerd")}
 SITES = {
     "k3s": {},
+    "k3s-server": {"values": {"gpu": {"count": 1}}},
     "k3s-gpu": {"gpu": GPU},
     "k3s-agent": {"gpu": {"count": 1}, "kubernetes": AGENT},
     "k3s-plain": {"kubernetes": {"encrypt_secrets": False}},
     "k3s-cidr": {"kubernetes": {"pod_cidr": "172.28.0.0/16"}},
     "microk8s": {"distro": "microk8s", "kubernetes": {"service_cidr": "172.29.0.0/24"}},
     "microk8s-gpu": {"distro": "microk8s", "gpu": GPU},
-    "existing-gpu": {"distro": "existing", "kubernetes": KUBECONFIG, "gpu": {"count": 1}},
+    "existing-gpu": {"distro": "existing", "kubernetes": KUBECONFIG, "gpu": {"count": 1, "test": False}},
     "existing-runc": {"distro": "existing", "kubernetes": KUBECONFIG, "gpu": {"count": 1}},
-    "asking": {},
+    "asking": {"values": {"runner": {"mode": "warm"}}},
     "no-driver": {"gpu": {"count": 1}},
     "old-driver": {"gpu": {"count": 1}},
     "other-base": {"distro": "microk8s", "kubernetes": {"channel": "1.33/stable"}},
@@ -41,14 +42,18 @@ SITES = {
 NATURES = {
     "stopped": {"start_fails": True},
     "k3s": {"programs": {"usr/local/bin/helm": "v3.19.0"}},
-    "k3s-gpu": {"gpus": 2},
+    "k3s-gpu": {"gpus": 2, "old_image": True},
     "k3s-agent": {"gpus": 1},
     "microk8s-gpu": {"gpus": 2},
     "asking": {"approval": "operator"},
     "existing-gpu": {"gpus": 1, "knows_nvidia": True, "programs": OWN},
     "existing-runc": {"gpus": 1, "programs": OWN},
     "old-driver": {"gpus": 1, "driver": "470.256.02"},
-    "no-kernels": {"gpus": 1, "cuda_error": "RuntimeError: CUDA error: no kernel image is available"},
+    "no-kernels": {
+        "gpus": 1,
+        "old_image": True,
+        "cuda_error": "RuntimeError: CUDA error: no kernel image is available",
+    },
 }
 REFUSED = {
     "stopped": "start MicroK8s: MicroK8s did not start",
@@ -76,6 +81,8 @@ class Fleet:
             fine = [name for name, answer in self.first.items() if answer.ok]
             self.second = self.apply(connections, fine)
             self.answers = {answer.site: answer.result for answer in connections.each(fine, "survey", parallel=4)}
+            tested = ["k3s-gpu", "k3s-gpu", "k3s-server", "microk8s-gpu", "existing-gpu", "asking", "no-kernels"]
+            self.tests = {answer.site: answer for answer in connections.each(tested, "conformance", parallel=4)}
 
     def apply(self, connections, names):
         staged = {answer.site: answer for answer in connections.each(names, "stage", parallel=4)}
@@ -220,7 +227,35 @@ def test_a_cluster_keeps_its_original_encryption_setting(fleet):
             assert fleet.hosts[answer.site].run(asked)[0]
 
 
-def test_the_task_image_is_tested_once_on_one_gpu(fleet):
+@pytest.mark.parametrize(
+    ("name", "checks_gpu"), [("microk8s-gpu", True), ("asking", True), ("existing-gpu", False), ("k3s-server", False)]
+)
+def test_the_conformance_test_runs_in_the_sites_pod_instead_of_the_gpu_test_pod(fleet, name, checks_gpu):
+    state = fleet.hosts[name].state
+    assert fleet.tests[name].result["outcome"] == "passed"
+    assert ("--no-gpu" not in state["conformance"]) == checks_gpu
+    assert "gpu_tests" not in state
+
+
+def test_a_server_without_gpus_installs_the_device_plugin_for_its_agents(fleet):
+    state = fleet.hosts["k3s-server"].state
+    assert state["revisions"]["nvidia-device-plugin"][-1]["status"] == "deployed"
+    assert state["objects"]["runtimeclass/nvidia"]["handler"] == "nvidia"
+    assert state["labels"] == []
+    assert "no node offers a GPU yet" in fleet.tests["k3s-server"].result["remarks"][0]
+
+
+def test_the_commands_that_collect_logs_are_accepted(fleet):
+    with fleet.session.connect(executes=True) as connections:
+        (answer,) = connections.each(
+            ["microk8s"], "collect", parallel=1, arguments=lambda _: {"since": "1h", "lines": 9}
+        )
+    assert "deployed" in answer.result.pop("release.txt")
+    assert set(answer.result.values()) == {"NAME", "", "-- No entries --"}
+
+
+def test_with_an_older_site_image_the_task_image_is_tested_once_on_one_gpu(fleet):
+    assert fleet.tests["k3s-gpu"].result["outcome"] == "unavailable"
     (pod,) = fleet.hosts["k3s-gpu"].state["gpu_tests"]
     (container,) = pod["spec"]["containers"]
     assert (container["image"], pod["spec"]["runtimeClassName"]) == ("registry.test/tasks:0.3.1", "nvidia")
@@ -228,7 +263,7 @@ def test_the_task_image_is_tested_once_on_one_gpu(fleet):
 
 
 def test_a_task_image_that_cannot_compute_on_the_gpu_fails_the_site(fleet):
-    assert "cannot compute on the GPU: RuntimeError: CUDA error: no kernel image" in fleet.first["no-kernels"].error
+    assert "cannot compute on the GPU: RuntimeError: CUDA error: no kernel image" in fleet.tests["no-kernels"].error
     assert "delete pod fl-gpu-test" in " ".join(fleet.hosts["no-kernels"].asked("k3s")[-1])
 
 

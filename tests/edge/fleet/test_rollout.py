@@ -1,6 +1,8 @@
 """Rollout logic: waves, health gates, deferral, abort, rollback, pause and resume."""
 
 import datetime
+import json
+import types
 
 import pytest
 import yaml
@@ -12,6 +14,8 @@ from edge.fleet.commands.session import open_fleet
 from edge.fleet.gate import HealthGate
 from edge.fleet.rollout import Rollout
 from edge.fleet.rollout.state import begin
+from edge.status._conformance import as_document
+from edge.status.selftest import Check
 from fl.errors import BusyError, UnreachableError
 from tests.support.fleet import made
 from tests.support.fleet.fake_hosts import FakeHosts
@@ -450,3 +454,59 @@ def test_no_token_is_issued_while_revocations_cannot_be_checked(fleet):
     session, centre = fleet(), Silent()
     state = roll(session, FakeHosts(session, {"s0": {"enrolled": False}}), centre)
     assert (state.status, centre.tokens) == ("paused", [])
+
+
+def report(*checks):
+    return json.dumps(as_document([Check("task", "ok", "it replied"), *checks]))
+
+
+def test_a_failed_conformance_check_makes_the_site_unhealthy_without_a_second_attempt(fleet):
+    session = fleet(rollback="none")
+    hosts = FakeHosts(session, {"s1": {"outputs": [report(Check("dataset a", "failed", "denied", "chmod it"))]}})
+    state = roll(session, hosts)
+    assert state.of("unhealthy") == ["s1"]
+    assert "dataset a: failed: denied; fix: chmod it" in state.reason
+    assert order(hosts, "conformance") == ["s0", "s1"]
+
+
+def test_each_site_is_tested_once_and_its_warnings_are_printed_and_saved(fleet):
+    session = fleet(soak_s=0.05)
+    checks = [Check("network policy", "warning", "not enforced", "load ip_set"), Check("gpu", "skipped", "busy")]
+    hosts = FakeHosts(session, {"s1": {"outputs": [report(*checks)]}})
+    state = begin(session.fleet, session.wanted, force=False)
+    printed = []
+    Rollout(session.fleet, session.wanted, state, session.store, hosts, Centre(), say=printed.append).run()
+    assert state.counts() == {"done": 8}
+    assert order(hosts, "conformance") == list(SITES)
+    for line in ("network policy: warning: not enforced; fix: load ip_set", "gpu: not checked: busy"):
+        assert f"s1: {line}" in printed
+        assert line in session.store.load().sites["s1"].reason
+
+
+@pytest.mark.parametrize(
+    ("nature", "gate_s", "status"),
+    [
+        ({"outputs": ["error dialing backend"]}, 600, "done"),
+        ({"outputs": ["error dialing backend"] * 1000}, 0.05, "unhealthy"),
+        ({"outputs": ["Error from server (Forbidden): pods/exec"] * 1000}, 0.05, "done"),
+        ({"unreachable": {"conformance"}}, 600, "deferred"),
+        ({"fails": {"conformance": "the task image cannot compute on the GPU"}}, 600, "unhealthy"),
+    ],
+)
+def test_a_conformance_test_without_a_result_is_judged_by_its_cause(fleet, nature, gate_s, status):
+    session = fleet(rollback="none", gate_s=gate_s)
+    assert roll(session, FakeHosts(session, {"s1": nature})).sites["s1"].status == status
+
+
+def test_a_slow_conformance_test_does_not_use_up_another_sites_time(fleet, monkeypatch):
+    clock = types.SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s, sleep=lambda seconds: None)
+    monkeypatch.setattr(machine, "time", clock)
+
+    class SlowHosts(FakeHosts):
+        def conformance(self, name):
+            clock.now_s += 500
+            self.natures = {}
+            return super().conformance(name)
+
+    session = fleet(gate_s=60)
+    assert roll(session, SlowHosts(session, {"s1": {"sick": "ContainerCreating"}})).counts() == {"done": 8}

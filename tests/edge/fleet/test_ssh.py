@@ -172,6 +172,15 @@ def test_apply_and_remove_say_where_they_keep_an_owners_file(fleet):
         assert host.file(copy).read_text() == f"# before {words[0]}\n"
 
 
+def test_a_failed_conformance_check_stops_the_rollout_with_its_cause_and_fix(fleet):
+    it = fleet(1)
+    it.hosts[0].nature(checks=[{"name": "task", "status": "failed", "detail": "it was killed", "fix": "add memory"}])
+    done = it.fl("apply", "fleet.yaml")
+    assert done.returncode == 1
+    assert "not healthy: conformance test: task: failed: it was killed; fix: add memory" in done.stderr
+    assert it.state()["status"] == "rolled back"
+
+
 def test_a_bad_release_stops_at_the_canary_and_is_rolled_back(fleet):
     it = fleet(2)
     canary, other = it.hosts

@@ -16,7 +16,7 @@ discard errors. If the directory ``DOUBLES_PARSERS`` has the real ctr, kubectl o
 A host is configured in ``nature.json``: ``internet``, ``gpus``, ``driver``, ``knows_nvidia`` (a containerd that
 is not the fleet's), ``approval``, ``sick``, ``helm_s``, ``helm_fails``, ``capability``, ``cuda_error``,
 ``storage_class`` (the default one of an existing cluster), ``checks`` (the conformance test's results), ``old_image``
-(one without that test), ``exec_error``, ``start_fails``. All calls are recorded in ``log``.
+(one without that test), ``start_fails``. All calls are recorded in ``log``.
 ``DOUBLES_ROOT`` is the host's root, if that is a folder.
 """
 
@@ -75,7 +75,7 @@ GRAMMAR = {
         "rollback": "NAME REVISION --wait --timeout= --history-max=",
         "uninstall": "NAME --wait --timeout=",
     },
-    "fl": {"site conformance": "--json --timeout= --no-gpu"},
+    "fl": {"site conformance": "--json --home= --timeout= --no-gpu"},
     "journalctl": {"": "-u= -n= --no-pager"},
 }
 """The operands and flags of each command. A flag that ends in ``=`` takes a value, and ``--`` takes the rest."""
@@ -489,16 +489,14 @@ def conformance(state, target, flags):
     if (target, flags.get("-c"), program) != ("deployment.apps/fl-site", "site", "fl"):
         raise UsageError("unknown pod, container or program")
     parse("fl", words)
-    if nature("exec_error"):
-        return fail(nature("exec_error"))
     if nature("old_image"):
-        return fail("fl: error: no such command 'conformance'\ncommand terminated with exit code 2", 2)
+        print(json.dumps({"class": "InputError", "error": "no such command 'conformance'", "hint": None}, indent=2))
+        return fail("command terminated with exit code 2", 2)
     state["conformance"] = words
     checks = nature("checks", [{"name": "task", "status": "ok", "detail": "", "fix": "", "values": {}}])
-    print(json.dumps(checks, indent=2))
-    if any(check["status"] == "failed" for check in checks):
-        return fail("fl: error: a check failed\ncommand terminated with exit code 1")
-    return 0
+    has_passed = all(check["status"] != "failed" for check in checks)
+    print(json.dumps({"ok": has_passed, "checks": checks}, indent=2))
+    return 0 if has_passed else fail("command terminated with exit code 1")
 
 
 def storage_classes(state):

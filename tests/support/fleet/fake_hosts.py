@@ -1,5 +1,8 @@
 """Fake hosts for testing rollout logic. Each site is a few facts from which all results are derived."""
 
+import dataclasses
+
+from edge.fleet import _conformance
 from edge.fleet.connections import Answer
 
 
@@ -10,7 +13,7 @@ class FakeHosts:
         session: The fleet.
         natures: Of sites that are not just fine, by name: ``unreachable`` (a set of steps), ``fails`` (error by step),
             ``sick`` (what is wrong with its pods), ``gpus`` (that pods are offered), ``restarts``, ``enrolled``,
-            ``runs`` (digest before the rollout).
+            ``runs`` (digest before the rollout), ``outputs`` (of the first attempts at the conformance test).
     """
 
     def __init__(self, session, natures=None):
@@ -71,6 +74,11 @@ class FakeHosts:
         own = {"JoiningKeys(x)": self.nature(name).get("keys", "ab12")} if joining else {}
         nodes = {"Nodes(x)": [{"gpus": nature["gpus"]}]} if "gpus" in nature else {}
         return {"Pods(x)": [pod], key: {"revisions": [revision]}, **own, **nodes}
+
+    def conformance(self, name):
+        outputs = self.nature(name).get("outputs")
+        output = outputs.pop(0) if outputs else '{"ok": true, "checks": [{"name": "task", "status": "ok"}]}'
+        return dataclasses.asdict(_conformance.read_verdict([output], []))
 
     def enrolled(self, name):
         return {"changed": []}

@@ -73,6 +73,8 @@ class FakeSite:
     def ask(self, line):
         """What is printed by a command that changes nothing."""
         state = self.state
+        if "fl site conformance" in line:
+            return [json.dumps({"ok": True, "checks": [{"name": "task", "status": "ok"}]})]
         if "/etc/os-release" in line:
             return OS.split("\n")
         if line.startswith("stat -fc"):
