@@ -51,7 +51,7 @@ def check_driver(oldest: str, min_capability: str = "") -> None:
     found = read_fact(NvidiaGpus)
     if not found.devices:
         hint = f"install NVIDIA's driver {oldest} or newer, or set gpu: {{count: 0}}"
-        hint += ", with values.gpu.count if the GPUs are in this server's K3s agents"
+        hint += ", with values.gpu.count if the GPUs are in K3s agents"
         raise FactError(f"no GPU detected: {found.problem}; {hint}")
     driver, capabilities = found.devices[0].driver, [device.compute_capability for device in found.devices]
     if problem := nvidia.incompatibility(driver, capabilities, min_driver=oldest, min_capability=min_capability):
