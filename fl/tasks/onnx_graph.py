@@ -16,6 +16,7 @@ import numpy.typing as npt
 import onnx
 import torch
 from onnx import inliner
+from packaging.version import Version
 from torch import Tensor, nn
 
 from fl.errors import TaskError
@@ -125,9 +126,12 @@ def _export(module: nn.Module, tensors: list[Tensor], axes: list[Sequence[int]])
     shapes = [dict.fromkeys(its, torch.export.Dim.DYNAMIC) for its in axes]
     try:
         with _quiet():
-            program = torch.onnx.export(
-                module, (tensors,), dynamic_shapes=(shapes,), opset_version=OPSET, verbose=False
-            )
+            if Version(torch.__version__).release < (2, 9):
+                program = _export_with_older_torch(module, tensors, shapes)
+            else:
+                program = torch.onnx.export(
+                    module, (tensors,), dynamic_shapes=(shapes,), opset_version=OPSET, verbose=False
+                )
     except torch.onnx.OnnxExporterError as err:
         cause = str(err.__cause__ or err).strip().partition("\n")[0][:300]
         raise TaskError(
@@ -137,6 +141,35 @@ def _export(module: nn.Module, tensors: list[Tensor], axes: list[Sequence[int]])
     assert program is not None
     model: onnx.ModelProto = program.model_proto
     return model
+
+
+def _export_with_older_torch(
+    module: nn.Module, tensors: list[Tensor], shapes: list[dict[int, Any]]
+) -> torch.onnx.ONNXProgram | None:
+    """Take the exporter's steps separately, because it would change the opset before it has inlined its functions."""
+    from onnxscript import version_converter
+
+    with contextlib.ExitStack() as stack:
+        # PyTorch 2.6 cannot multiply an input of dynamic shape by a frozen matrix, as in Llama's linear layers.
+        for parameter in module.parameters():
+            if parameter.is_floating_point() and not parameter.requires_grad:
+                parameter.requires_grad_(True)
+                stack.callback(parameter.requires_grad_, False)
+        program = torch.onnx.export(_capture(module, tensors, shapes), dynamo=True, optimize=True, verbose=False)
+    if program is not None:
+        version_converter.convert_version(program.model, OPSET, fallback=True)
+    return program
+
+
+def _capture(module: nn.Module, tensors: list[Tensor], shapes: list[dict[int, Any]]) -> torch.export.ExportedProgram:
+    """Run ``torch.export`` for an older exporter, which would fall back to a trace that freezes branches on values."""
+    errors = []
+    for strict in (False, True):
+        try:
+            return torch.export.export(module, (tensors,), dynamic_shapes=(shapes,), strict=strict)
+        except Exception as err:  # its errors have no common base class
+            errors.append(err)
+    raise torch.onnx.OnnxExporterError from errors[0]
 
 
 def _strip(message: Any) -> None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import torch
 from torch.optim.adam import adam
+from torch.optim.adamw import adamw
 from torch.optim.sgd import sgd
 
 if TYPE_CHECKING:
@@ -95,8 +96,8 @@ class Adam(SGD):
             if parameter not in self._states:
                 self._states[parameter] = torch.zeros_like(parameter), torch.zeros_like(parameter), torch.tensor(0.0)
         means, squares, taken = ([self._states[parameter][part] for parameter in parameters] for part in range(3))
-        adam(
+        update = adamw if config.optimiser == "adamw" else adam
+        update(
             parameters, gradients, means, squares, [], taken, lr=config.learning_rate, weight_decay=config.weight_decay,
-            decoupled_weight_decay=config.optimiser == "adamw", beta1=BETA_1, beta2=BETA_2, eps=EPSILON, amsgrad=False,
-            maximize=False,
+            beta1=BETA_1, beta2=BETA_2, eps=EPSILON, amsgrad=False, maximize=False,
         )  # fmt: skip
