@@ -30,7 +30,6 @@ from prometheus_client.core import (
 from prometheus_client.core import (
     Metric as Family,
 )
-from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from sqlalchemy import case, func, select
 from sqlalchemy.orm import Session
 
@@ -81,7 +80,7 @@ def install(app: FastAPI) -> None:
 
     def metrics(request: Request) -> Response:
         _check(request, secret)
-        return Response(generate_latest(registry), media_type=CONTENT_TYPE_PLAIN_0_0_4)
+        return Response(generate_latest(registry), media_type="text/plain; version=0.0.4; charset=utf-8")
 
     app.add_api_route("/metrics", metrics, include_in_schema=False)
 

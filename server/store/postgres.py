@@ -8,8 +8,10 @@ Connections keep no session state and send no ``options``, so they work through 
 
 from __future__ import annotations
 
+import selectors
 import threading
 import time
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 import psycopg
@@ -38,20 +40,26 @@ class Connection(psycopg.Connection[Any]):
     def wait(self, gen: PQGen[T], *args: Any, **kwargs: Any) -> T:
         """Run an operation. All I/O of an open connection passes through this method (psycopg 3.2 and 3.3)."""
         try:
-            return super().wait(_with_deadline(gen, self.deadline_s), *args, **kwargs)
+            return super().wait(_with_deadline(gen, self.deadline_s, self._is_ready), *args, **kwargs)
         except TimeoutError as err:
             self.pgconn.finish()  # SQLAlchemy then discards all connections in the pool
             raise psycopg.OperationalError(f"no response within {self.deadline_s:g} s") from err
 
+    def _is_ready(self, events: int) -> bool:
+        """Ask the socket itself, because early releases of psycopg 3.2 report an expired interval as readiness."""
+        with selectors.PollSelector() as selector:
+            selector.register(self.pgconn.socket, events)
+            return bool(selector.select(timeout=0))
 
-def _with_deadline(operation: PQGen[T], deadline_s: float) -> PQGen[T]:
+
+def _with_deadline(operation: PQGen[T], deadline_s: float, is_ready: Callable[[int], bool]) -> PQGen[T]:
     """Wrap an operation, which psycopg resumes with the socket's readiness, or with 0 after each polling interval."""
     active_at = time.monotonic()
     try:
         wanted = next(operation)
         while True:
             ready = yield wanted
-            if ready:
+            if ready and is_ready(wanted):
                 active_at = time.monotonic()
             elif time.monotonic() - active_at > deadline_s:
                 raise TimeoutError

@@ -139,7 +139,7 @@ def model(task: Options) -> Adapted:
         r=task.rank,
         lora_alpha=task.alpha or 2 * task.rank,
         target_modules=_targets(task, base),
-        modules_to_save=heads or None,
+        modules_to_save=list(heads) or None,  # a copy, because peft 0.18 appends to it
         fan_in_fan_out=any(isinstance(module, Conv1D) for module in base.modules()),
     )
     adapted = peft.get_peft_model(base, config)
