@@ -6,6 +6,7 @@ import re
 import numpy as np
 import pytest
 from PIL import Image
+from PIL.TiffImagePlugin import AppendingTiffWriter
 
 from fl import cli
 from fl.data import data_warnings
@@ -253,9 +254,14 @@ def test_further_pages_warn_until_the_run_file_chooses(tmp_path, name):
 
 def test_previews_are_not_pages(tmp_path):
     preview = Image.new("L", (4, 4))
-    preview.encoderinfo = {"tiffinfo": {254: 1}}
     (tmp_path / "ill").mkdir()
-    Image.new("L", (8, 8), 9).save(tmp_path / "ill" / "a.tif", save_all=True, append_images=[preview])
+    # With append_images, Pillow 10 gives every page the same tags.
+    with (tmp_path / "ill" / "a.tif").open("w+b") as file, AppendingTiffWriter(file) as tiff:
+        for page, tags in ((Image.new("L", (8, 8), 9), {}), (preview, {254: 1})):
+            page.save(tiff, "TIFF", tiffinfo=tags)
+            tiff.newFrame()
+    with Image.open(tmp_path / "ill" / "a.tif") as written:
+        assert written.n_frames == 2
     Image.new("L", (8, 8), 9).save(tmp_path / "ill" / "b.jpg", "MPO", save_all=True, append_images=[preview])
     assert warned(tmp_path) == []
     assert images(frames="all").labels(tmp_path).tolist() == [0, 0]
