@@ -19,7 +19,7 @@ ON_VM = {
 
 @contextlib.contextmanager
 def cluster(index, *images):
-    """Yield a new cluster with these images. ``FEDFLEET_KEEP_CLUSTER=1`` leaves it running for inspection."""
+    """Yield a new cluster with these images."""
     _require_closed()
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     _script(index, "down.sh")
@@ -28,8 +28,7 @@ def cluster(index, *images):
         _script(index, "images.sh", *images)
         yield Kube(index)
     finally:
-        if not os.environ.get("FEDFLEET_KEEP_CLUSTER"):
-            _script(index, "down.sh")
+        _script(index, "down.sh")
 
 
 def add_vm(kube, *images):

@@ -142,7 +142,7 @@ class CentreRelease(Release):
     def add_researcher(self, name):
         """Create a user who may submit code but is no admin, and return their laptop."""
         self.fl("server", "user", "add", name, "--role", "operator", "--out", f"/tmp/{name}.token")
-        self.fl("server", "user", "grant", name, "submit-code")
+        self.fl("server", "user", "role", name, "--grant", "submit-code")
         laptop = Laptop(
             self.directory / name,
             FEDFLEET_SERVER=f"https://{self.control_address()}:{CONTROL_PORT}",
