@@ -8,7 +8,7 @@ from tests.support import charts
 from tests.support.cluster.built import image
 from tests.support.cluster.closed_network import ON_VM
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.cluster, pytest.mark.extended("kernel"), pytest.mark.timeout(2400)]
 
 NAMESPACE = "default"
 DESCRIBE_CONTAINER = """

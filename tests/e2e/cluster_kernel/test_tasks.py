@@ -10,7 +10,7 @@ from tests.support.cluster.closed_network import ON_VM, VM_NODE
 from tests.support.cluster.k3s_addons import NODE
 from tests.support.cluster.releases import CentreRelease, SiteRelease, image_values
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.extended("kernel"), pytest.mark.timeout(3600)]
 
 APP_DIRECTORY = "/tmp/probe"
 PYPROJECT = """

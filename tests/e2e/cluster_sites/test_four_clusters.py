@@ -15,7 +15,7 @@ from tests.e2e.cluster_sites import heart_tables, heart_task
 from tests.support.cluster import closed_network, k3s_addons, network_policies
 from tests.support.cluster.releases import CONTROL_PORT, GATEWAY_PORT, CentreRelease, SiteRelease, image_values
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.extended("sites"), pytest.mark.timeout(3600)]
 
 GPU_SITE = "cleveland"
 CPU_SITE = "hungarian"
