@@ -163,12 +163,16 @@ def _export_with_older_torch(
 
 def _capture(module: nn.Module, tensors: list[Tensor], shapes: list[dict[int, Any]]) -> torch.export.ExportedProgram:
     """Run ``torch.export`` for an older exporter, which would fall back to a trace that freezes branches on values."""
+    hooks = nn.modules.module._global_buffer_registration_hooks
+    earlier_hooks = set(hooks)
     errors = []
     for strict in (False, True):
         try:
             return torch.export.export(module, (tensors,), dynamic_shapes=(shapes,), strict=strict)
         except Exception as err:  # its errors have no common base class
             errors.append(err)
+            for leaked in hooks.keys() - earlier_hooks:  # it would turn off the simulator's vectorised engine
+                del hooks[leaked]
     raise torch.onnx.OnnxExporterError from errors[0]
 
 

@@ -106,6 +106,7 @@ def run_tests(options):
     tests = dict.fromkeys(test for group in load_groups() for test in group["tests"])
     report = ENVIRONMENT / "report.xml"
     argv = [PYTHON, "-m", "pytest", "-q", "-rfEs", "-p", "no:cacheprovider", f"--junitxml={report}", *tests, *options]
+    argv += [f"--deselect={test}" for group in load_groups() for test in group.get("deselect", ())]
     environment = os.environ | {
         "PATH": f"{PYTHON.parent}:{os.environ['PATH']}",
         "ORT_DISABLE_TELEMETRY": "1",
