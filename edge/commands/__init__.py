@@ -5,6 +5,7 @@ from __future__ import annotations
 import typer
 
 from edge.commands import (
+    _conformance,
     dataset_commands,
     egress_commands,
     model_commands,
@@ -24,7 +25,7 @@ def site() -> None:
     """Run a site, and control what leaves it."""
 
 
-for _command in (site_commands.run, site_commands.status, site_commands.selftest, site_commands.conformance):
+for _command in (site_commands.run, site_commands.status, site_commands.selftest, _conformance.conformance):
     app.command()(_command)
 app.add_typer(policy_commands.policy, name="policy")
 app.add_typer(dataset_commands.app, name="dataset")

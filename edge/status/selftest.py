@@ -166,11 +166,11 @@ def _cuda_checks(build: TorchBuild, gpus: Sequence[Mapping[str, Any]]) -> Iterat
 
 
 def _outer_product_check(device: str) -> Check:
-    from fl.tasks.trainer import selftest
+    from fl.tasks.trainer import _hardware
 
     name = "outer product"
     try:
-        selftest.run_outer_product(device)
+        _hardware.run_outer_product(device)
     except Exception as err:  # Triton and the compiler that it calls raise errors of many classes
         fix = "set TORCH_DISABLE_NATIVE_JIT=1 in the task image or the chart's tasks.env, or install a C compiler"
         return Check(name, "failed", _first_line(err), fix)

@@ -54,7 +54,7 @@ class ProcessTarget:
         def give_way() -> None:
             beat()
             if _conformance.is_short_of_memory(self._home):
-                raise NoReplyError(_conformance.NO_MEMORY, _conformance.TRY_WHEN_IDLE, is_failure=False)
+                raise NoReplyError(_conformance.NO_MEMORY, _conformance.TRY_WHEN_IDLE, status="skipped")
 
         content, digest = task.bundle()
         app = clientapp.unpack(content, digest, received.parent)

@@ -6,7 +6,7 @@ import dataclasses
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
 
 from edge import datasets
 from edge.home import Home
@@ -16,7 +16,7 @@ from edge.runner.outcome import Outcome
 from edge.status import _conformance
 from edge.status._conformance import TRY_WHEN_IDLE
 from edge.status.selftest import Check
-from fl.errors import FLError
+from fl.errors import FLError, RefusedError
 from fl.system._formatting import one_line
 
 OVERRUN_S = 5.0
@@ -30,14 +30,14 @@ RAISE_TIMEOUT = "run fl site conformance with a higher --timeout"
 class NoReplyError(Exception):
     """A task has failed, or has given way to other work."""
 
-    def __init__(self, cause: str, fix: str, *, is_failure: bool) -> None:
+    def __init__(self, cause: str, fix: str, *, status: Literal["failed", "warning", "skipped"]) -> None:
         super().__init__(one_line(cause, MAX_DETAIL_CHARS))
         self.fix = fix
-        self.is_failure = is_failure
+        self.status = status
 
     def as_check(self, name: str) -> Check:
         """Return the result of the check that needed the task."""
-        return Check(name, "failed" if self.is_failure else "skipped", str(self), self.fix)
+        return Check(name, self.status, str(self), self.fix)
 
 
 class Target(Protocol):
@@ -58,7 +58,7 @@ class Target(Protocol):
         """Return what to do about the failure of the last task."""
 
     def network_checks(self) -> list[Check]:
-        """Return what the last task's pod found out about its isolation."""
+        """Return what the tasks' pods found out about their isolation."""
 
 
 class Conformance:
@@ -75,11 +75,15 @@ class Conformance:
         self._target = target
         self._deadline = time.monotonic() + timeout_s
         self._last_task_s = 0.0
+        self._findings: dict[tuple[Path | None, bool], dict[str, Any]] = {}
+        """The replies so far, by the task's dataset and whether it had the GPU."""
 
     def run(self, *, checks_gpu: bool) -> Iterator[Check]:
         """Yield the result of each check. Nothing can be checked if the first task does not reply."""
         questions, refusals = self._dataset_questions()
         first_question = next(iter(questions.values()), Question())
+        if len(questions) > 1:  # one mount that fails must not hide the others
+            first_question = Question(mounts_data=False)
         must_save_memory = self._target.shares_memory and _conformance.is_busy(self._home)
         trains_on_cpu = not (self._target.has_gpu or must_save_memory)
         try:
@@ -88,19 +92,22 @@ class Conformance:
             yield err.as_check("task")
             return
         yield Check("task", "ok", f"a task started and replied within {self._last_task_s:.1f} s")
-        yield from self._target.network_checks()
         if findings.get("training"):
             yield _summarise_training("training", findings["training"])
         if self._target.has_gpu and checks_gpu:
-            yield self._check_gpu(first_question.mount)
+            yield self._check_gpu(first_question)
         yield from refusals
+        # A pod without the GPU may run on another node than real tasks, so it is only the fallback.
+        uses_gpu = (first_question.path, True) in self._findings
         for name, question in questions.items():
+            reply = self._findings.get((question.path, uses_gpu))
             try:
-                reply = findings if question == first_question else self._ask(question)
+                reply = reply or self._ask(dataclasses.replace(question, uses_gpu=uses_gpu))
             except NoReplyError as err:
                 yield err.as_check(name)
             else:
                 yield _describe_dataset(name, question, reply["dataset"])
+        yield from self._target.network_checks()
 
     def _dataset_questions(self) -> tuple[dict[str, Question], list[Check]]:
         """Return a question for each dataset by the name of its check, and the results for those that are refused."""
@@ -108,8 +115,10 @@ class Conformance:
         fix = "fl site dataset check"
         try:
             offered = datasets.offered(self._home, site)
-        except FLError as err:  # a new site may still wait for its owner's signature
+        except RefusedError as err:  # a new site may still wait for its owner's signature
             return {}, [Check("datasets", "warning", err.message, fix)]
+        except FLError as err:
+            return {}, [Check("datasets", "failed", err.message, fix)]
         questions = {}
         refusals = []
         for name, dataset in offered.items():
@@ -125,8 +134,8 @@ class Conformance:
                 questions[f"dataset {name}"] = Question(path=dataset.path, mount=mount)
         return questions, refusals
 
-    def _check_gpu(self, mount: Path | None) -> Check:
-        question = Question(mount=mount, trains=True, uses_gpu=True, requires_gpu=self._target.requires_gpu)
+    def _check_gpu(self, question: Question) -> Check:
+        question = dataclasses.replace(question, trains=True, uses_gpu=True, requires_gpu=self._target.requires_gpu)
         try:
             results = self._ask(question)["training"]
         except NoReplyError as err:
@@ -146,14 +155,14 @@ class Conformance:
 
         def beat() -> None:
             if question.uses_gpu and _conformance.is_busy(self._home):
-                raise NoReplyError("the GPU is busy with a run", TRY_WHEN_IDLE, is_failure=False)
+                raise NoReplyError("the GPU is busy with a run", TRY_WHEN_IDLE, status="skipped")
             if time.monotonic() > self._deadline + OVERRUN_S:
-                raise NoReplyError("the task did not reply in time", RAISE_TIMEOUT, is_failure=True)
+                raise NoReplyError("the task did not reply in time", RAISE_TIMEOUT, status="failed")
 
         began = time.monotonic()
         within_s = self._deadline - began
         if within_s <= self._last_task_s:
-            raise NoReplyError("no time was left for it", RAISE_TIMEOUT, is_failure=False)
+            raise NoReplyError("no time was left for it", RAISE_TIMEOUT, status="skipped")
         beat()
         work = _conformance.work_directory(self._home)
         received = work / "received.parcel"
@@ -167,8 +176,10 @@ class Conformance:
             fix = self._target.suggest_fix()
             if time.monotonic() > self._deadline:
                 fix += f"; if it is only slow, {RAISE_TIMEOUT}"
-            raise NoReplyError(cause, fix, is_failure=True)
-        return task.read_findings(answered)
+            raise NoReplyError(cause, fix, status="failed")
+        findings = task.read_findings(answered)
+        self._findings[question.path, question.uses_gpu] = findings
+        return findings
 
 
 def _summarise_training(name: str, results: Sequence[Mapping[str, Any]]) -> Check:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import re
 import select
 import socket
 import socketserver
@@ -77,6 +78,7 @@ class PodTarget:
         self._client = client
         self._executor: PodExecutor
         self._is_isolated: bool | None = None
+        self._sees_gpu = False
         self.has_gpu = config.has_gpu
         self.requires_gpu = config.has_gpu
 
@@ -89,6 +91,8 @@ class PodTarget:
             self._check_devices()
         elif config.has_gpu:
             config = dataclasses.replace(config.without_gpu(), runtime_class="")
+        if not question.mounts_data:
+            config = dataclasses.replace(config, volumes=(), mounts={})
         config = dataclasses.replace(
             config,
             idle_s=0.0,
@@ -112,15 +116,17 @@ class PodTarget:
             return self._executor.run(app, received, answered, beat=give_way, dataset_path=question.mount)
         finally:
             self._executor.settle()
-            self._is_isolated = self._executor.is_isolated
+            if self._is_isolated is not False:  # one open pod counts, because nodes can differ
+                self._is_isolated = self._executor.is_isolated
 
     def _check_devices(self) -> None:
         """Tell a missing GPU from a busy one, which the scheduler describes in the same words."""
         with contextlib.suppress(FLError):
             devices = DeviceWatch(self._cluster, self._config, self._home, lambda _: None).found()
+            self._sees_gpu = devices.offered is not None and bool(devices.wanted)
             if devices.problem:
                 fix = "install the GPU's device plugin, or correct the chart's gpu.count and gpu.resourceName"
-                raise NoReplyError(f"the cluster lacks {devices.problem}", fix, is_failure=True)
+                raise NoReplyError(f"the cluster lacks {devices.problem}", fix, status="failed")
 
     def _give_way(self, question: task.Question, waited_s: float) -> None:
         has_hung_up, _, _ = select.select([self._client], [], [], 0)
@@ -129,15 +135,28 @@ class PodTarget:
         runner_problem = self._runner_executor.problem
         if runner_problem and runner_problem.lacks_room and _conformance.is_busy(self._home):
             cause = f"a run's task waits for room in the cluster: {runner_problem.detail or runner_problem.summary}"
-            raise NoReplyError(cause, TRY_WHEN_IDLE, is_failure=False)
+            raise NoReplyError(cause, TRY_WHEN_IDLE, status="skipped")
         problem = self._executor.problem
         if problem is None or not problem.lacks_room or waited_s < ROOM_WITHIN_S:
             return
         obstacle = problem.detail or problem.summary
-        if question.uses_gpu:  # the same pod without a GPU has run
-            raise NoReplyError(f"the GPU is busy: {obstacle}", TRY_WHEN_IDLE, is_failure=False)
         if self._runner_executor.has_pod:
-            raise NoReplyError(f"there is no room beside a run's pod: {obstacle}", TRY_WHEN_IDLE, is_failure=False)
+            raise NoReplyError(f"there is no room beside a run's pod: {obstacle}", TRY_WHEN_IDLE, status="skipped")
+        if question.uses_gpu:  # the same pod without a GPU has run
+            raise self._explain_unavailable_gpu(obstacle)
+
+    def _explain_unavailable_gpu(self, obstacle: str) -> NoReplyError:
+        """Interpret the message of the scheduler or of a ResourceQuota (Kubernetes 1.34)."""
+        is_quota_used = re.search(r"used: .*=[1-9].*limited: ", obstacle) is not None
+        is_none_free = "Insufficient " in obstacle or "cannot allocate" in obstacle
+        is_reachable = self._sees_gpu and "taint" not in obstacle and "volume" not in obstacle.lower()
+        if is_quota_used or self._config.queue or (is_none_free and is_reachable):
+            return NoReplyError(f"the GPU is busy: {obstacle}", TRY_WHEN_IDLE, status="skipped")
+        fix = "check the device plugin, and the chart's gpu.tolerations, gpu.nodeSelector, nodeName and tasks.quota"
+        if is_none_free:
+            cause = f"not checked, because the GPU is busy, missing or out of reach: {obstacle}"
+            return NoReplyError(cause, f"unless another workload has it, {fix}", status="warning")
+        return NoReplyError(f"no pod can get the GPU: {obstacle}", fix, status="failed")
 
     def suggest_fix(self) -> str:
         """Return what to do about a task that did not reply."""
@@ -154,11 +173,12 @@ class PodTarget:
         )
 
     def network_checks(self) -> list[Check]:
-        """Return whether the last pod could connect to the port that its NetworkPolicy denies."""
+        """Return whether any pod could connect to the port that its NetworkPolicy denies."""
         name = "network policy"
         is_required = self._config.require_network_policy
         if self._is_isolated:
             return [Check(name, "ok", "a task pod cannot connect to a port that its NetworkPolicy denies")]
         if self._is_isolated is None:
             return [Check(name, "failed" if is_required else "skipped", _isolation.UNKNOWN, _isolation.UNKNOWN_FIX)]
+        _isolation.record(self._home, is_isolated=False)  # a later pod may have withdrawn the warning
         return [Check(name, "failed" if is_required else "warning", _isolation.UNENFORCED, _isolation.FIX)]

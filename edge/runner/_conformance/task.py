@@ -39,6 +39,7 @@ class Question:
     """The dataset whose files it opens."""
     mount: Path | None = None
     """The only data that its pod mounts; ``None`` mounts all volumes."""
+    mounts_data: bool = True
     trains: bool = False
     uses_gpu: bool = False
     requires_gpu: bool = False

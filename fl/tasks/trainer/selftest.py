@@ -78,19 +78,6 @@ def run_kernel(device: str) -> None:
     torch.arange(8, device=device).sum().item()
 
 
-def run_outer_product(device: str) -> None:
-    """Compute a batch of outer products, for which torch 2.13 compiles a Triton kernel at first use.
-
-    Raises:
-        RuntimeError: If the result is wrong. Errors of the compilation propagate.
-    """
-    columns = torch.arange(8.0).reshape(2, 4, 1)
-    rows = torch.arange(6.0).reshape(2, 1, 3)
-    product = torch.bmm(columns.to(device), rows.to(device))
-    if not torch.equal(product.cpu(), columns * rows):
-        raise RuntimeError("an outer product differs from the CPU's")
-
-
 def step_errors(device: Any) -> dict[str, float]:
     """Return the relative L2 error of one training step in each precision that tasks use on a device by default.
 

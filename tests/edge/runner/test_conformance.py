@@ -102,6 +102,10 @@ def conformance(capsys):
     return run
 
 
+def has_gpu(pod):
+    return "nvidia.com/gpu" in pod["spec"]["containers"][0]["resources"]["limits"]
+
+
 def statuses(checks):
     return {name: check["status"] for name, check in checks.items()}
 
@@ -182,7 +186,7 @@ def test_each_dataset_gets_the_pod_of_a_real_task_beside_a_running_one(pod_site,
     declare(site, data, "default", "scans")
     with running_task(site, tmp_path / "gate"):
         checks = conformance(site)
-        real, default, scans = pods.created
+        real, _, default, scans = pods.created
         assert list(pods.pods) == [real["metadata"]["name"]]
     expected = {"task": "ok", "network policy": "ok", "dataset default": "failed", "dataset scans": "ok"}
     assert statuses(checks) == expected
@@ -222,8 +226,30 @@ def test_a_missing_gpu_fails_and_one_that_others_hold_is_not_checked(pod_site, p
     missing = conformance(site)["gpu"]
     assert (missing["status"], "device plugin" in missing["fix"]) == ("failed", True)
     pods.nodes = [{"status": {"allocatable": {"nvidia.com/gpu": "1"}}}]
-    pods.refusal = lambda pod: "exceeded quota" if "nvidia.com/gpu" in json.dumps(pod) else ""
-    assert statuses(conformance(site)) == {"task": "ok", "network policy": "ok", "gpu": "skipped"}
+    for amount, expected in ((1, "skipped"), (0, "failed")):
+        message = f"exceeded quota: a, requested: gpu=1, used: gpu={amount}, limited: gpu={amount}"
+        pods.refusal = lambda pod, message=message: message if has_gpu(pod) else ""
+        assert statuses(conformance(site)) == {"task": "ok", "network policy": "ok", "gpu": expected}
+
+
+def test_isolation_and_datasets_are_judged_on_the_node_with_the_gpu(pod_site, pods, conformance, tmp_path):
+    def place(pod):
+        pods.is_enforcing = not has_gpu(pod)
+        return "its volume is on another node" if '"subPath": "empty"' in json.dumps(pod) else ""
+
+    data = tmp_path / "data"
+    site = pod_site(volumes=[{"name": "data", "emptyDir": {}}], mounts={"data": str(data)}, **GPU)
+    declare(site, data, "empty", "scans")
+    pods.nodes = [{"status": {"allocatable": {"nvidia.com/gpu": "1"}}}]
+    pods.refusal = place
+    assert statuses(conformance(site)) == {
+        "task": "ok",
+        "gpu": "failed",
+        "dataset empty": "failed",
+        "dataset scans": "ok",
+        "network policy": "warning",
+    }
+    assert [has_gpu(pod) for pod in pods.created] == [False, True, True]
 
 
 def test_the_test_gives_up_its_pod_for_a_real_task_that_has_no_room(pod_site, pods, conformance):
