@@ -8,6 +8,7 @@ from pathlib import PurePosixPath
 from edge.fleet.config.site_config import Site
 from edge.fleet.desired_state import DesiredState
 from edge.fleet.distros import k3s, microk8s
+from edge.fleet.facts._claims import ForeignClaims
 from edge.fleet.facts._directories import Entries
 from edge.fleet.facts.cluster import K3sState, SnapState
 from edge.fleet.facts.release import InstalledParts
@@ -20,10 +21,10 @@ PREFERRED_LAUNCH_CONFIGURATIONS = ("/etc/microk8s.yaml", "/root/snap/microk8s/co
 """MicroK8s reads the first launch configuration that exists, and these precede the fleet's (snap/hooks/install)."""
 
 _VOLUMES = {
-    "k3s": ("/var/lib/rancher/k3s", "storage", "pvc-*_{namespace}_*"),
-    "microk8s": ("/var/snap/microk8s", "common/default-storage", "{namespace}-*-pvc-*"),
+    "k3s": ("/var/lib/rancher/k3s", "storage", "pvc-*_{namespace}_{claim}"),
+    "microk8s": ("/var/snap/microk8s", "common/default-storage", "{namespace}-{claim}-pvc-*"),
 }
-"""The directory that uninstalling deletes, its subdirectory with volumes, and the names of a namespace's volumes."""
+"""The directory that uninstalling deletes, its subdirectory with volumes, and the name of a claim's volume."""
 
 
 def check_cluster(desired: DesiredState) -> None:
@@ -45,13 +46,41 @@ def check_volumes(site: Site) -> None:
     for distro in sorted(read_fact(InstalledParts) & _VOLUMES.keys()):
         root, subdirectory, pattern = _VOLUMES[distro]
         names = read_fact(Entries, path=f"{root}/{subdirectory}")
-        expendable = {*fnmatch.filter(names, pattern.format(namespace=site.namespace)), "lost+found"}
+        expendable = {"lost+found"}
+        for claim in _own_claims(site):
+            expendable.update(fnmatch.filter(names, pattern.format(namespace=site.namespace, claim=claim)))
         paths = [f"{root}/{subdirectory}/{name}" for name in names if name not in expendable]
         paths += [mount.path for mount in site.data if PurePosixPath(mount.path).is_relative_to(root)]
         if paths:
             raise FactError(
                 f"removing {distro} would delete {join_names(paths, 3)}: move that data out of {root} first"
             )
+
+
+def check_claims(desired: DesiredState) -> None:
+    """Raise ``FactError`` if deleting the site's namespaces would delete an owner's claim, and with it the data."""
+    values = desired.parsed_values
+    namespaces = [desired.site.namespace]
+    task_namespace = (values.get("tasks") or {}).get("namespace") or {}
+    has_task_pods = (values.get("runner") or {}).get("mode", "pod") == "pod"
+    if has_task_pods and task_namespace.get("create", True):
+        namespaces.append(task_namespace.get("name", "fl-tasks"))
+    release = desired.site.release_name
+    for namespace in namespaces:
+        claims = read_fact(ForeignClaims, kubectl=desired.kubectl, namespace=namespace, release=release).split()
+        if claims:
+            raise FactError(
+                f"removing the namespace {namespace} would delete the owner's PersistentVolumeClaim "
+                f"{join_names(claims, 3)}: save its data, and delete it first"
+            )
+
+
+def _own_claims(site: Site) -> list[str]:
+    """Return the names of the claims for which the chart has volumes provisioned, as its ``fl.fullname`` does."""
+    chart = site.values.get("nameOverride") or "fl-site"
+    name = site.release_name if chart in site.release_name else f"{site.release_name}-{chart}"
+    name = (site.values.get("fullnameOverride") or name[:40]).removesuffix("-")
+    return [f"{name}-home", f"{name}-models"]
 
 
 def _owners_k3s(desired: DesiredState) -> str:

@@ -20,6 +20,7 @@ def remove() -> None:
     site, kubectl = desired.site, desired.kubectl
     _ownership.check_volumes(site)
     if desired.has_release:
+        _ownership.check_claims(desired)
         releases = [(site.release_name, site.namespace)]
         if _has_installed_plugin(desired):
             releases.append((PLUGIN, PLUGIN))

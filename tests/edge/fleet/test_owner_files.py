@@ -174,8 +174,13 @@ def test_a_file_is_not_replaced_if_its_copy_fails(folder):
 @pytest.mark.parametrize(
     ("distro", "volumes", "own", "other"),
     [
-        ("k3s", "/var/lib/rancher/k3s/storage", "pvc-1_fl-system_fl-site", "pvc-2_lab_db"),
-        ("microk8s", "/var/snap/microk8s/common/default-storage", "fl-system-fl-site-pvc-1", "lab-db-pvc-2"),
+        ("k3s", "/var/lib/rancher/k3s/storage", "pvc-1_fl-system_fl-site-home", "pvc-2_fl-system_scans"),
+        (
+            "microk8s",
+            "/var/snap/microk8s/common/default-storage",
+            "fl-system-fl-site-home-pvc-1",
+            "fl-system-lab-db-pvc-2",
+        ),
     ],
 )
 def test_a_cluster_with_another_workloads_volume_is_not_removed(folder, distro, volumes, own, other):
@@ -183,3 +188,13 @@ def test_a_cluster_with_another_workloads_volume_is_not_removed(folder, distro, 
     session = made.sandboxes(folder, {name: {"distro": distro}})
     plant(session.host(name), [f"/var/lib/fedfleet/installed/{distro}", f"{volumes}/{own}/a", f"{volumes}/{other}/a"])
     assert_refused_without_a_change(session, name, "remove", f"would delete {volumes}/{other}:")
+
+
+@pytest.mark.parametrize("namespace", ["fl-system", "fl-tasks"])
+def test_a_namespace_with_an_owners_claim_is_not_removed(folder, namespace):
+    name = f"claim-in-{namespace}"
+    session = made.sandboxes(folder, {name: {}})
+    install_k3s(session.host(name))
+    session.host(name).run("systemctl restart k3s")
+    session.host(name).nature(owners_claims={namespace: ["scans"]})
+    assert_refused_without_a_change(session, name, "remove", "PersistentVolumeClaim scans:")

@@ -457,6 +457,9 @@ def get(state, names, flags):
     match [*names, output]:
         case ["storageclass,pvc", "json"]:
             items(*storage_classes(state))
+        case ["pvc", "name"]:
+            for name in nature("owners_claims", {}).get(flags["-n"], []):
+                print(f"persistentvolumeclaim/{name}")
         case ["deployment", "name"]:
             print("deployment.apps/fl-site" if revisions else "")
         case ["secret", name, "jsonpath"]:
