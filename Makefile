@@ -10,10 +10,10 @@ INSTALLED := .venv/.installed
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo docs test test-all test-cluster times mutants flower lint format types headline benchmarks charts proto constraints clean
+.PHONY: help install demo docs test test-extended test-all test-cluster times mutants flower lint format types headline benchmarks charts proto constraints clean
 
 help:  ## list the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-12s %s\n", $$1, $$2}'
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-14s %s\n", $$1, $$2}'
 
 install: $(INSTALLED)  ## create .venv and install fedfleet with its development dependencies
 
@@ -41,17 +41,20 @@ docs: .venv/.installed-docs  ## build the documentation site in build/site; fail
 	$(BIN)/mkdocs build --strict
 	@echo "==> built; to browse and search it: python3 -m http.server --bind 127.0.0.1 -d build/site"
 
-test: $(INSTALLED)  ## run quick tests of every package, a secure federation, and all new tests
-	$(BIN)/pytest -q -n 2 --part quick $(OPTIONS)
+test: $(INSTALLED)  ## run quick tests of every package, and a secure federation
+	$(BIN)/pytest -q -n 2 --part test @tests/quick.txt $(OPTIONS)
 
-test-all:  ## run every test and check that this machine supports
-	@bash .ci/run
+test-extended:  ## run the tests that CI leaves out, or some parts: make test-extended PARTS="kernel sites"
+	@bash .ci/run install $(or $(PARTS),extended)
+
+test-all:  ## run the required tier, as CI does, and the extended tier
+	@bash .ci/run required extended
 
 test-cluster: $(INSTALLED)  ## run the tests on a real Kubernetes; needs root on Debian 12
 	@bash .ci/cluster
 
-times:  ## run every test, and record its wall and CPU time in tests/times.tsv
-	RECORD_TIMES=1 HYPOTHESIS_PROFILE=fedfleet bash .ci/run install e2e cluster suite
+times:  ## print the durations of the required tier's slowest tests
+	PYTEST_ADDOPTS=--durations=100 HYPOTHESIS_PROFILE=fedfleet bash .ci/run install test suite
 
 mutants: $(INSTALLED)  ## check that the tests catch random faults: make mutants SEED=2 COUNT=30
 	$(BIN)/python -m tests.support.mutation $(if $(SEED),--seed $(SEED)) $(if $(COUNT),--count $(COUNT))

@@ -42,7 +42,9 @@ def main() -> int:
     environment = {**settings_for_uv(listed), **os.environ, "VIRTUAL_ENV": sys.prefix}
     uv = Path(sys.executable).with_name("uv")
     has_uv = not subprocess.run([*PIP, "install", "-q", "--no-compile", "-c", "constraints.txt", "uv"]).returncode
-    if has_uv and not subprocess.run([uv, "pip", "install", *wanted], env=environment).returncode:
+    sys.stdout.write("==> downloading and unpacking the packages, which takes about a minute\n")
+    sys.stdout.flush()
+    if has_uv and not subprocess.run([uv, "pip", "install", "--quiet", *wanted], env=environment).returncode:
         return 0
     sys.stdout.write("==> uv failed; using pip, which takes a few minutes\n")
     sys.stdout.flush()

@@ -63,6 +63,7 @@ def test_example_tables_match_the_output_of_their_script(tmp_path, example, name
     assert filecmp.cmpfiles(EXAMPLES / example, tmp_path, names, shallow=False) == (names, [], [])
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(900)
 @pytest.mark.download
 def test_a_head_learns_on_a_frozen_resnet_also_with_differential_privacy(tmp_path, monkeypatch):

@@ -56,6 +56,7 @@ def test_the_quickstart_simulates_a_run_and_writes_its_report(session):
     assert (session.directory / "runs/quickstart/rounds/0003/model.safetensors").is_file()
 
 
+@pytest.mark.extended
 @pytest.mark.federation
 @pytest.mark.timeout(900)
 def test_tabular_training_analytics_and_the_model_registry_work_as_the_pages_say(session, monkeypatch):
@@ -85,6 +86,7 @@ def collector():
         server.shutdown()
 
 
+@pytest.mark.extended
 @pytest.mark.federation
 @pytest.mark.timeout(600)
 def test_monitoring_sign_in_and_enrolment_work_as_the_pages_say(postgres, collector, session, monkeypatch):

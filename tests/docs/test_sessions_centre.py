@@ -23,6 +23,7 @@ def test_people_sign_in_as_the_page_says(session):
     session.follow("docs/how-to/authentication.md", without=["fl run list"])
 
 
+@pytest.mark.extended
 @pytest.mark.federation
 @pytest.mark.timeout(600)
 def test_a_centre_does_what_its_pages_say(session):

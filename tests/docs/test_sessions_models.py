@@ -67,6 +67,7 @@ def test_a_served_model_is_monitored_and_rolled_back_as_the_page_says(session, m
         assert site.answering() == 1
 
 
+@pytest.mark.extended
 @pytest.mark.federation
 @pytest.mark.timeout(900)
 def test_pipelines_are_applied_and_triggered_as_the_page_says(session):
@@ -80,6 +81,7 @@ def test_pipelines_are_applied_and_triggered_as_the_page_says(session):
     assert session.python(program).strip().isdigit()
 
 
+@pytest.mark.extended
 @pytest.mark.federation
 @pytest.mark.timeout(900)
 def test_a_model_is_released_and_rolled_back_as_the_page_says(session):
@@ -109,6 +111,7 @@ def test_the_lifecycle_tutorial_shows_the_examples_pipeline():
     assert pages.fences(LIFECYCLE, "toml") == [(pages.ROOT / "examples/lifecycle/pipelines/sepsis.toml").read_text()]
 
 
+@pytest.mark.extended
 @pytest.mark.federation
 @pytest.mark.timeout(1200)
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")

@@ -51,6 +51,7 @@ def test_a_policy_allows_what_the_page_says(session):
     session.follow(POLICY, before=before, without=[command for command, _ in steps(TRIAL)])
 
 
+@pytest.mark.extended
 @pytest.mark.federation
 @pytest.mark.timeout(600)
 def test_an_owner_restricts_a_local_site_and_sees_what_left_it(session):

@@ -27,6 +27,7 @@ def test_flower_apps_are_simulated_as_the_page_says(session):
     assert (session.directory / "final_model.pt").is_file()
 
 
+@pytest.mark.extended
 @also_installed
 def test_reports_are_written_as_the_pages_say(session):
     for directory, seed in {"digits": 1, "sweep/one": 1, "sweep/two": 2}.items():
@@ -36,6 +37,7 @@ def test_reports_are_written_as_the_pages_say(session):
         session.follow(page, without=["fl run export"])
 
 
+@pytest.mark.extended
 @pytest.mark.federation
 @pytest.mark.timeout(900)
 def test_a_federation_on_this_computer_does_what_the_tutorials_say(session):

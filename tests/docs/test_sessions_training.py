@@ -24,6 +24,7 @@ OWN_ANALYSIS = "docs/how-to/federated-statistics.md#write-a-custom-analysis"
 OWN_MODEL = "docs/tutorials/bring-your-own-model.md"
 
 
+@pytest.mark.extended
 @only_installed
 def test_models_are_personalised_and_exported_as_the_page_says(session):
     shutil.copytree(pages.ROOT / "examples/personalised", session.directory / "examples/personalised")
@@ -31,6 +32,7 @@ def test_models_are_personalised_and_exported_as_the_page_says(session):
     assert (session.directory / "site-1.onnx").is_file()
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)
 @only_installed
 def test_baselines_are_compared_as_the_page_says(session):
@@ -75,6 +77,7 @@ def test_strategies_compare_as_the_page_says(session):
         assert float(now.split()[1]) == pytest.approx(float(then.split()[1]), abs=0.05)
 
 
+@pytest.mark.extended
 @pytest.mark.federation
 @pytest.mark.timeout(900)
 def test_a_forecaster_goes_from_ten_lines_to_a_served_prediction_as_the_tutorial_says(session, monkeypatch):
@@ -106,6 +109,7 @@ def test_the_pages_on_analyses_show_the_examples_files():
         assert (example / name).read_text().endswith(shown)
 
 
+@pytest.mark.extended
 @pytest.mark.federation
 @pytest.mark.timeout(900)
 def test_the_study_tutorial_ends_with_the_odds_ratios_of_the_pooled_data(session):
@@ -136,6 +140,7 @@ def test_the_custom_analysis_gives_the_correlations_of_the_pooled_data(session, 
     assert AnalysisResult.load(result.parent).to_frame()["r"].tolist() == pytest.approx(expected.tolist()[:2], rel=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.federation
 @pytest.mark.timeout(1200)
 @pytest.mark.download
@@ -148,6 +153,7 @@ def test_a_language_model_is_fine_tuned_as_the_tutorial_says(session):
     session.prepare("fl sim run --dry-run examples/text/scenario.toml")
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(900)
 @only_installed
 @pytest.mark.download

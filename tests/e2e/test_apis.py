@@ -19,7 +19,7 @@ from server.store.backends import VARIABLE
 from tests.support.members import make_centre
 from tests.support.real_centre import RealCentre
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 RUN = {
     "run": {"name": "trial", "rounds": 2, "seed": 3},

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.up import Up, fl
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 
 @pytest.fixture(scope="module")

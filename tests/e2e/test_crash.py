@@ -27,7 +27,7 @@ from tests.support.recovery import online_nodes
 from tests.support.routes import SuperLinkMessages, relay
 from tests.support.up import fl, processes_of
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.guarantee]
 
 SITES = ("site-1", "site-2", "site-3")
 SITE = "site-2"

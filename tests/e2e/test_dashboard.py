@@ -18,7 +18,7 @@ from server.store.tables import User, WebSession
 from tests.support.browser import Watched, is_as_wide_as_the_screen, serious
 from tests.support.real_centre import RealCentre
 
-pytestmark = [pytest.mark.browser, pytest.mark.federation]
+pytestmark = [pytest.mark.browser, pytest.mark.federation, pytest.mark.extended]
 
 FILE = """\
 [run]

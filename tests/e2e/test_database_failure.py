@@ -19,7 +19,7 @@ from server.store.backends import VARIABLE
 from tests.support import gates, real_centre
 from tests.support.postgres import PostgresServer
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 ROUNDS = 12
 RUN = f"""

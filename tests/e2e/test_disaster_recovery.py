@@ -12,7 +12,7 @@ from tests.e2e.test_moved_home import output_of
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes, renew_certificates
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(1200), pytest.mark.extended]
 
 SITES = {"site-1", "site-2", "site-3", "site-4"}
 RUN = {

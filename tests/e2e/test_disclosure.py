@@ -11,7 +11,7 @@ import pytest
 from tests.support.marked_records import HEAD, MARKER, OWN_TASK, ROW
 from tests.support.up import Up, fl
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.guarantee]
 
 MEAN_APP = Path(__file__).parent / "apps" / "mean"
 SITES = ("site-1", "site-2", "site-3")

@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from fl.tasks.builtin.tabular import Tabular
 from tests.support.up import Up, fl
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 COLUMNS = [f"x{number}" for number in range(20)]
 TASK = f'target = "ill"\nclasses = [0, 1]\ngroup = "patient"\ncolumns = {json.dumps(COLUMNS)}\n'

@@ -15,7 +15,7 @@ import pytest
 from tests.support.flwr_cli import Flwr
 from tests.support.up import FL, Up, fl
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 MEAN_APP = Path(__file__).parent / "apps" / "mean"
 LEGACY_APP = MEAN_APP.with_name("legacy")

@@ -12,7 +12,7 @@ from simulations import simulate
 from tests.support import flower_versions
 from tests.support.real_centre import RealCentre
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(1000)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(1000), pytest.mark.extended]
 
 RUN = {
     "run": {"name": "apart", "rounds": 2, "seed": 11},

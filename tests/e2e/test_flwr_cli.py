@@ -12,7 +12,7 @@ from tests.support.flwr_cli import CONNECTION, Flwr
 from tests.support.real_centre import RealCentre
 from tests.support.uploads import needs_confinement
 
-pytestmark = [pytest.mark.federation, needs_confinement]
+pytestmark = [pytest.mark.federation, needs_confinement, pytest.mark.extended]
 
 PAGE = "docs/how-to/use-a-flower-app.md#use-flowers-cli"
 

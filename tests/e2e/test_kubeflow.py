@@ -11,7 +11,7 @@ from tests.support import kubeflow
 from tests.support.kubeflow import EXAMPLE
 from tests.support.sessions import Session, steps
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 
 PAGE = "docs/how-to/automate-retraining.md#use-kubeflow-pipelines"

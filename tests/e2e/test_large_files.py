@@ -17,7 +17,7 @@ from simulations import simulate
 from tests.support.up import Up, fl, processes_of
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 SIZE = int(os.environ.get("FEDFLEET_MODEL_MB", "20")) * 10**6
 RUN_FILE = f"""

@@ -18,7 +18,7 @@ from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.up import fl
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 MEAN_APP = Path(__file__).parent / "apps" / "mean"
 RUN = "\n[run]\nrounds = 1\n[round]\nwait_s = 0.5\nmin_online = 1\n"

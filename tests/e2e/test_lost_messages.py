@@ -15,7 +15,7 @@ from tests.e2e.test_control_plane import model_of, undisturbed
 from tests.support import killed_superlink
 from tests.support.real_centre import RealCentre
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 ROUNDS = 10
 # Fewer than the crashes per minute after which the supervisor gives up.

@@ -12,7 +12,7 @@ from simulations.parity import prove
 from tests.support.pages import ROOT
 from tests.support.up import Up, fl
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 RUN = ROOT / "examples/patients/run.toml"
 

@@ -14,7 +14,7 @@ from server.registry.join_tokens import reinvite
 from server.registry.registrar import Registrar
 from tests.support import members
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 
 @pytest.fixture

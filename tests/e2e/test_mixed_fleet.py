@@ -25,7 +25,7 @@ from tests.support.real_centre import RealCentre
 from tests.support.routes import SuperLinkMessages
 from tests.support.up import fl
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 RUN = {
     "run": {"name": "mixed", "rounds": 2, "seed": 11},

@@ -24,7 +24,7 @@ from tests.support.real_centre import RealCentre
 from tests.support.stored_paths import occurrences
 from tests.support.up import FL, fl
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(1200), pytest.mark.extended]
 
 HIDDEN = {
     "run": {"name": "hidden", "rounds": 1, "seed": 11},

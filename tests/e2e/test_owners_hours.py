@@ -25,7 +25,7 @@ from tests.e2e.test_private_run import get
 from tests.support.post import SECRET, Webhook, secret_file
 from tests.support.real_centre import RealCentre
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(1200), pytest.mark.extended]
 
 APP = Path(__file__).parent / "apps" / "mean"
 SITES = ("site-1", "site-2", "site-3")

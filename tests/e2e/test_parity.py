@@ -15,7 +15,7 @@ from fl.journal.event_log import read
 from fl.workflows.complete_model import trained_arrays
 from tests.support.up import FL, Up, fl
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 # The round closes when two of three sites have replied, so the machine's load decides the survivors, not the seed.
 RUN_FILE = """

@@ -21,7 +21,7 @@ from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.up import FL, fl
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 SITES = ("site-1", "site-2", "site-3")
 

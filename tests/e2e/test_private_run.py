@@ -24,7 +24,7 @@ from tests.support import gates
 from tests.support.real_centre import RealCentre
 from tests.support.up import fl
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.guarantee]
 
 
 @pytest.fixture(scope="module")

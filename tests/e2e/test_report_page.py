@@ -15,7 +15,7 @@ from tests.support.rounds.simulator import SimulatedSite, federation
 
 ATTACK = "</script><script>window.attacked = true</script><img src=x onerror='window.attacked = true'>"
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.browser, pytest.mark.extended]
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from fl.flower.wire.leftovers import stored_runs
 from tests.support.real_centre import RealCentre
 from tests.support.retention import row_counts
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(1500), pytest.mark.extended]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 PRIVATE = 'run = { rounds = 1 }\ntask = { name = "digits" }\nsecagg = {}\nprivacy = { epsilon = 4.0 }\n'

@@ -18,7 +18,7 @@ from server.settings.gateway import GatewayConfig
 from server.settings.server import EnrolmentConfig, ServerConfig
 from tests.support.link.sites import Echo, wait
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 LIFE_S = 42.0
 

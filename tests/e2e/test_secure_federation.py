@@ -26,7 +26,7 @@ from tests.support import gates, zoo, zoo_reference
 from tests.support.up import FL, Up, fl, processes_of
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.guarantee]
 
 APP = Path(__file__).parents[2] / "examples" / "secagg_app"
 RUN_FILE = """

@@ -22,7 +22,7 @@ from tests.support.recovery import online_nodes
 from tests.support.stateful_task import aggregated_rounds, history_in
 from tests.support.up import FL, fl, processes_of
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 LOCAL, IN_PODS = "site-1", ("site-2", "site-3")
 SITES = (LOCAL, *IN_PODS)

@@ -18,7 +18,7 @@ from tests.support import gates
 from tests.support.real_centre import RealCentre
 from tests.support.up import processes_of_site
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 SETTINGS = {"site-1": {}, "site-2": {"route": "superlink"}, "site-3": {}}
 SITES = ("site-1", "site-2")

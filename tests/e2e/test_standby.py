@@ -18,7 +18,7 @@ from tests.support import gates
 from tests.support.real_centre import RealCentre
 from tests.support.up import fl, processes_of_site
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 AFTER_S = 3.0
 SITES = {

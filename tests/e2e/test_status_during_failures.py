@@ -28,7 +28,7 @@ from fl.system.processes import Restart
 from tests.support.real_centre import RealCentre
 from tests.support.up import fl, processes_of_site
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 SITES = ("site-1", "site-2", "site-3")
 PLAIN = {

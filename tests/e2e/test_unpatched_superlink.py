@@ -8,7 +8,7 @@ from fl.system.processes import program
 from server.processes.superlink import UNPATCHED
 from tests.support.up import Up, fl, processes_of
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 RUN_FILE = """
 [run]

@@ -23,7 +23,7 @@ from tests.support import members, old_release, real_centre
 from tests.support.control_planes import OPERATOR
 from tests.support.real_centre import RealCentre
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(1800), pytest.mark.extended]
 
 SITES = ("site-1", "site-2", "site-3")
 RUN = {

@@ -24,7 +24,7 @@ from tests.support.recovery import online_nodes
 from tests.support.uploads import needs_confinement
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.federation, needs_confinement]
+pytestmark = [pytest.mark.federation, needs_confinement, pytest.mark.extended]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "secagg_app"
 ADDITION = """

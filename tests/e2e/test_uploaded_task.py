@@ -13,7 +13,7 @@ from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.uploads import needs_confinement
 
-pytestmark = [pytest.mark.federation, needs_confinement]
+pytestmark = [pytest.mark.federation, needs_confinement, pytest.mark.extended]
 
 MODULE = "signs"
 

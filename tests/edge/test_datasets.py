@@ -12,6 +12,8 @@ from fl.policy.loader import Policy
 from fl.policy.templates import SAFE_POLICY
 from tests.support.owner import Owner
 
+pytestmark = pytest.mark.guarantee
+
 
 @pytest.fixture
 def owner(tmp_path, capsys):

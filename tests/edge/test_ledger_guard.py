@@ -14,6 +14,8 @@ from fl.link import marks
 from tests.support.egress import charge, entries, findings, make_home, refuse, send, send_private
 from tests.support.errors import raises_error
 
+pytestmark = pytest.mark.guarantee
+
 
 @pytest.fixture
 def home(tmp_path):

@@ -17,6 +17,8 @@ from fl.policy.templates import FIRST_POLICY, SAFE_POLICY
 from fl.protocol.study import Study
 from tests.support.errors import raises_error
 
+pytestmark = pytest.mark.guarantee
+
 DIGEST = "ab" * 32
 NIGHT = datetime.datetime(2026, 1, 5, 3, 0, tzinfo=datetime.UTC)
 NOON = datetime.datetime(2026, 1, 5, 12, 0, tzinfo=datetime.UTC)

@@ -12,6 +12,8 @@ from fl.policy.site_checks import app_gap
 from fl.policy.templates import FIRST_POLICY, SAFE_POLICY
 from tests.support.owner import Owner
 
+pytestmark = pytest.mark.guarantee
+
 DIGEST = "ab" * 32
 OLD = """\
 # agreed with the data protection officer

@@ -7,6 +7,8 @@ from fl.policy.loader import Policy
 from fl.policy.owner_policy import OwnerPolicy
 from tests.support.errors import raises_error
 
+pytestmark = pytest.mark.guarantee
+
 
 @pytest.mark.parametrize(
     ("key", "inside", "outside"),

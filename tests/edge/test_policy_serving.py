@@ -7,6 +7,8 @@ from fl.errors import ConfigError
 from fl.policy.loader import Policy
 from fl.policy.owner_policy import OwnerPolicy
 
+pytestmark = pytest.mark.guarantee
+
 KEY = "ab" * 32
 
 

@@ -22,6 +22,8 @@ from tests.edge.cluster.test_identity_in_a_secret import Kept, joined
 from tests.support.errors import raises_error
 from tests.support.owner import Owner
 
+pytestmark = pytest.mark.guarantee
+
 STRICT = _PRESETS["strict"]
 
 

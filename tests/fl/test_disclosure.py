@@ -5,6 +5,8 @@ import pytest
 from fl import disclosure
 from fl.errors import ConfigError, TaskError
 
+pytestmark = pytest.mark.guarantee
+
 
 @pytest.mark.parametrize(
     "error",

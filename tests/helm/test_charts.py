@@ -73,6 +73,7 @@ def test_every_case_is_valid_in_the_oldest_kubernetes(chart, case):
     assert_valid(manifests(chart, case, OLDEST), VERSIONS[0])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("chart", "case", "version"),
     [(*case, version) for case in CASES for version in VERSIONS if case not in NEEDS_134 or version >= "1.34"],

@@ -151,6 +151,7 @@ class Hook:
             (volume / name).symlink_to(f"..data/{name}")
 
 
+@pytest.mark.extended
 @pytest.mark.federation
 @pytest.mark.timeout(600)
 def test_the_hook_waits_for_its_secret_then_applies_refuses_and_prunes_pipelines(tmp_path):

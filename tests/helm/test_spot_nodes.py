@@ -44,6 +44,7 @@ def test_auto_size_reaches_the_runner_from_the_fleet_file_and_needs_task_pods():
     assert "autoSize needs runner.mode pod" in refusal("fl-site", "--set=tasks.autoSize=true,runner.mode=warm")
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_a_task_on_a_spot_node_is_retried_after_a_preemption_and_then_right_sized(tmp_path, monkeypatch):
     if subprocess.run(["unshare", "-rm", "true"], capture_output=True).returncode:

@@ -11,6 +11,8 @@ from simulations import Scenario, simulate
 from simulations.engine import sequential
 from tests.support.marked_records import HEAD, MARKER, OWN_TASK, ROW
 
+pytestmark = pytest.mark.guarantee
+
 SITES = ("east", "north", "south", "west")
 
 GOOD = ROW.format(born="1950-01-01", age=50, crp=1.5, ill=1) + ROW.format(born="1960-01-01", age=40, crp=2.5, ill=0)

@@ -29,6 +29,7 @@ def kinds(notebook: Any) -> list[list[str]]:
     ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["first_simulation.ipynb", "compare_strategies.ipynb"])
 def test_a_notebook_runs_and_produces_the_committed_output_types(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

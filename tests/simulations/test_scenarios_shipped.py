@@ -110,6 +110,7 @@ def test_a_scenarios_sweep_includes_its_own_settings(name: str) -> None:
     assert len(variants) >= 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", shipped())
 def test_a_scenario_shows_its_effect_at_small_size(name: str, tmp_path: Path) -> None:
     lesson, full = LESSONS[name], scenario(name).unswept()
@@ -133,6 +134,7 @@ def test_the_secure_cohort_recovers_from_dropouts(tmp_path: Path) -> None:
     assert any(event.dropped for event in sums)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [1, 11])
 @pytest.mark.parametrize("name", shipped())
 def test_a_scenario_meets_its_expectations_at_full_size(name: str, seed: int, tmp_path: Path) -> None:

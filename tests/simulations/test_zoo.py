@@ -45,18 +45,21 @@ def plain(tmp_path_factory):
     return functools.cache(lambda name: simulate(name, tmp_path_factory.mktemp(name) / "run"))
 
 
+@pytest.mark.extended
 def test_the_model_and_its_loss_are_those_of_plain_fedavg(name, plain):
     reference.assert_matches(name, plain(name).model())
     losses = [reference.loss_of(name, reference.fedavg(name), reference.held_out(name, it)).item() for it in SIZES]
     assert plain(name).metrics["loss"] == pytest.approx(np.average(losses, weights=list(SIZES.values())), rel=1e-4)
 
 
+@pytest.mark.extended
 def test_secure_aggregation_only_rounds_the_model(name, tmp_path):
     result = simulate(name, tmp_path / "run", {"secagg.clip": 2.0})  # the regression's first update exceeds 1
     reference.assert_matches(name, result.model(), is_secure=True)
     assert load_state(tmp_path / "run").round(1).sum.num_examples == sum(SIZES.values())
 
 
+@pytest.mark.extended
 def test_a_killed_run_resumes_to_the_same_model(name, tmp_path):
     def kill(progress):
         if progress.round == 1:
@@ -69,6 +72,7 @@ def test_a_killed_run_resumes_to_the_same_model(name, tmp_path):
     reference.assert_matches(name, simulate(name, tmp_path / "run").model())
 
 
+@pytest.mark.extended
 def test_the_export_predicts_as_the_reference_model_does(name, plain, tmp_path):
     inputs = reference.inputs_of(reference.held_out(name))
     plain(name).export(tmp_path / "model.onnx", example=tree_map(lambda it: it[0], inputs))

@@ -14,7 +14,7 @@ from tests.support.cluster.kube import OUTER, ROOT, STATE
 from tests.support.cluster.sites import by_digest, helm
 from tests.support.postgres import PostgresServer
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900), pytest.mark.extended]
 
 NAMESPACE = "fl-wide"
 SMALL = {"requests": {"cpu": "50m", "memory": "128Mi"}, "limits": {"memory": "1Gi"}}

@@ -19,6 +19,7 @@ from tests.support.cluster.sites import RUN, SITES, helm
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
 
+@pytest.mark.extended
 def test_the_gateway_and_the_control_plane_are_reachable_through_their_services(centre):
     trust = ssl.create_default_context(cafile=str(centre.ca))
     for host, port in ((centre.address("fl-server-gateway"), 8443), centre.gateway.split(":")):
@@ -40,6 +41,7 @@ def test_the_gateway_and_the_control_plane_are_reachable_through_their_services(
         assert nobody.get(f"{centre.url}/api/v1/runs").status_code == 401
 
 
+@pytest.mark.extended
 def test_superlink_is_unreachable_from_outside_its_pod(centre):
     listening = centre.kube.get("Service", "fl-server", NAMESPACE)["spec"]["ports"]
     assert {port["port"] for port in listening} == {8081, 8444}
@@ -48,6 +50,7 @@ def test_superlink_is_unreachable_from_outside_its_pod(centre):
         assert probe.connect_ex((centre.pod()["status"]["podIP"], 8000)) != 0
 
 
+@pytest.mark.extended
 def test_the_centres_keys_are_private(centre):
     modes = centre.inside("find", HOME, "-name", "*.key", "-printf", "%m %U %P\\n").split("\n")
     found = [line.split() for line in modes if line]
@@ -55,6 +58,7 @@ def test_the_centres_keys_are_private(centre):
     assert {(mode, user) for mode, user, _ in found} == {("600", "10001")}, found
 
 
+@pytest.mark.extended
 def test_the_charts_hook_applies_refuses_rolls_back_and_prunes_pipelines(centre):
     kube, server_pod = centre.kube, centre.pod()["metadata"]["uid"]
     centre.inside(
@@ -109,7 +113,7 @@ def test_the_charts_hook_applies_refuses_rolls_back_and_prunes_pipelines(centre)
 def test_helm_test_passes_for_centre_and_site(centre, fleet):
     assert "Phase:          Succeeded" in helm("test", "fl-server", "-n", NAMESPACE)
     said = helm("test", "site", "-n", "fl-system-berlin")
-    assert said.count("Phase:          Succeeded") == 2, said
+    assert said.count("Phase:          Succeeded") == 3, said
 
 
 def test_a_secure_smoke_run_that_is_submitted_through_kubectl_completes_in_task_pods(fleet, tmp_path):
@@ -124,6 +128,7 @@ def test_a_secure_smoke_run_that_is_submitted_through_kubectl_completes_in_task_
         assert pod["metadata"]["ownerReferences"][0]["kind"] == "ServiceAccount"
 
 
+@pytest.mark.extended
 def test_an_upgrade_and_a_rollback_of_the_centre_during_a_run_lose_no_round(centre, fleet):
     changes = (
         lambda: centre.install(podAnnotations={"example.org/upgrade": uuid.uuid4().hex}),

@@ -20,7 +20,7 @@ from tests.support.cluster.hospitals import CENTRE, LOGIN, SITES, Hospitals, doc
 from tests.support.cluster.sites import helm
 from tests.support.fleet import hosts
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500), pytest.mark.extended]
 
 CERTIFICATE_S = 120
 REGRESSION = """

@@ -17,7 +17,7 @@ from fl.config import load
 from tests.support.charts import NEWEST, manifests, of_kind, tools
 from tests.support.cluster.kube import KUBECONFIG, UNSCHEDULABLE
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600), pytest.mark.extended]
 
 NAMESPACE, NODE = "fl-gpus", "n1"
 BASICS = f"""

@@ -18,7 +18,7 @@ from tests.support.cluster.rights import RIGHTS, SYSTEM, TASKS
 from tests.support.runner import Site
 from tests.support.supernode import app_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600), pytest.mark.extended]
 
 ECHO = """
 import os, pathlib

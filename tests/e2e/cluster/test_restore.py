@@ -11,7 +11,7 @@ from tests.support.cluster.centre import BACKUP_VOLUME, HOME, NAMESPACE
 from tests.support.cluster.sites import SITES
 from tests.support.recovery import MAKE_RENEWALS_DUE
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500), pytest.mark.extended]
 
 BACKUP = {"enabled": True, "journals": "unfinished", "storageClassName": BACKUP_VOLUME}
 WAIT = ("--wait", "--timeout", "280s")

@@ -25,7 +25,7 @@ from tests.support.cluster.sites import Fleet, by_digest
 from tests.support.model_server import request
 from tests.support.post import Certificate
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900), pytest.mark.extended]
 
 SITE, NAMESPACE, TASKS = "oslo", "fl-system-oslo", "fl-tasks-oslo"
 NAME, SERVERS = "site-fl-site-serving", "app.kubernetes.io/component=serving"

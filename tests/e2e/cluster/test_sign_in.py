@@ -8,7 +8,7 @@ from tests.support.cluster import egress
 from tests.support.cluster.centre import NAMESPACE
 from tests.support.cluster.kube import OUTER
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600), pytest.mark.extended]
 
 
 def test_the_charts_network_policy_lets_an_admin_sign_in(centre):

@@ -5,7 +5,7 @@ import pytest
 from edge.runner.pods.spec import MANAGED_BY
 from tests.support.cluster.sites import SITES, helm
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900), pytest.mark.extended]
 
 
 def test_a_run_survives_the_deletion_of_a_task_pod_and_of_all_pods_of_a_site(fleet):

@@ -23,7 +23,7 @@ from tests.support.cluster.sites import RUN
 from tests.support.flwr_cli import CONNECTION, Flwr
 from tests.support.post import Certificate
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900), pytest.mark.extended]
 
 HOST = "localhost"
 LARGE_BYTES = 200_000_000

@@ -12,7 +12,7 @@ from tests.support.cluster import chart_values, traefik
 from tests.support.cluster.kube import ROOT
 from tests.support.cluster.sites import helm
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900), pytest.mark.extended]
 
 RELEASED = "9738fb56"
 TOLERATIONS = {"tolerations": [{"key": "spot", "operator": "Exists", "effect": "NoSchedule"}]}

@@ -13,7 +13,7 @@ from tests.support.cluster.held_run import RoundGate
 from tests.support.cluster.kube import OUTER
 from tests.support.cluster.sites import SITES
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900), pytest.mark.extended]
 
 APP = """
 import socket

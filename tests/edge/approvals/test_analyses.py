@@ -12,6 +12,8 @@ from fl.policy.loader import Policy
 from fl.protocol.operations import CheckData, Ping, RunQuery
 from tests.support.approvals import POLICY, a_home, a_request, task_bundle
 
+pytestmark = pytest.mark.guarantee
+
 TREES = {"name": "gbdt", "target": "ill", "columns": ["age"]}
 CHECK, FIT = CheckData(), RunQuery(query={"kind": "analysis"})
 OTHERS = (Ping(), RunQuery(query={"kind": "evaluation"}))

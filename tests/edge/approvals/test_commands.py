@@ -16,6 +16,8 @@ from fl.secagg.identity import Identity
 from fl.secagg.storage import write_private_key
 from tests.support.approvals import GAP, POLICY, a_home, a_request, ask, task_bundle
 
+pytestmark = pytest.mark.guarantee
+
 CUSTOM = {"name": "mine:Task"}
 PING = Ping().request(round=0, attempt=1, seed=1)
 

@@ -21,6 +21,8 @@ from tests.support.approvals import TRAIN, a_request, task_bundle
 from tests.support.owner import Owner
 from tests.support.rounds.working import WorkingSites, serve
 
+pytestmark = pytest.mark.guarantee
+
 ROOT = Path(__file__).parents[3]
 TEXTS = {str(path.relative_to(ROOT)): path.read_text() for path in sorted(ROOT.glob("examples/*/*.toml"))} | {
     f"{page.name}:{number}": text

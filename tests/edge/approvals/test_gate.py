@@ -18,6 +18,8 @@ from tests.support.approvals import POLICY, TRAIN, a_home, a_request, an_app_req
 from tests.support.errors import raises_error
 from tests.support.rounds.hospitals import TASK
 
+pytestmark = pytest.mark.guarantee
+
 PRIVATE = {"secagg": {}, "privacy": {"epsilon": 4.0}}
 CUSTOM = {"name": "mine:Task", "scale": 2.0}
 DAY_S = 86_400.0

@@ -13,6 +13,8 @@ from fl.errors import ConfigError, NotNowError
 from fl.policy.loader import Policy
 from tests.support.approvals import a_home, a_request, ask, task_bundle
 
+pytestmark = pytest.mark.guarantee
+
 GLM = {"name": "glm", "family": "gaussian", "target": "crp", "columns": ["age"]}
 CURVE = {"name": "kaplan_meier", "time": "age", "event": "ill", "step": 10, "until": 90}
 

@@ -17,6 +17,8 @@ from fl.tasks.training import TrainingConfig
 from fl.worker.worker import Worker
 from tests.support.approvals import POLICY, a_home, a_request
 
+pytestmark = pytest.mark.guarantee
+
 STRICT = POLICY.replace("2", "3")
 TABLE = {"name": "tabular", "target": "crp", "columns": ["age", "dx"]}
 CODED = TABLE | {"missing_values": {"age": [97]}}

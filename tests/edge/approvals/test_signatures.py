@@ -21,6 +21,8 @@ from server.flower import fab
 from server.flower.runs import PYPROJECT, build_app
 from tests.support.approvals import a_request, an_app_request
 
+pytestmark = pytest.mark.guarantee
+
 PUBLISHER, OTHER = Identity.from_seed("publisher", bytes(32)), Identity.from_seed("other", bytes([1] * 32))
 TRUSTED = (PUBLISHER.public.hex(),)
 TASK = {"name": "mine.tasks:Task"}

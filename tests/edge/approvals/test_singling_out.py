@@ -30,6 +30,8 @@ from tests.support.approvals import a_home, a_request
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import WorkingSites, serve
 
+pytestmark = pytest.mark.guarantee
+
 COLUMNS = ["id", "age", "dx", "sex", "chol", "lab", "seen", "crp", "days", "died"]
 COMMON, TWIN, MIN_CELL = ["lung", "renal"], 30, 5
 PATIENT = {"age": 97, "dx": "fabry", "crp": 187.25, "days": 413}

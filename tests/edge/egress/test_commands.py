@@ -204,6 +204,7 @@ def test_the_report_does_not_overwrite_the_log(fl, home):
         assert "must be a file in an existing directory" in fl("report", "--out", str(out), status=2).err
 
 
+@pytest.mark.extended
 @pytest.mark.browser
 def test_the_page_is_self_contained_accessible_and_fits_a_phone(fl, home, chromium):
     from tests.support import browser

@@ -21,6 +21,8 @@ from fl.protocol.release import Release
 from fl.system.hash_chain import FULL, encode_line
 from tests.support.egress import APP, entries, findings, make_home, refuse, request, send
 
+pytestmark = pytest.mark.guarantee
+
 ROOT = Path(__file__).parents[3]
 
 

@@ -14,6 +14,7 @@ from fl.errors import UnreachableError
 FL = str(Path(sys.executable).parent / "fl")
 
 
+@pytest.mark.extended
 def test_a_real_centre_reports_its_version_and_sites_and_creates_tokens(tmp_path):
     home = tmp_path / "server"
     subprocess.run(

@@ -153,6 +153,7 @@ def own_image(folder, reference):
     return {"reference": reference, "archive": archive, "only": "microk8s"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", [name for name in SITES if name not in (*REFUSED, "asking", "no-kernels")])
 def test_a_bare_host_becomes_a_site_and_then_nothing_is_left_to_do(fleet, name):
     assert fleet.first[name].ok, fleet.first[name].error

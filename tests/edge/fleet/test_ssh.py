@@ -22,8 +22,9 @@ from tests.support.portability import like_macos
 
 pytestmark = [
     pytest.mark.ssh,
-    pytest.mark.timeout(900),  # the first makes the hosts' root file system
+    pytest.mark.timeout(900),
     pytest.mark.skipif(bool(hosts.missing()), reason=hosts.missing()),
+    pytest.mark.extended,
 ]
 
 FL = [str(Path(sys.executable).parent / "fl")]

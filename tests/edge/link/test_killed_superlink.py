@@ -14,7 +14,7 @@ from tests.support import killed_superlink
 from tests.support.centre import centre
 from tests.support.link.sites import Echo, RunningSite, online, wait
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(600), pytest.mark.extended]
 
 INSTANTS = [
     ("runtime.push_messages", 1),

@@ -15,6 +15,8 @@ from fl.link import report
 from tests.support.link.fleet_centre import FleetCentre, object_id, reply_to
 from tests.support.link.world import SuperNode, read, until, world
 
+pytestmark = pytest.mark.guarantee
+
 ALLOWS_ALL = "# nothing is forbidden\n"
 """Not empty, because an empty file counts as truncated and forbids everything."""
 

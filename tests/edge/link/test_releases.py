@@ -389,6 +389,7 @@ def test_a_partial_file_that_was_damaged_while_the_link_was_down_is_downloaded_a
     assert it.requests == [0, 1000, 0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("step", KILL_POINTS)
 def test_a_release_completes_after_the_link_is_killed(it, step):
     async def resume():

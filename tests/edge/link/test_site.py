@@ -9,7 +9,7 @@ import pytest
 from tests.support.centre import centre
 from tests.support.link.sites import Echo, RunningSite, online, wait
 
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(600), pytest.mark.extended]
 
 
 @pytest.fixture

@@ -1,5 +1,7 @@
 """A real runner decides which code runs and on which dataset, whatever the centre states."""
 
+import pytest
+
 from edge.home import Home
 from edge.spool import studies
 from fl.flower import records
@@ -11,6 +13,8 @@ from server.flower import fab
 from server.flower.runs import PYPROJECT
 from tests.support.egress import entries
 from tests.support.supernode import app_of
+
+pytestmark = pytest.mark.guarantee
 
 APP = """
 @app.train()

@@ -8,6 +8,7 @@ import signal
 import stat
 import time
 
+import pytest
 from flwr.app import ConfigRecord, RecordDict
 
 from edge.approvals import decisions, store
@@ -20,6 +21,8 @@ from tests.support.egress import entries, findings
 from tests.support.runner import on_both_routes
 from tests.support.supernode import app_of
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.guarantee
 
 APP = """
 import os, pathlib, time

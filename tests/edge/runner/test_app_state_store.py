@@ -9,6 +9,8 @@ import pytest
 from edge.runner.app_state_store import EVICTABLE_AFTER_S, Content, Head, Store
 from fl.errors import StorageError
 
+pytestmark = pytest.mark.guarantee
+
 KIB = 1024
 
 

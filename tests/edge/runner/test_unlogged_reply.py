@@ -2,6 +2,8 @@
 
 import contextlib
 
+import pytest
+
 from edge import egress
 from edge.home import Home
 from edge.runner.runner import UNWRITTEN
@@ -9,6 +11,8 @@ from edge.spool.datagrams import NotificationSocket
 from tests.support.egress import entries, findings
 from tests.support.runner import on_both_routes
 from tests.support.supernode import app_of
+
+pytestmark = pytest.mark.guarantee
 
 APP = """
 import pathlib

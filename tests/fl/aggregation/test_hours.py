@@ -292,6 +292,7 @@ def test_secure_rounds_cannot_stay_open_for_disjoint_windows() -> None:
         run_config(round={"open_for_s": 86_400.0}, secagg={})
 
 
+@pytest.mark.extended
 def test_killed_at_any_durable_step_of_a_day_the_run_ends_with_the_same_model(tmp_path: Path) -> None:
     def serve(directory: Path) -> None:
         """Each server process resumes the run half an hour after the previous one crashed."""

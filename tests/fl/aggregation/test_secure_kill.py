@@ -34,6 +34,8 @@ from tests.support.rounds.secure_simulator import (
 )
 from tests.support.rounds.simulator import SimulatedTime
 
+pytestmark = pytest.mark.guarantee
+
 CONFIG = secure_config(2, evaluation={"sites_every": 1}, journal={"keep_models": 9})
 
 

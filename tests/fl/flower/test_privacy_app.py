@@ -20,6 +20,8 @@ from fl.tasks.builtin.digits import Digits
 from fl.tasks.trainer.loop import evaluate
 from tests.fl.flower.test_secagg_app import Sites
 
+pytestmark = pytest.mark.guarantee
+
 TASK = Digits(network="linear")
 
 

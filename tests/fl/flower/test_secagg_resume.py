@@ -30,6 +30,8 @@ from tests.fl.flower.test_secagg_app import BOUND, NAMES, SECTION, Sites, client
 from tests.support.runner import sites as real_sites
 from tests.support.supernode import app_of
 
+pytestmark = pytest.mark.guarantee
+
 ROUNDS = 3
 
 

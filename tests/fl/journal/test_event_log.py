@@ -22,6 +22,8 @@ from fl.workflows.training import Engine
 from tests.support.errors import raises_error
 from tests.support.rounds.simulator import SiteSimulator, federation, run_config
 
+pytestmark = pytest.mark.guarantee
+
 
 def make(directory: Path, rounds: int = 2) -> Path:
     """A whole, completed journal."""

@@ -17,6 +17,8 @@ from tests.fl.workflows import test_private as private
 from tests.support.rounds.secure_simulator import run_securely, secure_config, secure_simulator, secure_sites
 from tests.support.rounds.simulator import SiteSimulator, federation, run_config
 
+pytestmark = pytest.mark.guarantee
+
 CONFIG = run_config(rounds=3, strategy={"name": "fedadam"}, journal={"keep_models": 1})
 RESTORED_S = 4e9
 

@@ -27,6 +27,8 @@ from server.local import opt_ins
 from tests.support.errors import raises_error
 from tests.support.policy_site import V2, PolicySite, privacy
 
+pytestmark = pytest.mark.guarantee
+
 KEY = Ed25519PrivateKey.generate()
 EDITED = SAFE_POLICY.replace("min_rows = 10", "min_rows = 50")
 

@@ -9,6 +9,8 @@ from fl.policy.loader import Policy
 from fl.policy.reloading import current
 from tests.support.errors import raises_error
 
+pytestmark = pytest.mark.guarantee
+
 
 def test_a_policy_cannot_be_constructed_with_an_unknown_version():
     with raises_error(ConfigError, "invalid_value", key="version"):

@@ -3,9 +3,13 @@
 import dataclasses
 import typing
 
+import pytest
+
 from fl.policy._selections import NEUTRAL, SELECTING
 from fl.runfile import RunConfig
 from fl.tasks import registry
+
+pytestmark = pytest.mark.guarantee
 
 # These keys compare no value with records, or act through [task], as those of [data] do. All of [holdout] selects.
 NEUTRAL_TABLES = {

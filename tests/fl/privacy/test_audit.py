@@ -8,6 +8,8 @@ from scipy import special, stats
 
 from fl.privacy.audit import Audit
 
+pytestmark = pytest.mark.guarantee
+
 IS_IN = np.arange(200) < 80
 SCORES = np.random.default_rng(0).normal(IS_IN)
 

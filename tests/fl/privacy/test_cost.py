@@ -12,6 +12,8 @@ from scipy.signal import fftconvolve
 
 from fl.privacy.cost import Cost, epsilon_of, rho_of
 
+pytestmark = pytest.mark.guarantee
+
 TABLE = json.loads((Path(__file__).parents[2] / "vectors" / "privacy-costs.json").read_text())["rows"]
 
 

@@ -25,6 +25,8 @@ from fl.system.hash_chain import encode_line
 from tests.support.errors import raises_error
 from tests.support.rounds.killed import in_child, kill_at
 
+pytestmark = pytest.mark.guarantee
+
 RHO = rho_of(4.0, 1e-5)
 
 

@@ -23,6 +23,8 @@ from fl.secagg.ciphers import cipher, fill
 from fl.secagg.profiles import AES_SUITE
 from tests.support.errors import raises_error
 
+pytestmark = pytest.mark.guarantee
+
 COST = Cost.of(4.0, 1e-5, answers=63)
 
 

@@ -15,6 +15,8 @@ from fl.privacy.cost import Cost, rho_of
 from fl.privacy.ledger import FILE, BudgetSpentError, Charge
 from tests.support.errors import raises_error
 
+pytestmark = pytest.mark.guarantee
+
 
 @pytest.fixture
 def policy(tmp_path):

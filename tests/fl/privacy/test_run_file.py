@@ -8,6 +8,8 @@ from fl.errors import ConfigError
 from fl.runfile import PrivacySection, RunConfig, SecAggSection
 from tests.support.errors import raises_error
 
+pytestmark = pytest.mark.guarantee
+
 DIGITS = {"task": {"name": "digits"}, "secagg": {}}
 
 

@@ -9,6 +9,8 @@ from fl.privacy.plan import Plan
 from fl.privacy.section import PrivacySection
 from tests.support.errors import raises_error
 
+pytestmark = pytest.mark.guarantee
+
 SECTION = PrivacySection(epsilon=1.0)
 TERMS = SECTION.terms(10)
 BOTH = {"epsilon": ([0.1, 50], [0, 50.1]), "delta": ([1e-3], [0, 0.0011]), "max_dropouts": ([0], [-1])}

@@ -39,6 +39,8 @@ from tests.support.secagg.federation import (
     site_names,
 )
 
+pytestmark = pytest.mark.guarantee
+
 
 def change(message: type[Message], payload: bytes, **changes: Any) -> bytes:
     """The same message with some fields replaced."""

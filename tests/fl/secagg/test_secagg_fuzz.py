@@ -136,12 +136,14 @@ def attack(count: int, seed: int) -> int:
     return refused
 
 
+@pytest.mark.guarantee
 def test_mutated_messages_are_refused_and_the_honest_round_continues() -> None:
     refused = attack(MUTATIONS, seed=1)
     # A few mutations are harmless: a permutation that changes nothing, a ciphertext that only its receiver can judge.
     assert refused > 0.85 * MUTATIONS
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(1800)
 def test_a_hundred_thousand_mutated_messages() -> None:
     refused = sum(attack(10_000, seed) for seed in range(2, 12))

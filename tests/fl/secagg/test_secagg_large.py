@@ -46,6 +46,7 @@ def expected_mean(federation: Federation, survivors: tuple[str, ...]) -> np.ndar
     return total / sum(federation.weight(name) for name in survivors)
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_a_hundred_sites_with_a_million_parameters_and_five_dropouts() -> None:
     federation = LargeFederation(100, parameters=1_000_000)
@@ -62,6 +63,7 @@ def test_a_hundred_sites_with_a_million_parameters_and_five_dropouts() -> None:
 A_THOUSAND = "FEDFLEET_THOUSAND_SITES"
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(
     "count",

@@ -16,6 +16,8 @@ from fl.secagg.local import LocalModel, LocalUpdate
 from tests.support.errors import raises_error
 from tests.support.secagg.federation import Federation
 
+pytestmark = pytest.mark.guarantee
+
 TERMS = Terms(epsilon=4.0, delta=1e-5, answers=63, mode="distributed", clip=0.5, limits={}, max_dropouts=1)
 PARAMETERS, SITES = 1_000_000, 10
 

@@ -122,6 +122,7 @@ asyncio.run(main(sys.argv[1]))
 """
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(1000)  # the first run installs the client
 @pytest.mark.download
 def test_the_kserve_client_gets_the_probabilities_that_numpy_computes(server):

@@ -12,7 +12,7 @@ from fl.errors import ProcessError
 from fl.system import confinement
 from tests.support.uploads import needs_confinement
 
-pytestmark = needs_confinement
+pytestmark = [needs_confinement, pytest.mark.guarantee]
 
 PROBE = """
 import ctypes, json, os, resource, socket, subprocess, sys, threading

@@ -37,6 +37,8 @@ from tests.support.analyses import fit
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import measuring, serve
 
+pytestmark = pytest.mark.guarantee
+
 V2, ALL_ROWS = "version = 2\n", Holdout(fraction=0).as_split()
 CUSTOM = '[analyses]\nallow = ["custom"]\n'
 PRIVACY = {"run": "run", "terms": to_dict(PrivacySection(epsilon=1.0, mode="local").query_terms(1))}

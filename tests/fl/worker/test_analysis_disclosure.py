@@ -20,6 +20,8 @@ from fl.tasks.training import TrainingConfig
 from fl.worker.worker import Worker
 from tests.support.analyses import divide, fit, total_of
 
+pytestmark = pytest.mark.guarantee
+
 POLICY = 'version = 2\n[data]\nmin_rows = 100\n[analyses]\nallow = ["glm", "kaplan_meier"]\n'
 ROWS, RNG = 900, np.random.default_rng(1)
 TABLE = pd.DataFrame(

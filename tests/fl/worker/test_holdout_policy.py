@@ -23,6 +23,8 @@ from tests.support.policy_site import TASK, V2, PolicySite, privacy, write_table
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import measuring, serve
 
+pytestmark = pytest.mark.guarantee
+
 WARD = {"column": "ward", "values": ("a",)}
 LISTED = V2 + '[data]\nholdouts = [{ column = "ward", values = ["a"], folds = 3 }, { fraction = 0.5 }]\n'
 

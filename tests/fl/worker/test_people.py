@@ -25,6 +25,8 @@ from fl.worker.worker import Worker
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import measuring, serve
 
+pytestmark = pytest.mark.guarantee
+
 POLICY = 'version = {}\n[data]\nid_column = "id"\nmin_cell = {}\nholdouts = "any"\n'
 POLICY += '[analyses]\nallow = ["glm", "cox", "kaplan_meier", "gbdt"]\n'
 V2 = POLICY.format(2, 5)

@@ -37,7 +37,7 @@ from fl.worker.state_store import DirectoryStore
 from fl.worker.state_versions import StateVersions
 from fl.worker.worker import Worker
 
-pytestmark = pytest.mark.guarantee
+pytestmark = [pytest.mark.guarantee, pytest.mark.guarantee]
 
 TASK = Digits(network="linear")
 OPERATIONS = sorted(name for name, it in vars(operations).items() if isinstance(it, type) and Operation in it.__bases__)

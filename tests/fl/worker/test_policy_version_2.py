@@ -23,6 +23,8 @@ from simulations.engine.secure import secure_federation
 from tests.support.policy_site import TASK, V2, PolicySite, privacy, write_table
 from tests.support.rounds.working import WorkingSites, serve
 
+pytestmark = pytest.mark.guarantee
+
 BUDGET = "[privacy]\nepsilon = 5.0\n"
 FLOORS = "[data]\nmin_rows = 50\n"
 

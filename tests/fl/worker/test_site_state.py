@@ -33,6 +33,8 @@ from tests.support.errors import raises_error
 from tests.support.rounds.killed import in_child, kill_at
 from tests.support.stateful_task import History, history_in
 
+pytestmark = pytest.mark.guarantee
+
 RUN = "digits 2026-01-01T00:00:00"
 
 

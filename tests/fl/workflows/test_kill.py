@@ -24,6 +24,8 @@ from fl.workflows.training import Engine
 from tests.support.rounds.killed import in_child, kill_at
 from tests.support.rounds.simulator import SimulatedSite, SiteSimulator, federation, run_config
 
+pytestmark = pytest.mark.guarantee
+
 CONFIG = run_config(rounds=2, strategy={"name": "fedadam"}, evaluation={"sites_every": 1})
 
 

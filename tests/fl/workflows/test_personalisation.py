@@ -91,6 +91,7 @@ def finished(tmp_path_factory):
     return directory
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", TABLES)
 @pytest.mark.parametrize("condition", CONDITIONS)
 def test_models_and_metrics_equal_those_of_the_reference(finished, method, condition):

@@ -21,6 +21,8 @@ from fl.workflows.training import Engine
 from simulations import simulate
 from simulations.engine.secure import secure_federation
 
+pytestmark = pytest.mark.guarantee
+
 DIGITS = {"name": "digits", "network": "linear"}
 
 

@@ -34,6 +34,8 @@ from simulations import simulate
 from simulations.run import create_task
 from tests.fl.workflows.test_private import Sites
 
+pytestmark = pytest.mark.guarantee
+
 WEIGHTED = {"training": {"class_weights": [1.0, 9.0]}, "evaluation": {"metrics": ["auroc"]}}
 
 

@@ -39,6 +39,8 @@ from fl.workflows.training import Engine
 from server import journals
 from tests.fl.workflows.test_private import Sites, asked, config, run
 
+pytestmark = pytest.mark.guarantee
+
 CPU, SITE, LINEAR = TrainingConfig(device="cpu"), Site("site-1", None, 1, 20), Digits(network="linear")
 TABLE = {
     "name": "tabular",

@@ -19,6 +19,8 @@ from tests.fl.workflows.test_private import Sites, run
 from tests.support.analyses import divide, fit
 from tests.support.survival import column, patients
 
+pytestmark = pytest.mark.guarantee
+
 TASK = {"name": "kaplan_meier", "time": "time", "event": "died", "step": 10, "until": 40}
 BY_STAGE = TASK | {"by": "stage", "categories": {"stage": [0, 1, 2]}}
 POLICY = ["version = 2", 'data.id_column = "who"', "privacy.required = true", 'analyses.allow = ["kaplan_meier"]']

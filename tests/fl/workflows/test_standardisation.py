@@ -145,6 +145,7 @@ def test_statistics_and_class_counts_wait_for_training_windows(tmp_path, hospita
     assert "site_waits" in (tmp_path / "run/events.jsonl").read_text()
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("secure", [False, True])
 def test_killed_at_each_durable_step_the_run_has_the_same_scale(tmp_path, hospitals, secure):
     tables = RUN | {"evaluation": {"sites_every": 0}} if secure else RUN  # its sums would come after every kill

@@ -13,6 +13,8 @@ from server.store.audit import Actor
 from tests.support import members
 from tests.support.errors import raises_error
 
+pytestmark = pytest.mark.guarantee
+
 LOCAL = Actor(who="local", via="cli")
 EVE, ADMIN = Actor(who="eve", via="api"), Actor(who="ada", via="api")
 TABULAR = {"name": "tabular", "columns": ["x"], "target": "y", "classes": ["a", "b"]}

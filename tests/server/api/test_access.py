@@ -11,6 +11,8 @@ from server.store import audit
 from server.store.tables import AccessToken, WebSession
 from tests.support import control_planes
 
+pytestmark = pytest.mark.guarantee
+
 
 def status(answer, code):
     assert answer.status_code == code, answer.text

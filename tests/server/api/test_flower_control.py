@@ -24,6 +24,8 @@ from tests.support import control_planes
 from tests.support.flwr_cli import APP_FILES, approve
 from tests.support.uploads import needs_confinement
 
+pytestmark = pytest.mark.guarantee
+
 
 @pytest.fixture
 def centre(tmp_path, request, monkeypatch):

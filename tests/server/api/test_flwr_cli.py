@@ -149,6 +149,7 @@ def test_after_a_denied_login_the_command_asks_for_a_login(centre):
     assert "Please run `flwr login`" in flwr.run("run", status=1)
 
 
+@pytest.mark.extended
 @pytest.mark.browser
 @pytest.mark.skipif(not chromium.CHROMIUM, reason=chromium.MISSING)
 def test_a_user_signs_in_approves_and_revokes_a_login_in_a_browser(centre):

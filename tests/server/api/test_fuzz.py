@@ -8,6 +8,8 @@ from hypothesis import HealthCheck, Phase, given, settings, strategies
 
 from tests.support import control_planes
 
+pytestmark = pytest.mark.extended
+
 CASES = 25
 """Requests per operation and mode."""
 

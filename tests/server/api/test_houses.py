@@ -9,7 +9,7 @@ from tests.support import identity_provider as idp
 
 BACK = "https://fl.example.org/api/v1/oidc/callback"
 
-pytestmark = [pytest.mark.download, pytest.mark.skipif(bool(idp.missing()), reason=idp.missing())]
+pytestmark = [pytest.mark.download, pytest.mark.skipif(bool(idp.missing()), reason=idp.missing()), pytest.mark.extended]
 
 
 def sign_in(folder, issuer, control_plane=None, **options):

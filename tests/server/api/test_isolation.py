@@ -39,6 +39,8 @@ from server.store.tables import Audit, Failure, Metric, Model, Run
 from tests.support import control_planes
 from tests.support.releases import KEY
 
+pytestmark = pytest.mark.guarantee
+
 USERS = {
     "viewer": ("viewer", ["sepsis"]),
     "operator": ("operator", ["sepsis"]),

@@ -14,6 +14,8 @@ from server.home import Home
 from server.settings.access import OidcConfig
 from tests.support import control_planes, provider
 
+pytestmark = pytest.mark.guarantee
+
 START = "/api/v1/oidc/start"
 ROLES = {"fl-operators": "operator", "fl-admins": "admin", "fl-viewers": "viewer"}
 

@@ -208,6 +208,7 @@ def test_the_demo_is_compared_with_central_training_on_the_centres_data(monkeypa
     assert reference["accuracy"] > 0.5
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(900)
 def test_the_demo_comes_within_a_point_of_central_training(tmp_path):
     """The same rounds, in this process: the sites' data, seeds and secure aggregation are those of ``fl demo``."""

@@ -280,6 +280,7 @@ def take_a_step(fleet, draw):
         fleet.restore()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [1, 4, 11, 20])  # use range(100) after changing the rules of releases
 def test_every_site_serves_the_intended_model_or_the_status_names_it_with_a_fix_that_works(fleet, seed):
     draw, highest = random.Random(seed), dict.fromkeys(LABELS, 0)

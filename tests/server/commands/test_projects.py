@@ -36,6 +36,8 @@ from server.store.tables import Model, Run, Site
 from tests.support import control_planes
 from tests.support.uploads import needs_confinement
 
+pytestmark = pytest.mark.guarantee
+
 PROJECTS = {"bob": ["xray"], "eve": ["sepsis"], "both": ["xray", "sepsis"]}
 DIGITS = '[task]\nname = "digits"\n'
 MODULE = b"\xef\xbb\xbfraise SystemExit('the centre imported an upload')\r\n"

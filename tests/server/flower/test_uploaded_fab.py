@@ -14,6 +14,8 @@ from fl.flower.wire import bundles
 from server.flower import fab
 from server.local._flower_cli import exclude_from_app
 
+pytestmark = pytest.mark.guarantee
+
 EXAMPLE = Path(__file__).parents[3] / "examples" / "flower_app"
 PROJECT = """
 [project]

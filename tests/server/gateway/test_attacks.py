@@ -30,7 +30,7 @@ from tests.support.gateway.tls import context
 from tests.support.waiting import wait_until
 
 NODES = 2
-pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.federation, pytest.mark.timeout(600), pytest.mark.guarantee]
 
 BOTH = pytest.mark.parametrize("door", ["bare", "gateway"])
 

@@ -15,6 +15,8 @@ from server.gateway.direct import exchange
 from tests.support.gateway.direct import WAIT_S, DirectCentre, delivered, digest_of, id_of, reply_to, settled
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.guarantee
+
 FILE, LARGE = b"a file", bytes(INLINE_FILE_BYTES + 1)
 INLINE = {digest_of(FILE): FILE}
 

@@ -16,6 +16,8 @@ from server.registry.registrar import Registrar
 from server.store.tables import Certificate, Event
 from tests.support import members
 
+pytestmark = pytest.mark.guarantee
+
 HOUR_S, DAY_S = 3600.0, 86_400.0
 
 

@@ -118,6 +118,7 @@ def running(python):
             log += centre.stderr.readlines()
 
 
+@pytest.mark.extended
 @pytest.mark.federation
 @pytest.mark.timeout(900)
 def test_the_real_older_release_opens_the_backup_and_the_copy(new_database, tmp_path, monkeypatch):

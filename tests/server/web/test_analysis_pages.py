@@ -185,6 +185,7 @@ def test_a_changed_result_is_refused(centre, tmp_path):
         AnalysisResult.load(directory)
 
 
+@pytest.mark.extended
 @pytest.mark.browser
 @pytest.mark.parametrize(("scheme", "width"), [("light", 1200), ("dark", 390)])
 def test_the_figures_are_accessible_in_a_browser(centre, tmp_path, scheme, width):

@@ -150,6 +150,7 @@ def test_a_scrape_makes_three_queries_and_keeps_the_pipelines_that_need_attentio
     assert {sample.labels["pipeline"] for family in families for sample in family.samples} == {"broken"}
 
 
+@pytest.mark.extended
 @pytest.mark.browser
 def test_the_pages_are_accessible_fit_a_phone_and_update_live(control_plane, chromium):
     from tests.support.browser import Watched, is_as_wide_as_the_screen, serious

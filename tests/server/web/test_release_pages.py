@@ -137,6 +137,7 @@ def address(fleet):
         yield url
 
 
+@pytest.mark.extended
 @pytest.mark.browser
 def test_the_models_page_is_accessible_and_updates_live(fleet, address, chromium):
     from tests.support.browser import Watched, is_as_wide_as_the_screen, serious

@@ -183,6 +183,7 @@ def stop_early(file: Path, directory: str, rounds: int = 60, after: int = 3) -> 
     return reported
 
 
+@pytest.mark.extended
 def test_a_run_interrupted_by_ctrl_c_resumes_to_the_same_model(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
     reported = stop_early(file, "stopped")
     assert "to resume: fl sim run stopped" in reported

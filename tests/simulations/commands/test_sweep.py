@@ -142,6 +142,7 @@ def test_an_invalid_sweep_is_rejected_before_anything_runs(
     assert not (file.parent / "runs").exists()
 
 
+@pytest.mark.extended
 def test_a_sweep_runs_every_variant_with_every_seed_and_compares_them(
     file: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -262,6 +263,7 @@ def members(group: int) -> set[int]:
     return found
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc")
 @pytest.mark.parametrize(
     "to_all",
@@ -294,6 +296,7 @@ def test_ctrl_c_stops_all_processes_and_the_sweep_resumes_to_the_same_models(
     assert digests(Path("alone")) == digests(Path("swept"))
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc")
 def test_a_killed_sweep_leaves_no_process_and_can_be_resumed(file: Path) -> None:
     long = ["small.toml", "--set", "run.rounds=30", "--seeds", "1", "--out", "swept"]
@@ -306,6 +309,7 @@ def test_a_killed_sweep_leaves_no_process_and_can_be_resumed(file: Path) -> None
     assert committed(Path("swept")) == 60
 
 
+@pytest.mark.extended
 def test_a_terminal_shows_one_bar_for_all_runs(file: Path) -> None:
     mine, theirs = pty.openpty()
     argv = [FL, "sim", "sweep", "small.toml", "--out", "swept", "--seeds", "1"]

@@ -81,6 +81,7 @@ def test_exact_rejects_the_vectorised_mode(tmp_path: Path) -> None:
         simulate(scenario(mode="vectorised"), tmp_path / "run", exact=True)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("disturbance", ["Ctrl-C", "a killed worker"])
 def test_a_disturbed_run_with_workers_ends_with_the_model_of_an_undisturbed_one(
     tmp_path: Path, disturbance: str
@@ -118,6 +119,7 @@ def test_a_disturbed_run_with_workers_ends_with_the_model_of_an_undisturbed_one(
     assert np.array_equal(model_of(directory, ROUNDS), model_of(tmp_path / "whole", ROUNDS))
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(900)
 def test_ten_sites_train_a_model_of_a_hundred_million_parameters(tmp_path: Path) -> None:
     tables = {

@@ -15,6 +15,7 @@ from simulations.engine.ray.environment import Environment, fingerprint, importe
 from tests.support import ray_cluster
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(2500)
 def test_simulations_work_on_a_ray_cluster():
     if reason := ray_cluster.missing():

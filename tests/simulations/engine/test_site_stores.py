@@ -115,6 +115,7 @@ def assert_history_matches_journal(directory: Path, state: RunState) -> None:
         assert (stored["rounds"].tolist() if stored else []) == aggregated_rounds(state, site)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", METHODS)
 def test_every_engine_and_a_resumed_run_give_the_same_models_and_state(method, tmp_path, monkeypatch):
     def result(name: str, engine: dict[str, Any], **options: Any) -> dict[str, Any]:

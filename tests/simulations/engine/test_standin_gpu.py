@@ -6,6 +6,8 @@ import pytest
 
 from tests.support import standin_gpu
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.timeout(900)  # the first run compiles the stand-in
 def test_the_simulator_works_on_standin_gpus():

@@ -11,7 +11,7 @@ from playwright.sync_api import Browser, Page
 from simulations.report import write
 from tests.support.browser import Watched, is_as_wide_as_the_screen, point_at, serious
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.browser, pytest.mark.extended]
 
 
 @pytest.fixture(scope="module")

@@ -102,12 +102,9 @@ class Popen(_ColdPopen):  # type: ignore[misc]
     """Overrides the private methods with which CPython 3.11 to 3.13 start a child and wait for it."""
 
     servers: Servers
-    started = 0
-    """The number of processes that this process has started, forked or cold."""
     _supervisor: socket.socket | None = None
 
     def _execute_child(self, *arguments: Any) -> None:
-        Popen.started += 1
         given = _EXECUTE_CHILD.bind(self, *arguments).arguments
         self._supervisor = _request_fork(self.servers, given)
         if self._supervisor is None:

@@ -49,6 +49,8 @@ from server.flower import fab
 from simulations.engine.secure import secure_federation
 from tests.support.uploads import needs_confinement
 
+pytestmark = pytest.mark.guarantee
+
 ROOT = Path(__file__).parents[4]
 SEED = bytes(range(32))
 NAMES = ["site-1", "site-2", "site-3", "site-4"]

@@ -48,6 +48,7 @@ def mean(replies):
     return ArrayRecord({"w": Array(np.mean(values, axis=0) + np.random.default_rng().normal())})
 
 
+@pytest.mark.guarantee
 def test_a_crash_at_any_call_changes_neither_the_model_nor_the_work_of_the_sites(tmp_path):
     check_every_crash(tmp_path, fedavg)
 
@@ -82,6 +83,7 @@ SNAPSHOT_LIMIT_BYTES = 100_000
 """Forces snapshots, and has room for torch's generator, which they include if an earlier test has imported torch."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("limit_bytes", [10**9, SNAPSHOT_LIMIT_BYTES], ids=["replayed", "from snapshots"])
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_flowers_strategies_resume_bit_for_bit(tmp_path, name, limit_bytes):
@@ -429,6 +431,7 @@ def test_damage_before_the_last_entry_is_refused(tmp_path, marker):
     assert (app.network.steps, app.calls.read_bytes()) == (0, damaged)
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("limit_bytes", [10**9, 200_000], ids=["replayed", "from snapshots"])
 def test_a_full_disk_stops_the_app_and_loses_nothing(tmp_path, limit_bytes):
     def main(grid):

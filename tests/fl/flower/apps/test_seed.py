@@ -12,6 +12,8 @@ from fl.errors import JournalError
 from fl.flower.apps import seed
 from fl.flower.wire import jitter
 
+pytestmark = pytest.mark.guarantee
+
 A, B = b"a" * 32, b"a" * 31 + b"b"
 
 

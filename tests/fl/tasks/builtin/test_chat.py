@@ -85,6 +85,7 @@ def decoded(task):
     return "".join(f"[{part}]" if counts else part for part, counts in zip(parts, is_target, strict=True))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", [None, "HuggingFaceTB/SmolLM2-135M-Instruct"])
 @pytest.mark.download
 def test_the_mask_is_that_of_transformers_for_the_template_with_generation_markers(base, tmp_path, name):

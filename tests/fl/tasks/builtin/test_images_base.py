@@ -47,6 +47,7 @@ def test_with_its_original_head_the_base_gives_its_original_logits(tmp_path, kin
     torch.testing.assert_close(model(2 * pixels - 1), expected)
 
 
+@pytest.mark.extended
 @pytest.mark.download
 def test_a_timm_resnet_computes_the_network_of_he_et_al():
     folder = pretrained("timm/resnet18.a1_in1k")

@@ -16,6 +16,8 @@ from fl.tasks.trainer import parameters, per_example
 from fl.tasks.trainer.loop import evaluate, initial_arrays
 from tests.support.tasks import FromDicts, Largest, examples
 
+pytestmark = pytest.mark.guarantee
+
 SITE, CPU = Site("ward-3"), TrainingConfig(device="cpu")
 LIMITS = {"loss": 5.0, "accuracy": 1.0}
 

@@ -252,6 +252,7 @@ def digest(**environment: str) -> str:
     ).stdout
 
 
+@pytest.mark.extended
 def test_freshly_compiled_and_cached_kernels_are_bit_identical(tmp_path: Path) -> None:
     def kept_files() -> dict[Path, int]:
         return {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*.o")}
@@ -263,6 +264,7 @@ def test_freshly_compiled_and_cached_kernels_are_bit_identical(tmp_path: Path) -
     assert kept_files() == written
 
 
+@pytest.mark.extended
 def test_results_are_bit_identical_for_any_register_width(tmp_path: Path) -> None:
     import llvmlite.binding
 

@@ -221,6 +221,7 @@ def test_compiled_pooling_is_bit_identical() -> None:
     assert distance(compiled, plain) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("convolution", "side", "rectified"),
     [
