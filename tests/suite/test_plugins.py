@@ -81,7 +81,7 @@ def test_each_part_is_a_stage_of_its_tier():
 )
 def test_markers_that_would_hide_a_test_or_its_failure_are_refused(project, markers, problem):
     status, output, ran = project({"test_a.py": marked("a", *markers)}, "-m", "not cluster")
-    assert (status, ran) == (pytest.ExitCode.USAGE_ERROR, [])
+    assert (status, ran) == (pytest.ExitCode.INTERRUPTED, [])
     assert problem in output
 
 

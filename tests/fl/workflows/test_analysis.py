@@ -287,7 +287,6 @@ def test_a_stopped_fit_continues_at_its_next_sum(tmp_path):
     assert study.sites.asked() == [1, 2, 3]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("secure", "stride"),
     [

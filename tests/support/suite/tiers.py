@@ -82,8 +82,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items.sort(key=lambda item: item.path)  # the workers collect in different orders
     for item in items:
         problem = _marker_problem(item)
-        if problem:
-            raise pytest.UsageError(f"{item.nodeid}: {problem}")
+        if problem:  # as an error of the collection, because xdist does not show a worker's exception here
+            config.hook.pytest_collectreport(report=pytest.CollectReport(item.nodeid, "failed", problem, []))
     if config.option.part:
         config.hook.pytest_deselected(items=[item for item in items if part_of(item) != config.option.part])
         items[:] = [item for item in items if part_of(item) == config.option.part]
