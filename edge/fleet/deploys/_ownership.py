@@ -8,10 +8,10 @@ from pathlib import PurePosixPath
 from edge.fleet.config.site_config import Site
 from edge.fleet.desired_state import DesiredState
 from edge.fleet.distros import k3s, microk8s
-from edge.fleet.facts._claims import ForeignClaims
+from edge.fleet.facts._claims import UNKNOWN, ForeignClaims
 from edge.fleet.facts._directories import Entries
 from edge.fleet.facts.cluster import K3sState, SnapState
-from edge.fleet.facts.release import InstalledParts
+from edge.fleet.facts.release import HelmRelease, InstalledParts
 from edge.fleet.facts.system import FileOf
 from edge.fleet.operations.command import FactError, read_fact
 from edge.fleet.operations.k3s import APPLIED
@@ -60,14 +60,22 @@ def check_volumes(site: Site) -> None:
 def check_claims(desired: DesiredState) -> None:
     """Raise ``FactError`` if deleting the site's namespaces would delete an owner's claim, and with it the data."""
     values = desired.parsed_values
-    namespaces = [desired.site.namespace]
+    release = desired.site.release_name
+    namespaces = []
+    if f"namespace-{desired.site.namespace}" in read_fact(InstalledParts):
+        namespaces.append(desired.site.namespace)
+    installed = read_fact(HelmRelease, helm=desired.helm, release=release, namespace=desired.site.namespace)
     task_namespace = (values.get("tasks") or {}).get("namespace") or {}
     has_task_pods = (values.get("runner") or {}).get("mode", "pod") == "pod"
-    if has_task_pods and task_namespace.get("create", True):
+    if installed and has_task_pods and task_namespace.get("create", True):
         namespaces.append(task_namespace.get("name", "fl-tasks"))
-    release = desired.site.release_name
     for namespace in namespaces:
         claims = read_fact(ForeignClaims, kubectl=desired.kubectl, namespace=namespace, release=release).split()
+        if UNKNOWN in claims:
+            raise FactError(
+                f"cannot list the PersistentVolumeClaims that removing the namespace {namespace} would delete: "
+                "start the cluster, or allow that in the kubeconfig's role"
+            )
         if claims:
             raise FactError(
                 f"removing the namespace {namespace} would delete the owner's PersistentVolumeClaim "

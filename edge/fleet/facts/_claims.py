@@ -6,6 +6,9 @@ import shlex
 
 from edge.fleet.facts._base import TextFact
 
+UNKNOWN = "UNKNOWN"
+"""The value if kubectl fails. No claim has capitals in its name."""
+
 
 class ForeignClaims(TextFact):
     """The names of a namespace's other claims, separated by spaces."""
@@ -13,7 +16,7 @@ class ForeignClaims(TextFact):
     def command(self, kubectl: str, namespace: str, release: str) -> str:
         """List them. The selector also matches claims without the label."""
         options = ["-n", namespace, "-l", f"app.kubernetes.io/instance!={release}", "-o", "name"]
-        return f"{kubectl} get pvc {shlex.join(options)} 2>/dev/null || true"
+        return f"{kubectl} get pvc {shlex.join(options)} 2>/dev/null || echo {UNKNOWN}"
 
     def process(self, output: list[str]) -> str:
         """Remove the kind from each line."""

@@ -35,6 +35,26 @@ def keep(paths: Sequence[str], *, only: Sequence[str] = ()) -> str:
     return _for_each_file(paths, only, f'{is_ours} || {{ {copy} && echo "{ANNOUNCEMENT}$file as $copy"; }}')
 
 
+def keep_tree(root: str, *, without: Sequence[str]) -> str:
+    """Return shell text that copies a distribution's directory, in which an owner's files can have any name.
+
+    Args:
+        root: The directory. It need not exist.
+        without: Patterns of the paths below it that are left out.
+    """
+    prune = [word for pattern in without for word in ("-path", f"./{pattern}", "-prune", "-o")]
+    steps = [
+        f"cd {root}",
+        "umask 077",
+        f'copy="{BACKUPS}$PWD.$(date +%s)-$$"',
+        'mkdir -p "$copy"',
+        rf'find . {shlex.join(prune)} \( -type f -o -type l \) -exec cp -a --parents -t "$copy" {{}} +',
+        'sync -f "$copy"',
+        f'echo "{ANNOUNCEMENT}$PWD as $copy"',
+    ]
+    return f"{{ [ ! -d {root} ] || ({' && '.join(steps)}); }}"
+
+
 def writing(paths: Sequence[str], line: str) -> str:
     """Return shell text that keeps the owner's files at ``paths``, runs ``line``, and lists the files that it wrote."""
     append = f'mkdir -p -m 755 {tools.HOME} && umask 077 && echo "$sum $file" >> {WRITTEN}'

@@ -9,7 +9,7 @@ from pyinfra.api.operation import operation
 from pyinfra.context import host
 
 from edge.fleet import tools
-from edge.fleet.distros.k3s import CONTAINERD, IMAGES, PROGRAM, SERVER, SERVER_FILES, UNINSTALLERS
+from edge.fleet.distros.k3s import IMAGES, PROGRAM, SERVER, UNINSTALLERS
 from edge.fleet.distros.k3s import unit as unit_of
 from edge.fleet.facts.cluster import K3sState
 from edge.fleet.facts.release import InstalledParts
@@ -30,17 +30,17 @@ _INSTALLER_FILES = (
 _LINKS = tuple(f"/usr/local/bin/{name}" for name in ("kubectl", "crictl", "ctr"))
 """The uninstaller deletes these if they are symbolic links, whatever they point to."""
 
-_CONFIGURATION = (
-    "/etc/rancher/k3s",
-    IMAGES,
-    *(f"/var/lib/rancher/k3s/agent/etc/{name}" for name in ("containerd", "kubelet.conf.d")),
-    *(f"{SERVER_FILES}/{name}" for name in ("manifests", "static", "db/snapshots")),
+_NOT_KEPT = (
+    "agent/containerd",
+    "agent/images",
+    "data",
+    "storage",
+    "server/db/etcd",
+    "server/db/state.db",
+    "server/db/state.db-shm",
+    "server/db/state.db-wal",
 )
-"""Directories in which K3s takes an administrator's files, and which the uninstaller deletes."""
-
-_PACKAGED = ("ccm.yaml", "coredns.yaml", "local-storage.yaml", "rolebindings.yaml", "runtimes.yaml", "metrics-server/*")
-_GENERATED = (SERVER.kubeconfig, CONTAINERD, *(f"{SERVER_FILES}/manifests/{name}" for name in _PACKAGED))
-"""Files in those directories that K3s rewrites at each start."""
+"""In the data directory: images, programs, the site's own volumes, and the database, which has the site's keys."""
 
 
 @operation()
@@ -114,10 +114,9 @@ def removed() -> Commands:
     if "k3s" not in read_fact(InstalledParts):
         host.noop("k3s is not ours")
         return
-    not_generated = [word for pattern in _GENERATED for word in ("!", "-path", pattern)]
     copies = [
-        _owner_files.keep([*_INSTALLER_FILES, *_CONFIGURATION], only=not_generated),
-        _owner_files.keep([SERVER_FILES], only=["-maxdepth", "1", "-name", "*.y*ml"]),
+        _owner_files.keep([*_INSTALLER_FILES, "/etc/rancher/k3s", IMAGES], only=["!", "-path", SERVER.kubeconfig]),
+        _owner_files.keep_tree("/var/lib/rancher/k3s", without=_NOT_KEPT),
         _owner_files.keep(_LINKS, only=["-type", "l", "!", "-lname", "k3s"]),
     ]
     yield command(" && ".join(copies), timeout_s=900)

@@ -17,8 +17,19 @@ from edge.fleet.operations.command import Commands, FactError, blob, command, ma
 
 SNAPD = "{ command -v snap >/dev/null || { echo 'the host has no snapd: apt-get install snapd' >&2; exit 1; }; }"
 
-_CONFIGURATION = (f"{DATA}/args", f"{DATA}/certs/csr.conf.template", "/etc/sysctl.d/10-microk8s.conf")
+_SYSCTL = "/etc/sysctl.d/10-microk8s.conf"
+_CONFIGURATION = (f"{DATA}/args", f"{DATA}/certs/csr.conf.template", _SYSCTL)
 """The files that an administrator edits, and that the snap's hooks and add-ons rewrite or delete."""
+
+_NOT_KEPT = (
+    "common/run",
+    "common/var/lib/containerd",
+    "common/var/lib/kubelet",
+    "common/default-storage",
+    "common/var/run",
+    "*/var/kubernetes/backend",
+)
+"""In the snap's directory: images, pods, the site's own volumes, and the database, which has the site's keys."""
 
 _UNIT_OVERRIDES = "/etc/systemd/system/snap.microk8s.daemon-kubelite.service.d"
 """Deleted by snap/hooks/remove."""
@@ -132,5 +143,6 @@ def removed() -> Commands:
     if "microk8s" not in read_fact(InstalledParts):
         host.noop("microk8s is not ours")
         return
-    copies = _owner_files.keep([*_CONFIGURATION, LAUNCH_CONFIGURATION, _UNIT_OVERRIDES])
+    copies = _owner_files.keep([_SYSCTL, _UNIT_OVERRIDES])
+    copies += " && " + _owner_files.keep_tree("/var/snap/microk8s", without=_NOT_KEPT)
     yield command(f"{copies} && snap remove --purge microk8s && rm -f {tools.INSTALLED}/microk8s", timeout_s=600)

@@ -13,6 +13,10 @@ BACKUPS = "/var/backups/fedfleet"
 CONFIG = "/etc/rancher/k3s/config.yaml"
 MICROK8S = {"distro": "microk8s", "kubernetes": {"pod_cidr": "172.28.0.0/16"}}
 DISTROS = {"k3s": {"gpu": {"count": 1}}, "microk8s": MICROK8S}
+DATABASES = {
+    "k3s": "/var/lib/rancher/k3s/server/db/state.db",
+    "microk8s": "/var/snap/microk8s/current/var/kubernetes/backend/open-1",
+}
 STATE = re.compile(
     r"/var/lib/(dpkg|fedfleet/(blobs|installed|written|k3s-applied|gpu-))|/run/|/snap/bin/|/usr/bin/nvidia-"
     r"|/var/lib/rancher/k3s/(server/cred|agent/etc/containerd/config.toml)"
@@ -29,12 +33,17 @@ NEVER_WRITTEN = {
         "/var/lib/rancher/k3s/server/manifests/monitoring.yaml",
         "/var/lib/rancher/k3s/agent/images/own.tar",
         "/var/lib/rancher/k3s/agent/etc/containerd/config-v3.toml.tmpl",
+        "/var/lib/rancher/k3s/backup/dump.sql",
+        "/var/lib/rancher/k3s/server/db/state.db.before-upgrade",
         "/etc/fedfleet/allowed_signers",
         "/etc/fedfleet/site.toml",
         "/var/lib/fedfleet/data/patients.csv",
         "/var/lib/fedfleet/blobs/notes.txt",
     ],
-    "microk8s": ["/var/snap/microk8s/current/args/certs.d/docker.io/hosts.toml"],
+    "microk8s": [
+        "/var/snap/microk8s/current/args/certs.d/docker.io/hosts.toml",
+        "/var/snap/microk8s/common/addons/own/enable",
+    ],
 }
 """Paths that a rollout leaves no file at, but that are in the way of one of its commands."""
 
@@ -83,6 +92,8 @@ def run(connections, name, *actions):
 
 def assert_nothing_lost(host, planted, notes):
     copies = dict(re.findall(r"kept a copy of (.+) as (.+)", "\n".join(notes)))
+    for root, copy in list(copies.items()):
+        copies = {path: copy + path.removeprefix(root) for path in planted if path.startswith(f"{root}/")} | copies
     present = files(host)
     assert {path: present.get(copies.get(path, path)) for path in planted} == planted
 
@@ -96,7 +107,11 @@ def test_an_owners_file_at_any_path_survives_a_rollout_and_a_removal(folder, dis
         notes = run(connections, distro, "stage", "release")
         written = [path for path in files(host).keys() - bare.keys() if not STATE.match(path)]
         assert "/etc/sysctl.d/60-fedfleet-tcp.conf" in written
-        assert notes + run(connections, distro, "remove") == []
+        assert notes == []
+        plant(host, [DATABASES[distro]], "the site's keys")
+        (note,) = run(connections, distro, "remove")
+        assert f"/{distro} as {BACKUPS}" in note
+        assert not any("the site's keys" in content for content in files(host).values())
         assert not host.file("/var/lib/fedfleet").exists()
 
         paths = written + NEVER_WRITTEN[distro]
@@ -190,11 +205,12 @@ def test_a_cluster_with_another_workloads_volume_is_not_removed(folder, distro, 
     assert_refused_without_a_change(session, name, "remove", f"would delete {volumes}/{other}:")
 
 
-@pytest.mark.parametrize("namespace", ["fl-system", "fl-tasks"])
-def test_a_namespace_with_an_owners_claim_is_not_removed(folder, namespace):
-    name = f"claim-in-{namespace}"
-    session = made.sandboxes(folder, {name: {}})
-    install_k3s(session.host(name))
-    session.host(name).run("systemctl restart k3s")
-    session.host(name).nature(owners_claims={namespace: ["scans"]})
-    assert_refused_without_a_change(session, name, "remove", "PersistentVolumeClaim scans:")
+def test_a_namespace_is_not_removed_while_it_may_have_an_owners_claim(folder):
+    session = made.sandboxes(folder, {"claims": {}})
+    with session.connect(executes=True) as connections:
+        run(connections, "claims", "stage", "release")
+    for namespace in ("fl-system", "fl-tasks"):
+        session.host("claims").nature(owners_claims={namespace: ["scans"]})
+        assert_refused_without_a_change(session, "claims", "remove", "PersistentVolumeClaim scans:")
+    session.host("claims").nature(hides_claims=True)
+    assert_refused_without_a_change(session, "claims", "remove", "cannot list")

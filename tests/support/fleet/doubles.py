@@ -458,6 +458,8 @@ def get(state, names, flags):
         case ["storageclass,pvc", "json"]:
             items(*storage_classes(state))
         case ["pvc", "name"]:
+            if nature("hides_claims"):
+                return fail("Error from server (Forbidden): persistentvolumeclaims is forbidden")
             for name in nature("owners_claims", {}).get(flags["-n"], []):
                 print(f"persistentvolumeclaim/{name}")
         case ["deployment", "name"]:
