@@ -86,8 +86,10 @@ class Conformance:
             first_question = Question(mounts_data=False)
         must_save_memory = self._target.shares_memory and _conformance.is_busy(self._home)
         trains_on_cpu = not (self._target.has_gpu or must_save_memory)
+        # A pod without the GPU may run on another node than real tasks, where the data need not be.
+        cpu_question = Question(mounts_data=False) if self._target.has_gpu else first_question
         try:
-            findings = self._ask(dataclasses.replace(first_question, trains=trains_on_cpu))
+            findings = self._ask(dataclasses.replace(cpu_question, trains=trains_on_cpu))
         except NoReplyError as err:
             yield err.as_check("task")
             return
@@ -97,14 +99,16 @@ class Conformance:
         if self._target.has_gpu and checks_gpu:
             yield self._check_gpu(first_question)
         yield from refusals
-        # A pod without the GPU may run on another node than real tasks, so it is only the fallback.
         uses_gpu = (first_question.path, True) in self._findings
         for name, question in questions.items():
             reply = self._findings.get((question.path, uses_gpu))
             try:
                 reply = reply or self._ask(dataclasses.replace(question, uses_gpu=uses_gpu))
             except NoReplyError as err:
-                yield err.as_check(name)
+                check = err.as_check(name)
+                if self._target.has_gpu and not uses_gpu:
+                    check = Check(name, "skipped", f"without the GPU, {check.detail}", check.fix)
+                yield check
             else:
                 yield _describe_dataset(name, question, reply["dataset"])
         yield from self._target.network_checks()
@@ -172,7 +176,10 @@ class Conformance:
         outcome = self._target.run(question, received, answered, beat=beat, within_s=within_s)
         self._last_task_s = time.monotonic() - began
         if outcome.failure or outcome.raised:
-            cause = ": ".join(filter(None, (outcome.failure, outcome.detail, outcome.raised)))
+            parts = [outcome.failure, outcome.detail, outcome.raised]
+            if outcome.failure in outcome.detail:
+                del parts[0]
+            cause = ": ".join(filter(None, parts))
             fix = self._target.suggest_fix()
             if time.monotonic() > self._deadline:
                 fix += f"; if it is only slow, {RAISE_TIMEOUT}"
@@ -195,7 +202,7 @@ def _summarise_training(name: str, results: Sequence[Mapping[str, Any]]) -> Chec
 def _describe_dataset(name: str, question: Question, finding: Mapping[str, Any]) -> Check:
     path = question.path
     if finding["error"]:
-        fix = f"check the path, and give the user {finding['user']} or the group {finding['group']} read access"
+        fix = f"check the path and its links, and that user {finding['user']} or group {finding['group']} may read it"
         if finding["has_readable_file"]:
             return Check(name, "warning", f"a task cannot open all of {path}: {finding['error']}", fix)
         return Check(name, "failed", f"a task cannot open {path}: {finding['error']}", fix)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-import re
 import select
 import socket
 import socketserver
@@ -15,10 +14,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from edge.home import PRIVATE_LOG, Home
-from edge.runner._conformance import task
+from edge.runner._conformance import gpu_scheduling, task
 from edge.runner._conformance.checks import Conformance, NoReplyError
 from edge.runner.clientapp import App
 from edge.runner.outcome import Outcome
+from edge.runner.pods import spec
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.devices import DeviceWatch
@@ -40,8 +40,11 @@ def serve(home: Home, runner_executor: PodExecutor, config: PodConfig) -> None:
     class Handler(socketserver.StreamRequestHandler):
         def handle(self) -> None:
             request = _conformance.Request(**json.loads(self.rfile.readline()))
+            pod_config = config
+            if config.has_gpu and not request.checks_gpu:  # the GPU's RuntimeClass may not work yet
+                pod_config = dataclasses.replace(config, runtime_class="")
             with contextlib.closing(Cluster(config.namespace)) as cluster:
-                target = PodTarget(home, runner_executor, config, cluster, self.connection)
+                target = PodTarget(home, runner_executor, pod_config, cluster, self.connection)
                 checks = Conformance(home, target, request.timeout_s).run(checks_gpu=request.checks_gpu)
                 with contextlib.suppress(ConnectionError):
                     results = [dataclasses.asdict(check) for check in checks]
@@ -78,7 +81,6 @@ class PodTarget:
         self._client = client
         self._executor: PodExecutor
         self._is_isolated: bool | None = None
-        self._sees_gpu = False
         self.has_gpu = config.has_gpu
         self.requires_gpu = config.has_gpu
 
@@ -89,8 +91,8 @@ class PodTarget:
         config = self._config
         if question.uses_gpu:
             self._check_devices()
-        elif config.has_gpu:
-            config = dataclasses.replace(config.without_gpu(), runtime_class="")
+        else:
+            config = config.without_gpu()
         if not question.mounts_data:
             config = dataclasses.replace(config, volumes=(), mounts={})
         config = dataclasses.replace(
@@ -123,7 +125,6 @@ class PodTarget:
         """Tell a missing GPU from a busy one, which the scheduler describes in the same words."""
         with contextlib.suppress(FLError):
             devices = DeviceWatch(self._cluster, self._config, self._home, lambda _: None).found()
-            self._sees_gpu = devices.offered is not None and bool(devices.wanted)
             if devices.problem:
                 fix = "install the GPU's device plugin, or correct the chart's gpu.count and gpu.resourceName"
                 raise NoReplyError(f"the cluster lacks {devices.problem}", fix, status="failed")
@@ -146,17 +147,12 @@ class PodTarget:
             raise self._explain_unavailable_gpu(obstacle)
 
     def _explain_unavailable_gpu(self, obstacle: str) -> NoReplyError:
-        """Interpret the message of the scheduler or of a ResourceQuota (Kubernetes 1.34)."""
-        is_quota_used = re.search(r"used: .*=[1-9].*limited: ", obstacle) is not None
-        is_none_free = "Insufficient " in obstacle or "cannot allocate" in obstacle
-        is_reachable = self._sees_gpu and "taint" not in obstacle and "volume" not in obstacle.lower()
-        if is_quota_used or self._config.queue or (is_none_free and is_reachable):
-            return NoReplyError(f"the GPU is busy: {obstacle}", TRY_WHEN_IDLE, status="skipped")
-        fix = "check the device plugin, and the chart's gpu.tolerations, gpu.nodeSelector, nodeName and tasks.quota"
-        if is_none_free:
-            cause = f"not checked, because the GPU is busy, missing or out of reach: {obstacle}"
-            return NoReplyError(cause, f"unless another workload has it, {fix}", status="warning")
-        return NoReplyError(f"no pod can get the GPU: {obstacle}", fix, status="failed")
+        self._cluster.tick = lambda: None  # a retry of the following calls must not lead here again
+        _, digest = task.bundle()
+        test_pods = self._cluster.pods(f"{spec.APP}={digest[:32]}")
+        tolerations = [toleration for pod in test_pods for toleration in pod["spec"].get("tolerations") or ()]
+        nodes = self._cluster.nodes(self._config.node_selector) or ()
+        return gpu_scheduling.explain(obstacle, self._config, nodes, tolerations)
 
     def suggest_fix(self) -> str:
         """Return what to do about a task that did not reply."""
@@ -176,7 +172,7 @@ class PodTarget:
         """Return whether any pod could connect to the port that its NetworkPolicy denies."""
         name = "network policy"
         is_required = self._config.require_network_policy
-        if self._is_isolated:
+        if self._is_isolated and not _isolation.is_unenforced(self._home, self._home.site()):
             return [Check(name, "ok", "a task pod cannot connect to a port that its NetworkPolicy denies")]
         if self._is_isolated is None:
             return [Check(name, "failed" if is_required else "skipped", _isolation.UNKNOWN, _isolation.UNKNOWN_FIX)]

@@ -99,12 +99,19 @@ class Cluster:
 
     def allocatable(self, selector: Mapping[str, str]) -> list[dict[str, str]] | None:
         """Return the allocatable resources of each matching node, or ``None`` without permission to list nodes."""
+        nodes = self.nodes(selector)
+        if nodes is None:
+            return None
+        return [dict(node["status"].get("allocatable") or {}) for node in nodes]
+
+    def nodes(self, selector: Mapping[str, str]) -> list[dict[str, Any]] | None:
+        """Return the matching nodes, or ``None`` without permission to list nodes."""
         labels = ",".join(f"{name}={value}" for name, value in selector.items())
         try:
             answer = self._object("GET", "/api/v1/nodes", labelSelector=labels, retry_for_s=0)
         except RefusedError:
             return None
-        return [dict(node["status"].get("allocatable") or {}) for node in answer.get("items") or ()]
+        return list(answer.get("items") or ())
 
     def may(self, verb: str, resource: str, *, namespace: str | None = None) -> bool:
         """Return whether an action is permitted, using a SelfSubjectAccessReview.

@@ -158,6 +158,7 @@ class PodExecutor:
         """The digests of the apps whose image is known to meet all their requirements."""
         self._cluster = cluster
         self._config = config
+        self._tasks_have_gpu = config.has_gpu
         self._limits = limits
         self._threads = threads
         self._site, self._link_socket = site, Home(home).link_socket
@@ -617,6 +618,10 @@ class PodExecutor:
             return
         pod.has_called = True
         self.is_isolated = pod.session.is_isolated
+        # At a GPU site, a pod without the GPU may be on another node than tasks, so it cannot withdraw the warning.
+        has_gpu = self._config.has_gpu and not pod.workload.is_check
+        if self.is_isolated and self._tasks_have_gpu and not has_gpu:
+            return
         if self.is_isolated is not None:
             _isolation.record(Home(self._home), is_isolated=self.is_isolated)
 

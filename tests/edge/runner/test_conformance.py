@@ -12,8 +12,9 @@ import pytest
 
 from edge.home import Home
 from edge.link.show import status_now
-from edge.runner._conformance import app
+from edge.runner._conformance import app, gpu_scheduling
 from edge.runner.pods import _network_probe
+from edge.runner.pods.config import PodConfig
 from fl import cli
 from fl.system import ports
 from tests.support import standin_gpu
@@ -250,6 +251,26 @@ def test_isolation_and_datasets_are_judged_on_the_node_with_the_gpu(pod_site, po
         "network policy": "warning",
     }
     assert [has_gpu(pod) for pod in pods.created] == [False, True, True]
+    without_gpu = statuses(conformance(site, "--no-gpu"))
+    assert (without_gpu["network policy"], without_gpu["dataset empty"]) == ("warning", "skipped")
+
+
+@pytest.mark.parametrize(
+    ("sees_nodes", "toleration", "expected"),
+    [
+        (True, {"key": "other", "operator": "Exists"}, "failed"),
+        (True, {"key": "ward", "value": "8"}, "failed"),
+        (True, {"key": "ward", "value": "7", "effect": "NoSchedule"}, "skipped"),
+        (True, {"operator": "Exists"}, "skipped"),
+        (False, {}, "warning"),
+    ],
+)
+def test_a_gpu_behind_a_taint_is_busy_only_if_tasks_tolerate_it(sees_nodes, toleration, expected):
+    taint = {"key": "ward", "value": "7", "effect": "NoSchedule"}
+    nodes = [{"status": {}}, {"spec": {"taints": [taint]}, "status": {"allocatable": {"nvidia.com/gpu": "1"}}}]
+    obstacle = "0/2 nodes are available: 1 Insufficient nvidia.com/gpu, 1 node(s) had untolerated taint(s)."
+    result = gpu_scheduling.explain(obstacle, PodConfig(image="a:1", **GPU), nodes if sees_nodes else [], [toleration])
+    assert result.status == expected
 
 
 def test_the_test_gives_up_its_pod_for_a_real_task_that_has_no_room(pod_site, pods, conformance):
