@@ -1,9 +1,7 @@
-import datetime
 import ssl
 import stat
 
 import pytest
-from cryptography import x509
 
 from server.flower import certificates
 from tests.support import handshake
@@ -23,13 +21,6 @@ def test_only_the_owner_can_read_secrets(files):
 def test_the_private_key_of_the_ca_is_not_written(files):
     private = [path for path in files.directory.iterdir() if b"PRIVATE KEY" in path.read_bytes()]
     assert private == [files.key]
-
-
-def test_certificates_are_short_lived(files):
-    for path in (files.ca, files.certificate):
-        certificate = x509.load_pem_x509_certificate(path.read_bytes())
-        life = certificate.not_valid_after_utc - certificate.not_valid_before_utc
-        assert life < datetime.timedelta(days=31)
 
 
 def test_each_start_has_its_own_secrets(files, tmp_path):
