@@ -195,7 +195,9 @@ def _check_host(desired: DesiredState, requires_task_image: bool) -> None:
     answers = read_facts(preflight_facts(desired))
     if not preflight.is_installed(answers):
         for check, finding, fix in preflight.problems(config, answers, values):
-            raise FactError(f"{finding}; fix: {fix} (or add {check} to kubernetes.ignore_preflight)")
+            if check != "cgroup":  # without the controllers, Kubernetes cannot start at all
+                fix += f" (or add {check} to kubernetes.ignore_preflight)"
+            raise FactError(f"{finding}; fix: {fix}")
     has_started = config.distro == "k3s" and desired.has_release and read_fact(FileOf, path=k3s_host.CREDENTIALS)
     if has_started and (problem := preflight.changed_cidr(config, answers)):
         raise FactError(problem)
