@@ -158,7 +158,10 @@ def test_from_bare_hosts_to_sites_and_back(fleet):
 
     removed = it.fl("remove", "fleet.yaml", "--yes")
     assert removed.returncode == 0, removed.stderr
-    assert {host.name: snapshot(host) for host in it.hosts} == before
+    for host, directory in zip(it.hosts, ("/var/lib/rancher/k3s", "/var/snap/microk8s"), strict=True):
+        copy = removed.stderr.partition(f"{host.name}: kept a copy of {directory} as /")[2].split()[0]
+        others = {path: content for path, content in snapshot(host).items() if not path.startswith(f"{copy}/")}
+        assert others == before[host.name]
 
 
 def test_apply_and_remove_say_where_they_keep_an_owners_file(fleet):
