@@ -1,14 +1,17 @@
 """The checks of ``site-jetson``, with the real pip in an environment on top of a stand-in for NVIDIA's packages."""
 
+import importlib.metadata
 import subprocess
 import venv
 from pathlib import Path
 
 import numpy as np
-import pip
 import pytest
 
 from images import check_jetson
+
+# Importing pip would disable setuptools' distutils, and with it torch.compile in later tests.
+PIP = importlib.metadata.distribution("pip").locate_file("pip")
 
 TORCH = "import types\ndef from_numpy(array): return types.SimpleNamespace(numpy=lambda: array)"
 TORCH_FOR_NUMPY_1 = "__version__ = '2.8'\ndef from_numpy(array): raise RuntimeError('Numpy is not available')"
@@ -34,8 +37,8 @@ def test_only_what_tasks_use_can_fail_the_build(tmp_path, torch, requirement, st
     base = tmp_path / "base"
     add_package(base, "cudf", "absent")
     (base / "torch.py").write_text(torch)
-    for package in (pip, np):
-        (base / package.__name__).symlink_to(Path(package.__file__).parent)
+    (base / "pip").symlink_to(PIP)
+    (base / "numpy").symlink_to(Path(np.__file__).parent)
     venv.create(tmp_path / "image", symlinks=True)
     (own,) = tmp_path.glob("image/lib/python*/site-packages")
     (own / "base.pth").write_text(str(base))

@@ -104,7 +104,7 @@ def test_concurrent_requests_with_one_key_submit_one_run(shared_control_plane, m
 
 
 def test_an_app_that_is_bundled_and_uploaded_again_is_the_same_run(shared_control_plane, monkeypatch):
-    monkeypatch.setattr(uploaded_tasks, "check_confinement", lambda home, kind: None)  # depends on the kernel
+    monkeypatch.setattr(uploaded_tasks, "check_confinement", lambda home, kind, config: None)  # depends on the kernel
     bodies = [{"bundle": base64.b64encode(fab.from_directory(APP)).decode()} for _ in range(2)]
     first, again = (post(shared_control_plane.client(), "uploaded", body, "apps") for body in bodies)
     assert (first.status_code, again.json()) == (201, first.json())
