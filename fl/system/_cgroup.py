@@ -69,10 +69,10 @@ def cpu_limit() -> int | None:
     return min(limits, default=None)
 
 
-def oom_kills() -> int:
-    """Return the number of processes in this cgroup that the kernel has killed for lack of memory."""
-    own = directories("memory")[0]
-    events = read_counters(own / "memory.events") or read_counters(own / "memory.oom_control")
+def oom_kills(directory: Path | None = None) -> int:
+    """Return the number of OOM kills in a cgroup, by default this process's own."""
+    cgroup = directory or directories("memory")[0]
+    events = read_counters(cgroup / "memory.events") or read_counters(cgroup / "memory.oom_control")
     return events.get("oom_kill", 0)
 
 

@@ -99,7 +99,6 @@ class PodTarget:
             config,
             idle_s=0.0,
             retries=0,
-            auto_size=False,
             require_network_policy=False,  # network_checks reports it, and the other checks can still run
             start_within_s=min(config.start_within_s, within_s),
         )

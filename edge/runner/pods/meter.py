@@ -15,7 +15,7 @@ import os
 from pathlib import Path
 
 from edge.runner.warm.limits import MIB, descendants
-from fl.system._cgroup import read_counters
+from fl.system._cgroup import oom_kills, read_counters
 
 CGROUPS = Path("/sys/fs/cgroup")
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108
@@ -93,8 +93,7 @@ class Meter:
     def _oom_kills(self) -> int:
         if self._cgroup is None:
             return 0
-        events = read_counters(self._cgroup / "memory.events") or read_counters(self._cgroup / "memory.oom_control")
-        return events.get("oom_kill", 0)
+        return oom_kills(self._cgroup)
 
 
 def _cgroup_bytes(cgroup: Path, mapped_bytes: int) -> int:
