@@ -42,7 +42,7 @@ docs: .venv/.installed-docs  ## build the documentation site in build/site; fail
 	@echo "==> built; to browse and search it: python3 -m http.server --bind 127.0.0.1 -d build/site"
 
 test: $(INSTALLED)  ## run quick tests of every package, and a secure federation
-	$(BIN)/pytest -q -n 2 --part test @tests/quick.txt $(OPTIONS)
+	$(BIN)/pytest -q -n 2 --part=test @tests/quick.txt $(OPTIONS)
 
 test-extended:  ## run the tests that CI leaves out, or some parts: make test-extended PARTS="kernel sites"
 	@bash .ci/run install $(or $(PARTS),extended)

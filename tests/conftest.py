@@ -7,7 +7,7 @@ import signal
 import pytest
 from hypothesis import settings
 
-pytest_plugins = ["tests.support.suite.processes", "tests.support.suite.tiers"]
+pytest_plugins = ["tests.support.suite.processes", "tests.support.suite.tiers", "tests.support.suite.cluster_groups"]
 
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # onnxruntime reads it on import; child processes inherit it
 os.environ["MLFLOW_DISABLE_TELEMETRY"] = "true"

@@ -35,7 +35,7 @@ def project(tmp_path):
         (tmp_path / "pytest.ini").write_text("[pytest]\ntimeout = 600\n")
         (tmp_path / "tests/quick.txt").write_text("tests/test_quick.py\n")
         (tmp_path / "ran").write_text("")
-        own = [f"tests.support.suite.{name}" for name in ("processes", "tiers")]
+        own = [f"tests.support.suite.{name}" for name in ("processes", "tiers", "cluster_groups")]
         plugins = [f"-p{name}" for name in ("xdist", "timeout", "rerunfailures", *own)]
         argv = [sys.executable, "-P", "-m", "pytest", "-q", "--disable-plugin-autoload", *plugins, *options]
         env = {**os.environ, "PYTHONPATH": str(ROOT)}
@@ -55,11 +55,20 @@ def test_each_test_runs_in_exactly_one_part(project, part):
     files = {
         "test_quick.py": marked("test") + marked("slow", "extended") + marked("gpu", "gpu"),
         "test_other.py": marked("suite", "federation") + marked("federations", "federation", "extended"),
-        "e2e/cluster/test_a.py": marked("charts", "cluster") + marked("cluster", "cluster", "extended"),
+        "e2e/cluster/test_centre.py": marked("charts", "cluster") + marked("cluster", "cluster", "extended"),
         "e2e/cluster_kernel/test_b.py": marked("kernel", "cluster", "extended('kernel')"),
         "e2e/cluster_sites/test_c.py": marked("sites", "cluster", "extended('sites')"),
     }
     assert project(files, f"--part={part}")[2] == [f"test_{part}"]
+
+
+def test_cluster_tests_that_share_a_centre_run_in_order_in_one_worker(project, tmp_path):
+    body = "import os; pathlib.Path(os.environ['PYTEST_XDIST_WORKER']).touch()"
+    names = ["centre", "traefik", "restore"]
+    files = {f"e2e/cluster/test_{name}.py": marked(name, "cluster", body=body) for name in names}
+    status, _, ran = project(files, "-n", "2", "--dist", "loadgroup", "--part", "charts")
+    assert (status, ran) == (0, [f"test_{name}" for name in names])
+    assert len(list(tmp_path.glob("gw*"))) == 1
 
 
 def test_each_part_is_a_stage_of_its_tier():

@@ -5,50 +5,13 @@ images, even if the sources have changed. Parallel workers need both.
 """
 
 import os
-from pathlib import Path
 
 import pytest
-from xdist.scheduler import LoadScopeScheduling
 
 from tests.support.cluster.built import load_images
 from tests.support.cluster.centre import Centre
 from tests.support.cluster.kube import Kube, script
 from tests.support.cluster.sites import SITES, Fleet
-
-GROUPS = {
-    "charts": (
-        "test_centre",
-        "test_sign_in",
-        "test_traefik",
-        "test_workloads",
-        "test_serving",
-        "test_restore",
-        "test_sites",
-    ),
-    "fleet": ("test_fleet",),
-    "pods": ("test_pods", "test_gpus", "test_apis", "test_upgrades"),
-}
-"""The files of each worker, in order. The first group shares one federation, of which its last test removes a site."""
-GROUP_OF = {file: group for group, files in GROUPS.items() for file in files}
-
-
-class ByGroup(LoadScopeScheduling):
-    """Replaces xdist's ``loadgroup``, whose marker has no effect with pytest 9.2 and xdist 3.8."""
-
-    def _split_scope(self, nodeid):
-        file = nodeid.partition("::")[0]
-        return GROUP_OF.get(Path(file).stem, file)
-
-
-def pytest_xdist_make_scheduler(config, log):
-    return ByGroup(config, log) if config.option.dist == "loadgroup" else None
-
-
-def pytest_collection_modifyitems(items):
-    own = {index: item for index, item in enumerate(items) if item.path.parent == Path(__file__).parent}
-    ordered = sorted(own.values(), key=lambda item: list(GROUP_OF).index(item.path.stem))
-    for index, item in zip(own, ordered, strict=True):
-        items[index] = item
 
 
 @pytest.fixture(scope="session")
