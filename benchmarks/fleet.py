@@ -1,6 +1,7 @@
 """Benchmarks of fleet rollouts over SSH: a plan, a no-op apply, a deployment and an upload.
 
-All but ``refused`` need root, because each host is a namespace with its own sshd (tests/support/fleet/hosts.py).
+All but ``refused`` and ``rollout_500`` need root, because each host is a namespace with its own sshd
+(tests/support/fleet/hosts.py).
 The 200 sites share one host and its sshd, behind 200 ports of a proxy that delays each direction by 40 ms.
 
     python -m benchmarks.fleet [--quick] [--json] [NAME …]
@@ -284,6 +285,22 @@ def deploy_20(quick: bool) -> list[Row]:
     return [Row("deploy_20", seconds, "s", "–", f"{count} hosts", "≤ 60", seconds <= 60)]
 
 
+def rollout_500(quick: bool) -> list[Row]:
+    """Time a first rollout to 500 hosts of pyinfra's ``@fake`` connector, against one to a tenth as many."""
+
+    def time_rollout(count: int) -> float:
+        site = {"distro": "existing", "kubernetes": {"kubeconfig": KUBECONFIG}}
+        sites = {f"s{number}": site for number in range(count)}
+        rollout = {"soak_s": 0, "gate_s": 600, "waves": [{"name": "all", "parallel": 100}]}
+        with tempfile.TemporaryDirectory() as folder:
+            return apply(made.fake_fleet(Path(folder), sites, rollout=rollout))
+
+    count = 50 if quick else 500
+    few_s = time_rollout(count // 10)
+    ratio = time_rollout(count) / few_s
+    return [Row("rollout_500", ratio, "×", f"{count // 10} hosts: {few_s:.3g} s", "–", "≤ 10", ratio <= 10)]
+
+
 def upload_ratio(quick: bool) -> list[Row]:
     """Time the upload and verification of a 200 MB layer, and a repeat that has nothing to upload."""
     size = (20 if quick else 200) * 1_000_000
@@ -347,4 +364,4 @@ def setting() -> Iterator[tuple[hosts.Net, Path]]:
 
 
 if __name__ == "__main__":
-    main(__doc__ or "", [refused, plan_and_noop, deploy_20, upload_ratio])
+    main(__doc__ or "", [refused, plan_and_noop, deploy_20, rollout_500, upload_ratio])

@@ -325,7 +325,8 @@ from simulations import Scenario, simulate
 
 scenario = Scenario.from_dict(json.loads(sys.argv[1]))
 with tempfile.TemporaryDirectory() as scratch:
-    simulate(scenario, Path(scratch) / "run", search_path=Path.cwd())
+    state = simulate(scenario, Path(scratch) / "run", search_path=Path.cwd())
+assert state.status == "completed", state.ended
 print(max(resident_bytes("VmHWM") // 1024, resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss))
 """
 
@@ -392,9 +393,26 @@ def population(quick: bool) -> Iterator[Row]:
     )  # fmt: skip
 
 
+def large_model(quick: bool) -> Iterator[Row]:
+    """Compare peak memory of the automatic and the sequential engine, for ten sites and 100 million parameters."""
+    parameters = 1_000_000 if quick else 100_000_000
+    tables: dict[str, Any] = {
+        "task": {"name": "benchmarks.simulation.task:Bench", "parameters": parameters},
+        "run": {"rounds": 1},
+        "training": {"batch_size": 15, "momentum": 0.0, "device": "cpu"},
+        "evaluation": {"sites_every": 0},
+        "population": {"sites": 10},
+    }
+    automatic_mib = peak_mib(tables)
+    sequential_mib = peak_mib({**tables, "engine": {"mode": "sequential"}})
+    baseline = f"sequential: {sequential_mib:.0f} MiB"
+    limit = f"the model: {4 * parameters >> 20} MiB"
+    yield Row("large_model", automatic_mib / sequential_mib, "×", baseline, limit, "completes", True)
+
+
 if __name__ == "__main__":
     main(
         __doc__ or "",
-        [w1, w2, w3, legacy_app, empty_client, start, memory_flat, state_memory, population],
+        [w1, w2, w3, legacy_app, empty_client, start, memory_flat, state_memory, population, large_model],
         parts=[small_models],
     )

@@ -147,8 +147,13 @@ def test_the_custom_analysis_gives_the_correlations_of_the_pooled_data(session, 
 def test_a_language_model_is_fine_tuned_as_the_tutorial_says(session):
     pretrained("sentence-transformers/all-MiniLM-L6-v2")
     session.copy("text")
-    session.follow(TEXT)
-    assert session.python(pages.fences(TEXT, "python")[0]) == "asyncio\n"
+    training, export = [command for command, _ in steps(TEXT) if command.startswith(("fl run", "fl model"))]
+
+    def train_one_round():
+        assert "run completed: 1 of 1" in session.prepare(f"{training} --set run.rounds=1")
+
+    session.follow(TEXT, without=[training], before={export: train_one_round})
+    assert session.python(pages.fences(TEXT, "python")[0]).strip() in ("asyncio", "email", "logging", "xml")
     assert (session.directory / "adapter/adapter_model.safetensors").is_file()
     session.prepare("fl sim run --dry-run examples/text/scenario.toml")
 

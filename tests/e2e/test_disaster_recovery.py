@@ -9,6 +9,7 @@ from fl.journal.event_log import load_state
 from fl.secagg.storage import load_ledger
 from tests.e2e.test_control_plane import until
 from tests.e2e.test_moved_home import output_of
+from tests.support import gates
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes, renew_certificates
 
@@ -24,7 +25,9 @@ RUN = {
 }
 
 
-def test_sites_reconnect_and_the_run_resumes_without_the_site_that_was_revoked_after_the_backup(tmp_path):
+def test_sites_reconnect_and_the_run_resumes_without_the_site_that_was_revoked_after_the_backup(
+    tmp_path, tmp_path_factory
+):
     centre, file = RealCentre(tmp_path, sites=4), str(tmp_path / "centre.backup")
     home = centre.home
 
@@ -37,8 +40,8 @@ def test_sites_reconnect_and_the_run_resumes_without_the_site_that_was_revoked_a
 
     try:
         centre.wait(lambda: online_nodes(home) == SITES, "the sites")
-        with centre.client() as client:
-            name = client.start_run(config=RUN)
+        gates.pace(gates.gates_of(tmp_path), 3.0)
+        name = gates.start(home.path, tmp_path_factory.mktemp("code"), RUN).name
         until(centre, name, lambda run: run.rounds_done >= 1, timeout_s=600)
         output_of("server", "backup", file, "--journals", "unfinished", home=home)
         renew_certificates(centre)

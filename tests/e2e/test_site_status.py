@@ -129,10 +129,12 @@ def test_a_process_that_is_killed_at_any_time_is_reported_and_never_blocks_the_r
 
     def kill(words, name, delay_s=0.0):
         centre.wait(lambda: all(processes(centre, site, words) for site in SITES), f"the restart of the {name}")
+        gates.pace(gate, 0.0)  # or the kill would almost always hit the pause
         wait_for_a_full_round(centre, journal)
         time.sleep(delay_s)
         for site in SITES:
             processes(centre, site, words)[0].kill()
+        gates.pace(gate, 5.0)
         for site in SITES:
             centre.wait(lambda site=site: f"its {name} crashed" in describe(site), "the report", timeout_s=120)
 
@@ -153,6 +155,7 @@ def test_a_process_that_is_killed_at_any_time_is_reported_and_never_blocks_the_r
     for delay_s in (0.0, 0.15, 0.3):
         kill(SUPERNODE, "SuperNode", delay_s)
         kill(RUNNER, "runner", delay_s)
+    gates.pace(gate, 0.0)
     wait_for_a_full_round(centre, journal)
     client.change_run(journal.name, "stop")
 

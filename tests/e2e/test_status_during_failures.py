@@ -25,6 +25,7 @@ from fl.journal import events
 from fl.journal.event_log import read
 from fl.system import ports
 from fl.system.processes import Restart
+from tests.support import gates
 from tests.support.real_centre import RealCentre
 from tests.support.up import fl, processes_of_site
 
@@ -42,13 +43,14 @@ STAGE = "(key exchange|share exchange|masked updates|agreement on the survivors|
 
 
 class Federation:
-    def __init__(self, centre, client):
+    def __init__(self, centre, client, code_folder):
         self.centre, self.client, self.wait = centre, client, centre.wait
         self.probes = {site: f"127.0.0.1:{ports.free_port()}" for site in SITES}
         routes = {"site-2": {"route": "superlink"}}
         centre.start_sites({site: {"health": self.probes[site], **routes.get(site, {})} for site in SITES})
         self.wait(lambda: client.fleet().counts.get("ready") == 3, "the sites")
-        self.runs = [client.start_run(config=config) for config in (PLAIN, SECURE)]
+        gates.pace(gates.gates_of(centre.folder), 2.0)
+        self.runs = [gates.start(centre.home.path, code_folder, config).name for config in (PLAIN, SECURE)]
         self.wait_until_healthy()
 
     def rows(self):
@@ -126,7 +128,7 @@ def shared(tmp_path_factory):
             stack.callback(subprocess.run, ["umount", "--lazy", folder / name], check=True)
         centre = RealCentre(folder, sites=0)
         stack.callback(centre.end)
-        yield Federation(centre, stack.enter_context(centre.client()))
+        yield Federation(centre, stack.enter_context(centre.client()), tmp_path_factory.mktemp("code"))
 
 
 @pytest.fixture

@@ -29,6 +29,7 @@ greeting = "hello"
 """
 
 MODULE = """
+import time
 import numpy as np
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
@@ -46,6 +47,8 @@ def main(grid, context):
 
 @client.train()
 def train(message, context):
+    if message.content["config"]["server-round"] > 2:  # only endless runs, which need not use all the CPU
+        time.sleep(2)
     arrays = ArrayRecord([message.content["arrays"].to_numpy_ndarrays()[0] + 1])
     return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
 """

@@ -11,6 +11,9 @@ except ModuleNotFoundError:  # at a site of an earlier release
 class Gated(Digits):
     def train_data(self, site):
         folder = site.data_dir.parent / "gate"
+        began = time.monotonic()
+        while time.monotonic() < began + float((folder / "pause").read_text()):
+            time.sleep(0.1)
         number = len(list(folder.glob("passed-*"))) + 1
         (folder / f"reached-{number}").touch()
         while number > int((folder / "limit").read_text()):

@@ -1,4 +1,4 @@
-"""Hold a run file's training at a site, so that a test acts at a known point of a round however fast rounds are."""
+"""Hold or pace a run file's training at a site, so that a test acts at a known point however fast rounds are."""
 
 import json
 import shutil
@@ -19,6 +19,11 @@ class Gate:
         shutil.rmtree(self._folder, ignore_errors=True)
         self._folder.mkdir()
         self.allow(limit)
+        self.pace(0.0)
+
+    def pace(self, pause_s):
+        """Delay each training, so that an endless run leaves the CPU to what the test is waiting for."""
+        write_atomic(self._folder / "pause", str(pause_s))
 
     def allow(self, limit=None):
         """Let this many trainings pass in total; by default all."""
@@ -46,6 +51,12 @@ class Gate:
 def gates_of(parent, limit=None):
     """Put a gate at each site in a directory, and return them by name."""
     return {path.parent.name: Gate(path.parent, limit) for path in sorted(parent.glob("site-*/data"))}
+
+
+def pace(gates, pause_s):
+    """Delay each training at all these gates."""
+    for gate in gates.values():
+        gate.pace(pause_s)
 
 
 def write_run_file(folder, config):

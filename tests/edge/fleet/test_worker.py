@@ -56,36 +56,36 @@ def test_a_worker_that_exits_is_an_error_that_names_its_log(tmp_path):
         list(connections.each(["a"], "stage", parallel=1))
 
 
-@pytest.mark.extended
-def test_500_sites_with_failures_are_upgraded_rolled_back_and_resumed(tmp_path):
+def test_sites_with_failures_are_upgraded_rolled_back_and_resumed(tmp_path):
+    """``benchmarks.fleet rollout_500`` has the full size."""
     sites = {
         f"s{number:03}": {
             "distro": "existing",
             "kubernetes": {"kubeconfig": "/etc/kubernetes/admin.conf"},
             "labels": {"ring": "canary"} if number < 5 else {},
         }
-        for number in range(500)
+        for number in range(25)
     }
-    waves = [{"name": "canary", "select": {"ring": "canary"}}, {"name": "rest", "parallel": 100}]
-    rollout = {"soak_s": 0, "gate_s": 60, "waves": waves, "abort": {"failed": 0.1, "unhealthy": 1}, "rollback": "wave"}
-    natures = {f"s{number:03}": {"unreachable": True} for number in range(100, 110)}
-    natures |= {f"s{number:03}": {"fails": {"images import": "ctr: no space left on device"}} for number in (200, 201)}
-    natures["s300"] = {"no_sudo": True}
-    natures["s301"] = {"wrong_key": True}
+    waves = [{"name": "canary", "select": {"ring": "canary"}}, {"name": "rest", "parallel": 8}]
+    rollout = {"soak_s": 0, "gate_s": 60, "waves": waves, "abort": {"failed": 0.25, "unhealthy": 1}, "rollback": "wave"}
+    natures = {f"s{number:03}": {"unreachable": True} for number in range(10, 13)}
+    natures |= {f"s{number:03}": {"fails": {"images import": "ctr: no space left on device"}} for number in (15, 16)}
+    natures["s020"] = {"no_sudo": True}
+    natures["s021"] = {"wrong_key": True}
     session = made.fake_fleet(tmp_path, sites, natures=natures, rollout=rollout)
     state = roll(session)
     assert state.status == "completed", state.reason
-    assert state.counts() == {"done": 486, "deferred": 10, "failed": 4}
-    assert "no space left on device" in state.sites["s200"].reason
-    assert "sudo was refused" in state.sites["s300"].reason
+    assert state.counts() == {"done": 18, "deferred": 3, "failed": 4}
+    assert "no space left on device" in state.sites["s015"].reason
+    assert "sudo was refused" in state.sites["s020"].reason
 
-    # The ten come online and the four are fixed. A resume upgrades only those.
+    # The three come online and the four are fixed. A resume upgrades only those.
     session = made.fake_fleet(tmp_path, sites, rollout=rollout)
     state = session.store.load()
     for name in state.of("deferred", "failed"):
         state.sites[name].status = "waiting"
     state.waves[1].is_done = False
-    assert roll(session, state=state).counts() == {"done": 500}
+    assert roll(session, state=state).counts() == {"done": 25}
 
     # A release whose pods do not become ready at one canary: nobody else is touched.
     newer = {"release": {"version": "0.3.2", "bundle": "bundle"}, "rollout": rollout | {"gate_s": 1}}
@@ -93,6 +93,6 @@ def test_500_sites_with_failures_are_upgraded_rolled_back_and_resumed(tmp_path):
     made.FakeSession.natures = {"s003": {"sick": session.wanted["s003"].digest}}
     state = roll(session)
     assert state.status == "rolled back"
-    assert state.counts() == {"rolled back": 5, "waiting": 495}
+    assert state.counts() == {"rolled back": 5, "waiting": 20}
     revisions = made.site_state(session, "s003")["revisions"]
     assert json.dumps(revisions).count("Rollback to 1") == 1

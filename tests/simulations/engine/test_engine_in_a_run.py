@@ -20,6 +20,7 @@ from fl.errors import ConfigError
 from fl.journal import checkpoint
 from fl.journal.event_log import EVENTS, load_state, read
 from simulations import Scenario, simulate
+from simulations.engine import choose
 from simulations.engine.choose import FILE
 from simulations.engine.config import EngineConfig
 
@@ -119,11 +120,11 @@ def test_a_disturbed_run_with_workers_ends_with_the_model_of_an_undisturbed_one(
     assert np.array_equal(model_of(directory, ROUNDS), model_of(tmp_path / "whole", ROUNDS))
 
 
-@pytest.mark.extended
-@pytest.mark.timeout(900)
-def test_ten_sites_train_a_model_of_a_hundred_million_parameters(tmp_path: Path) -> None:
+def test_ten_sites_train_a_large_model_without_a_vectorised_trial(tmp_path: Path, monkeypatch) -> None:
+    """Model and limit are both a hundredth of their real size, which ``benchmarks.simulation large_model`` runs."""
+    monkeypatch.setattr(choose, "_MAX_TRIED_MODEL_BYTES", choose._MAX_TRIED_MODEL_BYTES // 100)
     tables = {
-        "task": {"name": "benchmarks.simulation.task:Bench", "parameters": 100_000_000},
+        "task": {"name": "benchmarks.simulation.task:Bench", "parameters": 1_000_000},
         "run": {"rounds": 1},
         "training": {"batch_size": 15, "momentum": 0.0, "device": "cpu"},
         "evaluation": {"sites_every": 0},
@@ -132,6 +133,8 @@ def test_ten_sites_train_a_model_of_a_hundred_million_parameters(tmp_path: Path)
     root = Path(__file__).parents[3]
     state = simulate(Scenario.from_dict(tables), tmp_path / "run", search_path=root)
     assert state.status == "completed"
-    assert len(model_of(tmp_path / "run", 1)) > 99_999_000
-    timed = json.loads((tmp_path / "run" / FILE).read_text())["seconds_a_site"]
+    assert len(model_of(tmp_path / "run", 1)) > 999_000
+    choice = (tmp_path / "run" / FILE).read_text()
+    assert "needs too much memory" in choice
+    timed = json.loads(choice)["seconds_a_site"]
     assert not [name for name in timed if "vectorised" in name]
