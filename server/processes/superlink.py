@@ -112,7 +112,7 @@ def start_executor(group: Group, *, home: Path, port: int, files: Files, env: Ma
     """
     env = {**env, **FIXED_HASHES, **_serverapp_launcher_env(home, env)}
     argv = [
-        *processes.python("fl.flower.wire.superlink_route._retries", processes.program("flower-superexec")),
+        *processes.python("fl.flower.wire._retries", processes.program("flower-superexec")),
         *("--runtime-api-address", f"{HOST}:{port}"),
         *("--root-certificates", str(files.ca)),
         *("--superexec-auth-secret-file", str(files.executor_secret)),

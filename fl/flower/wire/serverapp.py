@@ -17,8 +17,8 @@ from flwr.serverapp import Grid
 from flwr.superlink.cli.flwr_serverapp import flwr_serverapp
 
 from fl.flower.wire import bundles
+from fl.flower.wire._retries import retry_cut_connections
 from fl.flower.wire.leftovers import _APPS
-from fl.flower.wire.superlink_route._retries import retry_cut_connections
 from fl.system import state_directory
 from fl.system.files import storage_error
 

@@ -9,7 +9,7 @@ import httpx
 import pytest
 from flwr.supercore.retry import http_retry
 
-from fl.flower.wire.superlink_route._retries import retry_cut_connections
+from fl.flower.wire._retries import retry_cut_connections
 from server.flower import certificates
 
 TRIES = 3

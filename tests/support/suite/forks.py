@@ -52,7 +52,7 @@ PROGRAMS = {
     r"server\.control_plane": f"server.control_plane.* server.api.* server.web.* alembic {_UVICORN} {_ENGINE}",
     r"server\.flower\.superlink\.requeue": f"fl.flower.wire.superlink {_SUPERLINK} {_UVICORN}",
     r"flower-supernode|flwr-clientapp": f"flwr.supernode.cli flwr.supercore.routers.runtime {_UVICORN}",
-    r"flower-superexec|fl\.flower\.wire\.superlink_route\._retries": "flwr.supercore.cli httpcore",
+    r"flower-superexec|fl\.flower\.wire\._retries": "flwr.supercore.cli httpcore",
     r"flwr ": "flwr.cli.app",
     r"fork_server\.py serve fl": f"fl.flower.serverapp_process fl.flower.server_app httpcore {_ENGINE} {_TORCH}",
 }

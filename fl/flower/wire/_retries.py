@@ -4,7 +4,7 @@ Flower retries a failed call unless the error's text mentions SSL, which it take
 1.42). OpenSSL also puts that word into some errors of a peer that has crashed, and into a handshake's timeout. A crash
 of SuperLink would then end the ServerApp, or the executor and with it every ServerApp.
 
-``python -m fl.flower.wire.superlink_route._retries SCRIPT ARGUMENT…`` runs one of Flower's programs with this patch.
+``python -m fl.flower.wire._retries SCRIPT ARGUMENT…`` runs one of Flower's programs with this patch.
 """
 
 from __future__ import annotations
