@@ -55,7 +55,8 @@ def main() -> None:
     def on_run(*run: Any) -> None:
         capture.find_journal = functools.partial(_journal_of, *run)
 
-    intercept_output(capture.write, capture.flush, on_run)
+    # The scheduler starts a new series for each submission, so nothing reads the context of a run with a journal.
+    intercept_output(capture.write, capture.flush, on_run, is_context_needed=lambda: capture.find_journal() is None)
     atexit.register(capture.flush)
     run_process(_run)
 

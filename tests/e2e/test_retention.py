@@ -1,7 +1,9 @@
 """A real federation's runs are deleted, and their models are then used in every way."""
 
+import contextlib
 import json
 import os
+import sqlite3
 from pathlib import Path
 
 import numpy as np
@@ -32,6 +34,11 @@ class Signs(Task):
 """
 CUSTOM = 'run = { rounds = 2 }\ntask = { name = "signs:Signs" }\ntraining = { learning_rate = 0.5, epochs = 3 }\n'
 MIN_ONLINE = "round = { min_online = 3 }\n"
+RECORD_LATE_CONTEXTS = """
+CREATE TABLE late_contexts (number INTEGER);
+CREATE TRIGGER late_context AFTER UPDATE ON series_context BEGIN INSERT INTO late_contexts VALUES (1); END;
+"""
+"""Flower updates a context after its run has finished, which races with the purge. This leaves a row every time."""
 
 
 @pytest.fixture
@@ -59,6 +66,8 @@ def test_deleted_runs_leave_nothing_but_models_that_still_work(centre, tmp_path,
         files = (path for folder in tmp_path.glob("*/secagg") for path in folder.rglob("*") if path.is_file())
         return {path: path.read_bytes() for path in files} | {"spent": fl("site privacy --home site-1")}
 
+    with contextlib.closing(sqlite3.connect(home.superlink_database, timeout=60)) as db:
+        db.executescript(RECORD_LATE_CONTEXTS)
     Path("signs.py").write_text(TASK)
     private = start(PRIVATE)
     start(CUSTOM)

@@ -31,6 +31,8 @@ RELEASE_CHILDREN_SQL = """
 UPDATE objects SET ref_count = ref_count - 1
 WHERE ref_count > 0 AND object_id IN (SELECT child_id FROM object_children WHERE parent_id = ?)
 """
+_DELETE_ORPHANED_CONTEXTS_SQL = "DELETE FROM series_context WHERE series_id NOT IN (SELECT series_id FROM run_series)"
+"""The ServerApp of an earlier release, or one without its launcher, can store its context after its run's removal."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -78,6 +80,7 @@ def remove_runs(database: Path, flower_home: Path, run_ids: Collection[int], is_
         db.execute("PRAGMA defer_foreign_keys = ON")
         tables = _tables_by_column(db)
         fabs = {_remove_run(db, tables, run_id - 2**64 if run_id >= 2**63 else run_id) for run_id in run_ids}
+        db.execute(_DELETE_ORPHANED_CONTEXTS_SQL)
         in_use = "SELECT 1 FROM run WHERE fab_hash = ?1 UNION ALL SELECT 1 FROM task WHERE fab_hash = ?1"
         unused = [digest for digest in fabs if digest and not db.execute(in_use, (digest,)).fetchone()]
         if unused and is_submitting():

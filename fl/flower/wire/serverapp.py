@@ -52,7 +52,11 @@ def run_process(around: Callable[[Run, Grid, Context, str], Context]) -> None:
 
 
 def intercept_output(
-    write: Callable[[str], str], flush: Callable[[], str], on_run: Callable[[int, str, str, Mapping[str, Any]], None]
+    write: Callable[[str], str],
+    flush: Callable[[], str],
+    on_run: Callable[[int, str, str, Mapping[str, Any]], None],
+    *,
+    is_context_needed: Callable[[], bool] = lambda: True,
 ) -> None:
     """Intercept the output that Flower uploads to SuperLink. Call this before ``run_process``.
 
@@ -60,6 +64,9 @@ def intercept_output(
         write: Called with each piece of ``sys.stdout`` and ``sys.stderr``; returns the text to upload instead.
         flush: Called at the end of the run; returns the last text to upload.
         on_run: Called before the app is installed, with the run's ID, app ID, bundle digest and run config overrides.
+        is_context_needed: Called at the end of the run; returns whether SuperLink should store the final context for
+            the next run of the series. It does so after it has marked the run as finished (flwr 1.41), even if the run
+            has been deleted in between.
     """
     cli: Any = importlib.import_module("flwr.superlink.cli.flwr_serverapp")
     module: Any = importlib.import_module("flwr.superlink.runtime.run_serverapp")
@@ -79,13 +86,16 @@ def intercept_output(
         on_run(run.run_id, run.fab_id, run.fab_hash, run.override_config)
         return run
 
+    def build_output(*, details: str = "", context: Any = None, **fields: Any) -> Any:
+        if is_context_needed():
+            fields["context"] = context
+        return output_request(details=state_directory.abbreviate(details), **fields)
+
     cli.mirror_output_to_queue = lambda log_queue: mirror(
         types.SimpleNamespace(put=lambda text: upload(log_queue, write(text)))
     )
     module.flush_logs, module.run_from_proto = flush_all, read_run
-    module.PushTaskOutputRequest = lambda *, details="", **fields: output_request(
-        details=state_directory.abbreviate(details), **fields
-    )
+    module.PushTaskOutputRequest = build_output
 
 
 def _apps_directory() -> Path:

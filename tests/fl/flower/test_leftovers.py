@@ -6,6 +6,9 @@ import shutil
 import sqlite3
 
 import pytest
+from flwr.common.serde import context_to_proto
+from flwr.proto.runtime_pb2 import PushTaskOutputRequest
+from flwr.superlink.servicer.runtime.runtime_handlers import push_task_output
 
 from fl.flower.wire import leftovers
 from tests.support.retention import row_counts, submit
@@ -64,6 +67,26 @@ def test_a_removed_run_leaves_no_row_and_another_run_continues(superlink):
     assert superlink.state.object_store.get_object_tree(message_id).children
     superlink.answer(message)
     assert len(superlink.replies(message_id)) == 1
+
+
+def test_a_context_that_flower_stores_after_the_removal_goes_with_the_next_one(superlink, monkeypatch):
+    state = superlink.state
+    before = row_counts(superlink.path)
+    (run,) = state.get_run_info(run_ids=[submit(state, {}, is_finished=False)])
+    (task,) = state.get_tasks(task_ids=[run.primary_task_id])
+    context = context_to_proto(state.get_run_series_context(run.series_id))
+    store_context = state.set_run_series_context
+
+    def remove_and_store(*arguments):
+        assert [stored.run_id for stored in leftovers.stored_runs(superlink.path) if stored.is_finished] == [run.run_id]
+        assert remove(superlink, run.run_id)
+        store_context(*arguments)
+
+    monkeypatch.setattr(state, "set_run_series_context", remove_and_store)
+    push_task_output(PushTaskOutputRequest(context=context, sub_status="completed"), state, task)
+    assert row_counts(superlink.path) == before | {"series_context": 2}
+    assert remove(superlink)
+    assert row_counts(superlink.path) == before
 
 
 def test_a_fab_stays_while_a_run_uses_it_or_is_being_submitted(superlink):
