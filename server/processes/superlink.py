@@ -1,7 +1,7 @@
 """Start Flower's SuperLink and its executor in the centre's process group. Called by ``supervisor``.
 
 SuperLink runs with TLS and process isolation, so ServerApps are children of the executor, not of SuperLink. If
-SuperLink is killed and restarts within a minute, its runs are still alive and their state is in its SQLite file.
+SuperLink is killed and restarts, its runs are still alive and their state is in its SQLite file.
 Its Control API has no authentication: anyone who can reach the port and has ``ca.crt`` can start runs. SuperLink
 therefore listens on 127.0.0.1 only, and sites connect through the gateway.
 """
@@ -55,7 +55,6 @@ UNPATCHED = "FEDFLEET_UNPATCHED_SUPERLINK"
 SERVERAPP = ("fl.flower.serverapp_process", "fl.flower.server_app", "httpcore")
 """Modules that the fork server preloads for ServerApps."""
 DATABASE, LEDGER = "state.db", "ledger.db"
-# Flower ends a run whose ServerApp could not report for 60 s, so SuperLink must restart well within that time.
 RESTART = Restart(most_deaths=5, within_s=60, first_delay_s=0.2, longest_delay_s=5)
 
 FIXED_HASHES = {"PYTHONHASHSEED": "0"}

@@ -1,8 +1,11 @@
-"""Makes the ServerApp and SuperLink's executor retry a call whose TLS connection was cut.
+"""Makes the ServerApp and SuperLink's executor retry a call that SuperLink failed to answer.
 
 Flower retries a failed call unless the error's text mentions SSL, which it takes for a wrong certificate (flwr 1.41 and
 1.42). OpenSSL also puts that word into some errors of a peer that has crashed, and into a handshake's timeout. A crash
 of SuperLink would then end the ServerApp, or the executor and with it every ServerApp.
+
+Nor does Flower retry after status 500, which SuperLink returns while its database is locked or its disk is full. That
+ends the thread of the heartbeats, and the run a minute later. Other calls are not all safe to repeat after that status.
 
 ``python -m fl.flower.wire._retries SCRIPT ARGUMENT…`` runs one of Flower's programs with this patch.
 """
@@ -17,6 +20,8 @@ from typing import Any
 
 import httpx
 
+from fl.flower.wire.lease import HEARTBEAT
+
 
 def retry_cut_connections() -> None:
     """Patch the HTTP clients that Flower creates in this process from now on."""
@@ -24,7 +29,12 @@ def retry_cut_connections() -> None:
     original = module.RetryInvoker
 
     def invoker(*, should_giveup: Callable[[Exception], bool], **options: Any) -> Any:
-        return original(should_giveup=lambda err: not _is_cut(err) and should_giveup(err), **options)
+        def is_final(err: Exception) -> bool:
+            if _is_cut(err) or _is_failed_heartbeat(err):
+                return False
+            return should_giveup(err)
+
+        return original(should_giveup=is_final, **options)
 
     module.RetryInvoker = invoker
 
@@ -34,6 +44,10 @@ def _is_cut(err: Exception) -> bool:
     if isinstance(err, httpx.ConnectError):
         return "EOF" in str(err)
     return isinstance(err, httpx.TransportError)
+
+
+def _is_failed_heartbeat(err: Exception) -> bool:
+    return isinstance(err, httpx.HTTPStatusError) and err.response.is_server_error and err.request.url.path == HEARTBEAT
 
 
 if __name__ == "__main__":

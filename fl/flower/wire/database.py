@@ -121,13 +121,6 @@ def _tasks(database: Path) -> tuple[int, dict[int, bool]]:
         return db.execute("SELECT count(*) FROM task").fetchone()[0], {task: bool(waits) for task, waits in rows}
 
 
-def _extend_leases(database: Path, seconds: float) -> None:
-    """Keep the online nodes online for longer, while SuperLink is stopped; raises ``StorageError``."""
-    with opened(database, "node") as db:
-        if db is not None:
-            db.execute("UPDATE node SET online_until = online_until + ? WHERE status = 'online'", (seconds,))
-
-
 def run_configs(database: Path) -> dict[int, dict[str, Any]]:
     """Return the run config overrides by run ID, oldest first; raises ``StorageError``."""
     with opened(database, "task") as db:

@@ -199,8 +199,10 @@ TABLES: Mapping[str, str] = {
     "run_objects": "run_id object_id",
     "fab": "fab_hash",
     "run": "run_id override_config primary_task_id fab_hash series_id",
+    "run_series": "series_id",
+    "series_context": "series_id",
     "node": "status online_until",
-    "task": "task_id run_id fab_hash pending_at starting_at finished_at",
+    "task": "task_id run_id fab_hash pending_at starting_at running_at finished_at active_until",
     "task_logs": "task_id timestamp log",
 }
 """Tables of SuperLink's database, and their columns that are read or written."""

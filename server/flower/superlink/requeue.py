@@ -5,8 +5,8 @@ process is killed in between, the message is never delivered. A message has real
 ledger records it, and a reply once Flower has deleted it, which Flower does before returning it to the ServerApp.
 Anything that is marked but neither in the ledger nor deleted was therefore lost, and clearing the mark requeues it.
 
-This is only safe while no client is polling. ``python -m server.flower.superlink.requeue`` requeues and then executes
-SuperLink; the gateway requeues before it accepts connections from sites.
+This is only safe while no client is polling. ``python -m server.flower.superlink.requeue`` requeues, renews the
+ServerApps' leases and executes SuperLink; the gateway requeues before it accepts connections from sites.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fl.errors import StorageError
+from fl.flower.wire._leases import renew_task_leases
 from fl.flower.wire.database import Released, opened, release
 from fl.system.processes import python
 from fl.system.text import counted
@@ -49,6 +50,10 @@ def main(arguments: Sequence[str]) -> None:
             sys.stderr.write(
                 f"requeued: {counted(released.messages, 'message')}, {counted(released.replies, 'reply', 'replies')}\n"
             )
+    try:
+        renew_task_leases(Path(database))
+    except StorageError as err:
+        sys.stderr.write(f"could not renew the leases of running tasks: {err.message}\n")
     os.execv(program[0], program)  # noqa: S606, the program comes from ``argv`` above
 
 

@@ -5,6 +5,7 @@ At each of these points, unmodified Flower loses a message: it marks the message
 
 import contextlib
 import socket
+import sqlite3
 import time
 
 import pytest
@@ -97,3 +98,29 @@ def test_a_run_outlives_connections_that_end_inside_tls(federation):
         assert cut
         it.run.until(len(it.run.rounds) + 2, 60)
         assert executor.lives == 1
+
+
+def execute(made, statement):
+    with contextlib.closing(sqlite3.connect(made.home / "superlink/state.db", timeout=60)) as db, db:
+        return db.execute(statement).fetchall()
+
+
+def test_a_run_outlives_a_restart_that_outlasts_its_lease(federation):
+    with federation() as it:
+        killed_superlink.die_after(it.wish, "fleet.pull_messages")
+        it.group.children[SUPERLINK].process.wait(60)
+        execute(it, "UPDATE task SET active_until = running_at")  # as after a minute
+        it.run.until(len(it.run.rounds) + 2, 90)
+
+
+def test_heartbeats_continue_after_superlink_has_failed_to_store_one(federation):
+    with federation() as it:
+        log = it.group.children[SUPERLINK].log
+        execute(
+            it, "CREATE TRIGGER fault BEFORE UPDATE OF active_until ON task BEGIN SELECT RAISE(FAIL, 'injected'); END"
+        )
+        wait(it, lambda: "injected" in log.read_text(), 60)
+        lease = execute(it, "SELECT active_until FROM task")
+        execute(it, "DROP TRIGGER fault")
+        wait(it, lambda: execute(it, "SELECT active_until FROM task") != lease, 60)
+        it.run.until(len(it.run.rounds) + 2, 60)
