@@ -68,18 +68,19 @@ def test_sites_with_failures_are_upgraded_rolled_back_and_resumed(tmp_path):
     }
     waves = [{"name": "canary", "select": {"ring": "canary"}}, {"name": "rest", "parallel": 8}]
     rollout = {"soak_s": 0, "gate_s": 60, "waves": waves, "abort": {"failed": 0.25, "unhealthy": 1}, "rollback": "wave"}
-    natures = {f"s{number:03}": {"unreachable": True} for number in range(10, 13)}
+    rollout["max_unreachable"] = 0.1
+    natures = {f"s{number:03}": {"unreachable": True} for number in (10, 11)}
     natures |= {f"s{number:03}": {"fails": {"images import": "ctr: no space left on device"}} for number in (15, 16)}
     natures["s020"] = {"no_sudo": True}
     natures["s021"] = {"wrong_key": True}
     session = made.fake_fleet(tmp_path, sites, natures=natures, rollout=rollout)
     state = roll(session)
     assert state.status == "completed", state.reason
-    assert state.counts() == {"done": 18, "deferred": 3, "failed": 4}
+    assert state.counts() == {"done": 19, "deferred": 2, "failed": 4}
     assert "no space left on device" in state.sites["s015"].reason
     assert "sudo was refused" in state.sites["s020"].reason
 
-    # The three come online and the four are fixed. A resume upgrades only those.
+    # The two come online and the four are fixed. A resume upgrades only those.
     session = made.fake_fleet(tmp_path, sites, rollout=rollout)
     state = session.store.load()
     for name in state.of("deferred", "failed"):

@@ -123,6 +123,7 @@ def test_a_disturbed_run_with_workers_ends_with_the_model_of_an_undisturbed_one(
 def test_ten_sites_train_a_large_model_without_a_vectorised_trial(tmp_path: Path, monkeypatch) -> None:
     """Model and limit are both a hundredth of their real size, which ``benchmarks.simulation large_model`` runs."""
     monkeypatch.setattr(choose, "_MAX_TRIED_MODEL_BYTES", choose._MAX_TRIED_MODEL_BYTES // 100)
+    monkeypatch.setattr(choose, "MIN_TRIAL_RUN_S", 0.0)
     tables = {
         "task": {"name": "benchmarks.simulation.task:Bench", "parameters": 1_000_000},
         "run": {"rounds": 1},
