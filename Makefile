@@ -10,7 +10,7 @@ INSTALLED := .venv/.installed
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo docs test test-extended test-all test-cluster times mutants flower lint format types headline benchmarks charts proto constraints clean
+.PHONY: help install demo docs test test-required test-extended test-all test-cluster times mutants flower lint format types headline benchmarks charts proto constraints clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-14s %s\n", $$1, $$2}'
@@ -44,10 +44,13 @@ docs: .venv/.installed-docs  ## build the documentation site in build/site; fail
 test: $(INSTALLED)  ## run quick tests of every package, and a secure federation
 	$(BIN)/pytest -q -n 2 --part=test @tests/quick.txt $(OPTIONS)
 
+test-required:  ## run the required tier, as CI does
+	@bash .ci/run
+
 test-extended:  ## run the tests that CI leaves out, or some parts: make test-extended PARTS="kernel sites"
 	@bash .ci/run install $(or $(PARTS),extended)
 
-test-all:  ## run the required tier, as CI does, and the extended tier
+test-all:  ## run both tiers
 	@bash .ci/run required extended
 
 test-cluster: $(INSTALLED)  ## run the tests on a real Kubernetes; needs root on Debian 12

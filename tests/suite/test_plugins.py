@@ -71,12 +71,6 @@ def test_cluster_tests_that_share_a_centre_run_in_order_in_one_worker(project, t
     assert len(list(tmp_path.glob("gw*"))) == 1
 
 
-def test_each_part_is_a_stage_of_its_tier():
-    stages = dict(re.findall(r"^(REQUIRED|EXTENDED)=\((.*)\)", (ROOT / ".ci/run").read_text(), re.MULTILINE))
-    assert set(tiers.REQUIRED) <= set(stages["REQUIRED"].split())
-    assert set(tiers.EXTENDED) <= set(stages["EXTENDED"].split())
-
-
 @pytest.mark.parametrize(
     ("markers", "problem"),
     [

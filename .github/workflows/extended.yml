@@ -1,0 +1,22 @@
+# The extended tier, weekly, with one job for each part. Checked with actionlint; it has not run on GitHub.
+name: extended
+
+on:
+  schedule:
+    - cron: "17 2 * * 0"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  extended:
+    strategy:
+      fail-fast: false
+      matrix:
+        # All parts but gpu, because these runners have none.
+        part: [slow, federations, cluster, kernel, sites, flower, lowest, newest, benchmarks, workflows]
+    uses: ./.github/workflows/make.yml
+    with:
+      target: test-extended
+      parts: ${{ matrix.part }}

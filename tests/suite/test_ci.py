@@ -1,0 +1,70 @@
+"""The real ``.ci/run`` on a short list of tests, and the hosted workflows that call it."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+import psutil
+import pytest
+import yaml
+
+from tests.support.pages import ROOT
+from tests.support.suite import tiers
+
+STAGES = dict(re.findall(r"^(REQUIRED|EXTENDED)=\((.*)\)", (ROOT / ".ci/run").read_text(), re.MULTILINE))
+HANG = "pathlib.Path('pid').write_text(str(os.getpid())); time.sleep(600)"
+
+
+@pytest.fixture
+def run_ci(tmp_path):
+    """Run the stage ``suite`` on a passing test and one with a given body. Returns the status and the output."""
+
+    def run(body, *, test_limit_s=600, **variables):
+        shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+        (tmp_path / ".venv").symlink_to(sys.prefix)
+        (tmp_path / "tests").mkdir()
+        (tmp_path / "tests/quick.txt").touch()
+        source = f"import os, pathlib, time, pytest\ndef test_a(): pass\ndef test_b(): {body}\n"
+        (tmp_path / "tests/test_short.py").write_text(source)
+        options = f"--disable-plugin-autoload -p xdist -p timeout -p {tiers.__name__} --timeout={test_limit_s}"
+        env = {**os.environ, "CI": "true", "PYTHONPATH": str(ROOT), "PYTEST_ADDOPTS": options, **variables}
+        done = subprocess.run(["bash", tmp_path / ".ci/run", "suite"], env=env, capture_output=True, text=True)
+        return done.returncode, done.stdout
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("body", "variables", "expected_status", "counts"),
+    [
+        ("pass", {}, 0, "2 passed, 0 failed, 0 skipped"),
+        ("assert False", {}, 1, "1 passed, 1 failed, 0 skipped"),
+        (HANG, {"test_limit_s": 3}, 1, "1 passed, 1 failed, 0 skipped"),
+        ("pytest.skip('no browser')", {}, 1, "1 passed, 1 failed, 0 skipped"),
+        ("pytest.skip('no browser')", {"CI": ""}, 0, "1 passed, 0 failed, 1 skipped"),
+    ],
+    ids=["pass", "failure", "hang", "skip in CI", "skip at home"],
+)
+def test_the_status_and_the_last_line_follow_from_the_tests(run_ci, body, variables, expected_status, counts):
+    status, output = run_ci(body, **variables)
+    assert (status, output.splitlines()[-1]) == (expected_status, f"required tests: {counts}"), output
+
+
+@pytest.mark.extended
+def test_a_tier_that_runs_out_of_time_fails_and_ends_its_tests(run_ci, tmp_path):
+    status, output = run_ci(HANG, LIMIT_S="40")
+    assert status == 1
+    assert "FAILED: out of time" in output
+    assert not psutil.pid_exists(int((tmp_path / "pid").read_text()))
+
+
+def test_each_part_is_a_stage_of_its_tier():
+    assert set(tiers.REQUIRED) <= set(STAGES["REQUIRED"].split())
+    assert set(tiers.EXTENDED) <= set(STAGES["EXTENDED"].split())
+
+
+def test_the_scheduled_workflow_runs_every_extended_part_that_needs_no_gpu():
+    workflow = yaml.safe_load((ROOT / ".github/workflows/extended.yml").read_text())
+    assert [*workflow["jobs"]["extended"]["strategy"]["matrix"]["part"], "gpu"] == STAGES["EXTENDED"].split()
