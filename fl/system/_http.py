@@ -33,8 +33,11 @@ class NoUpgradeProtocol(HttpToolsProtocol):
 
     def on_headers_complete(self) -> None:
         """Start a request, unless it will be parsed again."""
-        if not self._offers_upgrade():
-            super().on_headers_complete()
+        if self._offers_upgrade():
+            return
+        super().on_headers_complete()
+        if not self.parser.should_keep_alive():  # uvicorn misses "close" in a list, as in "Connection: Upgrade, close"
+            self.cycle.keep_alive = False
 
     def on_message_complete(self) -> None:
         """End a request's body, unless it will be parsed again."""

@@ -216,6 +216,7 @@ def test_an_offer_to_upgrade_is_ignored_and_the_connection_stays_usable(model):
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 for start in range(0, len(stream), size):
                     connection.sendall(stream[start : start + size])
+                connection.settimeout(20)  # before the server would close it for being idle
                 received = responses.read()
             assert received.count(b"HTTP/1.1 ") == received.count(plain.content) == 3
 
