@@ -1,6 +1,7 @@
 """fedfleet installed from its package, outside the repository."""
 
-import functools
+import fcntl
+import os
 import shutil
 import subprocess
 import sys
@@ -17,10 +18,19 @@ def run(*argv, **options):
     return done.stdout
 
 
-@functools.cache
 def installed(folder):
-    """Build a wheel from the sdist, install it with this environment's dependencies, and return its bin directory."""
-    place = folder / "install"
+    """Return the bin directory of one installation for all workers, which then share its fork servers too."""
+    place = (folder.parent if "PYTEST_XDIST_WORKER" in os.environ else folder) / "install"
+    with place.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (place / "complete").exists():
+            _install(place)
+            (place / "complete").touch()
+    return place / "venv" / "bin"
+
+
+def _install(place):
+    """Build a wheel from the sdist, and install it with this environment's dependencies."""
     files = run("git", "ls-files", "-co", "--exclude-standard", "--", ":!tests", cwd=ROOT).splitlines()
     for name in files:
         if (ROOT / name).is_file():
@@ -43,4 +53,3 @@ def installed(folder):
         text = program.read_text().split("\n", 1)[1]
         (python.parent / program.name).write_text(f"#!{python}\n{text}")
         (python.parent / program.name).chmod(0o755)
-    return python.parent

@@ -13,7 +13,7 @@ import yaml
 from edge.fleet import gate
 from tests.support.fleet import made
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.timeout(600), pytest.mark.extended]  # all tests share one slow rollout
 
 GPU = {"count": 2, "sharing": "time-slicing", "replicas": 3}
 AGENT = {"role": "agent", "server": "https://server:6443", "agent_token_file": "/etc/token"}
@@ -153,7 +153,6 @@ def own_image(folder, reference):
     return {"reference": reference, "archive": archive, "only": "microk8s"}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", [name for name in SITES if name not in (*REFUSED, "asking", "no-kernels")])
 def test_a_bare_host_becomes_a_site_and_then_nothing_is_left_to_do(fleet, name):
     assert fleet.first[name].ok, fleet.first[name].error
