@@ -255,8 +255,9 @@ def test_a_task_that_exceeds_its_memory_limit_fails_with_a_reason(make_site):
     site = make_site(limits={"memory": "400Mi"}, requests={"cpu": "100m", "memory": "100Mi"})
     site.deliver(app_of(GREEDY))
     reason = reason_of(site.node.take(180))
-    # The kernel kills either the whole container or only the task's process.
-    assert re.search("exceeded the site's memory limit|memory ran out", reason)
+    by_guard = "its container came within 64 MiB of the 400 MiB that the site allows"
+    by_kernel = "exceeded the site's memory limit|memory ran out"  # if the allocation outruns the guard
+    assert re.search(f"{by_guard}|{by_kernel}", reason)
 
 
 def test_a_task_that_overfills_its_volume_fails_without_a_retry(make_site):
