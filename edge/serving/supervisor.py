@@ -95,7 +95,7 @@ class Supervisor:
         home, site = self._home, self._home.site()  # read again, so that a corrected address needs no restart
         extras.require(*MODULES, extra="serving")
         storage.make_directory(home.serving, 0o700)
-        status_port = ports.free_port()
+        status_port = ports.free_port(reserve=True)
         argv = python("fl.serving", *_arguments(home, site, status_port))
         self._group = Group(grace_s=GRACE_S, hold=self._hold)
         env = {**os.environ, "ORT_DISABLE_TELEMETRY": "1", "PYTHONUNBUFFERED": "1"}

@@ -172,7 +172,8 @@ def prepare(home: Home) -> None:
 
 def _start(group: Group, home: Home, site: SiteFile, say: Callable[[str], None], tick: Callable[[], None]) -> None:
     """Start the site's processes. The SuperNode starts after the link is ready, to avoid Flower's backoff."""
-    port, runtime_port = ports.free_port(), ports.free_port()
+    port = ports.free_port(reserve=True)
+    runtime_port = ports.free_port(reserve=True)
     supernode.make_secret(home)
     env = supernode.environment(home, site)
     argv = python("edge.link", "--home", str(home.path), "--port", str(port))

@@ -242,7 +242,7 @@ class LocalFederation:
             self._say(f"{done} after {human_seconds(time.monotonic() - began)}")
 
         home.mkdir(mode=0o700, parents=True, exist_ok=True)
-        port = ports.check_port(self.config.port) if self.config.port else ports.free_port()
+        port = ports.check_port(self.config.port) if self.config.port else ports.free_port(reserve=True)
         lock = acquire_lock(
             home / "lock", hint="another fl up is using this directory; stop it, or pass another with --home"
         )
@@ -364,7 +364,7 @@ class LocalFederation:
     def _reserve_model_server(self, name: str) -> str:
         """Return a distinct address for a site's model server."""
         taken = {server["url"] for server in self.model_servers.values()}
-        while (url := f"http://{supervisor.HOST}:{ports.free_port()}") in taken:
+        while (url := f"http://{supervisor.HOST}:{ports.free_port(reserve=True)}") in taken:
             pass
         self.model_servers[name] = {"url": url, "token_file": str(self._site_home(name) / "keys" / "serving.token")}
         return url.removeprefix("http://")

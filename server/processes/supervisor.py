@@ -76,7 +76,7 @@ def _start(group: Group, home: Home, *, say: Callable[[str], None], with_control
     for path in (keys, home.superlink / "reach.json", home.socket, home._standby, home._starting):
         group.erase(path)
     files = certificates.create(keys)
-    port = ports.free_port()
+    port = ports.free_port(reserve=True)
     env = {**_environment(home), GATEWAY_SOCKET: str(home.socket.resolve())}
     home.write_reach(f"{superlink.HOST}:{port}", files.ca)
     superlink.start(group, home=home.superlink, port=port, files=files, env=env)
