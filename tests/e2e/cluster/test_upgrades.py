@@ -50,7 +50,11 @@ ALONG_WITH = {
         "control": {"api": {"enabled": False}, "ingress": {"enabled": False}},
         "pipelines": {"existingSecret": "", "definitions": None},
     },
-    "runner.mode": {"tasks": {"autoSize": False, "appImages": None}, "gpu": {"mode": "devicePlugin"}},
+    "runner.mode": {
+        "tasks": {"autoSize": False, "appImages": None},
+        "gpu": {"mode": "devicePlugin"},
+        "networkPolicy": {"required": False},
+    },
     "storage.persistent": {"serving": {"enabled": False}, "policy": {"serving": {"models": [], "keys": []}}},
     "serving.enabled": {"policy": {"serving": {"models": [], "keys": []}}},
     "serving.keda.enabled": {"serving": {"tls": {"existingSecret": ""}, "keda": {"hosts": ["models.example"]}}},
