@@ -7,7 +7,7 @@ import signal
 import pytest
 from hypothesis import settings
 
-pytest_plugins = ["tests.support.suite.processes", "tests.support.suite.tiers", "tests.support.suite.cluster_groups"]
+pytest_plugins = [f"tests.support.suite.{name}" for name in ("processes", "tiers", "hangs", "cluster_groups")]
 
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # onnxruntime reads it on import; child processes inherit it
 os.environ["MLFLOW_DISABLE_TELEMETRY"] = "true"
@@ -39,19 +39,6 @@ def has_space(path):
 # Stores and journals call fsync at each step, but test files need not survive a power cut.
 if has_space(MEMORY):
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", MEMORY)
-
-PROCESS = os.getpid()
-
-
-def end_what_was_started(number, frame):
-    """Act like Ctrl-C, so that hosts and servers stop with the tests. A forked child just exits."""
-    if os.getpid() == PROCESS:
-        raise KeyboardInterrupt
-    signal.signal(number, signal.SIG_DFL)
-    os.kill(os.getpid(), number)
-
-
-signal.signal(signal.SIGTERM, end_what_was_started)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from tests.support.pages import ROOT
-from tests.support.suite import tiers
+from tests.support.suite import hangs, processes, tiers
 
 STAGES = dict(re.findall(r"^(REQUIRED|EXTENDED)=\((.*)\)", (ROOT / ".ci/run").read_text(), re.MULTILINE))
 HANG = "pathlib.Path('pid').write_text(str(os.getpid())); time.sleep(600)"
@@ -23,12 +23,14 @@ def run_ci(tmp_path):
 
     def run(body, *, test_limit_s=600, **variables):
         shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+        shutil.copy(ROOT / "pyproject.toml", tmp_path)
         (tmp_path / ".venv").symlink_to(sys.prefix)
         (tmp_path / "tests").mkdir()
         (tmp_path / "tests/quick.txt").touch()
         source = f"import os, pathlib, time, pytest\ndef test_a(): pass\ndef test_b(): {body}\n"
         (tmp_path / "tests/test_short.py").write_text(source)
-        options = f"--disable-plugin-autoload -p xdist -p timeout -p {tiers.__name__} --timeout={test_limit_s}"
+        plugins = ["xdist", "timeout", "rerunfailures", processes.__name__, tiers.__name__, hangs.__name__]
+        options = f"--disable-plugin-autoload -p {' -p '.join(plugins)} --timeout={test_limit_s}"
         env = {**os.environ, "CI": "true", "PYTHONPATH": str(ROOT), "PYTEST_ADDOPTS": options, **variables}
         done = subprocess.run(["bash", tmp_path / ".ci/run", "suite"], env=env, capture_output=True, text=True)
         return done.returncode, done.stdout
@@ -41,14 +43,18 @@ def run_ci(tmp_path):
     [
         ("pass", {}, 0, "2 passed, 0 failed, 0 skipped"),
         ("assert False", {}, 1, "1 passed, 1 failed, 0 skipped"),
+        ("pytest.xfail('known')", {}, 1, "1 passed, 1 failed, 0 skipped"),
+        ("os._exit(0)", {}, 1, "1 passed, 1 failed, 0 skipped"),
         (HANG, {"test_limit_s": 3}, 1, "1 passed, 1 failed, 0 skipped"),
         ("pytest.skip('no browser')", {}, 1, "1 passed, 1 failed, 0 skipped"),
         ("pytest.skip('no browser')", {"CI": ""}, 0, "1 passed, 0 failed, 1 skipped"),
     ],
-    ids=["pass", "failure", "hang", "skip in CI", "skip at home"],
+    ids=["pass", "failure", "xfail", "crash", "hang", "skip in CI", "skip at home"],
 )
 def test_the_status_and_the_last_line_follow_from_the_tests(run_ci, body, variables, expected_status, counts):
     status, output = run_ci(body, **variables)
+    if expected_status:
+        counts += "; failed stages: suite"
     assert (status, output.splitlines()[-1]) == (expected_status, f"required tests: {counts}"), output
 
 
@@ -57,6 +63,8 @@ def test_a_tier_that_runs_out_of_time_fails_and_ends_its_tests(run_ci, tmp_path)
     status, output = run_ci(HANG, LIMIT_S="40")
     assert status == 1
     assert "FAILED: out of time" in output
+    assert "FAILED tests/test_short.py::test_b" in output
+    assert output.splitlines()[-1] == "required tests: 1 passed, 1 failed, 0 skipped; failed stages: suite"
     assert not psutil.pid_exists(int((tmp_path / "pid").read_text()))
 
 

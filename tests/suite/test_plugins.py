@@ -35,7 +35,7 @@ def project(tmp_path):
         (tmp_path / "pytest.ini").write_text("[pytest]\ntimeout = 600\n")
         (tmp_path / "tests/quick.txt").write_text("tests/test_quick.py\n")
         (tmp_path / "ran").write_text("")
-        own = [f"tests.support.suite.{name}" for name in ("processes", "tiers", "cluster_groups")]
+        own = [f"tests.support.suite.{name}" for name in ("processes", "tiers", "hangs", "cluster_groups")]
         plugins = [f"-p{name}" for name in ("xdist", "timeout", "rerunfailures", *own)]
         argv = [sys.executable, "-P", "-m", "pytest", "-q", "--disable-plugin-autoload", *plugins, *options]
         env = {**os.environ, "PYTHONPATH": str(ROOT)}
@@ -75,6 +75,9 @@ def test_cluster_tests_that_share_a_centre_run_in_order_in_one_worker(project, t
     ("markers", "problem"),
     [
         (["extended('nightly')"], "there is no part nightly"),
+        (["extended(part='suite')"], "there is no part suite"),
+        (["extended('gpu')"], "no stage would run it"),
+        (["guarantee", "gpu"], "neither flaky nor extended"),
         (["cluster"], "no stage would run it"),
         (["extended('kernel')"], "no stage would run it"),
         (["flaky"], "flaky needs a reason"),
@@ -88,6 +91,20 @@ def test_markers_that_would_hide_a_test_or_its_failure_are_refused(project, mark
     assert problem in output
 
 
+def test_a_file_of_cluster_tests_must_be_in_a_group(project):
+    status, output, ran = project({"e2e/cluster/test_new.py": marked("a", "cluster")})
+    assert (status, ran) == (pytest.ExitCode.INTERRUPTED, [])
+    assert "add test_new to GROUPS" in output
+
+
+def test_the_timeout_still_applies_after_a_failure(project):
+    source = "def test_a(request): request.addfinalizer(lambda: time.sleep(600)); assert False\n"
+    source += marked("b", "flaky(reason='a race')", body="assert attempt == 2; time.sleep(600)")
+    status, output, _ = project({"test_a.py": source}, "--timeout=2")
+    assert status == 1
+    assert re.search("2 failed, .*1 error, 1 rerun", output)
+
+
 def test_only_a_flaky_test_is_retried(project):
     source = marked("flaky", "flaky(reason='a race')", body="assert attempt == 2")
     source += marked("plain", body="assert attempt == 2")
@@ -98,7 +115,7 @@ def test_only_a_flaky_test_is_retried(project):
 def test_unexpected_skips_fail_only_on_request(project):
     expected = "skip(reason='this machine has a GPU')"
     source = marked("a", body="pytest.skip('no tool')") + marked("b", expected) + marked("c", expected, "guarantee")
-    files = {"test_a.py": source, "test_b.py": "pytest.importorskip('absent')"}
+    files = {"test_a.py": source, "test_b.py": "pytest.skip('this machine has a GPU', allow_module_level=True)"}
     assert project(files)[0] == 0
     status, output, _ = project(files, "--strict-skips", "--continue-on-collection-errors")
     assert status == 1

@@ -13,6 +13,7 @@ from simulations.engine.ray.actors import Resources
 from simulations.engine.ray.connection import RayOptions
 from simulations.engine.ray.environment import Environment, fingerprint, imported_files
 from tests.support import ray_cluster
+from tests.support.suite import tiers
 
 
 @pytest.mark.extended
@@ -21,6 +22,7 @@ def test_simulations_work_on_a_ray_cluster():
     if reason := ray_cluster.missing():
         pytest.skip(reason)
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-m", "", "-p", "no:cacheprovider"]
+    command += tiers.NESTED_OPTIONS
     file = Path(__file__).with_name("on_ray_cluster.py")
     result = ray_cluster.run_isolated([*command, str(file)], capture_output=True, text=True, timeout=2400)
     assert result.returncode == 0, result.stdout + result.stderr

@@ -24,6 +24,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.suite import tiers
+
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
 
@@ -63,5 +65,6 @@ def environment(*, gpus=1):
 def run_tests(path, *, gpus=1):
     """Run a file of tests in one process that has stand-in GPUs, and fail with its output unless all pass."""
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-m", "", "-p", "no:cacheprovider", str(path)]
+    command += tiers.NESTED_OPTIONS
     result = subprocess.run(command, env=environment(gpus=gpus), cwd=ROOT, capture_output=True, text=True, timeout=600)
     assert result.returncode == 0, result.stdout + result.stderr

@@ -45,6 +45,11 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByGroup | No
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     directory = config.rootpath / "tests/e2e/cluster"
     own = {index: item for index, item in enumerate(items) if item.path.parent == directory}
+    for item in own.values():
+        if item.path.stem not in GROUP_OF:
+            problem = f"add {item.path.stem} to GROUPS in {__name__}"
+            config.hook.pytest_collectreport(report=pytest.CollectReport(item.nodeid, "failed", problem, []))
+            return
     ordered = sorted(own.values(), key=lambda item: list(GROUP_OF).index(item.path.stem))
     for index, item in zip(own, ordered, strict=True):
         items[index] = item

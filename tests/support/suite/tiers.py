@@ -6,6 +6,7 @@ The part follows only from the test's markers and from ``tests/quick.txt``. ``.c
 from __future__ import annotations
 
 import functools
+import os
 import socket
 from collections.abc import Generator
 from pathlib import Path
@@ -28,11 +29,11 @@ EXPECTED_SKIPS = (
     "this processor has no AVX-512",
     "the temporary directory has no extended attributes",
     "the stand-in GPU needs Linux and the CPU build of torch",
-    "the repository does not have commit",
-    "needs the repository's history",
     "FEDFLEET_THOUSAND_SITES=1 runs it",
 )
-"""The reasons that ``.ci/run`` cannot remove by installing something. They never excuse a guarantee."""
+"""The reasons that ``.ci/run`` cannot remove by installing something. They excuse neither a guarantee nor a file."""
+NESTED_OPTIONS = ("--strict-skips",) if os.environ.get("CI") else ()
+"""For a test that runs a file of tests in another pytest."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -51,8 +52,8 @@ def part_of(item: pytest.Item) -> str:
     if item.get_closest_marker("gpu"):
         return "gpu"
     extended = item.get_closest_marker("extended")
-    if extended and extended.args:
-        return str(extended.args[0])
+    if extended and (extended.args or extended.kwargs):
+        return str(extended.args[0] if extended.args else extended.kwargs.get("part"))
     if item.get_closest_marker("cluster"):
         return "cluster" if extended else "charts"
     if extended:
@@ -62,8 +63,10 @@ def part_of(item: pytest.Item) -> str:
 
 def _marker_problem(item: pytest.Item) -> str:
     part = part_of(item)
-    if part not in (*REQUIRED, *EXTENDED):
-        return f"there is no part {part}; choose from {', '.join(EXTENDED)}"
+    if item.get_closest_marker("extended") and part not in EXTENDED:
+        return f"there is no part {part} in the extended tier; choose from {', '.join(EXTENDED)}"
+    if part == "gpu" and not item.get_closest_marker("gpu"):
+        return "no stage would run it; use the marker gpu"
     is_reached = part not in CLUSTER_DIRECTORIES
     if item.get_closest_marker("cluster"):
         is_reached = item.path.parent == item.config.rootpath / CLUSTER_DIRECTORIES.get(part, "")
@@ -72,7 +75,7 @@ def _marker_problem(item: pytest.Item) -> str:
     flaky = item.get_closest_marker("flaky")
     if flaky and not flaky.kwargs.get("reason"):
         return "flaky needs a reason"
-    if item.get_closest_marker("guarantee") and (flaky or item.get_closest_marker("extended")):
+    if item.get_closest_marker("guarantee") and (flaky or part in EXTENDED):
         return "a guarantee can be neither flaky nor extended"
     return ""
 
@@ -96,10 +99,15 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 
 def _fail_unexpected_skip(node: pytest.Item | pytest.Collector, report: Any) -> None:
-    if not (report.skipped and node.config.option.strict_skips) or hasattr(report, "wasxfail"):
+    if not (report.skipped and node.config.option.strict_skips):
+        return
+    if hasattr(report, "wasxfail"):  # xfail would also hide a timeout
+        del report.wasxfail
+        report.outcome = "failed"
         return
     reason = report.longrepr[2]
-    if node.get_closest_marker("guarantee") or not any(expected in reason for expected in EXPECTED_SKIPS):
+    may_skip = isinstance(node, pytest.Item) and not node.get_closest_marker("guarantee")
+    if not (may_skip and any(expected in reason for expected in EXPECTED_SKIPS)):
         report.outcome = "failed"
         report.longrepr = f"unexpected skip: {reason}"
 
