@@ -40,6 +40,8 @@ class ColumnRules:
     """Whether suspicious values are reported."""
     is_nested: bool = False
     """Whether a cell of a JSON file may be a list or an object; see ``json_records.unwrap``."""
+    is_text: bool = False
+    """Whether the column is for a tokenizer, so that its strings are neither stripped nor read as dates."""
 
     def recode(self, text: str, *, is_number: bool = False) -> str | None:
         """Return a value's replacement, or the value itself. Set ``is_number`` if the file stores it as a number."""
@@ -165,6 +167,9 @@ class Request:
     rules: Mapping[str, ColumnRules]
     keeps_empty: bool = dataclasses.field(default=False, kw_only=True)
     is_lenient: bool = False
+
+    def _is_text(self, column: str) -> bool:
+        return column in self.rules and self.rules[column].is_text
 
     def parses_as_number(self, column: str) -> bool:
         """Whether a reader may convert a column to numbers itself."""
