@@ -37,6 +37,8 @@ class Reader:
     target: str | None = None
     verbatim: Sequence[str] = ()
     """Columns that are never recoded: group keys and free text."""
+    texts: Sequence[str] = ()
+    """The verbatim columns whose strings are returned exactly as the file has them."""
     nested: Sequence[str] = ()
     """The verbatim columns whose cells may be lists or objects."""
     keys: Sequence[str] = ()
@@ -157,7 +159,8 @@ class Reader:
             "words": [str(words.as_text(value)) for values in self.listed.values() for value in values],
             "header": site.header or (None if ignores_header else self.header),
             "rules": {name: self.rules(name, site) for name in columns if name not in self.verbatim}
-            | dict.fromkeys(self.nested, ColumnRules(is_nested=True)),
+            | dict.fromkeys(self.texts, ColumnRules(is_text=True))
+            | dict.fromkeys(self.nested, ColumnRules(is_nested=True, is_text=True)),
             "is_lenient": self.access.is_lenient,
         }
         try:
