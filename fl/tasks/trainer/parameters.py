@@ -20,6 +20,7 @@ import numpy as np
 from fl.arrays import F32, ArrayFile, Arrays, FileArrays, Layout
 from fl.data import data_warnings
 from fl.errors import TaskError
+from fl.tasks import _adapters
 from fl.tasks.base import Task, assigns_roles
 from fl.tasks.frozen import LOCAL, BaseMismatchError, FrozenBase, Role, base_of, check_complete, local_names
 from fl.tasks.trainer._dry_run import build
@@ -76,6 +77,7 @@ def shared_arrays(task: Task, model: nn.Module, seed: int, local: Collection[str
     Raises:
         TaskError: If no tensor is shared, or a tied tensor would be both local and shared.
     """
+    _adapters.warn_of_new_head(model)
     assigned = roles(task, model) | dict.fromkeys(local, "local")
     arrays = get(model, {name for name, role in assigned.items() if role == "shared"})
     kept = [name for name, role in assigned.items() if role == "local"]
@@ -178,15 +180,18 @@ def load_model(task: Task, arrays: Arrays | Path | str, local: Arrays | None = N
     """
     if isinstance(arrays, Path | str):
         with ArrayFile(Path(arrays)) as file:
+            _adapters.check_task(task, file)
             return load_model(task, file.arrays(), local)
     if local is None:
         check_complete(arrays)
     if (base := base_of(arrays)) is None:
         model = build(task, arrays)
+        _adapters.check_tensors(task, model, arrays)
         chosen = _floating(model)
     else:
         with deterministic(base.seed, choose("cpu"), cpu_threads=1):
             model = build(task, arrays, local or {})
+        _adapters.check_tensors(task, model, arrays)
         chosen = trained_tensors(task, model)
         _check_base(model, chosen, base)
         freeze_statistics(model, lambda name, _: name not in chosen)
