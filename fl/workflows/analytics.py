@@ -41,7 +41,7 @@ from fl.secagg.vectors import vector_digest
 from fl.system._formatting import join_names
 from fl.system.files import write_atomic
 from fl.system.text import counted
-from fl.tasks import comparison
+from fl.tasks import _adapters, comparison
 from fl.tasks.builtin import _filter
 from fl.tasks.frozen import IncompleteModelError, local_names
 from fl.tasks.survey import Column
@@ -531,6 +531,7 @@ class Analytics:
                 if local := local_names(dict(model.layout.entries)):
                     error = IncompleteModelError(local, "evaluated")
                     raise RunError(error.message, hint=error.hint)
+                _adapters.check_table(self._task_of(file), model)
                 trained = data_checks.method_of(model)
                 method = self._split_for(trained)
                 if data_checks.may_overlap(trained, method):
