@@ -24,6 +24,7 @@ from fl.runfile import RunConfig, _tables, options, privacy_defaults
 from fl.runfile._effects import with_task_directions
 from fl.runfile._written import Written, dotted_keys, keys_in, written_of
 from fl.system.text import counted
+from fl.tasks import _adapters
 from fl.tasks._outline import Outline
 from fl.tasks.base import Task
 from simulations import sweep_axes
@@ -260,6 +261,7 @@ class Scenario:
             check_strategy(aggregator, config.strategy["name"])
         run, population = config.run, self.population
         if run.initial_model:
+            _adapters.refuse_peft_folder(directory / run.initial_model)
             run = dataclasses.replace(run, initial_model=str(_resolve_existing(directory, run.initial_model)))
         if population.fleet:
             population = dataclasses.replace(population, fleet=str(_resolve_existing(directory, population.fleet)))
