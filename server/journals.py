@@ -20,7 +20,7 @@ from fl.report.result import read_result
 from fl.report.summary import summarise
 from fl.runfile import RunConfig, _tables, options
 from fl.system.files import storage_error, timestamped_path
-from fl.tasks import hub, registry
+from fl.tasks import _adapters, hub, registry
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -131,6 +131,7 @@ def validate_config(config: RunConfig, beside: Path, *, for_centre: bool = False
         check_strategy(aggregation, config.strategy["name"])
     if config.run.initial_model:
         model = (beside / config.run.initial_model).resolve()
+        _adapters.refuse_peft_folder(model)
         is_deleted = model.match("runs/*/rounds/*/model.safetensors") and not model.parents[2].exists()
         if not model.is_file() and not (for_centre and is_deleted):
             raise ConfigError(f"run.initial_model: no such file: {model}")
