@@ -27,9 +27,12 @@ _VALUE_CHECKS = "value-checks"
 """A site reports values that a yes/no map leaves undecided, and ties survival times that differ only by rounding."""
 _OUTPUT_CONTROL = "output-control"
 """A site can count people in the sums of an analysis. In a data check: the smallest cell that its owner accepts."""
+_VERBATIM_TEXTS = "verbatim-texts"
+"""The task ``text`` reads strings unchanged from every format, and reports truncation."""
 CAPABILITIES = frozenset(
     {
         HASH_SPLIT,
+        _VERBATIM_TEXTS,
         _VALUE_CHECKS,
         _OUTPUT_CONTROL,
         HOLDOUT,
