@@ -37,6 +37,7 @@ from fl.protocol.hours import WINDOW_CHANGED, first_overlap_s, next_s
 from fl.protocol.operations import CountClasses, FetchBase, Initialise, Ping, RunQuery, computes, operation_of
 from fl.protocol.port import (
     _SPLIT_CATEGORIES,
+    _VERBATIM_TEXTS,
     HASH_SPLIT,
     HOLDOUT,
     Amendable,
@@ -52,6 +53,7 @@ from fl.runfile import RoundConfig
 from fl.system import disk
 from fl.system._formatting import format_utc
 from fl.system.text import counted
+from fl.tasks import _adapters
 from fl.tasks.fingerprints import CONTENT, OLDER_RELEASE, STABLE, UNCHECKED
 
 T = TypeVar("T")
@@ -140,6 +142,8 @@ class Exchange:
         """The train/evaluation split method."""
         self.needs_holdout = False
         """Whether the split has a ``[holdout]``, which older sites would ignore."""
+        self._reads_texts = False
+        """Whether the task is ``text``, whose data older sites read differently."""
         self.is_fitting = False
         """Whether the run fits an analysis, whose sums are its training."""
         self._lineage: data_checks.Lineage | None = None
@@ -187,6 +191,8 @@ class Exchange:
             warnings.append(
                 data_checks.split_warning(site, fingerprint, self.split, self._lineage, earlier_fingerprints)
             )
+            if self._reads_texts and _VERBATIM_TEXTS not in reply.capabilities:
+                warnings.append(_adapters.OLDER_SITE)
             has_own_split = self.agreed.get("split_categories") not in (None, [self.agreed.get("categories")])
             if has_own_split and fingerprint.startswith(CONTENT) and _SPLIT_CATEGORIES not in reply.capabilities:
                 warnings.append(
