@@ -26,7 +26,7 @@ from fl.data.tables.csv_format import detect_format
 from fl.data.tables.encodings import encoding_of
 from fl.data.tables.features import read_feature
 from fl.data.tables.row_reader import RowReader
-from fl.data.tables.rules import Request
+from fl.data.tables.rules import ColumnRules, Request
 from fl.data.texts import normalise_text, read_texts
 from fl.errors import InputError, TaskError
 from fl.predict.encoding import Encoder, decode_image, encode_tensor
@@ -70,6 +70,7 @@ class Sources:
         self._wanted = [OwnColumn(options.mapping.of(name)[0], name) for name in schema.names]
         recodable = [name for name in schema.names if name not in schema.reader.verbatim]
         self._rules = {name: schema.reader.rules(name, options.mapping) for name in recodable}
+        self._rules |= {spec.name: ColumnRules(is_text=True) for spec in schema.inputs if spec.kind == "text"}
 
     def read_path(self, path: Path) -> Iterator[Rows]:
         """Read a file or folder.
