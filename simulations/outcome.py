@@ -61,15 +61,28 @@ class SimulatedRun(RunState):
 
     Attributes:
         directory: The journal's directory.
+        warnings: The run's warnings, then those of the sites, then the reasons why sites are missing from the model or
+            from its last evaluation.
     """
 
     directory: Path
     _task: Task | Callable[[], Task] | None = None
+    _site_warnings: frozenset[str] = frozenset()
 
     @classmethod
     def in_directory(cls, state: RunState, directory: Path | str) -> SimulatedRun:
         """Return a state with its journal's directory."""
-        return cls(**{field.name: getattr(state, field.name) for field in _STATE_FIELDS}, directory=Path(directory))
+        directory = Path(directory)
+        site_warnings = []
+        with contextlib.suppress(FLError):  # the journal may have been deleted
+            site_warnings = summarise(state, load_config(directory), directory)._site_warnings()
+        fields = {field.name: getattr(state, field.name) for field in _STATE_FIELDS}
+        fields["warnings"] = [*state._run_warnings, *site_warnings]
+        return cls(**fields, directory=directory, _site_warnings=frozenset(site_warnings))
+
+    @property
+    def _run_warnings(self) -> list[str]:
+        return [warning for warning in self.warnings if warning not in self._site_warnings]
 
     @property
     def metrics(self) -> dict[str, float]:
@@ -189,7 +202,8 @@ class SimulatedRun(RunState):
         return f"<pre>{escape(text)}</pre>{notes}<div>{''.join(_history.svg_charts(self))}</div>"
 
     def __eq__(self, other: object) -> bool:
-        names = [field.name for field in _STATE_FIELDS if field.compare]
+        names = [field.name for field in _STATE_FIELDS if field.compare and field.name != "warnings"]
+        names.append("_run_warnings")
         return isinstance(other, RunState) and all(getattr(self, name) == getattr(other, name) for name in names)
 
     __hash__ = RunState.__hash__

@@ -23,19 +23,22 @@ LINE_EVERY_S = 10.0
 
 
 @contextlib.contextmanager
-def show_progress(name: str, *, quiet: bool = False, is_analysis: bool = False) -> Iterator[Callable[[Progress], None]]:
+def show_progress(
+    name: str, *, quiet: bool = False, is_analysis: bool = False, new_warnings: NewWarnings | None = None
+) -> Iterator[Callable[[Progress], None]]:
     """Yield a progress callback for ``simulate``.
 
     Args:
         name: The run's name.
         quiet: Print nothing.
         is_analysis: Count sums instead of rounds.
+        new_warnings: Records which of the sites' warnings have been printed.
     """
     if quiet:
         yield lambda progress: None
         return
 
-    new = NewWarnings()
+    new = new_warnings or NewWarnings()
     with _print_engine_log(), (_display_sums if is_analysis else _display)(name) as show:
 
         def report(progress: Progress) -> None:

@@ -148,7 +148,8 @@ def simulate(
 
     Returns:
         The run's final state, with ``metrics``, ``history()``, ``model()`` and ``export()``. Its ``warnings``, which
-        are also logged, name the settings without effect, and code or data that changed since a stored run started.
+        include the sites' warnings, name settings without effect, sites whose training or evaluation failed, and code
+        or data that changed since a stored run started.
 
     Raises:
         ConfigError: If the scenario cannot be simulated.

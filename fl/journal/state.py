@@ -401,6 +401,11 @@ class RunState:
         return last.model_digest if last else self.initialised.digest if self.initialised else None
 
     @property
+    def _run_warnings(self) -> list[str]:
+        """The warnings about the run as a whole. A simulation's result adds those about sites to ``warnings``."""
+        return self.warnings
+
+    @property
     def _is_unfinished(self) -> bool:
         """Whether the latest process has neither ended nor suspended the run: it is still running, or it crashed."""
         return bool(self.sessions and not (self.ended or self.suspended))

@@ -125,7 +125,7 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
             level="warning",
             what=f"The last evaluation lacks {plural(len(others), 'site')}",
             why=_some(summary.not_evaluated),
-            do="The final metrics describe only the other sites' data",
+            do="The final metrics do not cover the data of these sites",
         )
     for phrase in undefined_phrases(summary.undefined):
         what, _, cause = phrase.partition(": ")
@@ -135,9 +135,9 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
     for group in summary.data_warnings[:MAX_MESSAGES]:
         yield Concern(
             level="warning",
-            what=f"Data warning from {names(group.sites)}",
+            what=f"Site warning from {names(group.sites)}",
             why=group.message,
-            do="Run fl data check --local at the site to see the values",
+            do="The site's log has the details. To see the values in its data, run fl data check --local there",
         )
     if (more := len(summary.data_warnings) - MAX_MESSAGES) > 0:
         yield Concern(level="warning", what=plural(more, "more data warning"), why="fl run show --json lists all")

@@ -136,12 +136,23 @@ class RunSummary:
 
     def failure_lines(self) -> list[str]:
         """Return one line for each reason why sites are missing from the model or from its last evaluation."""
+        return _first(self._all_failures(), "reason")
+
+    def _all_failures(self) -> list[str]:
         lines = [
             f"{formatting.names(group.sites)} never trained: {group.message}" for group in self.never_trained_reasons
         ]
         lines += [f"without {group}" for group in self.missing_reasons]
         lines += [f"not evaluated at {group}" for group in self.not_evaluated]
-        return _first(lines, "reason")
+        return lines
+
+    def _site_warnings(self) -> list[str]:
+        """Return every warning from or about sites, for the ``warnings`` of a result in Python."""
+        lines = [str(group) for group in self.data_warnings]
+        lines += self._all_failures()
+        if self.scaling_warning:
+            lines.append(self.scaling_warning)
+        return lines
 
     def warning_lines(self) -> list[str]:
         """Return one line for each warning of the run and of its sites, then ``failure_lines``."""
@@ -225,7 +236,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
         never_trained_reasons=group_by_message(never_trained),
         undefined=state.undefined,
         undefined_in_any_round=tuple(sorted({name for event in evaluations for name in event.undefined})),
-        run_warnings=tuple(state.warnings),
+        run_warnings=tuple(state._run_warnings),
         data_warnings=group_by_message(state.data_warnings),
         scaling_warning=scaling_warning(config) if len(state.trained) > 1 and not state.is_app else None,
         split_method=state.split or None,

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 CentreEvaluation = Callable[[Arrays], tuple[int, Mapping[str, float]]]
 """Evaluates a model on the centre's own data: number of examples and metrics.
 
-An attribute ``tables`` may hold the ``Tables`` of the last call."""
+An attribute ``tables`` may hold the ``Tables`` of the last call, and ``_warnings`` the public text of the warnings
+that have been logged."""
 
 
 class BaseEngine(abc.ABC):

@@ -56,10 +56,22 @@ class _CentralEvaluator:
     def __init__(
         self, config: RunConfig, task: Task, guard: Callable[[], contextlib.AbstractContextManager[None]]
     ) -> None:
-        self._config, self._guard = config, guard
+        self._config = config
+        self._redact = guard
         self._has_computed_unit = False
-        with guard():
+        self._warnings: set[str] = set()
+        with self._guard():
             self._read(task)
+
+    @contextlib.contextmanager
+    def _guard(self) -> Iterator[None]:
+        """Run the task's code, and keep its warnings for the journal."""
+        with self._redact():
+            with data_warnings.collect() as warnings:
+                yield
+            for warning in warnings:
+                self._warnings.add(f"the centre's data: {warning.public}")
+                data_warnings.warn(warning.message, public=warning.public)  # collecting kept it out of the log
 
     def _read(self, task: Task) -> None:
         data = task.centre_data()

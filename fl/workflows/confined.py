@@ -148,7 +148,7 @@ class ConfinedEvaluator:
             text = "".join(f"{printable(line)}\n" for line in str(details).splitlines())
             write_atomic(self._journal / PRIVATE_LOG, text, mode=0o600)
         for warning in map(_message, warnings[:MAX_WARNINGS]):
-            if warning not in self._warnings:
+            if warning not in self._warnings and len(self._warnings) < MAX_WARNINGS:
                 self._warnings.add(warning)
                 log.warning("%s", warning)
         if "error" in reply:

@@ -133,6 +133,7 @@ class Engine(BaseEngine):
         self.mode.check_model(self.evaluate_centre)
         self._complete_models()
         self._warn_about_metric_names()
+        self._warn_about_earlier_evaluations()
         rounds = self.state.committed_rounds
         non_finite = self.state.not_finite
         caveat = f", and {' and '.join(non_finite)} not finite in the last evaluation" if non_finite else ""
@@ -154,6 +155,24 @@ class Engine(BaseEngine):
         for name, key in named.items():
             if name.removeprefix(_PERSONALISED) not in known:
                 self.exchange.warn(f"{name} in {key} has no effect: the run has no such metric; check its name")
+
+    def _warn_about_earlier_evaluations(self) -> None:
+        """Warn if the task failed in an evaluation at a site that the summary, which covers the last one, omits."""
+        evaluations = [entry.evaluation for _, entry in sorted(self.state.rounds.items()) if entry.evaluation]
+        failures = [
+            failure
+            for evaluation in evaluations
+            for site, failure in sorted(evaluation.failed.items())
+            if failure.code == "task_failed" and site not in evaluations[-1].failed
+        ]
+        if failures:
+            first = failures[0]
+            sites = counted(len({failure.site for failure in failures}), "site")
+            rounds = counted(len({failure.round for failure in failures}), "earlier round")
+            self.exchange.warn(
+                f"evaluation failed at {sites} in {rounds}, so the rounds' metrics cover different data; "
+                f"round {first.round}, {first.site}: {first.reason}"
+            )
 
     def _complete_models(self) -> None:
         """Add the frozen parameters to the final model, and to the best one if it is kept."""
@@ -401,6 +420,9 @@ class Engine(BaseEngine):
             assert self.evaluate_centre
             with ArrayFile(checkpoint.model_path(self.journal.directory, number)) as model:
                 num_examples, metrics = self.evaluate_centre(model.arrays())
+            logged = getattr(self.evaluate_centre, "_warnings", ())
+            if new := tuple(sorted(set(logged).difference(self.state.warnings))):
+                self.journal.append(events.DataChecked(warnings=new))
             tables = getattr(self.evaluate_centre, "tables", None)
             self._record_evaluation(number, "centre", num_examples, 1, metrics, tables=tables)
 

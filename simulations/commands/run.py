@@ -191,6 +191,7 @@ def execute(
         FLError: As ``simulate`` does, after printing the command that resumes the run.
         KeyboardInterrupt: Likewise.
     """
+    new_warnings = NewWarnings()
     try:
         with (
             sources.prepared_journal(scenario, directory, search_path=search_path),
@@ -198,7 +199,10 @@ def execute(
             contextlib.nullcontext() if scenario.config.privacy else without_site_warnings(),
             ray_output(ray, quiet=quiet),
             show_progress(
-                scenario.config.run.name, quiet=quiet, is_analysis=scenario.config.kind.step == "sum"
+                scenario.config.run.name,
+                quiet=quiet,
+                is_analysis=scenario.config.kind.step == "sum",
+                new_warnings=new_warnings,
             ) as progress,
             one_line_errors(),
         ):
@@ -213,13 +217,17 @@ def execute(
             )
     except (KeyboardInterrupt, FLError) as err:
         if not quiet and (directory / EVENTS).exists():
-            if not (last := load_state(directory)).committed_rounds:  # so no progress output has shown them
-                for line in NewWarnings().lines(group_by_message(last.data_warnings)):
-                    console.warn(line)
+            last = load_state(directory)
+            for line in new_warnings.lines(group_by_message(last.data_warnings)):
+                console.warn(line)
             if last.committed_rounds or not isinstance(err.__cause__, SiteError):  # the journal has the faulty code
                 console.say(f"to resume: fl sim run {shlex.join([str(directory), *ray_arguments(ray)])}")
         raise
-    return Outcome.of(directory, state, scenario)
+    outcome = Outcome.of(directory, state, scenario)
+    if not quiet:  # a stored run, a query and a run's final step have no progress output
+        for line in new_warnings.lines(outcome.summary.data_warnings):
+            console.warn(line)
+    return outcome
 
 
 def _report_outcome(outcome: Outcome, repeats: Path | None, *, as_json: bool) -> None:

@@ -22,7 +22,7 @@ from fl.errors import ConfigError, JournalError, TaskError
 from fl.system.files import write_atomic
 from simulations.engine import cuda
 from simulations.engine.config import EngineConfig
-from simulations.engine.equivalence import Comparison, StateCheck, StatefulError
+from simulations.engine.equivalence import Comparison, StateCheck, StatefulError, _LostWarningError
 from simulations.engine.executors import ExecutorFactory, Plan
 from simulations.engine.flower.seeding import preserve_global_state
 from simulations.engine.process import FORK_IS_UNSAFE, is_fork_safe, run_in_child
@@ -239,7 +239,9 @@ class _Trial:
         if not self._exact and (found := self._time_vectorised(best[1])) and found[1] < MARGIN * best[1]:
             best = found
         plan, best_s = best
-        if best_s == float("inf"):  # the vectorised engine was asked for, and no site trains: the run will report why
+        if best_s == float(
+            "inf"
+        ):  # the vectorised engine was asked for, but the sites fail or warn, as the run reports
             return self._choice(Plan(), "the trial failed")
         return self._choice(self._distribute(plan, best_s, processors), "fastest in the trial")
 
@@ -284,6 +286,9 @@ class _Trial:
                     seconds, width = one_s, 1
             plan = Plan(is_vectorised=True, width=width)
             return self._compiled(plan, seconds, sequential_s)
+        except _LostWarningError:
+            self._notes.append("not vectorised, because training reports a warning")
+            return None
         except TaskError as err:
             if config.mode == "vectorised":
                 raise _unsupported_error(err.message) from None

@@ -43,6 +43,10 @@ class StatefulError(Exception):
     """The task keeps state between calls; the message says where."""
 
 
+class _LostWarningError(Exception):
+    """Sequential training reports a warning that the vectorised engine does not."""
+
+
 class StateCheck:
     """Detects changes that a trial makes to the task's state, and undoes them.
 
@@ -105,6 +109,7 @@ class StateCheck:
 class _Result:
     update_P: F32
     metrics: dict[str, float]
+    warnings: frozenset[str]
 
 
 class Comparison:
@@ -134,12 +139,15 @@ class Comparison:
 
         Raises:
             TaskError: If updates or metrics differ.
+            _LostWarningError: If the executor omits a warning.
         """
         expected = self.expected()
         jobs = sorted(self._jobs, key=lambda job: job.site.id not in expected)[: max(number, len(expected))]
         found = _results(executor.execute(jobs, self._model))
         if found.keys() != expected.keys():
             raise TaskError("a site that trains in the sequential engine fails in the vectorised engine")
+        if any(result.warnings - found[site].warnings for site, result in expected.items()):
+            raise _LostWarningError
         if name := self._decayed_without_gradient(found, expected):
             raise TaskError(f"the parameter {name} gets no gradient, and weight decay would shrink it")
         # An update is a difference of float32 parameters, and no more precise than they are.
@@ -194,7 +202,9 @@ def _results(replies: Iterable[Reply]) -> dict[str, _Result]:
     results = {}
     for reply in replies:
         if reply.arrays is not None:
-            results[reply.site] = _Result(np.array(vector_of(reply.arrays)), dict(reply.metrics))
+            results[reply.site] = _Result(
+                np.array(vector_of(reply.arrays)), dict(reply.metrics), frozenset(reply.warnings)
+            )
             if len(results) == SITES:
                 break
     return results

@@ -178,7 +178,8 @@ def test_a_stored_result_says_what_changed_in_a_notebook(notebook, tmp_path, cap
 def test_a_corrected_table_makes_a_stored_result_stale(tmp_path):
     (table := tmp_path / "rows.csv").write_text("a,y\n" + "".join(f"{row},{row % 2}\n" for row in range(90)))
     task = {"name": "tabular", "path": str(table), "columns": ["a"], "target": "y", "classes": [0, 1]}
-    assert simulate(scenario_of("", task=task), tmp_path / "run").warnings == []
+    [warning] = simulate(scenario_of("", task=task), tmp_path / "run").warnings
+    assert 'set data.scale = "all"' in warning
     table.write_text(table.read_text().replace("44,0", "44,1"))
     assert "stale: the data changed" in simulate(scenario_of("", task=task), tmp_path / "run").warnings[0]
 
@@ -249,6 +250,7 @@ def test_a_setting_that_matches_nothing_is_logged_once_also_for_a_stored_run(not
     del notebook["Gap"].metric_directions
     for _ in range(2):
         caplog.clear()
-        [warning] = simulate(scenario_of("Gap", **tables), tmp_path / "run").warnings
+        warning, *missing = simulate(scenario_of("Gap", **tables), tmp_path / "run").warnings
+        assert [line.partition(":")[0] for line in missing] == (["without site-03"] if "site-03" in named else [])
         assert warning.startswith(f"{named} has no effect")
         assert [line for line in caplog.messages if warning in line] == [f"warning: {warning}"]

@@ -208,6 +208,12 @@ class DeployedRun:
             found |= {f"personalised_{name}": _number(it) for name, it in personalisation.overall.personalised.items()}
         return found
 
+    @property
+    def warnings(self) -> list[str]:
+        """The warnings of the run and of its sites so far, as in ``SimulatedRun.warnings``."""
+        summary = self._client.run(self.name).summary
+        return [*summary.run_warnings, *summary._site_warnings()] if summary else []
+
     def history(self) -> pd.DataFrame:
         """Return the metrics so far, indexed by round, with the columns of ``SimulatedRun.history``."""
         rounds = self._client.run(self.name).row.rounds_done

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from fl import disclosure, seeding
 from fl.arrays import F32, Layout, VectorArrays
+from fl.data import data_warnings
 from fl.errors import FLError
 from fl.protocol.port import Reply
 from fl.tasks.base import Task
@@ -185,13 +186,16 @@ class Vectorised:
         ]
         replies: dict[str, Reply] = {}
         if together and first:
-            replies = self._train_batched(
-                [job for job, _ in together], [job_examples for _, job_examples in together], model
-            )
-        if len(together) < len(jobs):
-            rest = [job for job in jobs if job.site.id not in replies]
+            with data_warnings.collect() as warnings:
+                replies = self._train_batched(
+                    [job for job, _ in together], [job_examples for _, job_examples in together], model
+                )
+            if warnings:  # only separate calls show which sites they apply to
+                replies = {}
+        rest = [job for job in jobs if job.site.id not in replies]
+        if rest:
             replies |= {reply.site: reply for reply in _copied(self._sequential.execute(rest, model))}
-        self.skipped_task_code = is_cached and len(together) == len(jobs) and not self._runs_user_code
+        self.skipped_task_code = is_cached and not rest and not self._runs_user_code
         return [replies[job.site.id] for job in jobs]
 
     def _examples(self, job: Job) -> lanes.Examples | None:
@@ -222,11 +226,15 @@ class Vectorised:
             with self._without_side_effects() if self._runs_user_code else contextlib.nullcontext():
                 done = self._train_with_torch(batched, seeds, torch.tensor(start_P, device=self._device), training)
         updates_KP, metrics_K = done
+        # The trainer diagnoses an update of zeros. Testing one element first avoids a pass over all updates.
+        unchanged = {lane for lane in np.flatnonzero(updates_KP[:, -1] == 0) if not updates_KP[lane].any()}
         updates_KP = _expand(updates_KP, self.program.layout, model.layout)
         wall_s = time.perf_counter() - started_s
         report = self._report(training, wall_s / len(jobs), batched.samples / wall_s)
         replies = {}
         for lane, (place, metrics) in enumerate(zip(batched.order, metrics_K, strict=True)):
+            if lane in unchanged:
+                continue
             replies[jobs[place].site.id] = Reply(
                 site=jobs[place].site.id,
                 request=jobs[place].request,

@@ -83,6 +83,31 @@ def definitions(folder):
     return found.definitions
 
 
+WARNS_AND_FAILS = """
+def odd_rows(site):
+    fl.data_warnings.warn("the slope is 4711", public="check the slope")
+    return rows(site)
+
+def no_rows(site):
+    raise ValueError("4711")
+
+task = fl.Task.from_datasets(model=network, train=odd_rows, evaluation=no_rows, loss=loss)
+"""
+
+
+def test_a_submitted_run_has_the_warnings_and_failed_evaluations_of_its_sites(centre, ada, laptop, capsys):
+    (laptop / "slopes.py").write_text(TASK + WARNS_AND_FAILS)
+    run = ada.submit("run.toml", rounds=1)
+    assert run.warnings == []
+    centre.serve()
+    warning, failure = run.wait().warnings
+    assert warning.endswith(": check the slope")
+    assert failure.startswith("not evaluated at")
+    assert "4711" not in failure
+    printed = capsys.readouterr().err
+    assert (printed.count(warning), printed.count(failure)) == (1, 1)
+
+
 def test_a_submitted_task_gives_its_model_and_the_tables_of_a_simulation(centre, ada, capsys):
     from slopes import task
 
