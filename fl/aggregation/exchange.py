@@ -129,6 +129,8 @@ class Exchange:
     def __init__(self, journal: Journal, sites: Sites, config: RoundConfig, *, minimum: int) -> None:
         self.journal, self.sites, self.config, self.minimum = journal, sites, config, minimum
         self._only = frozenset(config.sites)
+        self._strategy_name = ""
+        self._strategy_minimum = minimum  # secure aggregation may raise ``minimum``
         self.on_late_reply: Callable[[Reply], bool] = lambda reply: False
         """Called for each late reply; returns whether it counts as the site's update for the open round."""
         self.screen: Callable[[Reply], Reply] = lambda reply: reply
@@ -247,6 +249,12 @@ class Exchange:
             timeout_s = self.config.rejoin_s
             self._not_reconnected = await_reconnection(self.journal, connected, timeout_s, has_crashed=has_crashed)
 
+    def _explain_minimum(self, available: int) -> str:
+        """Return a clause for an error that names the strategy, if it needs more sites than are available."""
+        if not self._strategy_name or self._strategy_minimum <= max(1, available):
+            return ""
+        return f"; strategy {self._strategy_name} with these options needs {self._strategy_minimum} valid updates"
+
     def await_sites(
         self,
         purpose: str,
@@ -313,6 +321,7 @@ class Exchange:
                 window = self.window(OFFLINE_WAIT_S)  # a wait for training windows does not count
             if shortfall > 0 and not window.left_s:
                 reasons = "".join(f"; without {site}: {reason}" for site, reason in sorted(excluded.items())[:1])
+                reasons += self._explain_minimum(len(online))
                 if pending:
                     raise TooFewSitesError(
                         f"{purpose}: {len(online)} of {required} needed sites are available{reasons}; "
