@@ -1,8 +1,8 @@
-"""Options that users of R, SAS and Stata look for in the built-in analyses, and what to do without them."""
+"""Options that users of other software look for in the built-in analyses and ``text``, and what to do without them."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 
 from fl.errors import ConfigError
 
@@ -20,6 +20,16 @@ _WORKAROUNDS = {
     "link": "glm always uses the canonical link of task.family; leave the key out",
     "reference ref": "the reference is the first value in task.categories",
 }
+
+NO_PAIRS = "sentence pairs are not supported, so join both texts in one column"
+ONE_LABEL = "several labels per text are not supported, so train one model for each label, or combine them in one class"
+
+
+def check_text_columns(options: Mapping[str, object]) -> None:
+    """Refuse a list of columns where the task ``text`` takes one."""
+    for key, hint in (("text", f"{NO_PAIRS}; for generation, task.prompt takes a list"), ("target", ONE_LABEL)):
+        if isinstance(options.get(key), list | tuple):
+            raise ConfigError(f"task.{key} is a list, but must name one column", hint=hint, key=f"task.{key}")
 
 
 def check_keys(name: str, keys: Iterable[str], known: Collection[str]) -> None:
