@@ -46,6 +46,8 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | N
         error = unknown("task", name, BUILT_IN)
         more = "" if "did you mean" in str(error.hint) else "; a custom task is written as my_module:MyTask"
         raise ConfigError(error.message, hint=f"{error.hint}{more}")
+    if name == "text":
+        _unsupported.check_text_columns(options)
     if name in ANALYSES:
         _unsupported.check_keys(name, options, [field.name for field in dataclasses.fields(cls)])
     with _keys.suggesting(lambda: [*_keys_of(cls, "task"), *_keys.SYNONYMS], {}):
