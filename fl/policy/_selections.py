@@ -160,15 +160,15 @@ SELECTING: Mapping[str, Rule] = {
 
 NEUTRAL = {
     "name a whole column or a path, which the dataset limits": "target time event by exposure yes_no text prompt "
-    "label_column path centre base",
+    "label_column tools_column path centre base",
     "drop incomplete rows, which the rule of columns covers": "complete_cases",
     "contain tasks, whose own keys count": "analyses",
-    "transform all rows alike": "missing centred size channels window ground prompt_template chat max_tokens",
+    "transform all rows alike": "missing centred size channels window ground prompt_template chat max_tokens truncate",
     "look like what [data] computes; see docs/remaining-risks.md": "scale shares target_mean target_std",
     "combine coefficients, or need analyses.site_estimates": "contrasts by_site",
     "choose a method for all event times": "ties ph_test",
     "describe the model": "network hidden normalisation width fine_tune rank alpha lora_factors target_modules dtype "
-    "firth "
+    "keep_head firth "
     "family site_effects ridge robust stratified trees depth learning_rate bins bins_per_sum min_leaf l2 growth",
 }
 """The other keys of the built-in tasks, by the reason why they need no approval."""
