@@ -180,7 +180,7 @@ TASKS: Mapping[str, TaskSpec] = {
         path="fl.tasks.builtin.text:Text",
         outcome="classes_or_text",
         class_count=0,
-        model_options=("rank", "alpha", "lora_factors", "target_modules", "dtype"),
+        model_options=("rank", "alpha", "lora_factors", "target_modules", "dtype", "keep_head"),
         model_size="large",
     ),
 }
