@@ -32,7 +32,7 @@ from fl.protocol.protection import MinimumProtection
 from fl.tasks import registry
 from fl.tasks.columns import columns_of
 
-DATA_KEYS = ("data-dir", "task-rename", "data-access")
+DATA_KEYS = ("data-dir", "task-rename", "data-access", "fedfleet-row-rule")
 """The keys of Flower's node config that describe the dataset; see ``fl.flower.node``."""
 
 
@@ -58,7 +58,10 @@ class Admission:
             config["data-dir"] = str(self.dataset.path)
         if self.dataset.task != SiteTask():
             config["task-rename"] = self.dataset.task.encode()
-        return config if self.access == DataAccess() else config | {"data-access": self.access.encode()}
+        if self.access.row_rule:  # a task image of 0.3.0 ignores this key, but refuses an unknown one in data-access
+            config["fedfleet-row-rule"] = self.access.row_rule
+        access = dataclasses.replace(self.access, row_rule=None)
+        return config if access == DataAccess() else config | {"data-access": access.encode()}
 
 
 def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> Admission:
@@ -101,6 +104,7 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
         access = dataclasses.replace(
             access,
             approved_analysis=kind,
+            row_rule=approval.row_rule,
             approved_selections=policy.controls_selections or _has_expressions(request) or None,
         )
     if access.columns is not None and approval.columns:

@@ -53,7 +53,7 @@ TASKS_LOG, PRIVATE_LOG = "tasks.log", "runner.log"
 DEFAULT_HOME = Path(".fedfleet/site")
 DEFAULT_PORT = 443
 
-RESERVED = ("site", "data-dir", "secagg-dir", "task-rename", "data-access", "fedfleet-ranks")
+RESERVED = ("site", "data-dir", "secagg-dir", "task-rename", "data-access", "fedfleet-row-rule", "fedfleet-ranks")
 """Keys of ``node_config`` that the site sets itself."""
 
 

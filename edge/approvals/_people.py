@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, Literal
 
 from edge import datasets
 from edge.approvals import _rows, store
@@ -14,7 +14,7 @@ from edge.approvals.scope import Scope
 from edge.home import Home
 from fl.analyses._study import Study
 from fl.config import load
-from fl.data import data_warnings
+from fl.data import _row_rule, data_warnings
 from fl.data._declarations import Declarations
 from fl.data.column_mapping import SiteTask
 from fl.data.holdout import Holdout, holdout_of
@@ -24,6 +24,7 @@ from fl.policy.loader import Policy
 from fl.tasks.site import Site
 
 MAX_LINES, MAX_GROUPS = 12, 4
+_Rule = Literal["terms", "columns"]
 _FAILURES = (FLError, OSError, ValueError, TypeError)
 """Stored settings are untrusted, and need not be valid."""
 
@@ -93,7 +94,7 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
     def dataset_of(it: Scope) -> datasets.Dataset:
         return datasets.resolve(home, home.site(), it.dataset)
 
-    def site_of(it: Scope) -> Site:
+    def site_of(it: Scope, rule: _Rule) -> Site:
         if it.kind != "built-in task":
             raise TaskError("custom code chooses its own rows")
         dataset = dataset_of(it)
@@ -104,11 +105,13 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
             dataset.path,
             task=dataset.task if it.mapping is None else load(SiteTask, it.mapping),
             split=load(Holdout, it.holdout or {}).as_split(),
-            access=dataclasses.replace(access, columns=columns, id_column=access.id_column or policy.privacy.group),
+            access=dataclasses.replace(
+                access, columns=columns, id_column=access.id_column or policy.privacy.group, row_rule=rule
+            ),
         )
 
-    def itself(task: Mapping[str, Any]) -> Iterator[tuple[str, int]]:
-        readings.append(own := _rows.read(task, site_of(scope)))
+    def itself(task: Mapping[str, Any], rule: _Rule) -> Iterator[tuple[str, int]]:
+        readings.append(own := _rows.read(task, site_of(scope, rule)))
         people.unit = "rows" if own.people_N is None else "people"
         yield from (("used", len(own.who(own.sets[USED]))), ("dropped", len(own.who(~own.sets[USED]))))
         for sibling in readings[:-1]:
@@ -116,20 +119,21 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
             yield from ((f"other {what} than an earlier analysis", size) for what, size in found)
 
     def against(other: Scope) -> Iterator[tuple[str, int]]:
-        for task in _tasks(other).values():
-            theirs = _rows.read(task, site_of(other))
+        for _, task, rule in _variants(other):
+            theirs = _rows.read(task, site_of(other, rule))
             for own in readings:
                 yield from _rows.differences(own, theirs, with_split=bool(scope.holdout or other.holdout))
 
     with data_warnings.collect():  # fl site dataset check shows them
-        for name, task in _tasks(scope).items():
-            people.add(name, itself(task), is_required=policy.controls_selections)
+        for name, task, rule in _variants(scope):
+            suffix = ", if all incomplete rows are dropped" if scope.row_rule and rule == _row_rule.BY_COLUMN else ""
+            people.add(name + suffix, itself(task, rule), is_required=policy.controls_selections)
             if people.counts[-1].not_counted:
                 return people
-            site, own = site_of(scope), readings[-1]
+            site, own = site_of(scope, rule), readings[-1]
             for it in (selections := selections_of(task, site.split)):
-                people.add(it.description, _set_apart(it, selections, task, site, own))
-            people.add("against the declared baseline", _baseline(task, site, own, dataset_of(scope).allow))
+                people.add(it.description + suffix, _set_apart(it, selections, task, site, own))
+            people.add(f"against the declared baseline{suffix}", _baseline(task, site, own, dataset_of(scope).allow))
         population = dataset_of(scope).population
         unrelated = {name for name, it in datasets.load(home).items() if it.population != population}
         for other in store.entries(home):
@@ -139,6 +143,14 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
                 what = f"against study {other.id} on {other.scope.dataset or 'data_dir'}"
                 people.add(what, against(other.scope), is_required=was_approved and not other.scope.app)
     return people
+
+
+def _variants(scope: Scope) -> Iterator[tuple[str, Mapping[str, Any], _Rule]]:
+    """Yield each of ``_tasks`` under each row rule that an approval covers, because the centre can subtract them."""
+    for name, task in _tasks(scope).items():
+        yield name, task, scope.row_rule or _row_rule.BY_COLUMN
+        if scope.row_rule and _row_rule.nullable_in_task(task):
+            yield name, task, _row_rule.BY_COLUMN
 
 
 def _tasks(scope: Scope) -> dict[str, Mapping[str, Any]]:

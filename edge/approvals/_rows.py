@@ -87,12 +87,19 @@ def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] |
         table = dataclasses.replace(source, missing_target=None).read_table(site)[0]
         vars(table)["reject"] = lambda _error: None  # the rows that would fail the request are counted as missing
         found = _of_table(table, site)
-        _read_columns(found, source, table, task.optional_columns() if isinstance(task, Analysis) else source.columns)
+        _read_columns(found, source, table)
+        if isinstance(task, Analysis):
+            screening = task.source()._screen(table, task.optional_columns(), task._nullable_at(site))
+            found.gaps = screening.gaps
+            criteria = screening.criteria
+        else:
+            found.gaps = {source.target: np.isnan(source._read_operand(table, source.target))}
+            criteria = source._evaluate_criteria(table)
     used_N = found.sets[USED] = np.ones(len(found.rows_N), np.bool_)
     for column in found.gaps.keys() & set(found.gaps if may_skip is None else may_skip):
         used_N &= ~found.gaps[column]
     if isinstance(source, TabularData):
-        _read_expressions(found, source, table, expressions("task.formula", options.get("formula") or ()))
+        _read_expressions(found, source, table, criteria, expressions("task.formula", options.get("formula") or ()))
     if isinstance(task, KaplanMeier):
         grid = task.grid()
         index_N = np.minimum(grid.indices(np.nan_to_num(found.values[task.time])), grid.shape[2])
@@ -132,14 +139,10 @@ def _of_table(table: tables.Table, site: Site) -> Reading:
     return Reading(parts[0].path, rows_N, of_group(table, person, np.arange(len(rows_N))).hashes_N if person else None)
 
 
-def _read_columns(found: Reading, task: TabularData, table: tables.Table, optional: Collection[str]) -> None:
-    optional = {*optional, *task._only_filtered()}
+def _read_columns(found: Reading, task: TabularData, table: tables.Table) -> None:
     for column in (*task.columns, task.target, *task._only_filtered()):
-        listed = task.classes if column == task.target else task.categories.get(column, ())
-        if column == task.target and listed:
-            values_N = table.choices(column, (False, True) if listed == (0, 1) else listed)
-        else:
-            values_N = task.read_column(table, column)
+        listed = task._listed(column)
+        values_N = task._read_operand(table, column)
         is_missing_N = np.isnan(values_N)
         if listed or column in task.yes_no:
             found.add_levels(column, listed or ("no", "yes"), values_N)
@@ -147,21 +150,21 @@ def _read_columns(found: Reading, task: TabularData, table: tables.Table, option
             found.values[column] = values_N
             recoded = {f"value {it}": values_N == words.number(it) for it in (task.value_map or {}).get(column, ())}
             found.levels[column] = recoded | {"other values": ~np.any([is_missing_N, *recoded.values()], axis=0)}
-        if column not in optional:
-            found.gaps[column] = is_missing_N
 
 
-def _read_expressions(found: Reading, task: TabularData, table: tables.Table, terms: Sequence[str]) -> None:
+def _read_expressions(
+    found: Reading, task: TabularData, table: tables.Table, criteria: Sequence[F64], terms: Sequence[str]
+) -> None:
     """Apply the filter to the rows used, and find the groups that its criteria and the derived terms form."""
-    meets, used_N = task._meets(table), found.sets[USED]
+    meets = [truths_N == 1 for truths_N in criteria]
+    used_N = found.sets[USED]
     complete_N, failures_N = used_N.copy(), np.sum(np.logical_not(meets), axis=0)
     for index, (criterion, meets_N) in enumerate(zip(task._criteria(), meets, strict=True)):
         used_N &= meets_N
         groups = {"excluded": ~meets_N & np.all(meets[:index], axis=0), "remaining": used_N.copy()}
         groups["excluded only for this"] = ~meets_N & complete_N & (failures_N == 1)
         # The rows that meet neither a criterion nor its negation are the difference between a fit and its subgroups.
-        operands = {name: task._read_operand(table, name) for name in criterion.columns}
-        is_undecided_N = np.isnan(task._conditions()[index].evaluate(operands))
+        is_undecided_N = np.isnan(criteria[index])
         groups["excluded for a missing value"] = groups["excluded only for this"] & is_undecided_N
         found.apart.setdefault(str(criterion), groups)
     found.gaps = {column: gaps_N & (failures_N == 0) for column, gaps_N in found.gaps.items()}
@@ -195,10 +198,19 @@ def differences(one: Reading, other: Reading, *, with_split: bool) -> Iterator[t
         is_same = np.isclose(one.values[column][own], other.values[column][theirs], 0, 0, equal_nan=True)
         yield f"values of {column}", len(one.who(own[~is_same]))
     for column in sorted(one.levels.keys() & other.levels.keys() - {"task.step"}):
-        counterparts = [level_N[theirs] for level_N in other.levels[column].values()]
-        for level_N in one.levels[column].values():
-            nearest = min(len(one.who(own[level_N[own] != it])) for it in counterparts)
-            yield f"values of {column or 'the class'}", nearest if level_N[own].any() else 0
+        # If only one reading has the column as numbers, the other's levels are compared with those numbers.
+        sides = sorted([(one, own), (other, theirs)], key=lambda side: column in side[0].values)
+        (first, first_rows), (second, second_rows) = sides
+        for level_N in first.levels[column].values():
+            is_member = level_N[first_rows]
+            if not is_member.any():
+                continue
+            counterparts = [other_N[second_rows] for other_N in second.levels[column].values()]
+            if column in second.values and column not in first.values:
+                numbers = second.values[column][second_rows]
+                distinct, counts = np.unique(numbers[is_member], return_counts=True)
+                counterparts.append(numbers == distinct[counts.argmax()])
+            yield f"values of {column or 'the class'}", min(len(one.who(own[is_member != it])) for it in counterparts)
 
 
 def _visits(reading: Reading) -> npt.NDArray[Any]:

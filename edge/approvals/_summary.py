@@ -11,6 +11,7 @@ from edge.approvals.scope import _DEFAULT_MIN_CELL
 from edge.approvals.store import Entry
 from fl.config._task_specs import kinds_in, tables_of
 from fl.config.time_windows import find_zone
+from fl.data import _row_rule
 from fl.policy.analyses import _BY_SITE, DISCLOSES
 from fl.policy.loader import Policy
 from fl.protocol.protection import MinimumProtection
@@ -48,6 +49,7 @@ class StudySummary:
     holdout: Mapping[str, Any] | None = None
     mapping: Mapping[str, Any] | None = None
     min_cell: int | None = None
+    row_rule: str | None = None
 
     @property
     def needs_decision(self) -> bool:
@@ -58,6 +60,17 @@ class StudySummary:
 def reveals_site(entry: Entry) -> bool:
     """Whether an approval permits estimates by site. The gaps omit this if only a description was requested so far."""
     return entry.scope.kind != "Flower app" and any(table.get("by_site") for table in tables_of(entry.scope.settings))
+
+
+def _describe_row_rule(entry: Entry) -> str | None:
+    if not (columns := _row_rule.nullable_in_task(entry.scope.settings)):
+        return None
+    if not entry.scope.row_rule:
+        return _row_rule.describe_old_rule(columns)
+    return (
+        f"rows without {' or '.join(columns)} are used where the formula's terms are defined; the centre may also "
+        "drop them all, as it does if another site or approval is older"
+    )
 
 
 def study_summary(entry: Entry, policy: Policy, now_s: float) -> StudySummary:
@@ -91,6 +104,7 @@ def study_summary(entry: Entry, policy: Policy, now_s: float) -> StudySummary:
         holdout=scope.holdout,
         mapping=scope.mapping,
         min_cell=None if scope.mapping is None else scope.min_cell or _DEFAULT_MIN_CELL,
+        row_rule=None if is_app else _describe_row_rule(entry),
         not_covered=list(entry.gaps),
         first_requested=timestamp(entry.first_s),
         last_requested=timestamp(entry.last_s),

@@ -8,12 +8,13 @@ import hashlib
 import json
 import time
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from edge.approvals import store
 from edge.approvals.scope import Scope, task_settings
 from edge.approvals.store import Entry, Standing, StoreFullError
 from fl.config import to_dict
+from fl.data import _row_rule
 from fl.errors import ConfigError, FLError, NotNowError, RefusedError, StorageError
 from fl.flower import signing
 from fl.policy import _selections
@@ -48,6 +49,8 @@ class Approval:
     """The columns that the owner approved; ``None`` if the study's code chooses them."""
     until_s: float | None = None
     """The Unix time at which the owner's approval expires."""
+    row_rule: Literal["terms"] | None = None
+    """The approved study's ``Scope.row_rule``."""
 
 
 def decide(
@@ -91,7 +94,13 @@ def decide(
         reason = f": {entry.decision.reason}" if entry.decision.reason else ""
         raise RefusedError(f"the owner {state} study {entry.id}{reason}", code="study_refused")
     if entry.decision and state == "approved":
-        return Approval(id=entry.id, is_approved=True, columns=entry.scope.columns, until_s=entry.decision.until_s)
+        return Approval(
+            id=entry.id,
+            is_approved=True,
+            columns=entry.scope.columns,
+            until_s=entry.decision.until_s,
+            row_rule=entry.scope.row_rule,
+        )
     if needs_approval:
         again = ", whose approval has expired" if entry.decision else ""
         why = f": {_selections.explain(undeclared)}" if undeclared else ""
@@ -157,6 +166,7 @@ def scope_of(request: SiteRequest, dataset: str) -> Scope:
                 settings=task_settings(job.task),
                 columns=columns_of(job.task),
                 protection=json.dumps(to_dict(protection), sort_keys=True),
+                row_rule=_row_rule.BY_TERM if _row_rule.nullable_in_task(job.task) else None,
             )
         is_too_large = len(scope.text) > store.MAX_SCOPE_BYTES
     except ConfigError as err:
@@ -195,6 +205,8 @@ def _register(
 
     def applies(entry: Entry) -> bool:
         state = entry.state(now_s)
+        if entry.scope.row_rule != scope.row_rule and state not in ("approved", "rejected", "revoked"):
+            return False  # only a decision keeps a study under the old rule
         if entry.scope.mapping == scope.mapping or state in ("rejected", "revoked"):
             return True
         # An approval under another policy version stays valid, but has never allowed an unlisted holdout.
@@ -208,6 +220,9 @@ def _register(
     gaps = tuple(gap[:MAX_GAP_CHARS] for gap in gaps)
     known = max(filter(applies, store.matching(home, scope)), key=precedence, default=None)
     if known is None:
+        older = dataclasses.replace(scope, row_rule=None)
+        if scope.row_rule and (decision := store.read_decision(home, older)) and decision.verdict != "approved":
+            scope = older  # a rejection outlasts the loss of its study's file
         entry = Entry(
             scope=scope,
             study=request.study,

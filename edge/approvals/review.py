@@ -120,6 +120,8 @@ def describe(facts: StudySummary | Mapping[str, Any]) -> Iterator[str]:
     yield f"  code        {facts.kind} {facts.name}"
     if facts.discloses and not any(facts.discloses in gap for gap in facts.not_covered):
         yield f"  discloses   {facts.discloses}"
+    if facts.row_rule:
+        yield f"  row rule    {facts.row_rule}"
     if facts.app:
         yield f"  digest      {facts.app}"
     if facts.min_cell and (facts.discloses or not is_builtin):

@@ -38,11 +38,13 @@ class Scope:
     protection: str
     """The encoded ``MinimumProtection``; empty for a Flower app."""
     mapping: Mapping[str, Any] | None = None
-    """The owner's column mapping. This and the following fields are bound only under a version 3 policy."""
+    """The owner's column mapping. This and the next two fields are bound only under a version 3 policy."""
     holdout: Mapping[str, Any] | None = None
     """The ``[holdout]`` table without its fold; ``None`` if it selects nothing."""
     min_cell: int | None = None
     """The lowest ``analysis.min_cell``; ``None`` if the request is not part of a fit."""
+    row_rule: Literal["terms"] | None = None
+    """Set under any policy if the rules of ``fl.data._row_rule`` can differ. A study that 0.3.0 stored has none."""
 
     @functools.cached_property
     def text(self) -> str:
@@ -56,11 +58,12 @@ class Scope:
 
     @functools.cached_property
     def family(self) -> str:
-        """A digest that is equal for scopes that differ only in their classes, categories and version 3 fields."""
+        """A digest that is equal for scopes that differ only in their classes, categories and optional fields."""
         settings = dict(self.settings)
         for key, *column in self._value_lists():
             settings[key] = {**settings[key], column[0]: []} if column else []
-        return dataclasses.replace(self, settings=settings, mapping=None, holdout=None, min_cell=None).digest
+        common = dataclasses.replace(self, settings=settings, mapping=None, holdout=None, min_cell=None, row_rule=None)
+        return common.digest
 
     def includes(self, other: Scope) -> bool:
         """Return whether ``other`` is this scope, possibly after ``[data]`` has dropped some classes or categories."""

@@ -28,7 +28,7 @@ from fl.errors import RunError, TooFewSitesError
 from fl.metrics import pooled
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Operation, RunQuery
-from fl.protocol.port import _OUTPUT_CONTROL, ANALYSES, Failure, Reply, Request
+from fl.protocol.port import _OUTPUT_CONTROL, _ROW_RULE, ANALYSES, Failure, Reply, Request
 from fl.protocol.private_sum import BUDGET_SPENT
 from fl.queries import Query
 from fl.queries.noised import Noised
@@ -47,6 +47,8 @@ LINGER_S = 20.0
 OLD_SITE_FOR_ANALYSES = "runs an older release of fedfleet, which has no analyses; upgrade it and its task image"
 _NEW_SETTING = re.compile(r"unknown keys? task\.|unknown task |task\.family is ")
 """How a site of 0.2.0 refuses a later key, kind or family. It does so in the data check, before it reads any data."""
+_NEW_ROW_RULE = re.compile(r"is\.na\(\) is never true|tensors are not those of a linear model")
+"""How a site of 0.3.0 refuses a formula or a model that needs R's rule for incomplete rows."""
 REFUSALS = ("refused", "task_failed", "app_not_loaded", "app_invalid", "malformed", BUDGET_SPENT)
 """The failure codes that a site would repeat, unlike those of a lost site, message or process."""
 FIRST_DROPOUT_FRACTION = 0.05
@@ -344,6 +346,9 @@ class Aggregator:
                 failure = dataclasses.replace(failure, reason=f"{OLD_SITE}: {failure.reason}")
             elif _OUTPUT_CONTROL not in reply.capabilities and _NEW_SETTING.match(failure.reason):
                 reason = f"runs an older release of fedfleet ({failure.reason}); upgrade it and its task image"
+                failure = dataclasses.replace(failure, reason=reason)
+            elif _ROW_RULE not in reply.capabilities and _NEW_ROW_RULE.search(failure.reason):
+                reason = "runs an older release of fedfleet, whose formulas cannot use incomplete rows; upgrade it"
                 failure = dataclasses.replace(failure, reason=reason)
             self.exclude(reply, failure, excluded)
 

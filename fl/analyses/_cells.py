@@ -77,8 +77,15 @@ def of_columns(source: TableSource, columns: Iterable[str]) -> Iterator[Cell]:
 
 
 def where(column: str, test: Callable[[F64], npt.NDArray[np.bool_]], what: str, fix: str) -> Cell:
-    """Return the cell of the rows whose value in a column passes a test."""
-    return Cell(what, fix, lambda rows: test(rows[column]))
+    """Return the cell of the rows whose value in a column is known and passes a test."""
+
+    def select(rows: Rows) -> npt.NDArray[np.bool_]:
+        is_known_N = ~np.isnan(rows[column])
+        is_selected_N = np.zeros(len(rows), np.bool_)
+        is_selected_N[is_known_N] = test(rows[column][is_known_N])
+        return is_selected_N
+
+    return Cell(what, fix, select)
 
 
 def recoded(value_map: Mapping[str, Any] | None, column: str) -> list[float]:

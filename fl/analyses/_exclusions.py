@@ -13,6 +13,8 @@ from fl.analyses.steps import Total
 from fl.tasks.builtin._filter import built_in_option
 
 FIELD = "excluded rows and people"
+BY_CAUSE = "false and undecided rows and people"
+"""Divides each criterion's count. Sites of 0.3.0 do not send it."""
 
 
 def reasons(analysis: Analysis) -> list[str]:
@@ -22,7 +24,7 @@ def reasons(analysis: Analysis) -> list[str]:
         return []
     source = analysis.source()
     missing = [f"missing {name}" for name in source._required(analysis.optional_columns())]
-    return [*(f"not met: {criterion}" for criterion in source._criteria()), *missing]
+    return [*(f"not met or undecided: {criterion}" for criterion in source._criteria()), *missing]
 
 
 def table(analysis: Analysis, total: Total, min_cell: int) -> list[dict[str, Any]]:
@@ -34,7 +36,26 @@ def table(analysis: Analysis, total: Total, min_cell: int) -> list[dict[str, Any
         remaining = total.rows + sum(rows for rows, _ in counts[index:])
         # The rows that meet all criteria are known anyway, as the sum of those used and those dropped.
         is_hidden = None in excluded[index : criteria if index <= criteria else None]
-        lines.append({"reason": reason, "excluded": count, "remaining": None if is_hidden else remaining})
+        line = {"reason": reason, "excluded": count, "remaining": None if is_hidden else remaining}
+        if 0 < index <= criteria and count is not None and BY_CAUSE in total.values:
+            causes = total[BY_CAUSE].reshape(-1, 2, 2)[index - 1].tolist()
+            lines += _by_cause(line, str(analysis._criteria()[index - 1]), causes, min_cell)
+        else:
+            lines.append(line)
+    return lines
+
+
+def _by_cause(
+    line: dict[str, Any], criterion: str, causes: Sequence[Sequence[int]], min_cell: int
+) -> list[dict[str, Any]]:
+    """Give the rows that a missing value left undecided a line of their own, unless that would show a small count."""
+    if any(0 < people < min_cell for _, people in causes):
+        return [line]
+    (unmet, _), (undecided, _) = causes
+    remaining = None if line["remaining"] is None else line["remaining"] + undecided
+    lines = [{"reason": f"not met: {criterion}", "excluded": unmet, "remaining": remaining}]
+    if undecided:
+        lines.append(line | {"reason": f"undecided for a missing value: {criterion}", "excluded": undecided})
     return lines
 
 

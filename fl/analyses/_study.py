@@ -16,7 +16,7 @@ from typing import Any, ClassVar, NoReturn
 from fl.analyses import _subgroups
 from fl.analyses._errors import _naming
 from fl.analyses.base import Analysis
-from fl.analyses.rows import Rows, TableSource, _WithoutTarget
+from fl.analyses.rows import Rows, TableSource, _Nullable, _WithoutTarget
 from fl.analyses.steps import FitOptions, Step
 from fl.arrays import I64
 from fl.config import to_dict, unknown
@@ -110,17 +110,28 @@ class Study(Analysis):
     def _is_subgroup(self, name: str) -> bool:
         return self._expanded[name][2] is not None
 
+    def _nullable(self) -> _Nullable:
+        """Only the columns count, because each part reads its own rows."""
+        return {name: () for part in self._parts().values() for name in part._nullable()}
+
+    def _nullable_at(self, site: Site) -> _Nullable:
+        return {}
+
     def _tables(self) -> dict[str, Mapping[str, Any]]:
         """Return the ``[task]`` table with which each part would run alone."""
         return {name: table for name, (table, _, _) in self._expanded.items()}
 
-    def _combine(self, results: Mapping[str, dict[str, Any]]) -> list[dict[str, Any]]:
-        """Return the results of ``task.analyses``, each with those of its subgroups as a table."""
+    def _combine(
+        self, results: Mapping[str, dict[str, Any]], site_notes: Mapping[str, Sequence[str]]
+    ) -> list[dict[str, Any]]:
+        """Return the results of ``task.analyses``, each with its subgroups' table and their notes on sites."""
         combined = []
         for name, (table, part, subgroup) in self._expanded.items():
             if subgroup is None:
                 own = [(it, results[it.name]) for _, _, it in self._expanded.values() if it and it.parent == name]
                 result = _subgroups.combine(results[name], own) if own else results[name]
+                notes = [f"Subgroup {it.by}, {it.level}: {note}" for it, _ in own for note in site_notes[it.name]]
+                result = result | {"notes": [*result["notes"], *notes]}
                 task = {key: value for key, value in table.items() if key != "path"}
                 combined.append({"name": name, "task": task, "analysis": part.kind, **result})
         return combined

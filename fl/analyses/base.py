@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NoReturn
 import numpy.typing as npt
 
 from fl import disclosure
-from fl.analyses import evaluation
+from fl.analyses import _coverage, evaluation
 from fl.analyses._cells import Cell
 from fl.analyses.codec import Field
 from fl.analyses.estimates import Estimates
-from fl.analyses.rows import Rows, TableSource
+from fl.analyses.rows import Rows, TableSource, _Nullable
 from fl.analyses.steps import Fit, FitOptions, Step
 from fl.arrays import F64, I64, Arrays
+from fl.data import _row_rule, data_warnings
 from fl.errors import ConfigError, TaskError
 from fl.queries.evaluation import SelfEvaluating
 from fl.system.files import _convert_paths
@@ -145,7 +146,11 @@ class Analysis(TableOptions, SelfEvaluating):
         return {}
 
     def evaluate_at_site(self, model: Arrays, site: Site, asked: Sequence[str]) -> EvaluationResult:  # noqa: D102
-        return evaluation.evaluate(self, model, site, asked)
+        site = self._with_row_rule(site, by_term=_row_rule.TENSOR in model)
+        if _row_rule.TENSOR not in model:
+            self._warn_of_old_rule("the model was fitted by the rule of fedfleet 0.3.0; fit it again to include them")
+        tensors = {name: tensor for name, tensor in model.items() if name != _row_rule.TENSOR}
+        return evaluation.evaluate(self, tensors, site, asked)
 
     def _evaluated_people(self, site: Site) -> I64 | None:
         return self.read(site, "evaluation")._persons
@@ -187,6 +192,54 @@ class Analysis(TableOptions, SelfEvaluating):
         source = self.source()
         return source.target, source.classes
 
+    def _event_column(self) -> str | None:
+        """Return the column of ``Rows`` that counts events, if there is one."""
+        return None
+
+    def _watched_columns(self) -> list[str]:
+        """Return the columns that a site can leave empty without refusing, unless ``is.na`` provides for that."""
+        nullable = self._nullable()
+        conditions = self.source()._conditions()
+        expressions = [*conditions, *(term for terms in nullable.values() for term in terms)]
+        handled = {name for expression in expressions for name in expression.tested_for_na()}
+        return [name for name in dict.fromkeys([*self._filter_columns(), *nullable]) if name not in handled]
+
+    def _nullable(self) -> _Nullable:
+        """Return the columns for which the rules of ``fl.data._row_rule`` can differ, with their terms."""
+        return {}
+
+    def _nullable_at(self, site: Site) -> _Nullable:
+        """Return ``_nullable`` under the site's rule."""
+        return self._nullable() if _row_rule.of_access(site.access) == _row_rule.BY_TERM else {}
+
+    def _warn_of_old_rule(self, cause: str) -> None:
+        if nullable := self._nullable():
+            warning = f"{_row_rule.describe_old_rule(nullable)}, because {cause}"
+            data_warnings.warn(warning, public=warning)
+
+    def _with_row_rule(self, site: Site, *, by_term: bool) -> Site:
+        """Return the site with the rule of a sum or a model. An approval of R's rule also covers the old one.
+
+        Raises:
+            TaskError: If the owner has approved only the old rule.
+        """
+        if not (nullable := self._nullable()):
+            return site
+        if not by_term:
+            return dataclasses.replace(site, access=dataclasses.replace(site.access, row_rule=_row_rule.BY_COLUMN))
+        if _row_rule.of_access(site.access) != _row_rule.BY_TERM:
+            raise TaskError(
+                f"the owner's approval is from fedfleet 0.3.0, and does not cover rows without {' or '.join(nullable)}",
+                hint="change run.purpose to request a new approval",
+                public=True,
+            )
+        return site
+
+    def _read_rows(self, source: TableSource, site: Site, part: Part) -> Rows:
+        if nullable := self._nullable_at(site):  # a custom source's method may lack the parameter
+            return source.read_rows(site, part, self.optional_columns(), _nullable=nullable)
+        return source.read_rows(site, part, self.optional_columns())
+
     def _derive(self, rows: Rows) -> Rows:
         """Add the columns that are computed from the table's."""
         return rows
@@ -201,7 +254,7 @@ class Analysis(TableOptions, SelfEvaluating):
         Raises:
             TaskError: If the site's data does not match the options.
         """
-        rows = self._derive(self.source().read_rows(site, part, self.optional_columns()))
+        rows = self._derive(self._read_rows(self.source(), site, part))
         self.check_rows(rows)
         return rows
 
@@ -225,6 +278,7 @@ class Analysis(TableOptions, SelfEvaluating):
             fitted, tested = self.read(site), self.read(site, "evaluation")
         except TaskError as err:
             return dataclasses.replace(summary, refused=(format_error(err),))
+        _coverage.warn_of_empty_columns(self, fitted)
         notes = summary.notes
         for criterion, (rows, _), (more, _) in zip(self._criteria(), fitted._excluded, tested._excluded, strict=False):
             notes += (f"the criterion {criterion} excludes {counted(rows + more, 'row')}",)

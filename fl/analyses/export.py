@@ -30,7 +30,7 @@ from fl.analyses.regression.linear import NUMERIC, LinearModel
 from fl.analyses.rows import Rows, TableSource
 from fl.arrays import F64, Arrays
 from fl.data import data_warnings, tables
-from fl.data._expressions import Expression
+from fl.data._expressions import Expression, apply
 from fl.errors import TaskError
 from fl.predict.encoding import Encoder
 from fl.predict.manifest import Input
@@ -50,7 +50,7 @@ def export_analysis(
     """Export the model of a built-in analysis; see ``fl.tasks.export.export_task`` for the arguments and errors."""
     if not isinstance(analysis, GLM | Cox | BoostedTrees):
         raise TaskError(f"the analysis {name} has no model that can be exported")
-    manifest = export_file.describe(dataclasses.replace(manifest_of(analysis, name), lineage=dict(lineage)))
+    manifest = export_file.describe(dataclasses.replace(manifest_of(analysis, name, arrays), lineage=dict(lineage)))
     source, names = analysis.source(), [spec.name for spec in manifest.inputs]
     graph, generator = export_graphs.Graph(), seeding.generator(0, "export", "table")
     if isinstance(analysis, BoostedTrees):
@@ -83,7 +83,9 @@ def export_analysis(
 
 
 def _design_columns(analysis: GLM | Cox) -> list[Expression]:
-    derived = analysis._expansion.columns
+    # No coefficient belongs to a nullable column itself, so any value that is always finite can take its place.
+    derived = {name: apply("is.na", Expression("column", value=name)) for name in analysis._nullable()}
+    derived |= analysis._expansion.columns
     return [derived.get(name, Expression("column", value=name)) for name in analysis.design.columns]
 
 
@@ -95,7 +97,7 @@ def _linear_scores(
     constants: Mapping[str, Any],
 ) -> str:
     names, columns_NC = [spec.name for spec in inputs], export_graphs.INPUT
-    if analysis._expansion.columns:
+    if analysis._expansion.columns or analysis._nullable():
         columns_NC = derive(graph, _design_columns(analysis), names, constants)
     scores = export_graphs.linear_predictor(graph, model, columns_NC=columns_NC)
     bounds = [(-1, len(spec.values)) if spec.kind == "category" else (-math.inf, math.inf) for spec in inputs]
@@ -106,7 +108,7 @@ def _linear_scores(
             bounds[-1] = (0, math.inf)
         if analysis._distribution == "poisson":
             scores = graph.add("Exp", scores)
-    return export_graphs.nan_unless_between(graph, scores, bounds)
+    return export_graphs.nan_unless_between(graph, scores, bounds, optional=[spec.is_optional for spec in inputs])
 
 
 def _within_domain(
@@ -116,7 +118,7 @@ def _within_domain(
     constants: Mapping[str, Any],
     generator: np.random.Generator,
 ) -> _Columns:
-    """Draw rows for which the terms of a formula are defined, and near their centres."""
+    """Draw rows for which the terms of a formula are defined, and near their centres. Some lack optional inputs."""
     columns, offsets = _design_columns(analysis), offsets_of(analysis)
 
     def contributions(drawn: _Columns) -> F64:
@@ -127,7 +129,13 @@ def _within_domain(
         return np.stack(np.broadcast_arrays(*found, *(values_N * 0 for values_N in values)), axis=1)
 
     drawn = {spec.name: _draw(spec, generator) for spec in inputs}
-    return plausible_rows(drawn, inputs, columns, contributions, generator)
+    drawn = plausible_rows(drawn, inputs, columns, contributions, generator)
+    limit = np.abs(contributions(drawn)).max()
+    for name in (spec.name for spec in inputs if spec.is_optional):
+        blanked_N = np.where(generator.random(_ROWS) < 0.25, np.nan, drawn[name])
+        is_moderate_N = (np.abs(contributions(drawn | {name: blanked_N})) <= limit + 5).all(axis=1)
+        drawn[name] = np.where(is_moderate_N, blanked_N, drawn[name])
+    return drawn
 
 
 def _near_centres(

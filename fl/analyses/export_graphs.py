@@ -71,13 +71,18 @@ def linear_predictor(graph: Graph, model: LinearModel, *, columns_NC: str = INPU
     return graph.add("Add", graph.add("MatMul", centred_NT, np.append(0.0, model.slopes_T)[:, None]), model.intercept)
 
 
-def nan_unless_between(graph: Graph, scores_N1: str, bounds: Sequence[tuple[float, float]]) -> str:
+def nan_unless_between(
+    graph: Graph, scores_N1: str, bounds: Sequence[tuple[float, float]], *, optional: Sequence[bool] = ()
+) -> str:
     """Return NaN for each row that has a missing value, or one that is not strictly between its column's bounds.
 
-    Prediction refuses such rows earlier. This protects programs that run the graph in another runtime.
+    A column that is marked as ``optional`` may be missing. Prediction refuses invalid rows earlier, so this protects
+    programs that run the graph in another runtime.
     """
     lower_C, upper_C = np.array(bounds, np.float64).T
     is_valid_NC = graph.add("And", graph.add("Greater", INPUT, lower_C), graph.add("Less", INPUT, upper_C))
+    if any(optional):
+        is_valid_NC = graph.add("Or", is_valid_NC, graph.add("And", graph.add("IsNaN", INPUT), optional))
     return graph.add("Add", scores_N1, graph.add("ReduceSum", graph.add("Where", is_valid_NC, 0.0, np.nan), [1]))
 
 

@@ -53,6 +53,9 @@ class GLM(GLMOptions):
     def scope(self) -> Scope:  # noqa: D102
         return Scope(terms=self.design.size + 1)
 
+    def _event_column(self) -> str | None:
+        return None if self.family == "gaussian" else self.target
+
     def _cells(self) -> list[Cell]:
         source = self.source()
         if self._distribution != "poisson" and not self.trials:

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from fl.analyses import _cells, _exclusions
+from fl.analyses import _cells, _coverage, _exclusions
 from fl.analyses._errors import _naming
 from fl.analyses.base import Analysis
 from fl.analyses.codec import BITS, Field, Integers
@@ -65,6 +65,10 @@ class AnalysisQuery(Query):
     length: int
     cells: bool | None = None
     """Whether the sum also counts people for output control. Sites before 0.3.0 refuse this key."""
+    coverage: bool | None = None
+    """Whether the first sum also counts undecided rows, and sites without data. Sites up to 0.3.0 refuse this key."""
+    by_term: bool | None = None
+    """Whether a formula drops rows by R's rule; see ``fl.data._row_rule``. Sites up to 0.3.0 refuse this key."""
 
     kind: ClassVar[str] = ANALYSIS
 
@@ -78,7 +82,17 @@ class AnalysisQuery(Query):
             )
 
     @classmethod
-    def of(cls, analysis: Analysis, step: Step, *, fit: str, number: int, cells: bool = False) -> AnalysisQuery:
+    def of(
+        cls,
+        analysis: Analysis,
+        step: Step,
+        *,
+        fit: str,
+        number: int,
+        cells: bool = False,
+        coverage: bool = False,
+        by_term: bool = False,
+    ) -> AnalysisQuery:
         """Encode a step."""
         return cls(
             fit=fit,
@@ -86,8 +100,10 @@ class AnalysisQuery(Query):
             step=step.name,
             arguments=dict(step.arguments),
             arrays=_digest(step.arrays),
-            length=_length(_fields(analysis, step, number, cells)),
+            length=_length(_fields(analysis, step, number, cells, coverage)),
             cells=cells or None,
+            coverage=coverage or None,
+            by_term=by_term or None,
         )
 
     @staticmethod
@@ -149,10 +165,13 @@ class AnalysisQuery(Query):
             raise TaskError("the run's task is not an analysis", hint="leave [analysis] out", public=True)
         if _digest(model) != self.arrays:
             raise TaskError("the received tensors do not match the digest in the query", public=True)
+        site = task._with_row_rule(site, by_term=bool(self.by_term))
         if "" not in task._parts():
             return self._answer_parts(task, site, training, model or {})
+        if not (self.by_term or self.coverage):  # the centre may be too old to warn of it
+            task._warn_of_old_rule("the fit began with a site or centre of fedfleet 0.3.0; upgrade it, and fit again")
         step = Step(self.step, self.arguments, model)
-        fields = _fields(task, step, self.number, bool(self.cells))
+        fields = _fields(task, step, self.number, bool(self.cells), bool(self.coverage))
         if _length(fields) != self.length:
             raise TaskError("the site's code of the analysis differs from the centre's", public=True)
         rows = _ROWS.read(self.fit, task, site)
@@ -162,6 +181,10 @@ class AnalysisQuery(Query):
                 values[_cells.CELLS] = [cell.people(rows) for cell in task._cells()]
             if _exclusions.FIELD in fields:
                 values[_exclusions.FIELD] = np.ravel(rows._excluded)
+            if _exclusions.BY_CAUSE in fields:
+                values[_exclusions.BY_CAUSE] = np.ravel(rows._by_cause)
+            if _coverage.FIELD in fields:
+                values[_coverage.FIELD] = _coverage.answer(task, rows)
             if _cells.SHARES in fields:
                 values[_cells.SHARES] = task._shares(step, rows)
         try:
@@ -193,7 +216,9 @@ class AnalysisQuery(Query):
         return Total(values=values, rows=rows, dropped=dropped, sites=sites, has_overflow=bool(overflows))
 
 
-def _fields(analysis: Analysis, step: Step, number: int, counts_people: bool) -> dict[str, Field]:
+def _fields(
+    analysis: Analysis, step: Step, number: int, counts_people: bool, has_coverage: bool = False
+) -> dict[str, Field]:
     fields = dict(analysis.fields(step))
     if counts_people and number == 1:
         fields[_cells.CELLS] = Integers(len(analysis._cells()))
@@ -201,6 +226,10 @@ def _fields(analysis: Analysis, step: Step, number: int, counts_people: bool) ->
         fields[_cells.SHARES] = field
     if number == 1 and (reasons := _exclusions.reasons(analysis)):
         fields[_exclusions.FIELD] = Integers(2 * len(reasons))
+    if number == 1 and has_coverage:
+        fields[_coverage.FIELD] = Integers(_coverage.KINDS + len(analysis._watched_columns()))
+        if criteria := analysis._criteria():
+            fields[_exclusions.BY_CAUSE] = Integers(4 * len(criteria))
     return fields
 
 

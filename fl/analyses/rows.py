@@ -16,9 +16,11 @@ import numpy.typing as npt
 
 from fl.arrays import F64, I64
 from fl.data import identities, tables
+from fl.data._expressions import Expression
 from fl.errors import TaskError
 from fl.tasks.base import Site
 from fl.tasks.builtin import _filter
+from fl.tasks.builtin._filter_coding import check_coding
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.builtin.tabular_split import split_rows
 from fl.tasks.shards import Part
@@ -30,7 +32,8 @@ class Rows:
 
     Attributes:
         values: Each column by name, float64, shape ``(N,)``, also available as ``rows[name]``. A category or class is
-            an index into its values, yes is 1, and a date counts days. Only optional columns contain NaN.
+            an index into its values, yes is 1, and a date counts days. Only optional columns contain NaN, and those
+            without which the terms of a formula are defined.
         groups: The key of each row in ``task.group``, if that is set.
         people: The number of distinct people, if a column identifies them.
         dropped: The number of rows that were left out because of missing values.
@@ -43,6 +46,10 @@ class Rows:
     _persons: I64 | None = None
     _derived: tuple[str, ...] = ()
     _excluded: _filter.Excluded = ()
+    _by_cause: _filter.Excluded = ()
+    """For each criterion, what it excluded as false, and then as undecided."""
+    _empty: tuple[str, ...] = ()
+    """The filtered and nullable columns in which fewer than ``_min_cell`` of all the site's people have a value."""
     _site: str = ""
     _min_cell: int = 1
 
@@ -70,6 +77,21 @@ class Rows:
             np.add.at(of_groups, places_N, hashes_N)
             hashes_N = identities.combine(hashes_N, of_groups[places_N])
         return hashlib.sha256(np.sort(hashes_N).tobytes()).digest()
+
+
+_Nullable = Mapping[str, Sequence[Expression]]
+"""The columns whose missing values drop a row only if they leave one of these terms undefined."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Screening:
+    """What decides on each row of a whole table, in a fit and in the owner's review."""
+
+    values: dict[str, F64]
+    criteria: list[F64]
+    """1, 0, or NaN where a criterion is undecided."""
+    gaps: dict[str, _filter.Mask]
+    """By column, the rows that are dropped for lack of its value."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -104,29 +126,48 @@ class TableSource(Tabular):
     def _required(self, optional: Sequence[str]) -> list[str]:
         return [name for name in dict.fromkeys((self.target, *self.columns)) if name not in optional]
 
-    def read_rows(self, site: Site, part: Part, optional: Sequence[str]) -> Rows:
+    def _screen(self, table: tables.Table, optional: Sequence[str], nullable: _Nullable) -> _Screening:
+        values = {name: self.read_column(table, name) for name in self.columns}
+        criteria = self._evaluate_criteria(table)
+        is_included_N = np.all(np.equal(criteria, 1), axis=0)
+        for name in sorted(self.categories.keys() & values.keys() - set(optional)):
+            included_N = np.where(is_included_N, values[name], np.nan)
+            _only_listed(table, name, included_N, len(self.categories[name]), "task.categories")
+            if table.is_lenient:
+                values[name] = np.where(values[name] == len(self.categories[name]), np.nan, values[name])
+        values[self.target] = self.read_outcome(table)
+        gaps = {name: np.isnan(values[name]) for name in self._required(optional)}
+        for name in gaps.keys() & nullable.keys():
+            gaps[name] &= np.any([np.isnan(term.evaluate(values)) for term in nullable[name]], axis=0)
+        return _Screening(values, criteria, gaps)
+
+    def read_rows(self, site: Site, part: Part, optional: Sequence[str], *, _nullable: _Nullable | None = None) -> Rows:
         """Return the rows of one part that meet the filter, and have a value in each column but the ``optional``.
 
         Raises:
             TaskError: If the table is unreadable, or such a column has a category that the run file does not list.
         """
         table, site_rows = self.read_table(site)
-        values = {name: self.read_column(table, name) for name in self.columns}
-        meets = self._meets(table)
-        for name in sorted(self.categories.keys() & values.keys() - set(optional)):
-            included_N = np.where(np.all(meets, axis=0), values[name], np.nan)
-            values[name] = _only_listed(table, name, included_N, len(self.categories[name]), "task.categories")
-        values[self.target] = self.read_outcome(table)
-        selected = split_rows(self, table, site_rows, site)[part]
+        check_coding(self, table, site_rows, site)
+        screening = self._screen(table, optional, _nullable or {})
+        part_rows = split_rows(self, table, site_rows, site)[part]
         people_N = table.keys(person) if (person := site.people_column(self.group)) else None
-        selected, unmet = _filter.narrow(selected, meets, people_N)
-        kept, missing = _filter.narrow(selected, (~np.isnan(values[it]) for it in self._required(optional)), people_N)
+        selected, unmet = _filter.narrow(part_rows, (truths_N == 1 for truths_N in screening.criteria), people_N)
+        causes = (passes_N for truths_N in screening.criteria for passes_N in (truths_N != 0, truths_N == 1))
+        kept, missing = _filter.narrow(selected, (~gaps_N for gaps_N in screening.gaps.values()), people_N)
+        empty = []
+        for name in (*self._filter_columns(), *(_nullable or ())):
+            known = site_rows[~np.isnan(self._read_operand(table, name)[site_rows])]
+            if len(known if people_N is None else np.unique(people_N[known])) < site.access.min_cell:
+                empty.append(name)
         return Rows(
-            values={name: values_N[kept] for name, values_N in values.items()},
+            values={name: values_N[kept] for name, values_N in screening.values.items()},
             groups=table.keys(self.group)[kept] if self.group else None,
             people=len(np.unique(table.keys(person)[kept])) if person else None,
             dropped=len(selected) - len(kept),
             _excluded=unmet + missing,
+            _by_cause=_filter.narrow(part_rows, causes, people_N)[1],
+            _empty=tuple(empty),
             _site=site.id,
             _min_cell=site.access.min_cell,
             _persons=table.keys(person)[kept] if person and site.access.id_column else None,

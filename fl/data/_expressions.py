@@ -75,6 +75,11 @@ class Expression:
         with np.errstate(all="ignore"):
             return np.asarray(_OPERATIONS[self.op](*args), np.float64)
 
+    def tested_for_na(self) -> set[str]:
+        """Return the columns within the text's ``is.na`` calls. The one that ``%in%`` compiles to is no condition."""
+        tests = (it for it in self.walk() if it.op == "is.na" and it.kind == CONDITION)
+        return {it.value for test in tests for it in test.walk() if it.op == "column"}
+
     def walk(self) -> Iterator[Expression]:
         yield self
         for arg in self.args:

@@ -50,6 +50,9 @@ class DataAccess:
     approved_selections: bool | None = None
     """Whether the owner has approved this request's selections; before version 3, set only for filters and formulas."""
 
+    row_rule: Literal["terms", "columns"] | None = None
+    """Whether a formula drops a row for a missing term or column, if an approval or the request decides that."""
+
     # ``fl.policy.data.DataPolicy.restrict`` sets the following fields under a version 2 policy.
     is_strict: bool = False
     """Whether only the owner may identify people, and a private task must declare the source row of each example."""

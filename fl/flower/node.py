@@ -9,6 +9,7 @@ for the run).
 
 from __future__ import annotations
 
+import dataclasses
 import hmac
 import json
 from collections.abc import MutableMapping
@@ -36,13 +37,16 @@ def site_of(context: Context) -> Site:
     """Return the site that the node's ``node_config`` describes."""
     config = context.node_config
     data_dir = config.get("data-dir")
+    access = DataAccess.decode(str(config["data-access"])) if "data-access" in config else DataAccess()
+    if config.get("fedfleet-row-rule") == "terms":
+        access = dataclasses.replace(access, row_rule="terms")
     return Site(
         id=str(config.get("site", f"node-{context.node_id}")),
         data_dir=Path(str(data_dir)) if data_dir else None,
         partition_id=int(config.get("partition-id", 0)),
         num_partitions=int(config.get("num-partitions", 1)),
         task=SiteTask.decode(str(config["task-rename"])) if "task-rename" in config else SiteTask(),
-        access=DataAccess.decode(str(config["data-access"])) if "data-access" in config else DataAccess(),
+        access=access,
     )
 
 

@@ -7,13 +7,15 @@ import functools
 from pathlib import Path
 from typing import Protocol
 
+from fl.analyses import Analysis
 from fl.arrays import Arrays
+from fl.data import _row_rule
 from fl.policy._tolerance import outside
 from fl.policy.loader import FILE, Policy
 from fl.policy.owner_policy import OwnerPolicy
 from fl.privacy.ledger import Charge, Ledger
 from fl.privacy.terms import Terms
-from fl.protocol.operations import Operation, RunQuery, computes, operation_of
+from fl.protocol.operations import ANALYSIS, Operation, RunQuery, computes, operation_of
 from fl.protocol.port import Request
 from fl.queries import Query, Vote, query_of
 from fl.queries.base import KIND
@@ -71,6 +73,15 @@ class DecodedRequest:
     directory: Path | None
     """Holds the owner's policy and the ledgers; a simulated site may have none."""
     policy: OwnerPolicy
+
+    def __post_init__(self) -> None:
+        """Apply the row rule of the sum or model, so that every check counts the rows that the result will use."""
+        if not isinstance(self.task, Analysis):
+            return
+        if isinstance(self.operation, RunQuery) and self.operation.query.get(KIND) == ANALYSIS:
+            self.site = self.task._with_row_rule(self.site, by_term=bool(self.operation.query.get("by_term")))
+        elif self.arrays:
+            self.site = self.task._with_row_rule(self.site, by_term=_row_rule.TENSOR in self.arrays)
 
     @property
     def is_masked(self) -> bool:

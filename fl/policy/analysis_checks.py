@@ -12,10 +12,10 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from fl.analyses import Analysis, _cells
+from fl.analyses import Analysis, _cells, _coverage
 from fl.analyses._errors import _naming
 from fl.analyses.query import _ROWS, AnalysisQuery
-from fl.data import _people
+from fl.data import _people, _row_rule
 from fl.errors import TaskError
 from fl.policy._request import DecodedRequest, is_fit_request
 from fl.policy.analyses import _BY_SITE, CUSTOM
@@ -176,11 +176,41 @@ def obstacle(job: DecodedRequest, *, may_read: bool) -> str:
         return ""
     try:
         check_options(job)
-        if may_read:
+        if may_read and not _passes_by_column(job):
             _check_parts(job)
     except PolicyError as err:
         return err.message
     return ""
+
+
+def _passes_by_column(job: DecodedRequest) -> bool:
+    """Whether the old row rule differs and passes. The centre chooses the rule only after the data check."""
+    task = _analysis(job)
+    if not task._nullable():
+        return False
+    try:
+        _check_parts(dataclasses.replace(job, site=task._with_row_rule(job.site, by_term=False)))
+    except PolicyError:
+        return False
+    return True
+
+
+def _approved_row_rule(job: DecodedRequest) -> str | None:
+    """For a data check: return the newest row rule that the site may apply, if the rules can differ."""
+    can_differ = isinstance(job.task, Analysis) and job.task._nullable()
+    return _row_rule.of_access(job.site.access) if can_differ else None
+
+
+def _warn_of_coverage(job: DecodedRequest) -> None:
+    """With a fit's first sum, report what the site lacks. A warning names the site, so a masked sum has none."""
+    task, query = _analysis(job), job.query
+    if job.is_masked or not isinstance(query, AnalysisQuery) or query.number > 1:
+        return
+    for name, part in task._parts().items():
+        rows = _ROWS.read(query.fit, part, job.site)
+        _coverage.warn_of_empty_columns(part, rows)
+        if not task._is_subgroup(name):
+            _coverage.warn_of_rows(part, rows)
 
 
 def check_private_query(job: DecodedRequest) -> None:
@@ -203,7 +233,7 @@ def _small_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
     task = _analysis(job)
     source = task.source()
     source = dataclasses.replace(source, group=job.site.split_column(source.group))
-    rows = source.read_rows(job.site, "training", task.optional_columns())
+    rows = task._read_rows(source, job.site, "training")
     people_N = np.arange(len(rows)) if rows.groups is None else rows.groups
     listed = {*source.categories, *source.yes_no, *([source.target] if source.classes else [])}
     for name, values_N in rows.values.items():

@@ -113,6 +113,7 @@ def check_result(job: DecodedRequest, rule: Rule, result: Counts) -> None:
         return
     if analysis_checks.is_fit(job) and not job.private:
         analysis_checks.check_rows(job, result.rows, result.people)
+        analysis_checks._warn_of_coverage(job)
         return
     data = job.policy.data
     data.check_rows(result.rows)

@@ -29,12 +29,15 @@ _OUTPUT_CONTROL = "output-control"
 """A site can count people in the sums of an analysis. In a data check: the smallest cell that its owner accepts."""
 _VERBATIM_TEXTS = "verbatim-texts"
 """The task ``text`` reads strings unchanged from every format, and reports truncation."""
+_ROW_RULE = "row-rule"
+"""A site can drop a formula's rows as R does, and count sites without data. In a data check: the rule it may apply."""
 CAPABILITIES = frozenset(
     {
         HASH_SPLIT,
         _VERBATIM_TEXTS,
         _VALUE_CHECKS,
         _OUTPUT_CONTROL,
+        _ROW_RULE,
         HOLDOUT,
         FROZEN_BASE,
         EXACT_QUERIES,

@@ -18,7 +18,7 @@ from fl.metrics import pooled
 from fl.policy import analysis_checks, minimums, request_checks
 from fl.protocol import operations
 from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT, Train, operation_of
-from fl.protocol.port import _OUTPUT_CONTROL, EVALUATION, NOT_FINITE, Request
+from fl.protocol.port import _OUTPUT_CONTROL, _ROW_RULE, EVALUATION, NOT_FINITE, Request
 from fl.queries import Readiness
 from fl.queries.suppression import _counting_people, _People, check_centre, suppress_evaluation, suppress_sums
 from fl.secagg._flags import MAX_CLIP
@@ -115,6 +115,8 @@ def _check_data(job: Job, with_counts: bool) -> Result:
         report |= {key: [DATA_MISMATCH] * bool(report[key]) for key in ("unreadable", "refused")}
     if min_cell := analysis_checks._output_control(job):
         report[_OUTPUT_CONTROL] = min_cell
+    if row_rule := analysis_checks._approved_row_rule(job):
+        report[_ROW_RULE] = row_rule
     refusal = analysis_checks.obstacle(job, may_read=not (report["refused"] or request_checks.hides_records(job)))
     if refusal:  # not among ``unreadable``, because statistics remain possible
         report["refused"] = [refusal, *report["refused"]]
@@ -182,17 +184,18 @@ def _train(job: Job, operation: Train) -> Result:
         trained = train(job.task, job.model, job.site, training, seed=seed, effort=effort, hooks=hooks)
     rows = trained.num_drawn or minimums.examples_per_epoch(training, trained.num_examples, effort)
     minimums.check(job, "training", trained.num_examples, rows)
+    weight = trained.weight or trained.num_examples
     metrics = dict(trained.metrics)
     if evaluated:
         metrics |= {EVALUATION + name: value for name, value in evaluated.metrics.items()}
     if job.is_masked:
         metrics |= {NOT_FINITE + name: float(not math.isfinite(value)) for name, value in metrics.items()}
     if evaluated and (names := job.training.metrics):
-        sums = pooled.masked(names, operation.classes, evaluated.sums, trained.num_examples)
+        sums = pooled.masked(names, operation.classes, evaluated.sums, weight)
         metrics |= {EVALUATION + name: value for name, value in sums.items()}
     report = dataclasses.asdict(trained.report)
     return Result(
-        num_examples=trained.num_examples,
+        num_examples=weight,
         metrics=metrics,
         arrays=trained.update | variables.replies() if variables else trained.update,
         report=report,

@@ -8,29 +8,33 @@ them, so resuming it starts a new fit.
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
 import hashlib
 import inspect
 import json
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import numpy as np
 
 from fl import __version__, analyses
 from fl.aggregation import data_checks
 from fl.aggregation.aggregator import Sum
 from fl.aggregation.exchange import Exchange
-from fl.analyses import _cells, _exclusions
+from fl.analyses import _cells, _coverage, _exclusions
 from fl.analyses._errors import _naming
 from fl.analyses._study import Study
 from fl.analyses.base import check_run_file
 from fl.analyses.query import AnalysisQuery, _fields
 from fl.arrays import Arrays
+from fl.data import _row_rule
 from fl.data.holdout import holdout_of
 from fl.errors import FLError, RunError, TooFewSitesError
 from fl.journal import checkpoint, events, spool
-from fl.protocol.port import _OUTPUT_CONTROL, Reply
+from fl.protocol.port import _OUTPUT_CONTROL, _ROW_RULE, Reply
 from fl.runfile import RunConfig, options
 from fl.system._formatting import join_names, one_line
 from fl.system.files import write_atomic
@@ -68,6 +72,10 @@ class FitAnalysis(Workflow[_Progress]):
     _counts_people: bool = dataclasses.field(default=False, init=False)
     _checks_recoded: bool = dataclasses.field(default=False, init=False)
     _tables: dict[str, Any] = dataclasses.field(default_factory=dict, init=False)
+    _has_coverage: bool = dataclasses.field(default=False, init=False)
+    _by_term: bool = dataclasses.field(default=False, init=False)
+    _site_notes: tuple[str, ...] = dataclasses.field(default=(), init=False)
+    _warn: Callable[[str], None] | None = dataclasses.field(default=None, init=False)
 
     def start(self) -> _Progress:  # noqa: D102
         with _analysis_errors(self.analysis):
@@ -81,7 +89,10 @@ class FitAnalysis(Workflow[_Progress]):
             if isinstance(state.pending, analyses.Step):
                 return Step(self._query(state), arrays=state.pending.arrays)
             found, self.model = json.loads(json.dumps(state.pending.to_dict())), state.pending.model
+        if self.model and self._by_term:
+            self.model = dict(sorted({**self.model, _row_rule.TENSOR: np.ones(1, np.float32)}.items()))
         found["tables"] |= self._tables
+        found["notes"] += self._site_notes
         assert state.first
         first, identity = state.first
         counts = {"rows": identity["rows"], "rows_dropped": identity["dropped"], "sums": state.number - 1}
@@ -99,8 +110,10 @@ class FitAnalysis(Workflow[_Progress]):
                 hint="fl data describe RUN.toml counts the missing values of each column",
             )
         with _analysis_errors(self.analysis):
-            fields = _fields(self.analysis, state.pending, state.number, self._counts_people)
+            fields = _fields(self.analysis, state.pending, state.number, self._counts_people, self._has_coverage)
             decoded = query.total(fields, total.vector_P, len(total.survivors))
+            if _coverage.FIELD in decoded.values:
+                self._report_coverage(decoded)
             if _cells.CELLS in decoded.values:
                 cells, people = self.analysis._cells(), decoded[_cells.CELLS]
                 _cells.check(cells, people, self.options.min_cell, checks_recoded=self._checks_recoded)
@@ -109,10 +122,22 @@ class FitAnalysis(Workflow[_Progress]):
             pending = _advance(state.generator, decoded, query.step)
         return _Progress(state.generator, pending, state.number + 1, (first, identity))
 
+    def _report_coverage(self, total: analyses.Total) -> None:
+        self._site_notes = tuple(_coverage.notes(self.analysis, total))
+        if self._warn:
+            for warning in _coverage.warnings(self.analysis, total):
+                self._warn(warning)
+
     def _query(self, state: _Progress) -> AnalysisQuery:
         assert isinstance(state.pending, analyses.Step)
         return AnalysisQuery.of(
-            self.analysis, state.pending, fit=self.fit, number=state.number, cells=self._counts_people
+            self.analysis,
+            state.pending,
+            fit=self.fit,
+            number=state.number,
+            cells=self._counts_people,
+            coverage=self._has_coverage,
+            by_term=self._by_term,
         )
 
 
@@ -141,8 +166,9 @@ class _FitStudy(Workflow[_StudyProgress]):
     def start(self) -> _StudyProgress:
         parts = {}
         for name, part in self.study._parts().items():
-            fit = dataclasses.replace(self.settings, analysis=part)
-            fit._counts_people, fit._checks_recoded = self.settings._counts_people, self.settings._checks_recoded
+            fit = copy.copy(self.settings)
+            fit.analysis = part
+            fit._tables = {}
             with _naming(name):
                 parts[name] = fit, fit.start()
         return _StudyProgress(parts)
@@ -156,7 +182,10 @@ class _FitStudy(Workflow[_StudyProgress]):
             assert isinstance(result, Result)
             results[name] = result.value | {"confidence": fit.options.confidence}
         assert state.first
-        found = analyses.Estimates(title="Study", tables={}).to_dict() | {"parts": self.study._combine(results)}
+        site_notes = {name: fit._site_notes for name, (fit, _) in state.parts.items()}
+        found = analyses.Estimates(title="Study", tables={}).to_dict() | {
+            "parts": self.study._combine(results, site_notes)
+        }
         counts = {key: max(result[key] for result in results.values()) for key in ("rows", "sums")}
         return Result(found | counts | {"rows_dropped": None}, state.first[0])
 
@@ -240,6 +269,7 @@ def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials
     fit_options = analyses.FitOptions(confidence=section.confidence, min_cell=section.min_cell, seed=config.run.seed)
     fit = hashlib.sha256(f"{state.run_id} {state.failures}".encode()).hexdigest()[:32]
     workflow = FitAnalysis(task, fit_options, fit)
+    workflow._warn = exchange.warn
     if config.privacy:
         total = runner.fit(SingleQuery(Step(task.private_query()))).basis
         found = task.private_estimates(total.vector_P, total.noise, fit_options).to_dict()
@@ -261,14 +291,23 @@ def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials
 
 
 def _fit_with_output_control(exchange: Exchange, runner: FixedCohortRunner, workflow: FitAnalysis) -> Result:
-    """Fit with the output control that the sites ask for. It is stored with the sums, for a run that replays them."""
+    """Fit with the sites' output control and row rule. Both are stored with the sums, for a run that replays them."""
     # The name sorts before those of the sums, so that a backup has it whenever it has one of them.
     path, asked = exchange.journal.directory / spool.SUMS / "control.json", workflow.options
 
-    def apply(min_cell: int, counts_people: bool, checks_recoded: bool, sites: Sequence[str] = ()) -> None:
+    def apply(
+        min_cell: int,
+        counts_people: bool,
+        checks_recoded: bool,
+        sites: Sequence[str] = (),
+        coverage: bool = False,
+        by_term: bool = False,
+    ) -> None:
         workflow.options = dataclasses.replace(asked, min_cell=min_cell, _sites=tuple(sites))
         workflow._counts_people = counts_people
         workflow._checks_recoded = checks_recoded
+        workflow._has_coverage = coverage
+        workflow._by_term = by_term
 
     def prepare(checks: Sequence[Reply]) -> None:
         minimums = {it.site: value for it in checks if isinstance(value := it.report.get(_OUTPUT_CONTROL), int)}
@@ -284,17 +323,38 @@ def _fit_with_output_control(exchange: Exchange, runner: FixedCohortRunner, work
             )
         checks_recoded = any(value > 1 for value in minimums.values())  # a version 2 policy reports 1
         current = [] if outdated else sorted(check.site for check in checks)
-        apply(min_cell, bool(minimums) and not outdated, checks_recoded, current)
+        stored: dict[str, Any] = {
+            "min_cell": min_cell,
+            "counts_people": bool(minimums) and not outdated,
+            "checks_recoded": checks_recoded,
+            "sites": current,
+            "coverage": not outdated and all(_ROW_RULE in check.capabilities for check in checks),
+            "by_term": _agree_on_row_rule(exchange, workflow.analysis, checks),
+        }
+        apply(**stored)
         if minimums or current or path.exists():
             path.parent.mkdir(mode=0o700, exist_ok=True)
-            stored = {"min_cell": min_cell, "counts_people": workflow._counts_people, "checks_recoded": checks_recoded}
-            write_atomic(path, json.dumps(stored | {"sites": current}).encode(), mode=0o600)
+            write_atomic(path, json.dumps(stored).encode(), mode=0o600)
 
     if path.exists():
         apply(**json.loads(path.read_bytes()))
     if isinstance(workflow.analysis, Study):
         return runner.fit(_FitStudy(workflow.analysis, workflow), prepare=prepare)
     return runner.fit(workflow, prepare=prepare)
+
+
+def _agree_on_row_rule(exchange: Exchange, analysis: analyses.Analysis, checks: Sequence[Reply]) -> bool:
+    """Return whether the sums must ask for R's rule: if it can make a difference, and every site can apply it."""
+    if not (columns := analysis._nullable()):
+        return False
+    fixes = []
+    if outdated := [check.site for check in checks if _ROW_RULE not in check.capabilities]:
+        fixes.append(f"upgrade fedfleet at {join_names(outdated)}")
+    if unapproved := [check.site for check in checks if check.report.get(_ROW_RULE) == _row_rule.BY_COLUMN]:
+        fixes.append(f"change run.purpose to replace the approval that {join_names(unapproved)} gave under 0.3.0")
+    if fixes:
+        exchange.warn(f"at all sites, {_row_rule.describe_old_rule(columns)}; {', and '.join(fixes)}")
+    return not fixes
 
 
 def _store_model(exchange: Exchange, model: Arrays, kind: str) -> Path:

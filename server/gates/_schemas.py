@@ -59,7 +59,11 @@ def schema_of(model: TrainedModel) -> Manifest | None:
     if (name := table.get("name")) not in registry.BUILT_IN:
         return None
     if name in ANALYSES and ANALYSES[name].has_model:
-        return _manifest.manifest_of(registry.create(name, options(table)), name)  # type: ignore[arg-type]
+        tensors: Collection[str] = ()
+        if Path(model.row.path).is_file():
+            with ArrayFile(Path(model.row.path)) as file:
+                tensors = list(file.arrays())
+        return _manifest.manifest_of(registry.create(name, options(table)), name, tensors)  # type: ignore[arg-type]
     agreed = {}
     if Path(model.row.path).is_file():
         with ArrayFile(Path(model.row.path)) as file:

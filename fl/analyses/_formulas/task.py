@@ -8,7 +8,6 @@ Shape letters: N rows.
 
 from __future__ import annotations
 
-import abc
 import dataclasses
 import functools
 import json
@@ -25,12 +24,12 @@ from fl.analyses.codec import Field, Moments, pack_float64, unpack_float64
 from fl.analyses.estimates import Estimates
 from fl.analyses.regression.design import Design, is_constant, read_vector
 from fl.analyses.regression.linear import LinearModel
-from fl.analyses.rows import Rows, TableSource, _WithoutTarget
+from fl.analyses.rows import Rows, TableSource, _Nullable, _WithoutTarget
 from fl.analyses.steps import Fit, FitOptions, Step
 from fl.arrays import F64, Arrays
+from fl.data import _row_rule
 from fl.data._expressions import CONDITION, Compiler, Expression, located
 from fl.data._formula import KEY, Formula
-from fl.data._grammar import parse
 from fl.errors import ConfigError, RunError, TaskError
 from fl.tasks.builtin._filter import built_in_option
 
@@ -50,12 +49,15 @@ class FormulaAnalysis(Analysis):
     formula: str | None = None
     """The outcome and the terms in R's notation, such as ``y ~ arm * sex + log(crp)``, in place of their own keys."""
 
-    @abc.abstractmethod
-    def _fit_fields(self, step: Step) -> Mapping[str, Field]: ...
-    @abc.abstractmethod
-    def _fit_answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]: ...
-    @abc.abstractmethod
-    def _fit(self, options: FitOptions) -> Fit[Estimates]: ...
+    # These are not abstract, because a subclass may override ``fields``, ``answer`` and ``workflow`` instead.
+    def _fit_fields(self, step: Step) -> Mapping[str, Field]:
+        raise NotImplementedError("the analysis must implement fields")
+
+    def _fit_answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
+        raise NotImplementedError("the analysis must implement answer")
+
+    def _fit(self, options: FitOptions) -> Fit[Estimates]:
+        raise NotImplementedError("the analysis must implement workflow")
 
     def _apply_formula(self, *required: str) -> None:
         text = built_in_option(self, "formula")
@@ -108,6 +110,15 @@ class FormulaAnalysis(Analysis):
             return _WithoutTarget(**self._table_options(more, yes_no), target=named[0])
         return super().table(target, classes=classes, more=more, yes_no=yes_no)
 
+    def _nullable(self) -> _Nullable:
+        if (text := built_in_option(self, "formula")) is None:
+            return {}
+        terms = [*self._expansion.roles.values(), *(it.operand for it in self._expansion.variables)]
+        required = [getattr(self, key, None) for key in ("offset", "exposure", "weights", "trials", "entry")]
+        required += getattr(self, "strata", None) or ()
+        columns = [name for name in _row_rule.nullable_columns(text) if name not in required]
+        return {name: [term for term in terms if name in columns_of(term)] for name in columns}
+
     def _derive(self, rows: Rows) -> Rows:
         roles = self._expansion.roles
         if twice := rows.values.keys() & {*roles, *self._expansion.columns}:
@@ -126,6 +137,7 @@ class FormulaAnalysis(Analysis):
 
     def _linear_model(self, model: Arrays) -> tuple[LinearModel, F64]:
         tensors = dict(model)
+        tensors.pop(_row_rule.TENSOR, None)
         constants = tensors.pop(CONSTANTS, np.zeros((0, 4), np.float32))
         if constants.shape != (len(self._expansion.constants), 4):
             raise TaskError(f"the model's tensors do not match {KEY}", public=True)
@@ -188,8 +200,6 @@ class FormulaAnalysis(Analysis):
 
 @functools.lru_cache(64)
 def _expand(text: str, kinds: str) -> Expansion:
-    tree, formula = parse(text, KEY), Formula.of(text)
+    formula = Formula.of(text)
     with located(KEY):
-        if any(node.function == "is.na" for node in tree.walk()):
-            raise ConfigError("is.na() is never true, because a fit uses complete cases", hint="leave it out")
         return Expansion.of(formula, Compiler(types.SimpleNamespace(**json.loads(kinds))))

@@ -126,5 +126,12 @@ def _select(parts: Sequence[Expression], levels: Sequence[int], rows: Rows) -> n
     is_selected_N = np.ones(len(rows), np.bool_)
     for part, level in zip(parts, levels, strict=True):
         values_N = np.broadcast_to(part.evaluate(rows.values), len(rows))
+        # A term can be defined without this part. Such rows join the lowest level, so that each row is in a cell.
+        values_N = np.nan_to_num(values_N, nan=0 if part.kind != NUMBER else _lowest(values_N))
         is_selected_N &= values_N == level if part.kind in (CATEGORY, CONDITION) else _binary(level, values_N)
     return is_selected_N
+
+
+def _lowest(values_N: npt.NDArray[np.float64]) -> float:
+    known = values_N[~np.isnan(values_N)]
+    return float(known.min()) if len(known) else 0.0

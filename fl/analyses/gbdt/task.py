@@ -133,6 +133,9 @@ class BoostedTrees(Analysis):
             return {"counts": np.concatenate([binning.count_fine(rows[name], grid_G) for name, grid_G in grids])}
         return self._request(step).answer(rows.matrix(self.columns), rows[self.target], is_binary=bool(self.classes))
 
+    def _event_column(self) -> str | None:
+        return self.target if self.classes else None
+
     def _cells(self) -> list[Cell]:
         return [ALL, *of_columns(self.source(), [self.target])]
 

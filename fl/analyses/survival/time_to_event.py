@@ -53,6 +53,9 @@ class TimeToEvent(Analysis):
                 public=True,
             )
 
+    def _event_column(self) -> str | None:
+        return self.event
+
     def _event_notes(self, *, has_censoring: bool = True) -> list[str]:
         notes = [_yes_no.describe(self.event, self.value_map, self.missing_values)]
         if not has_censoring:

@@ -11,6 +11,7 @@ from fl.report.analysis._labels import Row
 from fl.report.formatting import NOTHING
 
 INDENT = "  "
+QUARTILES = ("q1", "median", "q3")
 
 
 def table_one(found: Row, rows: Sequence[Row]) -> console.Table:
@@ -19,7 +20,7 @@ def table_one(found: Row, rows: Sequence[Row]) -> console.Table:
     headings = [f"{'All' if group == '(all)' else group} (n = {size})" for group, size in sizes.items()]
     cells = []
     for column, grouped in itertools.groupby(rows, key=lambda row: row["column"]):
-        own = list(grouped)
+        own = [_at_resolution(row) for row in grouped]
         heading = str(column) + ", n (%)" * (own[0]["level"] is not None)
         cells.append([heading, *[""] * len(sizes), _format("{smd:.3f}", own[0])])
         for name, level, pattern in _lines(own):
@@ -32,17 +33,38 @@ def table_one(found: Row, rows: Sequence[Row]) -> console.Table:
 
 
 def _lines(rows: Sequence[Row]) -> Iterator[tuple[str, str | None, str]]:
-    """Yield the heading, level and format of each line of a column. Numbers show two digits of the deviation."""
+    """Yield the heading, level and format of each line of a column. A mean shows two digits of the deviation."""
     levels = list(dict.fromkeys(row["level"] for row in rows))
     if levels == [None]:
         spread = max(row["sd"] or 0 for row in rows) or 1
-        digits = f":.{max(int(spread < 100), 1 - math.floor(math.log10(spread)))}f}}"
-        yield "Mean (SD)", None, "{mean} ({sd})".replace("}", digits)
-        yield "Median (Q1 to Q3)", None, "{median} ({q1} to {q3})".replace("}", digits)
+        decimals = max(int(spread < 100), 1 - math.floor(math.log10(spread)))
+        yield "Mean (SD)", None, "{mean} ({sd})".replace("}", f":.{decimals}f}}")
+        decimals = _quartile_decimals(rows, decimals)
+        yield "Median (Q1 to Q3)", None, "{median} ({q1} to {q3})".replace("}", f":z.{decimals}f}}")
     else:
         yield from ((str(level), level, "{count:,} ({percent:.1f})") for level in levels)
     if any(row["missing"] != 0 for row in rows):
         yield "Missing, n", levels[0], "{missing:,}"
+
+
+def _computed_decimals(row: Row) -> int:
+    return -round(math.log10(row["resolution"]))
+
+
+def _at_resolution(row: Row) -> Row:
+    """Round the quartiles, whose further digits come from interpolating between rounded values."""
+    if not row.get("resolution"):
+        return row
+    return {**row, **{key: round(row[key], _computed_decimals(row)) for key in QUARTILES}}
+
+
+def _quartile_decimals(rows: Sequence[Row], of_mean: int) -> int:
+    """Return the decimals that were computed, without trailing zeros beyond those of the mean."""
+    known = [row for row in rows if row.get("resolution")]
+    decimals = max(map(_computed_decimals, known), default=of_mean)
+    while decimals > of_mean and all(round(row[key], decimals - 1) == row[key] for row in known for key in QUARTILES):
+        decimals -= 1
+    return max(decimals, 0)
 
 
 def _format(pattern: str, row: Row) -> str:

@@ -246,10 +246,18 @@ class TabularData(TableOptions):
             return table.choices(column, (False, True) if self.classes == (0, 1) else self.classes, warns=False)
         return self.read_column(table, column)
 
-    def _meets(self, table: tables.Table) -> list[_filter.Mask]:
-        """Return the rows that meet each criterion. As in R, a row does not if a missing value leaves it undecided."""
+    def _listed(self, column: str) -> tuple[Any, ...]:
+        """Return the classes or categories whose indices ``_read_operand`` gives; none for any other column."""
+        return self.classes if column == self.target and self.classes else tuple(self.categories.get(column, ()))
+
+    def _evaluate_criteria(self, table: tables.Table) -> list[F64]:
+        """Return each criterion's value in each row: 1, 0, or NaN if a missing value leaves it undecided."""
         values = {name: self._read_operand(table, name) for name in self._filter_columns()}
-        return [test.evaluate(values) == 1 for test in self._conditions()]
+        return [test.evaluate(values) for test in self._conditions()]
+
+    def _meets(self, table: tables.Table) -> list[_filter.Mask]:
+        """Return the rows that meet each criterion. As in R, an undecided row does not."""
+        return [truths == 1 for truths in self._evaluate_criteria(table)]
 
     def _numbers(self) -> list[str]:
         others = {*self.categories, *self.dates, *self.yes_no}

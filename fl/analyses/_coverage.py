@@ -1,0 +1,77 @@
+"""Finds the sites that contribute no rows or no events to a fit, or leave a column empty.
+
+Each site adds 0 or 1 to counts in the first sum, so the centre learns how many sites there are of each kind. A site
+names itself in a warning only with an unmasked sum, which shows the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Protocol
+
+from fl.analyses.rows import Rows
+from fl.analyses.steps import Total
+from fl.data import data_warnings
+from fl.system.text import counted
+
+FIELD = "sites without data"
+KINDS = 3
+"""The field counts the sites without rows, without events and with only events, and then those of each column."""
+
+MANY_ROWS = 20
+"""A site with fewer rows often has no event by chance."""
+
+_CHECK_COLUMN = "check the export, or provide for missing values with is.na()"
+
+
+class Covered(Protocol):
+    """The methods of ``fl.analyses.Analysis`` that say what to count."""
+
+    def _event_column(self) -> str | None: ...
+    def _watched_columns(self) -> list[str]: ...
+
+
+def answer(analysis: Covered, rows: Rows) -> list[bool]:
+    """At a site: return its part of the field."""
+    are_empty = [name in rows._empty for name in analysis._watched_columns()]
+    events_N = rows.values.get(analysis._event_column() or "")
+    if events_N is None or not len(rows):
+        return [not len(rows), False, False, *are_empty]
+    return [False, not events_N.any(), len(rows) >= MANY_ROWS and bool((events_N == 1).all()), *are_empty]
+
+
+def warn_of_empty_columns(analysis: Covered, rows: Rows) -> None:
+    for name in analysis._watched_columns():
+        if name in rows._empty:
+            warning = f"column {name} is empty in all or nearly all rows; {_CHECK_COLUMN}"
+            data_warnings.warn(warning, public=warning)
+
+
+def warn_of_rows(analysis: Covered, rows: Rows) -> None:
+    """Warn of no rows, and of a constant derived outcome. The reader checks the codes of any other outcome."""
+    lacks_rows, lacks_events, has_only_events = answer(analysis, rows)[:KINDS]
+    event = analysis._event_column()
+    if lacks_rows:
+        warning = "no row meets task.filter; check the site's coding of its columns"
+    elif (lacks_events or has_only_events) and event in rows._derived and len(rows) >= MANY_ROWS:
+        warning = f"{'no' if lacks_events else 'every'} row has the event {event}; check the site's coding"
+    else:
+        return
+    data_warnings.warn(warning, public=warning)
+
+
+def notes(analysis: Covered, total: Total) -> Iterator[str]:
+    """At the centre: describe the sites without rows or events."""
+    event = analysis._event_column()
+    findings = ("no rows that the analysis can use", f"rows but no event in {event}", f"only events in {event}")
+    for count, finding in zip(total[FIELD].tolist(), findings, strict=False):
+        if count:
+            sites = f"{count:,} of {counted(total.sites, 'site')} {'has' if count == 1 else 'have'}"
+            yield f"{sites} {finding}. If that is unexpected, check the sites' coding."
+
+
+def warnings(analysis: Covered, total: Total) -> Iterator[str]:
+    """At the centre: name the columns that some sites leave empty."""
+    for name, count in zip(analysis._watched_columns(), total[FIELD][KINDS:].tolist(), strict=True):
+        if count:
+            yield f"column {name} is empty in all or nearly all rows of {counted(count, 'site')}; {_CHECK_COLUMN}"
