@@ -53,4 +53,4 @@ def _cell(value):
         return f"<c><v>{value}</v></c>"
     if value.startswith("#"):
         return f'<c t="e"><v>{escape(value)}</v></c>'
-    return f'<c t="inlineStr"><is><t>{escape(value)}</t></is></c>'
+    return f'<c t="inlineStr"><is><t xml:space="preserve">{escape(value)}</t></is></c>'
