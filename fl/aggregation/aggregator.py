@@ -28,7 +28,7 @@ from fl.errors import RunError, TooFewSitesError
 from fl.metrics import pooled
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Operation, RunQuery
-from fl.protocol.port import _OUTPUT_CONTROL, _ROW_RULE, ANALYSES, Failure, Reply, Request
+from fl.protocol.port import _OUTPUT_CONTROL, _ROW_RULE, _TASK_METHODS, ANALYSES, Failure, Reply, Request
 from fl.protocol.private_sum import BUDGET_SPENT
 from fl.queries import Query
 from fl.queries.noised import Noised
@@ -342,7 +342,7 @@ class Aggregator:
         def on_failure(reply: Reply, failure: Failure, _waited_s: float) -> None:
             if self._is_analysis and ANALYSES not in reply.capabilities and failure.until_s is None:
                 failure = dataclasses.replace(failure, reason=OLD_SITE_FOR_ANALYSES)
-            elif not reply.capabilities and failure.code == "task_failed":
+            elif failure.code == "task_failed" and (not reply.capabilities or self._lacks_methods(reply)):
                 failure = dataclasses.replace(failure, reason=f"{OLD_SITE}: {failure.reason}")
             elif _OUTPUT_CONTROL not in reply.capabilities and _NEW_SETTING.match(failure.reason):
                 reason = f"runs an older release of fedfleet ({failure.reason}); upgrade it and its task image"
@@ -355,6 +355,9 @@ class Aggregator:
         window = self.exchange.window(timeout_s)
         for site in (yield from self._collect(request, asked, window, on_failure, count_failures=True)):
             excluded[site] = f"did not answer within {window.passed_s:.0f} s"
+
+    def _lacks_methods(self, reply: Reply) -> bool:
+        return bool(self.exchange.task_methods) and _TASK_METHODS not in reply.capabilities
 
     def _collect(
         self,

@@ -146,6 +146,8 @@ class Exchange:
         """Whether the split has a ``[holdout]``, which older sites would ignore."""
         self._reads_texts = False
         """Whether the task is ``text``, whose data older sites read differently."""
+        self.task_methods: tuple[str, ...] = ()
+        """The methods that the task opts in to, which older sites cannot load; see ``fl.tasks._opt_in``."""
         self.is_fitting = False
         """Whether the run fits an analysis, whose sums are its training."""
         self._lineage: data_checks.Lineage | None = None

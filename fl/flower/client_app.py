@@ -62,6 +62,7 @@ def _answer(message: Message, context: Context) -> Reply:
     rounder = files.rounder(records.read_rounding(message.content))
     split, shows_warnings = records.read_split(message.content), records.shows_warnings(message.content)
     site, key = dataclasses.replace(site, split=split, shows_warnings=shows_warnings), partial(fingerprint_key, context)
+    site = dataclasses.replace(site, num_rounds=records._read_num_rounds(message.content))
     worker = Worker(
         task,
         training,

@@ -43,6 +43,7 @@ and its warnings. Earlier releases ignore both, and split by position."""
 _SPLIT_CATEGORIES = "split_categories"
 """In a request: this option of ``tabular``. It is outside the job, where sites before 0.3.0 would refuse it."""
 _MIN_CELL = "min_cell"
+_NUM_ROUNDS = "num_rounds"
 MAX_WARNING_LENGTH = 500
 PACK_BYTES = 4 << 20
 """Maximum size of a pack of several arrays, which is Flower's chunk size."""
@@ -80,6 +81,7 @@ def encode_job(
     split: str = "hash",
     state: StateRef | None = None,
     min_cell: int | None = None,
+    num_rounds: int = 0,
 ) -> RecordDict:
     """Encode a job as the content of a message.
 
@@ -92,6 +94,7 @@ def encode_job(
         split: The train/evaluation split method.
         state: The version of its state that the site must use, if the run has site state.
         min_cell: The output control of an analysis, for approvals. Sites before 0.3.0 ignore it.
+        num_rounds: The run's number of rounds. Sites before 0.4.0 ignore it.
     """
     fields = dataclasses.asdict(job)
     split_categories = fields["task"].pop(_SPLIT_CATEGORIES, None) if spec_of(job.task).has_split_categories else None
@@ -100,6 +103,8 @@ def encode_job(
         request[_SPLIT_CATEGORIES] = json.dumps(split_categories)
     if min_cell:
         request[_MIN_CELL] = min_cell
+    if num_rounds:
+        request[_NUM_ROUNDS] = num_rounds
     if files:
         request[FILES] = request[BRIEF] = True
     if rounding:
@@ -151,6 +156,12 @@ def _read_min_cell(content: RecordDict) -> int | None:
     """The run's ``analysis.min_cell``; ``None`` for other kinds of run, and from a centre before 0.3.0."""
     min_cell = content.config_records["request"].get(_MIN_CELL)
     return min_cell if isinstance(min_cell, int) else None
+
+
+def _read_num_rounds(content: RecordDict) -> int:
+    """The run's number of rounds; 0 from a centre before 0.4.0."""
+    num_rounds = content.config_records["request"].get(_NUM_ROUNDS)
+    return num_rounds if isinstance(num_rounds, int) else 0
 
 
 def read_rounding(content: RecordDict) -> Rounding | None:

@@ -35,7 +35,7 @@ from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig, _effects
 from fl.system import state_directory
 from fl.system.logs import log_records
-from fl.tasks._outline import of_source
+from fl.tasks._outline import Outline, of_source
 from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import PRIVATE_LOG, centre_evaluation
 from fl.workflows.training import CentreEvaluation, Engine
@@ -64,7 +64,8 @@ def main(grid: Grid, context: Context) -> None:
         tables = config.to_dict()
         if warning := scaling_warning(tables):  # also for runs that were submitted in the dashboard or through the API
             log.warning("%s", warning)
-        _warn_about_settings(config, journal)
+        outline = _outline_of(config, directory)
+        _warn_about_settings(config, outline, journal)
         sites = GridSites(
             grid,
             tables["task"],
@@ -74,25 +75,32 @@ def main(grid: Grid, context: Context) -> None:
             digest_of=partial(_digest, journal),
             deadline_of=partial(deadline_for, config, journal),
             min_cell=config.analysis.min_cell if config.analysis else None,
+            num_rounds=config.run.rounds if config.kind.has_rounds else 0,
             await_space=partial(capacity._await_space, directory, config.round.wait_s),
         )
         journal.recycle = sites.recycle
-        ENGINES.get(config.kind, Engine)(
+        engine = ENGINES.get(config.kind, Engine)(
             journal,
             config,
             sites,
             create_aggregator(config.strategy, plugin_directory if plugin_directory.is_dir() else None),
             evaluate_centre=_centre_evaluation(config, directory),
             credentials=_credentials(config, str(run_config.get("secagg", ""))),
-        ).run()
+        )
+        engine.exchange.task_methods = outline.opted_in
+        engine.run()
     sites.close()
 
 
-def _warn_about_settings(config: RunConfig, journal: Journal) -> None:
-    """Journal the settings without effect, so that the dashboard and the report show them too."""
-    name, directory = config.task["name"], journal.directory
+def _outline_of(config: RunConfig, directory: Path) -> Outline:
+    name = config.task["name"]
     files = uploads.load(directory) or plugins.local_module_files(name, directory / plugins.MODULES_DIRECTORY)
-    for warning in _effects.warnings(config, of_source(name, files)):
+    return of_source(name, files)
+
+
+def _warn_about_settings(config: RunConfig, outline: Outline, journal: Journal) -> None:
+    """Journal the settings without effect, so that the dashboard and the report show them too."""
+    for warning in _effects.warnings(config, outline):
         if warning not in journal.state.warnings and not journal.state.ended:
             log.warning("%s", warning)
             journal.append(events.DataChecked(warnings=(warning,)))

@@ -10,6 +10,7 @@ import numpy as np
 
 from fl.policy._request import DecodedRequest
 from fl.secagg.errors import PolicyError
+from fl.tasks._data import seeds
 from fl.tasks.training import TrainingConfig
 from fl.tasks.units import Part, _protected_people, count_people
 
@@ -65,7 +66,7 @@ def _check_min_cell(job: DecodedRequest, part: Part) -> bool:
 
 def _fewest_people(job: DecodedRequest, part: Part, num_used: int) -> int:
     """The smallest number of people to whom this many examples can belong."""
-    people_N = job.task.person_ids(job.site, part)
+    people_N = seeds.identifiers(job.task.person_ids, job.site, part)
     assert people_N is not None
     largest_first = np.sort(np.unique(people_N, return_counts=True)[1])[::-1]
     return int(np.searchsorted(np.cumsum(largest_first), num_used)) + 1

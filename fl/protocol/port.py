@@ -31,8 +31,11 @@ _VERBATIM_TEXTS = "verbatim-texts"
 """The task ``text`` reads strings unchanged from every format, and reports truncation."""
 _ROW_RULE = "row-rule"
 """A site can drop a formula's rows as R does, and count sites without data. In a data check: the rule it may apply."""
+_TASK_METHODS = "task-methods"
+"""A site calls a task's ``evaluate`` and ``site_weight``."""
 CAPABILITIES = frozenset(
     {
+        _TASK_METHODS,
         HASH_SPLIT,
         _VERBATIM_TEXTS,
         _VALUE_CHECKS,

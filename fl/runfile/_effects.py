@@ -16,6 +16,7 @@ from fl.config._fields import default_of, field_values
 from fl.config._task_specs import analysis_spec, spec_of
 from fl.metrics import _guess_warning, pooled
 from fl.runfile import RunConfig
+from fl.tasks import _opt_in
 from fl.tasks._outline import Outline
 
 NO_EFFECT = " has no effect: "
@@ -80,6 +81,11 @@ def _unread(method: str, keys: str, *readers: str) -> Iterator[Rule]:
         yield Rule(f"training.{key}", applies, f"the task has its own {method} method", "read the key there")
 
 
+def _sets_own_rate(context: Context) -> bool:
+    rules = (*_unread("optimiser", "learning_rate"), *_unread("fit", "learning_rate", "optimiser"))
+    return any(rule.applies(context) for rule in rules)
+
+
 def _is_everyone(cohort: float) -> bool:
     return isinstance(cohort, float) and cohort == 1
 
@@ -110,6 +116,12 @@ RULES = (
     ),
     *_unread("optimiser", "optimiser learning_rate momentum weight_decay"),
     *_unread("fit", "optimiser learning_rate momentum weight_decay", "optimiser"),
+    Rule(
+        "training.schedule training.warmup_rounds",
+        lambda c: _sets_own_rate(c) and not c.task.is_inline,  # the sites report that case
+        "the task's own optimiser or fit method does not read the round's rate",
+        "read training.learning_rate there",
+    ),
     *_unread("fit", "epochs max_batches max_gradient_norm class_weights proximal_mu"),
     Rule(
         "training.cpu_threads",
@@ -284,7 +296,7 @@ RULES = (
 
 ALWAYS = {
     "run": "name rounds seed initial_model send_frozen purpose site_state",
-    "training": "device warmup_rounds metrics personalisation",
+    "training": "device metrics personalisation",
     "personalisation": "method",
     "round": "cohort min_online quorum attempts wait_s work encoding sites",
     "evaluation": "centre_every directions split",
@@ -359,12 +371,31 @@ def warnings(
     if config.evaluation.metrics == pooled.defaults(config.task):  # the task's default
         loaded["evaluation"] = dataclasses.replace(config.evaluation, metrics=None)
     found = [*ineffective(Context(loaded, task), written, rules), *task.warnings]
+    found += _about_default_rate(Context(loaded, task), written)
     if config.labels and ":" not in config.task["name"]:
         found += config.labels.warnings(config.task)
     evaluation = with_task_directions(config, task).evaluation
     if evaluation.best_by and (guess := _guess_warning(evaluation.best_by, evaluation.directions)):
         found.append(f"evaluation.best_by: {guess}")
     return found
+
+
+def _about_default_rate(context: Context, written: Mapping[str, Any] | None) -> list[str]:
+    """Warn if an optimiser class gets the default rate, which is chosen for SGD, in place of its own."""
+    name = context.task.optimiser_class
+    is_set = "training.learning_rate" in (written or {}) or _is_changed(context["training"], "learning_rate")
+    if is_set or name in ("", "SGD") or context.takes_one_step:
+        return []
+    rate = context["training.learning_rate"]
+    return [f"{name} gets the default rate of SGD, {rate}, and not its own; set training.learning_rate"]
+
+
+def check_methods(config: RunConfig, task: Outline) -> None:
+    """Refuse settings that a task's ``evaluate`` or ``site_weight`` cannot follow, with a ``TaskError``."""
+    if config.privacy:
+        _opt_in.check_private(task.opted_in)
+    if config.round.work == "equal_time" and not config.secagg:
+        _opt_in.check_equal_time(task.opted_in)
 
 
 def evaluates_at_centre(config: RunConfig) -> bool:

@@ -14,6 +14,7 @@ import inspect
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from fl.config.names import printable
+from fl.tasks import _opt_in
 from fl.tasks._data.code import OWN_PACKAGES as OWN_PACKAGES
 from fl.tasks._data.code import definitions as definitions
 from fl.tasks._data.code import names_in as names_in
@@ -27,7 +28,7 @@ SYNONYMS = {
     **dict.fromkeys(("configure_optimizers", "get_optimizer", "make_optimizer"), "optimiser"),
     **dict.fromkeys(("criterion", "loss_fn", "loss_function", "compute_loss", "training_step"), "loss"),
     **dict.fromkeys(("eval_data", "val_data", "validation_data", "test_data"), "evaluation_data"),
-    **dict.fromkeys(("compute_metrics", "evaluate"), "metrics"),
+    "compute_metrics": "metrics",
     "train": "fit",
 }
 """The names that other frameworks give to the methods of ``Task``."""
@@ -46,6 +47,12 @@ class Outline:
     """Its source shows that ``from_datasets`` gets data, and not a function."""
     may_hold_data: bool = False
     """Only an import would show whether it gets data."""
+    opted_in: tuple[str, ...] = ()
+    """The methods of ``fl.tasks._opt_in`` that it uses."""
+    is_inline: bool = False
+    """It comes from ``from_datasets``."""
+    optimiser_class: str = ""
+    """The name of the class that ``from_datasets`` gets as its optimiser."""
 
 
 def custom_classes(task: Task) -> list[type]:
@@ -63,7 +70,12 @@ def of_task(task: Task, *methods: str) -> Outline:
         before, roots = len(used), [member for name, member in members if name in used or not methods]
         functions = filter(inspect.isfunction, [*roots, *definitions(roots)])
         used.update(name for function in functions for name in names_in(function.__code__))
-    return _outline([vars(cls).keys() - options for cls in classes], used, task.metric_directions)
+    names = [vars(cls).keys() - options for cls in classes]
+    outline = _outline(names, used, task.metric_directions, _opt_in.methods_of(task))
+    is_inline = hasattr(task, "_held_data")
+    optimiser = getattr(task, "_optimiser", None) if is_inline else None
+    optimiser_class = optimiser.__name__ if isinstance(optimiser, type) else ""
+    return dataclasses.replace(outline, is_inline=is_inline, optimiser_class=optimiser_class)
 
 
 def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
@@ -86,11 +98,26 @@ def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
         directions = None
     used = {node.attr for tree in trees.values() for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
     calls = [members for node, members in zip(nodes, classes, strict=True) if isinstance(node, ast.Call)]
-    if any(not isinstance(call.get("optimiser"), ast.Lambda) for call in calls):
+    optimiser = calls[0].get("optimiser") if calls else None
+    if calls and not (isinstance(optimiser, ast.Lambda) and len(optimiser.args.args) == 1):
         used.add("learning_rate")  # a class gets it
+    optimiser_name = getattr(optimiser, "attr", getattr(optimiser, "id", ""))
     holds_data = any(_is_data(call.get(name), trees) for call in calls for name in ("train_data", "evaluation_data"))
     may_hold_data = _may_hold_data(class_name, nodes, trees)
-    return dataclasses.replace(_outline(classes, used, directions), holds_data=holds_data, may_hold_data=may_hold_data)
+    return dataclasses.replace(
+        _outline(classes, used, directions, _opted_in(nodes)),
+        holds_data=holds_data,
+        may_hold_data=may_hold_data,
+        is_inline=bool(calls),
+        optimiser_class=optimiser_name if optimiser_name[:1].isupper() else "",
+    )
+
+
+def _opted_in(nodes: Sequence[ast.ClassDef | ast.Call]) -> tuple[str, ...]:
+    """Return the methods that class keywords, or arguments of ``from_datasets``, turn on. The most derived decides."""
+    values = {keyword.arg: keyword.value for node in reversed(nodes) for keyword in node.keywords}
+    off = [name for name, value in values.items() if isinstance(value, ast.Constant) and not value.value]
+    return tuple(method for method in _opt_in.ARGUMENTS if method in values and method not in off)
 
 
 def _may_hold_data(variable: str, nodes: Sequence[ast.AST], trees: Mapping[str, ast.Module]) -> bool:
@@ -181,11 +208,16 @@ def _members(node: ast.ClassDef | ast.Call) -> Iterator[tuple[str, ast.AST]]:
         yield from (it for it in _assigned(statement) if it[0] == DIRECTIONS or type(statement) is not ast.AnnAssign)
 
 
-def _outline(classes: Sequence[Collection[str]], used: Collection[str], directions: object) -> Outline:
+def _outline(
+    classes: Sequence[Collection[str]], used: Collection[str], directions: object, opted_in: tuple[str, ...]
+) -> Outline:
     known, warnings = [name for name in vars(Task) if not name.startswith("_")], []
     for members in classes:
         for name in sorted(members):
-            if name.startswith("_") or name.isupper() or name in known or name in used:
+            if name.startswith("_") or name.isupper() or name in known or name in used or name in opted_in:
+                continue
+            if name in _opt_in.ARGUMENTS:
+                warnings.append(f"the task defines {name}, which is never used; declare the class with {name}=True")
                 continue
             close = [SYNONYMS[name]] if name in SYNONYMS else difflib.get_close_matches(name.lower(), known, 1, 0.8)
             if close and close[0] not in members:
@@ -197,4 +229,6 @@ def _outline(classes: Sequence[Collection[str]], used: Collection[str], directio
             f'the task\'s {DIRECTIONS} must be a literal dict of "lower" or "higher", such as {{"mape": "lower"}}; '
             "anything else in it is ignored"
         )
-    return Outline(frozenset[str]().union(*classes), frozenset(used), valid, tuple(dict.fromkeys(warnings)))
+    return Outline(
+        frozenset[str]().union(*classes), frozenset(used), valid, tuple(dict.fromkeys(warnings)), opted_in=opted_in
+    )

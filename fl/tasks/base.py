@@ -35,8 +35,8 @@ methods have defaults for classification. Sites call them through ``fl.tasks.tra
 
 * Data is a dataset with a length, a ``DataLoader``, or a tuple of arrays. An example is an ``(input, target)`` pair, a
   dictionary, a longer tuple that ends with the target, or only an input.
-* ``loss`` and ``metrics`` are means over the examples of the batch, so that a batch can be split into micro-batches.
-* ``model`` may draw random numbers only from the global generators of torch, NumPy and Python, which are seeded.
+* ``loss`` is a mean over the examples of the batch, so that a batch can be split into micro-batches.
+* ``model`` and the readers may draw from the global generators of torch, NumPy and Python, which are seeded.
 * Only the floating-point tensors of ``state_dict()`` whose ``role`` is ``shared`` leave the site; data never does.
 * Methods raise ``TaskError`` for invalid data, naming the path and the offending column or value.
 """
@@ -57,6 +57,7 @@ import numpy.typing as npt
 from fl.config import load, to_dict
 from fl.errors import TaskError
 from fl.system.text import counted
+from fl.tasks import _opt_in
 from fl.tasks._data import structure
 from fl.tasks.frozen import Role
 from fl.tasks.site import Site as Site
@@ -81,6 +82,14 @@ class Task(abc.ABC):
     Subclass it as a frozen dataclass whose fields are the options of ``[task]``, and implement ``model``,
     ``train_data`` and ``evaluation_data``. The other methods have defaults for classification. To train a
     ``LightningModule`` through its own steps, declare the class as ``class Name(Task, lightning=True)``.
+
+    Two further methods are used only if a class keyword opts in, as in ``class Name(Task, evaluate=True)``:
+
+    * ``evaluate(self, model, data)`` replaces the built-in evaluation, as ``fit`` replaces the training loop. It gets
+      the model on the device in evaluation mode, without gradients, and the object that ``evaluation_data`` returned.
+      It returns, by name, means over the examples, or pairs of sums ``(numerator, denominator)``.
+    * ``site_weight(self, data)`` gets the object that ``train_data`` returned. It returns the site's weight in the mean
+      of the updates, as a whole number.
     """
 
     metric_directions: ClassVar[Mapping[str, str]] = {}
@@ -89,9 +98,19 @@ class Task(abc.ABC):
     Write it as a literal, because the centre reads it without importing the task.
     """
 
-    def __init_subclass__(cls, *, lightning: bool | None = None, **options: Any) -> None:
-        """Take ``lightning``. Releases up to 0.2.0 fail on a class keyword, whereas they would ignore an attribute."""
+    def __init_subclass__(
+        cls,
+        *,
+        lightning: bool | None = None,
+        evaluate: bool | None = None,
+        site_weight: bool | None = None,
+        **options: Any,
+    ) -> None:
+        """Take the class keywords. An older release fails on a keyword, whereas it would ignore an attribute."""
         super().__init_subclass__(**options)
+        for method, is_used in (("evaluate", evaluate), ("site_weight", site_weight)):
+            if is_used is not None:
+                _opt_in.declare(cls, method, is_used=is_used)
         if lightning is not None:
             cls._is_lightning = lightning  # type: ignore[attr-defined]
 
@@ -113,6 +132,8 @@ class Task(abc.ABC):
         collate: Callable[[list[Any]], Any] | None = None,
         example: Any = None,
         independent: bool = False,
+        evaluate: Callable[[Any, Any], Mapping[str, Any]] | None = None,
+        site_weight: Callable[[Any], int] | None = None,
     ) -> Task:
         """Make a task from a model and data: a ``Dataset``, a ``DataLoader``, arrays ``(X, y)`` or a data frame.
 
@@ -126,13 +147,17 @@ class Task(abc.ABC):
             columns: Its input columns; by default all others. Required if a function returns the data frame.
             classes: The labels, in the order of the model's outputs.
             loss: A function of outputs and targets that returns the mean loss; by default ``Task.loss``.
-            metrics: Functions of outputs and targets by name, each a mean over the examples; by default the accuracy.
+            metrics: Functions of outputs and targets by name; by default the accuracy.
             metric_directions: As ``Task.metric_directions``.
-            optimiser: A function of the parameters, or a class, which also gets ``training.learning_rate``.
+            optimiser: A class, or a function of the parameters. A class, and a function with the required argument
+                ``lr``, also get the round's learning rate. ``parameters.named()`` has the names.
             optimizer: Another spelling of ``optimiser``.
             collate: A function that makes a batch from a list of examples.
             example: One input without a batch axis, whose shape and type describe the exported model.
             independent: Declare for differential privacy that each example is computed from one record of its own.
+            evaluate: A function of the model and a site's evaluation data that replaces the built-in evaluation. It
+                returns, by name, means over the examples or pairs of sums ``(numerator, denominator)``.
+            site_weight: A function of a site's training data that returns its weight; by default the examples count.
 
         Raises:
             TaskError, ConfigError: If an argument or the data is invalid.
@@ -145,7 +170,12 @@ class Task(abc.ABC):
         members |= sources.members(train, evaluation, split, target, columns, classes)
         members |= {"metric_directions": metric_directions or {}, "_is_independent": independent}
         members["__module__"] = sys._getframe(1).f_globals.get("__name__", "__main__")
-        task: Task = type("from_datasets", (Task,), members, lightning=True)()
+        keywords = {"lightning": True}
+        for name, function in (("evaluate", evaluate), ("site_weight", site_weight)):
+            if function is not None:
+                members[name] = staticmethod(methods.checked(name, function, *_opt_in.ARGUMENTS[name]))
+                keywords[name] = True
+        task: Task = type("from_datasets", (Task,), members, **keywords)()
         return task
 
     @abc.abstractmethod
@@ -217,8 +247,8 @@ class Task(abc.ABC):
     def fit(self, model: nn.Module, data: Any, training: TrainingConfig, seed: int) -> Mapping[str, float]:
         """Train a model in place for one round. Override this to replace the built-in training loop.
 
-        The method is then responsible for honouring ``training`` and for reproducibility. Evaluation still uses
-        ``loss`` and ``metrics``. So does record- or patient-level differential privacy, which never calls ``fit``.
+        The method is then responsible for honouring ``training`` and for reproducibility. Without ``evaluate``,
+        evaluation uses ``loss`` and ``metrics``. So does record- or patient-level privacy, which never calls ``fit``.
 
         Args:
             model: The model with the global parameters, on the device, in training mode.
@@ -256,7 +286,10 @@ class Task(abc.ABC):
         return loss
 
     def optimiser(self, parameters: Iterable[nn.Parameter], training: TrainingConfig) -> Optimiser:
-        """Return a new optimiser for one round, such as one of ``torch.optim``; by default ``training.optimiser``."""
+        """Return a new optimiser for one round, such as one of ``torch.optim``; by default ``training.optimiser``.
+
+        ``parameters.named()`` returns pairs of a name and a parameter, for parameter groups.
+        """
         from fl.tasks.trainer.optimisers import SGD, Adam
 
         return (SGD if training.optimiser == "sgd" else Adam)(parameters, training)
@@ -270,7 +303,7 @@ class Task(abc.ABC):
         A value may also be a scalar tensor. That is faster on a GPU, because ``.item()`` synchronises it at each step.
 
         Args:
-            outputs: The model's last output during ``loss``, detached.
+            outputs: The model's output for the batch during ``loss``, detached.
             targets: The targets of the same batch.
         """
         return {name: values.mean().item() for name, values in _default_metrics(self, outputs, targets).items()}
@@ -536,14 +569,14 @@ def has_fit(task: Task) -> bool:
 
 
 def _uses_training_step(task: Task, model: nn.Module) -> bool:
-    """Whether a model is a ``LightningModule`` whose task leaves the training to it."""
+    """Whether a model is a ``LightningModule`` whose steps provide its task's loss."""
     # Releases up to 0.2.0 trained a module with cross entropy if it has ``forward``, and such tasks keep that result.
     has_step = _offers_training_step(task, model)
     return has_step and bool(getattr(task, "_is_lightning", not _own_loss.defines(model, "forward")))
 
 
 def _offers_training_step(task: Task, model: nn.Module) -> bool:
-    return _own_loss.defines(model, "training_step") and not (overrides(task, "loss") or has_fit(task))
+    return _own_loss.defines(model, "training_step") and not overrides(task, "loss")
 
 
 def weighted_cross_entropy(outputs: Tensor, targets: Tensor, weights: Tensor) -> Tensor:

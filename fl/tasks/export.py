@@ -35,6 +35,7 @@ from fl.tasks.base import Task
 from fl.tasks.export_file import Exported as Exported
 from fl.tasks.serving import ServingModule
 from fl.tasks.trainer import batches
+from fl.tasks.trainer._outputs import loss_and_outputs
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.parameters import load_model
 
@@ -154,17 +155,16 @@ def _references(task: Task, arrays: Arrays, serving: ServingModule, manifest: Ma
 
 
 def _evaluate(task: Task, model: nn.Module, dataset: Dataset[Any], like: Any) -> Any:
-    """Return ``Task.predictions`` of a dataset. As in evaluation, the outputs are the model's last during ``loss``.
+    """Return ``Task.predictions`` of a dataset. As in evaluation, the outputs are the model's during ``loss``.
 
     Metrics need one flat tensor, so the outputs themselves are returned if only they have the structure of ``like``.
     """
     dataset = adapt(task, dataset)
     inputs, targets = next(batches.batches(dataset, len(dataset)))  # type: ignore[arg-type]
-    outputs: list[Any] = []
-    model.register_forward_hook(lambda _module, _inputs, result: outputs.append(result))
     convert = Converter(model)
-    convert.attempt(lambda: task.loss(model, *convert((inputs, targets))))
-    result = outputs[-1] if outputs else call_model(model, convert(inputs))
+    _, result = convert.attempt(lambda: loss_and_outputs(task.loss, model, *convert((inputs, targets))))
+    if result is None:
+        result = call_model(model, convert(inputs))
     if not isinstance(like, torch.Tensor) or hasattr(task, "_held_data"):  # from_datasets exports the outputs
         return result
     predictions = task.predictions(result, targets)[0]

@@ -103,16 +103,8 @@ def _digest(dataset: Any) -> str:
     digest = hashlib.sha256(str(size).encode())
 
     def add(value: Any) -> None:
-        if isinstance(value, torch.Tensor) and value.layout == torch.strided:
-            flat = value.detach().cpu().contiguous().view(-1)
-            digest.update(flat.view(torch.uint8).numpy().data if len(flat) else b"")
-        elif isinstance(value, np.ndarray | np.generic) and value.dtype != object:
-            digest.update(value.tobytes())
-        elif isinstance(value, Mapping | list | tuple):
-            for part in value.values() if isinstance(value, Mapping) else value:
-                add(part)
-        elif isinstance(value, str | bytes | int | float):
-            digest.update(repr(value).encode())
+        for content in _contents(value):
+            digest.update(content)
 
     if type(dataset) is TensorDataset:
         add(dataset.tensors)
@@ -121,3 +113,20 @@ def _digest(dataset: Any) -> str:
             for index in range(0, size, -(-size // NUM_SAMPLED_EXAMPLES) or 1):
                 add(dataset[index])
     return digest.hexdigest()
+
+
+def _contents(value: Any) -> Iterator[bytes | memoryview]:
+    """Yield the bytes of the tensors, arrays, numbers and strings in a nested value."""
+    import torch
+
+    if isinstance(value, torch.Tensor) and value.layout == torch.strided:
+        flat = value.detach().cpu().contiguous().view(-1)
+        if len(flat):  # a single value counts as contiguous with any stride
+            yield flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy().data
+    elif isinstance(value, np.ndarray | np.generic) and value.dtype != object:
+        yield value.tobytes()
+    elif isinstance(value, Mapping | list | tuple):
+        for part in value.values() if isinstance(value, Mapping) else value:
+            yield from _contents(part)
+    elif isinstance(value, str | bytes | int | float):
+        yield repr(value).encode()

@@ -61,6 +61,9 @@ class Site:
     state: SiteState = dataclasses.field(default_factory=SiteState, compare=False, repr=False)
     """What the site keeps between the rounds of this run; see ``run.site_state``. Outside a run it is empty."""
 
+    num_rounds: int = dataclasses.field(default=0, compare=False, repr=False, kw_only=True)
+    """The run's number of rounds; 0 if it is unknown, as with a centre before 0.4.0."""
+
     def __post_init__(self) -> None:
         _convert_paths(self, "data_dir")
 

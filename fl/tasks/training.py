@@ -44,8 +44,8 @@ class TrainingConfig:
     """The training device; ``auto`` selects the first of these that the site has."""
 
     precision: Literal["auto", "float32", "bfloat16"] = "auto"
-    """Precision of the forward pass. ``auto`` trains in bfloat16 on a GPU that supports it natively, unless the task
-    uses ``BCELoss``, and otherwise in float32; it always evaluates in float32."""
+    """Precision of the forward pass. ``auto`` is float32, except that the tasks ``images`` and ``text`` and their
+    subclasses train in bfloat16 on a GPU that supports it natively."""
 
     cpu_threads: PositiveInt = 1
     """Number of threads for training on a CPU.

@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.errors import TaskError
+from fl.tasks._data import seeds
 from fl.tasks.site import Site
 
 Part = Literal["training", "evaluation"]
@@ -21,7 +22,7 @@ class _Declaring(Protocol):
 
 def count_people(task: _Declaring, site: Site, part: Part | None = None) -> int | None:
     """Count the distinct people in one part of a site's data, or in both; ``None`` if they are not identified."""
-    found = [task.person_ids(site, name) for name in ((part,) if part else PARTS)]
+    found = [seeds.identifiers(task.person_ids, site, name) for name in ((part,) if part else PARTS)]
     known = [np.asarray(people) for people in found if people is not None]
     return len({person for people in known for person in people.tolist()}) if len(known) == len(found) else None
 
@@ -31,7 +32,7 @@ def _protected_people(task: _Declaring, site: Site, part: Part) -> npt.NDArray[A
     if not site.access.id_column or site.access.min_cell <= 1:
         return None
     of_complete_cases = getattr(task, "_evaluated_people", None) if part == "evaluation" else None  # an analysis
-    people = of_complete_cases(site) if of_complete_cases else task.person_ids(site, part)
+    people = of_complete_cases(site) if of_complete_cases else seeds.identifiers(task.person_ids, site, part)
     return None if people is None else np.asarray(people)
 
 
@@ -47,10 +48,10 @@ def owners(task: _Declaring, site: Site, part: Part, protects: str, num_examples
     _check_declared(type(task), hook)
     if protects == "patient":
         return None
-    rows = task.source_rows(site, part)
+    rows = seeds.identifiers(task.source_rows, site, part)
     if rows is None or np.shape(rows) != (num_examples,):
         raise TaskError(f"the task's source_rows method must return one row for each {part} example", public=True)
-    if part == "evaluation" and np.isin(rows, np.asarray(task.source_rows(site, "training"))).any():
+    if part == "evaluation" and np.isin(rows, np.asarray(seeds.identifiers(task.source_rows, site, "training"))).any():
         raise TaskError(
             "a record has examples for training and for evaluation, and would count twice",
             hint="return identifiers from source_rows that are unique over both sets",

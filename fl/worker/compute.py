@@ -23,7 +23,7 @@ from fl.queries import Readiness
 from fl.queries.suppression import _counting_people, _People, check_centre, suppress_evaluation, suppress_sums
 from fl.secagg._flags import MAX_CLIP
 from fl.secagg.errors import PolicyError
-from fl.tasks import holdout_marks
+from fl.tasks import _opt_in, holdout_marks
 from fl.tasks._data import loaders
 from fl.tasks.base import has_fit
 from fl.tasks.personalisation.description import save_description
@@ -175,6 +175,8 @@ def _allowed_evaluation(job: Job) -> tuple[EvaluationResult, str]:
 def _train(job: Job, operation: Train) -> Result:
     """The update; if it is masked, with the metrics of the global model among its own."""
     training = training_config_for(job.request, job.training, job.site.id, operation=operation)
+    if operation.work:
+        _opt_in.check_equal_time(_opt_in.methods_of(job.task))
     job, variables, hooks = receive_variables(job, operation, training)
     is_evaluated = operation.evaluate and job.is_masked
     effort = min(MAX_EFFORT, max(MIN_EFFORT, float(operation.effort.get(job.site.id, 1.0))))

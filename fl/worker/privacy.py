@@ -40,6 +40,7 @@ from fl.secagg.errors import PolicyError
 from fl.secagg.noised import noised
 from fl.secagg.storage import IDENTITY
 from fl.system.files import write_atomic
+from fl.tasks import _opt_in
 from fl.tasks.base import Site, Task
 from fl.tasks.training import TrainingConfig
 from fl.updates import LocalUpdate
@@ -87,6 +88,7 @@ class PrivateSite:
             ConfigError: If the terms are invalid, or the site has no directory for a ledger.
             RefusedError: If the terms violate the owner's policy.
         """
+        _opt_in.check_private(_opt_in.methods_of(task))
         if home is None:
             raise ConfigError("this site has no state directory for a privacy ledger", public=True)
         terms, run, ledger = accept(

@@ -22,6 +22,7 @@ from fl.metrics.thresholds import _CORRECTED_LOSS, _loss_correction
 from fl.runfile import RunConfig, options
 from fl.system.files import write_atomic
 from fl.tasks import registry
+from fl.tasks._data import loaders
 from fl.tasks.base import Task
 from fl.workflows.training import CentreEvaluation
 
@@ -74,7 +75,7 @@ class _CentralEvaluator:
                 data_warnings.warn(warning.message, public=warning.public)  # collecting kept it out of the log
 
     def _read(self, task: Task) -> None:
-        data = task.centre_data()
+        data = loaders.centre_data(task)
         if data is None:
             raise ConfigError(
                 f"task {self._config.task['name']} has no data at the centre to evaluate on",

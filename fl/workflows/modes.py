@@ -20,7 +20,7 @@ from fl.metrics import weighted_mean
 from fl.metrics.risk_scores import TOO_NOISY
 from fl.protocol import private_sum
 from fl.protocol.operations import Ping
-from fl.protocol.port import EVALUATION, HOLDOUT, PRIVATE_CLASSES, MixesReleases
+from fl.protocol.port import _TASK_METHODS, EVALUATION, HOLDOUT, PRIVATE_CLASSES, MixesReleases
 from fl.protocol.site_state import SITE_STATE
 from fl.runfile import RunConfig
 from fl.system._formatting import join_names
@@ -80,13 +80,15 @@ class Mode:
             self._require(SITE_STATE, f"strategy {strategy.name} sends variables, which")
 
     def check_holdout(self) -> None:
-        """Before any site reads its data, check that the sites can apply the run's ``[holdout]``.
+        """Before any site reads its data, check that the sites can apply the run's ``[holdout]`` and its task.
 
         Raises:
             RunError: If a site's release would ignore it.
         """
         if self.exchange.needs_holdout:
             self._require(HOLDOUT, "[holdout]")
+        if methods := self.exchange.task_methods:
+            self._require(_TASK_METHODS, f"the task's {methods[0]} method")
 
     def _require(self, capability: str, subject: str) -> None:
         if isinstance(self.exchange.sites, MixesReleases) and (outdated := self._sites_without(capability)):

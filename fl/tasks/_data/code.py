@@ -47,6 +47,11 @@ def definitions(roots: Iterable[Any]) -> Iterator[Any]:
                 waiting += [*vars(value).values(), *value.__bases__] if isinstance(value, type) else referenced(value)
 
 
+def is_built_in(method: Any) -> bool:
+    """Whether ``Task`` or a built-in task defines a method."""
+    return str(getattr(method, "__module__", "")).startswith(("fl.tasks.base", "fl.tasks.builtin."))
+
+
 def _is_custom(module: str | None) -> bool:
     if not module or module.partition(".")[0] in (*OWN_PACKAGES, *sys.stdlib_module_names):
         return False

@@ -13,14 +13,17 @@ import functools
 import inspect
 import itertools
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import numpy.typing as npt
 
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.tasks._data import code, structure
+from fl.tasks import _opt_in
+from fl.tasks._data import code, seeds, structure
+from fl.tasks.site import Site
 from fl.tasks.trainer.determinism import deterministic
 
 if TYPE_CHECKING:
@@ -93,22 +96,58 @@ class _Stream:
 
 
 def read(task: Any, site: Any, part: str = "training") -> Any:
-    """Return a site's training or evaluation data as a dataset."""
-    source = task.train_data(site) if part == "training" else task.evaluation_data(site)
+    """Return a site's training or evaluation data as a dataset. It is read under the site's stable seed."""
+    return read_seeded(task, site, part)[0]
+
+
+def read_seeded(task: Any, site: Any, part: str, replaced: Mapping[str, int] | None = None) -> tuple[Any, set[str]]:
+    """As ``read``, and also return the libraries whose global generators the reader used; see ``seeds.seeded``."""
+    with _reading(site, replaced) as used:
+        source = task.train_data(site) if part == "training" else task.evaluation_data(site)
+    data = as_dataset(task, source, part)
+    if data is not source:
+        _check_people(task, site, part, data)
+    return data, used
+
+
+def centre_data(task: Any) -> Any:
+    """Return a task's ``centre_data``, read under a stable seed."""
+    with _reading(Site("centre")):
+        return task.centre_data()
+
+
+def _reading(site: Site, replaced: Mapping[str, int] | None = None) -> contextlib.AbstractContextManager[set[str]]:
+    with contextlib.suppress(ImportError):  # the task reports that
+        import torch  # noqa: F401  # its generator would not be seeded if the reader imported it
+    return seeds.reading(site, replaced)
+
+
+def as_dataset(task: Any, source: Any, part: str) -> Any:
+    """As ``adapt``, but keep the object that a reader returned, for the task's methods that receive it."""
     is_for_fit = part == "training" and _has_fit(task)
     try:
         data = adapt(task, source)
     except TaskError as err:
         if not is_for_fit:
             raise
-        warning = "the site's weight is the length of the object that train_data returns"
-        data_warnings.warn(f"{warning}, because {err.message}", public=f"{warning}, and not its number of examples")
+        if not _opt_in.uses(task, "site_weight"):
+            warning = "the site's weight is the length of the object that train_data returns"
+            data_warnings.warn(f"{warning}, because {err.message}", public=f"{warning}, and not its number of examples")
         return source
-    if is_for_fit and isinstance(source, tuple) and data is not source:
-        data = dataclasses.replace(_batched(data), source=source)
-    if data is not source:
-        _check_people(task, site, part, data)
+    is_passed_on = is_for_fit or _opt_in.uses(task, "site_weight" if part == "training" else "evaluate")
+    if is_passed_on and isinstance(source, tuple) and data is not source:
+        return dataclasses.replace(_batched(data), source=source)
     return data
+
+
+def source_of(data: Any) -> Any:
+    """Return the object that the task's reader returned."""
+    return data.source if isinstance(data, Batched) else data
+
+
+def augmenting(data: Any) -> list[Any]:
+    """Return the objects that may augment a dataset's examples. Loaders and samplers only order them."""
+    return [data.dataset, data.collate] if isinstance(data, Batched) else [data]
 
 
 def _has_fit(task: Any) -> bool:
@@ -124,7 +163,7 @@ def warnings_of(task: Any, data: Any) -> tuple[str, ...]:
 def _check_people(task: Any, site: Any, part: str, data: Any) -> None:
     """Refuse to count people towards the owner's minimum whose examples a sampler leaves out."""
     if isinstance(data, Batched) and len(data) < len(data.dataset):
-        people = task.person_ids(site, part)
+        people = seeds.identifiers(task.person_ids, site, part)
         if people is not None and len(people) > len(data):
             raise TaskError(
                 f"the task's person_ids or patients include {part} data that the DataLoader's sampler leaves out",
@@ -211,6 +250,19 @@ def check_private(task: Any, data: Any = None) -> None:
             hint='leave it out and list training.class_weights, or set privacy.protects = "site"',
             public=True,
         )
+
+
+def listed_targets(dataset: Any) -> npt.NDArray[Any] | None:
+    """Return a dataset's ``targets`` if one example of each class has that target, which a transform may change."""
+    with contextlib.suppress(AttributeError, TypeError, ValueError):
+        targets = np.asarray(dataset.targets)
+        if type(dataset).__module__.startswith("fl."):
+            return targets
+        if targets.shape == (len(dataset),):
+            places = np.unique(targets, return_index=True)[1].tolist()
+            if all(np.array_equal(structure.split(dataset[place])[1], targets[place]) for place in places):
+                return targets
+    return None
 
 
 def head(data: Any) -> Any:

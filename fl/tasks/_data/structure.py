@@ -59,12 +59,17 @@ def original(inputs: Any, targets: Any) -> Any:
     return [inputs, targets] if has_targets(targets) else [inputs]
 
 
+def uncompiled(model: Any) -> Any:
+    """Return the module that ``torch.compile`` has wrapped, and anything else unchanged."""
+    return model._orig_mod if type(model).__name__ == "OptimizedModule" else model
+
+
 def call_model(model: Any, inputs: Any) -> Any:
     """Call a model with a tensor, tuple or dictionary, which is unpacked if ``forward`` takes its parts."""
     if not (isinstance(inputs, Mapping) or _is_sequence(inputs)):
         return model(inputs)
     try:
-        declared = inspect.signature(getattr(model, "forward", model)).parameters.values()
+        declared = inspect.signature(getattr(uncompiled(model), "forward", model)).parameters.values()
     except ValueError:  # TorchScript
         return model(inputs)
     named = [it for it in declared if it.kind not in (it.VAR_POSITIONAL, it.VAR_KEYWORD)]

@@ -21,7 +21,7 @@ from torch.utils.data import (
 
 from fl.arrays import I64
 from fl.errors import TaskError
-from fl.tasks._data import structure
+from fl.tasks._data import loaders, structure
 
 NUM_QUANTILES = 10
 """A non-IID split of numeric targets treats this many quantiles as classes."""
@@ -140,6 +140,7 @@ def like(data: Any, dataset: Any) -> Any:
     """
     if not isinstance(data, DataLoader):
         return dataset
+    loaders.adapt(None, data)  # refuses a subclass whose own code a new loader would drop
     sampler: Any = data.sampler
     is_whole = type(sampler) in (RandomSampler, SequentialSampler) and len(sampler) == len(dataset_of(data))
     is_batched = data.batch_size is not None and type(data.batch_sampler) is BatchSampler
@@ -157,7 +158,7 @@ def labels(dataset: Any) -> npt.NDArray[Any]:
     """Return each example's class or the quantile of its mean target; NaN, which no label skew accepts, without one."""
     if type(dataset) is TensorDataset and len(dataset.tensors) > 1:
         targets: Any = dataset.tensors[-1].cpu()
-    elif not (isinstance(targets := getattr(dataset, "targets", None), list) and len(targets) == len(dataset)):
+    elif (targets := loaders.listed_targets(dataset)) is None:
         targets = (structure.split(dataset[index])[1] for index in range(len(dataset)))
     try:
         rows = targets.numpy() if isinstance(targets, torch.Tensor) else map(np.asarray, targets)

@@ -17,11 +17,16 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks._data import structure
 from fl.tasks.serving import ServingModule
 from fl.tasks.trainer import _own_loss, batches
+from fl.tasks.trainer._custom_metrics import OnEitherDevice
 from fl.tasks.training import TrainingConfig
+
+MAX_LOGIT = 110.0
+"""Stands for the probabilities 0 and 1. The logits of all other float32 values are smaller."""
 
 _models: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
@@ -44,7 +49,7 @@ def members(model: Any, loss: Any, metrics: Any, optimiser: Any, collate: Any, e
         if loss is functional.binary_cross_entropy_with_logits or type(functions["_loss"]) is nn.BCEWithLogitsLoss:
             found |= {"predictions": _binary_predictions, "_binary_outputs": "logits"}
         elif loss is functional.binary_cross_entropy or type(functions["_loss"]) is nn.BCELoss:
-            found["_binary_outputs"] = "probabilities"
+            found |= {"predictions": _binary_predictions, "_binary_outputs": "probabilities"}
     if metrics is not None:
         if not isinstance(metrics, Mapping) or "loss" in metrics:
             raise TaskError('metrics must map names other than "loss" to functions', hint='metrics={"mae": F.l1_loss}')
@@ -52,8 +57,10 @@ def members(model: Any, loss: Any, metrics: Any, optimiser: Any, collate: Any, e
             functions[f"_metric_{name}"] = checked(f"the metric {name}", metric, "outputs", "targets")
         found |= {"_metrics": tuple(metrics), "metrics": _metrics, "record_metrics": _record_metrics}
     if optimiser is not None:
-        functions["_optimiser"] = checked("optimiser", optimiser, "parameters")
-        found["optimiser"] = _optimiser_of_class if isinstance(optimiser, type) else _optimiser
+        needs_rate = _needs_rate(optimiser)
+        checked("optimiser", functools.partial(optimiser, lr=1.0) if needs_rate else optimiser, "parameters")
+        functions["_optimiser"] = optimiser
+        found["optimiser"] = _optimiser_of_class if needs_rate or isinstance(optimiser, type) else _optimiser
     if collate is not None:
         functions["collate"] = checked("collate", collate, "examples")
     if example is not None:
@@ -78,6 +85,13 @@ def checked(what: str, function: Any, *arguments: str) -> Callable[..., Any]:
         ) from err
     valid: Callable[..., Any] = function
     return valid
+
+
+def _needs_rate(optimiser: Any) -> bool:
+    try:
+        return inspect.signature(optimiser).parameters["lr"].default is inspect.Parameter.empty
+    except (KeyError, TypeError, ValueError):
+        return False
 
 
 def _shared_model(model: nn.Module) -> TaskError:
@@ -108,7 +122,7 @@ def _apply(function: Any, outputs: Any, targets: Any) -> Any:
     """Call a loss or a metric. Those of torch would compare outputs ``(N, 1)`` with targets ``(N,)`` in all pairs."""
     outputs = _own_loss.logits_in(outputs) if _own_loss.is_hugging_face(outputs) else outputs
     if isinstance(outputs, Tensor) and isinstance(targets, Tensor):
-        if isinstance(function, nn.Module) and any(it.device != outputs.device for it in function.buffers()):
+        if isinstance(function, nn.Module):
             function.to(outputs.device)
         inner = function.func if isinstance(function, functools.partial) else function
         name = f"{getattr(inner, '__module__', '')}.{getattr(inner, '__name__', type(inner).__name__)}".lower()
@@ -116,7 +130,10 @@ def _apply(function: Any, outputs: Any, targets: Any) -> Any:
         if is_elementwise and outputs.squeeze().shape == targets.squeeze().shape:
             targets = targets.reshape(outputs.shape)
             targets = targets if targets.is_floating_point() else targets.float()
-    return function(outputs, targets)
+    result = function(outputs, targets)
+    if _own_loss._derives_from(function, ("torchmetrics.",)):
+        function.reset()  # it would keep the predictions of all batches, sites and rounds
+    return result
 
 
 def _loss(task: Any, model: nn.Module, inputs: Any, targets: Any) -> Any:
@@ -127,6 +144,8 @@ def _loss(task: Any, model: nn.Module, inputs: Any, targets: Any) -> Any:
 def _binary_predictions(task: Any, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     if outputs.numel() != len(outputs):  # several labels
         return outputs, targets
+    if task._binary_outputs == "probabilities":
+        outputs = torch.logit(outputs).clamp(-MAX_LOGIT, MAX_LOGIT)
     return functional.pad(outputs.reshape(-1, 1), (1, 0)), (targets.flatten() > 0.5).long()
 
 
@@ -139,11 +158,19 @@ def _metrics(task: Any, outputs: Any, targets: Any) -> dict[str, Any]:
 
 def _record_metrics(task: Any, outputs: Any, targets: Any) -> dict[str, Tensor]:
     batch = outputs, targets
-    rows = [_metrics(task, *batches.slice_batch(batch, row, row + 1)) for row in range(batches.size(batch))]
-    return {name: torch.stack([torch.as_tensor(row[name]) for row in rows]) for name in task._metrics}
+    device = next(leaf.device for leaf in batches._leaves(batch) if torch.is_tensor(leaf))
+    measure = OnEitherDevice(functools.partial(_metrics, task), device.type)
+    rows = [measure(*batches.slice_batch(batch, row, row + 1)) for row in range(batches.size(batch))]
+    return {name: torch.stack([torch.as_tensor(row[name], device=device) for row in rows]) for name in task._metrics}
 
 
 def _optimiser(task: Any, parameters: Iterable[nn.Parameter], training: TrainingConfig) -> Any:
+    if training.schedule or training.warmup_rounds:
+        warning = (
+            f"training.{'schedule' if training.schedule else 'warmup_rounds'} has no effect: the optimiser function "
+            "sets its own rate; pass optimiser=lambda parameters, lr: …, and set training.learning_rate"
+        )
+        data_warnings.warn(warning, public=warning)
     return task._optimiser(parameters)
 
 

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fl import seeding
 from fl.arrays import F32, Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
@@ -26,7 +25,7 @@ from fl.tasks.personalisation.fedper import FedPer
 from fl.tasks.personalisation.finetune import FineTuning
 from fl.tasks.state import SiteState
 from fl.tasks.trainer import loop, parameters
-from fl.tasks.trainer._dry_run import build
+from fl.tasks.trainer._unsent import initial_model
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose
 from fl.tasks.trainer.hooks import TrainingHook
@@ -68,9 +67,8 @@ def initial_arrays(
         TaskError: If the method cannot be used with the task.
     """
     if config is not None:
-        model_seed = seeding.derive(seed, "initial parameters")
+        model, model_seed = initial_model(task, seed)
         with deterministic(model_seed, choose("cpu"), cpu_threads=1):
-            model = build(task)
             shared = [name for name, role in parameters.roles(task, model).items() if role == "shared"]
             if local := method_of(config).local_tensors(task, model, shared):
                 return parameters.shared_arrays(task, model, model_seed, local)

@@ -20,10 +20,12 @@ from typing import TYPE_CHECKING, Any
 
 from fl.data import data_warnings
 from fl.errors import TaskError
+from fl.tasks import _opt_in
 from fl.tasks._data import dtypes, structure
-from fl.tasks.base import Task, _offers_training_step, _uses_training_step, overrides
+from fl.tasks.base import Task, _offers_training_step, _uses_training_step, has_fit, overrides
 from fl.tasks.site import _current
 from fl.tasks.trainer import batches
+from fl.tasks.trainer._custom_metrics import POOLING_HINT
 from fl.tasks.trainer._own_loss import (
     LIGHTNING,
     LOSS_HINT,
@@ -34,6 +36,7 @@ from fl.tasks.trainer._own_loss import (
     replaced,
     step_loss,
 )
+from fl.tasks.trainer.hooks import trainable
 from fl.tasks.trainer.measurements import LossAndMetrics
 from fl.tasks.training import TrainingConfig
 
@@ -53,6 +56,11 @@ _UNUSED = ("prepare_data", "train_dataloader", "val_dataloader", "on_save_checkp
 _OPTIMISER_KEYS = ("optimiser", "learning_rate", "momentum", "weight_decay", "schedule", "warmup_rounds")
 _TRAINING_HOOK = re.compile(r"on_(fit|train|before|after)_|(setup|backward|optimizer_step|transfer_batch_to_device)$")
 _VALIDATION_LOSS = re.compile(r"(e?val[a-z]*[_/ -])?loss([_/]val[a-z]*)?", re.IGNORECASE)
+_MEAN_CLASS = re.compile(r"Mean(Metric|\w+Error)|\w+(Accuracy|HammingDistance)")
+_NOT_A_MEAN = re.compile(
+    r"(?<![a-z])(auc|auroc|auprc|f1|precision|recall|sensitivity|specificity|r2|rmse|c_?index|kappa|mcc)(?![a-z])",
+    re.IGNORECASE,
+)
 
 
 def _unsupported(what: str, hint: str = "train it in the task's fit method") -> TaskError:
@@ -63,9 +71,19 @@ def _warn(message: str) -> None:
     data_warnings.warn(message, public=message)
 
 
+def trains(task: Task, model: Any) -> bool:
+    """Whether the built-in loop calls a module's training steps. With a task's own ``fit``, they only evaluate."""
+    return _uses_training_step(task, model) and not has_fit(task)
+
+
+def _own_methods(model: Any) -> dict[str, Any]:
+    methods = inspect.getmembers(type(structure.uncompiled(model)), inspect.isfunction)
+    return {name: inspect.unwrap(method) for name, method in methods if defines(model, name)}
+
+
 def has_own_optimiser(task: Task, model: Any) -> bool:
     """Whether ``configure_optimizers`` provides the optimiser."""
-    is_defined = _uses_training_step(task, model) and defines(model, "configure_optimizers")
+    is_defined = trains(task, model) and defines(model, "configure_optimizers")
     return is_defined and not overrides(task, "optimiser")
 
 
@@ -84,16 +102,20 @@ def builds_optimiser(task: Task) -> bool:
 def warn_if_ignored(task: Task, model: Any) -> None:
     """Warn if a module's ``training_step`` is unused although its task has not chosen that."""
     is_ignored = _offers_training_step(task, model) and not _uses_training_step(task, model)
-    if is_ignored and not hasattr(task, "_is_lightning"):
+    is_replaced = has_fit(task) and _opt_in.uses(task, "evaluate")
+    if is_ignored and not is_replaced and not hasattr(task, "_is_lightning"):
+        problem = "trains with cross entropy, not with its training_step and configure_optimizers"
+        if has_fit(task):
+            problem = "is evaluated with cross entropy, not with its own steps"
         _warn(
-            "the LightningModule trains with cross entropy, not with its training_step and configure_optimizers; "
+            f"the LightningModule {problem}; "
             f"write `class {type(task).__name__}(fl.Task, lightning=True)` to use them, or lightning=False to keep this"
         )
 
 
 def check_class_weights(task: Task, training: TrainingConfig, model: Any = None) -> None:
     """Raise a ``TaskError`` if a run has class weights that a model, by default a new one, would ignore."""
-    if training.class_weights and _uses_training_step(task, _new_model(task) if model is None else model):
+    if training.class_weights and trains(task, _new_model(task) if model is None else model):
         hint = "leave that key out, and weight the loss in training_step"
         raise _unsupported("its own loss with training.class_weights", hint)
 
@@ -109,14 +131,37 @@ def _stops_early(method: Any) -> bool:
     return False
 
 
+def _tests_one_epoch(method: Any) -> bool:
+    """Whether a method's code compares the epoch or the step for equality, as ``self.current_epoch == 1`` does."""
+    has_counter = False
+    for instruction in dis.get_instructions(method):
+        if instruction.argval in ("current_epoch", "global_step"):
+            has_counter = True
+        elif has_counter and (instruction.argval == "==" or instruction.opname == "CONTAINS_OP"):
+            return True
+        elif not instruction.opname.startswith("LOAD_"):
+            has_counter = False
+    return False
+
+
+def _is_mean(name: str, value: Any) -> bool:
+    """Whether a logged value is a mean over examples, as far as its class in torchmetrics or else its name shows."""
+    if not type(value).__module__.startswith("torchmetrics."):
+        return not _NOT_A_MEAN.search(name)
+    kind = type(value).__name__
+    if kind.startswith("Multiclass"):
+        return getattr(value, "average", None) == "micro" and "Jaccard" not in kind
+    return bool(_MEAN_CLASS.fullmatch(kind)) and getattr(value, "squared", True)
+
+
 def check(task: Task, model: Any) -> None:
     """Raise a ``TaskError`` before a run if a new model, which may be modified, has an unsupported feature."""
     warn_if_ignored(task, model)
-    if _uses_training_step(task, model):
+    if trains(task, model):
         import torch
 
-        for name, method in inspect.getmembers(type(model), inspect.isfunction):
-            if defines(model, name) and _stops_early(inspect.unwrap(method)):
+        for name, method in _own_methods(model).items():
+            if _stops_early(method):
                 raise _unsupported(f"early stopping in {name}", _STOP_HINT)
         cpu = torch.device("cpu")
         steps = Steps(task, model, TrainingConfig(), cpu, LossAndMetrics(task, model, cpu, "float32"))
@@ -128,15 +173,25 @@ def check_per_record(task: Task, model: Any) -> None:
     """Raise a ``TaskError`` if a module needs more than ``training_step``, which is all that a private sum calls."""
     if not _uses_training_step(task, model):
         return
-    found = [name for name in dir(type(model)) if _TRAINING_HOOK.match(name) and defines(model, name)]
+    found = [name for name in _own_methods(model) if _TRAINING_HOOK.match(name)]
+    if not model.automatic_optimization:
+        found.append("manual optimisation")
     found += ["torchmetrics" for module in model.modules() if _derives_from(module, ("torchmetrics.",))]
-    for name, method in inspect.getmembers(type(model), inspect.isfunction):
-        if defines(model, name) and not name.startswith(("configure_", "on_", "validation_", "test_")):
+    for name, method in _own_methods(model).items():
+        if not name.startswith(("configure_", "on_", "validation_", "test_")):
             found += sorted({"current_epoch", "global_step", "trainer"} & {*method.__code__.co_names})
     if found:
         hint = f"a private round only differentiates each record's loss; remove it, or {LOSS_HINT}"
         raise _unsupported(f"{found[0]} with [privacy]", hint)
     data_warnings.log_once("with [privacy], configure_optimizers, validation_step and self.log have no effect")
+
+
+def _check_supported(model: Any) -> None:
+    if not model.automatic_optimization:
+        raise _unsupported("manual optimisation (automatic_optimization = False)")
+    for method, hint in _REFUSED.items():
+        if defines(model, method):
+            raise _unsupported(method, hint)
 
 
 class _Trainer(types.SimpleNamespace):
@@ -153,7 +208,7 @@ class _Trainer(types.SimpleNamespace):
             raise AttributeError(name)
         if name not in self.lengths:
             raise _unsupported(f"self.trainer.{name}", "pass the value to the module's constructor")
-        self.restarts = True  # a site does not know the number of rounds
+        self.reads_length = True
         return self.lengths[name]
 
 
@@ -166,22 +221,25 @@ class Steps:
 
     Attributes:
         logged: The result of ``self.log`` for the last completed epoch.
+        is_warming_up: Whether a scheduler starts the run at the rate 0, and raises it later.
     """
 
     def __init__(
         self, task: Task, model: Any, training: TrainingConfig, device: torch.device, measured: LossAndMetrics
     ) -> None:
-        if not model.automatic_optimization:
-            raise _unsupported("manual optimisation (automatic_optimization = False)")
-        for method, hint in _REFUSED.items():
-            if defines(model, method):
-                raise _unsupported(method, hint)
+        model = structure.uncompiled(model)
+        if not has_fit(task):
+            _check_supported(model)
         self._task, self._model, self._training, self._device, self._measured = task, model, training, device, measured
         self.logged: dict[str, float] = {}
         self._trainer: Any = _Trainer(
-            model=model, lightning_module=model, lengths={}, restarts=False, callback_metrics={}
+            model=model, lightning_module=model, lengths={}, reads_length=False, callback_metrics={}
         )
         self._trainer.current_epoch = max(0, site.round - 1) * training.epochs if (site := _current.get()) else 0
+        self._num_rounds = site.num_rounds if site and site.round else 0
+        if self._num_rounds:
+            self._trainer.lengths["max_epochs"] = self._num_rounds * training.epochs
+        self.is_warming_up = False
         self._values: dict[str, tuple[Any, int]] = {}
         self._convert, self._index, self._count = dtypes.Converter(model), 0, 1
 
@@ -199,14 +257,18 @@ class Steps:
 
     def configure(self, epoch_steps: int) -> None:
         """Create the optimiser and its schedulers."""
-        model, trainer, epochs = self._model, self._trainer, self._training.epochs
+        from fl.tasks.trainer.optimisers import _Parameters  # imports torch
+
+        model, trainer = self._model, self._trainer
+        epochs = self._training.epochs * (self._num_rounds or 1)
         trainer.num_training_batches, trainer.lr_scheduler_configs = epoch_steps, []
+        trainer.lengths = {"max_epochs": epochs, "estimated_stepping_batches": epochs * epoch_steps}
         if has_own_optimiser(self._task, model):
-            trainer.lengths = {"max_epochs": epochs, "estimated_stepping_batches": epochs * epoch_steps}
             self._optimiser, trainer.lr_scheduler_configs = _parse(model.configure_optimizers())
-            trainer.lengths = trainer.lengths if trainer.restarts else {}
         else:
-            self._optimiser = self._task.optimiser(model.parameters(), self._training)
+            self._optimiser = self._task.optimiser(_Parameters(model), self._training)
+        if not (self._num_rounds or trainer.reads_length):
+            trainer.lengths = {}
         trainer.optimizers = [self._optimiser]
 
     @contextlib.contextmanager
@@ -222,16 +284,26 @@ class Steps:
                 _warn(f"the run's {key} has no effect, because configure_optimizers provides the optimiser")
         with self.attached("fit"), replaced(model, optimizers=lambda *_, **__: self._optimiser):
             self.configure(epoch_steps)
-            if trainer.restarts:
+            restarts = trainer.reads_length and not self._num_rounds
+            if restarts:
                 _warn("configure_optimizers reads a length from self.trainer, so its schedule restarts in each round")
                 trainer.current_epoch = 0
             trainer.global_step = trainer.current_epoch * epoch_steps
             with warnings.catch_warnings(action="ignore"):  # of a scheduler's step before the optimiser's
                 for step in range(trainer.global_step if trainer.lr_scheduler_configs else 0):
                     self._schedule(*divmod(step, epoch_steps))
+            if trainer.lr_scheduler_configs and not (restarts or trainer.global_step):
+                self.is_warming_up = not any(group["lr"] for group in self._optimiser.param_groups)
             model.on_fit_start()
             model.on_train_start()
+            trainable_before = trainable(model).keys()
             yield
+            switched = trainable_before ^ trainable(model).keys()
+            if switched and any(map(_tests_one_epoch, _own_methods(model).values())):
+                _warn(
+                    f"the LightningModule freezes or unfreezes {min(switched)} in one epoch, which lasts only for that "
+                    "round; call requires_grad_(self.current_epoch >= first_epoch) in every epoch"
+                )
             model.on_train_end()
             model.on_fit_end()
 
@@ -321,6 +393,10 @@ class Steps:
         self._logged_loss = None
         self._outputs = call_step(self._model.validation_step, batch, self._index)
         loss = loss_in(self._outputs) if self._logged_loss is None else self._logged_loss
+        if loss is None and not self._model.automatic_optimization:  # its training_step would change the model
+            if not defines(self._model, "validation_step"):
+                raise _unsupported("manual optimisation without a validation_step", "add one")
+            raise _SkippedError
         if loss is None and (loss := step_loss(self._model, batch, self._index)) is None:
             raise _SkippedError
         return loss
@@ -353,7 +429,11 @@ class Steps:
         self._trainer.callback_metrics |= results()
         hook()
         self.logged = {name: float(value) for name, value in results().items() if name != "loss"}
-        for metric, count in self._values.values():
+        for name, (metric, count) in self._values.items():
+            if self._trainer.validating and _current.get() and not _is_mean(name, metric):
+                _warn(
+                    f"the logged {name} is not a mean over examples, but is reported as a mean of sites; {POOLING_HINT}"
+                )
             if not count:
                 metric.reset()
         self._values, self._index = {}, 0

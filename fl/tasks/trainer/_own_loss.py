@@ -18,7 +18,7 @@ LOSS_HINT = "give the task a loss method, or pass loss= to from_datasets"
 
 
 def _derives_from(model: Any, modules: tuple[str, ...]) -> bool:
-    return any(kind.__module__.startswith(modules) for kind in type(model).__mro__)
+    return any(kind.__module__.startswith(modules) for kind in type(structure.uncompiled(model)).__mro__)
 
 
 def is_hugging_face(model: Any) -> bool:
@@ -101,7 +101,7 @@ def default_loss(model: Any, inputs: Any, targets: Any) -> Any:
 def _call_with_labels(model: Any, inputs: Any, targets: Any) -> Any:
     """Call a model, with ``labels`` if it follows the convention of Hugging Face."""
     if structure.has_targets(targets) and (isinstance(inputs, structure.DictBatch) or is_hugging_face(model)):
-        forward = (model.get_base_model() if _derives_from(model, ("peft.",)) else model).forward
+        forward = (model.get_base_model() if _derives_from(model, ("peft.",)) else structure.uncompiled(model)).forward
         names = inspect.signature(forward).parameters if inspect.ismethod(forward) else ()
         if "labels" in names and isinstance(inputs, Mapping):
             return model(**{key: value for key, value in inputs.items() if key in names} | {"labels": targets})

@@ -86,7 +86,7 @@ def _load_all(
     from torch.utils.data import DataLoader, TensorDataset
 
     dataset, collate = (dataset.dataset, dataset.collate) if isinstance(dataset, loaders.Batched) else (dataset, None)
-    if isinstance(dataset, TensorDataset) and not collate:  # indexing a whole batch at once is many times faster
+    if type(dataset) is TensorDataset and not collate:  # indexing a whole batch at once is many times faster
         yield from (structure.split(dataset[indices]) for indices in index_batches)
     elif index_batches:
         lists = [indices.tolist() for indices in index_batches]

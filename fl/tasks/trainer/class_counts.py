@@ -53,6 +53,8 @@ def count(task: DataSource, dataset: Dataset[Any], *, ignored: int | None = None
         convert = dtypes.Converter(model)
         scores, _ = task.predictions(convert.attempt(lambda: structure.call_model(model, convert(inputs))), targets)
         targets_N = _targets(dataset)
+    if hasattr(task, "_binary_outputs") and targets_N.size == len(targets_N):
+        targets_N = (targets_N.ravel() > 0.5).astype(np.int64)
     classes = scores.shape[1] if scores.dim() == 2 else 0
     if classes < 2 or targets_N.ndim != 1 or targets_N.dtype.kind not in "iu":
         raise TaskError(_NO_LABEL, public=True)
@@ -91,11 +93,11 @@ def _targets(dataset: Any) -> I64:
     """Return all targets, without reading the inputs if the dataset has ``targets``, as torchvision's do."""
     from torch.utils.data import TensorDataset
 
-    if isinstance(dataset, TensorDataset):
+    if type(dataset) is TensorDataset:
         return dataset.tensors[-1].numpy()
     if isinstance(dataset, loaders.Batched) and dataset.collate:
         found = [np.asarray(targets) for _, targets in batches.batches(cast("Any", dataset), 1)]
         return np.concatenate(found) if found[0].ndim == 1 else found[0]
-    if (targets := getattr(dataset, "targets", None)) is not None:
-        return np.asarray(targets)
+    if (targets := loaders.listed_targets(dataset)) is not None:
+        return targets
     return np.asarray([np.asarray(structure.split(dataset[place])[1]) for place in range(len(dataset))])

@@ -22,13 +22,12 @@ from fl.arrays import F32, Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import pooled
-from fl.tasks import fingerprints
-from fl.tasks._data import dtypes, loaders
+from fl.tasks import _opt_in, fingerprints
+from fl.tasks._data import dtypes, loaders, seeds, training_set
 from fl.tasks.base import Site, Task, _uses_training_step, assigns_roles, has_fit
-from fl.tasks.frozen import base_of
 from fl.tasks.site import use_site
-from fl.tasks.trainer import _lightning, _ranks, batches, memory, parameters, scaffold
-from fl.tasks.trainer._dry_run import build
+from fl.tasks.trainer import _changes, _lightning, _ranks, _unsent, batches, memory, parameters, scaffold
+from fl.tasks.trainer._evaluation import Evaluation
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose, choose_precision, warn_of_unused_gpus
 from fl.tasks.trainer.hooks import ProximalTerm, TrainingHook, trainable
@@ -90,7 +89,7 @@ class TrainResult:
     """Local minus global parameters, float32; not finite where the training diverged."""
 
     num_examples: int
-    """The site's number of training examples, which is its weight in the mean."""
+    """The site's number of training examples, which by default is its weight in the mean."""
 
     metrics: dict[str, float]
     """``loss`` and the task's metrics, as running means over the last epoch."""
@@ -103,6 +102,9 @@ class TrainResult:
 
     num_drawn: int | None = dataclasses.field(default=None, kw_only=True)
     """The number of distinct examples that were trained on, if a ``DataLoader`` or ``collate`` formed the batches."""
+
+    weight: int | None = dataclasses.field(default=None, kw_only=True)
+    """The result of the task's ``site_weight``, if it has one."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -143,12 +145,10 @@ def initial_arrays(task: Task, seed: int, *, with_frozen: bool = True) -> dict[s
     Raises:
         TaskError: If torch is missing or the model has a parameter that cannot be aggregated.
     """
-    seed = seeding.derive(seed, "initial parameters")
+    model, seed = _unsent.initial_model(task, seed)
     with deterministic(seed, choose("cpu"), cpu_threads=1):
-        model, is_whole = build(task), with_frozen and not assigns_roles(task)
+        is_whole = with_frozen and not assigns_roles(task)
         arrays = parameters.get(model) if is_whole else parameters.shared_arrays(task, model, seed)
-        if not base_of(arrays):  # with a base, every site builds the model from the same seed
-            parameters._check_unsent_buffers(task, model)
         _lightning.check(task, model)
         return arrays
 
@@ -192,7 +192,7 @@ def train(
     Guarantees:
         The result is bit-identical for the same arguments on the same kind of CPU. Global state is restored.
     """
-    read, owner = functools.partial(loaders.read, task, site), f"site {site.id}"
+    read, owner = functools.partial(training_set.read, task, site, seed), f"site {site.id}"
     with use_site(site):
         return _with_float32_fallback(
             lambda config: _train(task, arrays, read, owner, config, seed, progress, effort, pin_memory, hooks, local),
@@ -218,35 +218,14 @@ def evaluate(task: Task, arrays: Arrays, dataset: Any, training: TrainingConfig)
     device = choose(training.device)
     import torch
 
-    dataset = loaders.adapt(task, dataset)
+    dataset = loaders.as_dataset(task, dataset, "evaluation")
     training = _with_batch_size_of(dataset, training)
     num_examples = batches.count(dataset, "this dataset", "evaluation")
     with deterministic(0, device, training.cpu_threads), memory.explain_out_of_memory(device), torch.no_grad():
         model = parameters.load_model(task, arrays)
-        precision, names = "bfloat16" if training.precision == "bfloat16" else "float32", training.metrics or ()
-        measured = LossAndMetrics(task, model.to(device).eval(), device, precision, names=names)
-        micro_batches, convert = memory.MicroBatches(training.batch_size, device), dtypes.Converter(model)
-
-        def measure(batch: Any) -> list[Measurement]:
-            pieces: list[Measurement] = []
-
-            def piece(start: int, stop: int) -> None:
-                measured.loss(batches.to(convert(batches.slice_batch(batch, start, stop)), device))
-                pieces.append(measured.measure(stop - start))
-
-            convert.attempt(lambda: micro_batches.run(batches.size(batch), start=pieces.clear, piece=piece))
-            return pieces
-
-        steps = _lightning.Steps(task, model, training, device, measured) if _uses_training_step(task, model) else None
-        with _epoch(dataset, training.batch_size, device) as loader:
-            if steps:
-                steps.validate(loader)
-            else:
-                for batch in loader:
-                    measured.record(measure(batch))
-        means, sums = measured.result()
-        means |= steps.logged if steps else {}
-    return EvaluationResult(num_examples, means | pooled.values(names, sums), sums=sums)
+        epoch = functools.partial(_epoch, dataset, training.batch_size, device)
+        means, sums = Evaluation(task, model.to(device), training, device, epoch).run(dataset)
+    return EvaluationResult(num_examples, means | pooled.values(training.metrics or (), sums), sums=sums)
 
 
 def evaluate_at_site(task: Task, arrays: Arrays, site: Site, training: TrainingConfig) -> EvaluationResult:
@@ -291,11 +270,11 @@ def centralised(
     data_site = site or Site("centre")
     with use_site(data_site):
         arrays = parameters.with_initial_local(task, initial_arrays(task, seed))
-    centre = task.centre_data()
-    evaluation = task.evaluation_data(data_site) if centre is None else centre
+    centre = loaders.centre_data(task)
+    evaluation = loaders.read(task, data_site, "evaluation") if centre is None else centre
 
     def read() -> Dataset[Any]:
-        own: Dataset[Any] = loaders.read(task, data_site)
+        own: Dataset[Any] = training_set.read(task, data_site, seed)
         return own if centre is None else batches.concatenate(own, loaders.read(task, data_site, "evaluation"))
 
     training = dataclasses.replace(training, epochs=epochs)
@@ -344,6 +323,7 @@ def _train(
     ):
         dataset = read()
         num_examples = batches.count(dataset, owner, "training")
+        weight = _opt_in.weight(task, loaders.source_of(dataset))
         if not has_fit(task):
             _warn_of_loader(dataset, training)
             training = _with_batch_size_of(dataset, training)
@@ -353,7 +333,7 @@ def _train(
             effort = _batches(training, per_epoch) / _batches(before, per_epoch)
         model = parameters.load_model(task, arrays, local)
         model.to(device)
-        if not _uses_training_step(task, model):  # Lightning leaves each layer in the mode that its author chose
+        if not _lightning.trains(task, model):  # Lightning leaves each layer in the mode that its author chose
             model.train()
         if training.proximal_mu and not has_fit(task):  # a task's own fit reads it from ``training``
             hooks = (*hooks, ProximalTerm(training.proximal_mu))
@@ -361,12 +341,16 @@ def _train(
             hook.before_training(model, training)
         arguments = task, model, training, device, seed, [hook for hook in hooks if hook.corrects_gradients]
         trainer = _CustomFit(*arguments) if has_fit(task) else _Trainer(*arguments, pin_memory=pin_memory)
-        with parameters.check_base_unchanged(model, arrays), Meter(device) as epochs:
+        own_seed = seeding.derive(seed, ranks.rank if ranks else 0)
+        own_generators = seeds.own_generators([*loaders.augmenting(dataset), model], own_seed)
+        with _changes.checked(task, model, arrays), own_generators, Meter(device) as epochs:
             metrics = trainer.run(dataset, num_examples, progress)
         model.zero_grad()  # frees gradients, which are as large as the model
         for hook in hooks:
             hook.after_training(model, trainer.steps)
         update = parameters.update(model, arrays)
+        if not trainer.is_warming_up:
+            _changes.warn_if_zero(model, update)
     report = LoopReport(
         device=device.type,
         precision=trainer.precision,
@@ -379,7 +363,18 @@ def _train(
         cpu_s=total_meter.cpu_s,
     )
     report = _of_all_ranks(report) if _ranks.current() else report
-    return TrainResult(update, num_examples, metrics, report, effort, num_drawn=trainer.num_drawn)
+    return TrainResult(update, num_examples, metrics, report, effort, num_drawn=trainer.num_drawn, weight=weight)
+
+
+def _precision(task: Task, training: TrainingConfig, device: torch.device) -> Literal["float32", "bfloat16"]:
+    """Resolve ``training.precision``. ``auto`` is float32 unless the task is known to train as well in bfloat16."""
+    owner = getattr(task.with_options, "__self__", task)  # also behind a simulation's wrapper
+    is_known = any(
+        cls.__module__ in ("fl.tasks.builtin.images", "fl.tasks.builtin.text") for cls in type(owner).__mro__
+    )
+    if training.precision == "auto" and not is_known:
+        return "float32"
+    return choose_precision(training.precision, device)
 
 
 def _of_all_ranks(own: LoopReport) -> LoopReport:
@@ -447,6 +442,8 @@ def _epoch(
 class _CustomFit:
     """Runs one round with a task's own ``fit``, which is assumed to follow ``training``."""
 
+    is_warming_up = False
+
     def __init__(
         self,
         task: Task,
@@ -463,7 +460,7 @@ class _CustomFit:
                 hint="remove fit to use the built-in training loop, or choose another method",
                 public=True,
             )
-        self.precision = choose_precision(training.precision, device)
+        self.precision = _precision(task, training, device)
         self.micro_batches = memory.MicroBatches(training.batch_size, device)
         self.num_seen = self.steps = 0
         self.num_drawn: int | None = None
@@ -472,8 +469,7 @@ class _CustomFit:
     def run(self, dataset: Any, num_examples: int, progress: Progress | None) -> dict[str, float]:
         """Call ``fit`` and return its metrics."""
         training = self._training
-        source = dataset.source if isinstance(dataset, loaders.Batched) else dataset
-        measured = self._task.fit(self._model, source, training, self._seed % 2**32)
+        measured = self._task.fit(self._model, loaders.source_of(dataset), training, self._seed % 2**32)
         self.steps = epoch_batches = _batches(training, num_examples)
         self.num_seen = min(training.epochs * num_examples, epoch_batches * training.batch_size)
         if progress:
@@ -505,6 +501,9 @@ def _replicate(task: Task, model: nn.Module, device: torch.device) -> Replica | 
 class _Trainer:
     """Runs one round with the built-in training loop."""
 
+    is_warming_up = False
+    """Whether a module's scheduler starts the run at the rate 0."""
+
     def __init__(
         self,
         task: Task,
@@ -516,15 +515,24 @@ class _Trainer:
         *,
         pin_memory: bool,
     ) -> None:
+        from fl.tasks.trainer.optimisers import _Parameters  # imports torch
+
         self._replica = _replicate(task, model, device)
         self.model, self._pin_memory = model, pin_memory
-        self.precision = choose_precision(training.precision, device)
+        self.precision = _precision(task, training, device)
         self.micro_batches = memory.MicroBatches(training.batch_size, device)
         self.num_seen = self.steps = 0
         self.num_drawn: int | None = None
         self._training, self._device, self._seed = training, device, seed
-        self._measured = LossAndMetrics(task, self.model, device, self.precision, class_weights(training, device))
-        self._optimiser = task.optimiser(self.model.parameters(), training)
+        self._measured = LossAndMetrics(
+            task,
+            self.model,
+            device,
+            self.precision,
+            class_weights(training, device),
+            pooled_later=training.metrics or (),
+        )
+        self._optimiser = task.optimiser(_Parameters(model), training)
         self._convert = dtypes.Converter(model)
         self._trained, self._corrections = trainable(model), corrections
         self._module = None
@@ -573,6 +581,7 @@ class _Trainer:
                         self._step(batch, measure=total - self.steps <= epoch_steps)
                         if progress:
                             progress(self.steps, total)
+        self.is_warming_up = bool(self._module and self._module.is_warming_up)
         logged = self._module.logged if self._module else {}
         del self._optimiser, self._module  # they may be as large as the model, and the update needs the memory
         metrics, replica, self._replica = self._measured.result()[0], self._replica, None

@@ -8,18 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import math
-import operator
-import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.metrics import pooled
+from fl.metrics import pooled, weighted_mean
 from fl.metrics.diagnostic import TABLE_OF
-from fl.tasks._data import structure
+from fl.tasks._data import code, structure
 from fl.tasks.base import Task, _uses_training_step, overrides
-from fl.tasks.trainer import _own_loss, batches
+from fl.tasks.trainer import _outputs, _own_loss, batches
+from fl.tasks.trainer._custom_metrics import CustomMetrics, Examples, OnEitherDevice, halves
 
 if TYPE_CHECKING:
     import torch
@@ -33,6 +32,7 @@ MAX_PENDING_VALUES = 1 << 22
 
 ADDITIVITY_CHECKS, ADDITIVITY_TOLERANCE = 8, 0.02
 """The ratio metrics of this many batches are also computed in two halves, which must add up as well as bfloat16 can."""
+
 
 Measurement = dict[str, Any]
 """One micro-batch: ``count``, ``means`` and, for pooled metrics, ``predictions``, ``ratios`` and their ``halves``."""
@@ -52,6 +52,7 @@ class LossAndMetrics:
         precision: ``bfloat16`` for automatic mixed precision.
         weights: The class weights.
         names: The pooled metrics (``fl.metrics.pooled``) and ratio metrics to compute.
+        pooled_later: In training, the metrics that evaluations pool.
     """
 
     def __init__(
@@ -62,6 +63,8 @@ class LossAndMetrics:
         precision: str,
         weights: Tensor | None = None,
         names: Sequence[str] = (),
+        *,
+        pooled_later: Sequence[str] = (),
     ) -> None:
         self._task, self._model, self._weights = task, model, weights
         self._device_type, self._is_bfloat16 = device.type, precision == "bfloat16"
@@ -73,20 +76,20 @@ class LossAndMetrics:
         self._of_classes = pooled.of_classes(names)
         self._of_numbers = [name for name in names if name in pooled.REGRESSION_METRICS]
         self._ratios = [name for name in names if name not in (*self._of_classes, *self._of_numbers)]
+        self._needs_outputs = overrides(task, "metrics") or bool(names)
         self._checks_left = ADDITIVITY_CHECKS
         self._pending: list[Measurement] = []
         self._pending_values = 0
         self._means: list[tuple[int, dict[str, float]]] = []
         self._sums: list[dict[str, float]] = []
         self._outputs: Any = None
-        # A weak reference, because a cycle would keep the model in memory until the next garbage collection.
-        remember = weakref.WeakMethod(self._remember)
-
-        def hook(module: nn.Module, inputs: Any, outputs: Any) -> None:
-            if method := remember():
-                method(outputs)
-
-        model.register_forward_hook(hook)
+        self._calls = _outputs.Outputs()
+        called = structure.uncompiled(model) if self._has_steps else model  # the steps call ``self``
+        called.register_forward_hook(self._calls, with_kwargs=True)
+        self._ratio_metrics = OnEitherDevice(task.ratio_metrics, device.type)
+        self._custom = None
+        if not code.is_built_in(task.metrics):
+            self._custom = CustomMetrics(OnEitherDevice(task.metrics, device.type), (*names, *pooled_later))
 
     def loss(self, batch: tuple[Any, Any], *, compute: Callable[[], Tensor] | None = None) -> Tensor:
         """Return the mean loss of a batch that is on the device; ``compute`` replaces the task's loss.
@@ -98,6 +101,7 @@ class LossAndMetrics:
 
         self._inputs, self._targets = batch
         self._outputs = None
+        self._calls.reset(self._inputs)
         try:
             with torch.autocast(self._device_type, torch.bfloat16, enabled=self._is_bfloat16):
                 if compute:
@@ -122,22 +126,32 @@ class LossAndMetrics:
                 hint='use BCEWithLogitsLoss, or set training.precision = "float32"',
                 public=True,
             ) from err
+        finally:
+            self._take_outputs()
         self._loss = loss.detach()
         return loss
 
     def measure(self, count: int) -> Measurement:
         """Measure the batch of the last ``loss`` call, which has ``count`` examples."""
-        outputs, targets = self._last_outputs(), self._targets
+        outputs = self._last_outputs()
+        targets = self._targets_of(count)
+        is_reported = self._is_ambiguous and not self._model.training
+        if is_reported and (self._needs_outputs or self._task.metrics(outputs, targets)):
+            data_warnings.warn(_outputs.AMBIGUOUS, public=_outputs.AMBIGUOUS)
         means: Mapping[str, Any]
         if self._uses_record_metrics:
             means = {name: values.mean() for name, values in self._task.record_metrics(outputs, targets).items()}
+        elif self._custom:
+            means = self._custom.of_batch(outputs, targets)
         else:
             means = self._task.metrics(outputs, targets)
         measurement: Measurement = {"count": count, "means": self._scalars({**means, "loss": self._loss})}
+        if self._custom:
+            measurement["examples"] = Examples(count, (outputs, targets))
         if self._may_be_regression:
             measurement |= self._scalars({"has_accuracy": "accuracy" in means and _are_labels(outputs, targets)})
         if self._of_classes or self._of_numbers:
-            measurement["predictions"] = [self._copy(tensor) for tensor in self._task.predictions(outputs, targets)]
+            measurement["predictions"] = self._predictions(outputs, targets)
         if self._ratios:
             measurement["ratios"] = self._scalars(self._ratio_parts(outputs, targets))
             if self._checks_left and count > 1:
@@ -147,6 +161,9 @@ class LossAndMetrics:
 
     def record(self, measurements: Sequence[Measurement]) -> None:
         """Add the measurements of a completed batch to the result."""
+        if self._custom:
+            for measurement in measurements:
+                self._custom.keep(measurement.pop("examples"))
         if not self._is_deferred:
             self._add(measurements)
             return
@@ -158,11 +175,12 @@ class LossAndMetrics:
     def result(self) -> tuple[dict[str, float], dict[str, float]]:
         """Return the means over all recorded examples, and the sums for pooled metrics."""
         self._flush()
-        total = sum(count for count, _ in self._means)
-        names = dict.fromkeys(name for _, means in self._means for name in means)
+        averaged = weighted_mean(self._means)
+        means = {name: averaged[name] for _, values in self._means for name in values}  # in the task's order
         if not self._has_accuracy:
-            names.pop("accuracy", None)
-        means = {name: sum(count * means[name] for count, means in self._means) / total for name in names}
+            means.pop("accuracy", None)
+        if self._custom:
+            means |= self._custom.corrections([values for _, values in self._means], is_training=self._model.training)
         return means, pooled.add_sums(self._sums)
 
     def _scalars(self, values: Mapping[str, Any]) -> dict[str, Any]:
@@ -209,13 +227,8 @@ class LossAndMetrics:
 
     def _ratio_parts_of_halves(self, outputs: Any, targets: Any, count: int) -> list[dict[str, Any]]:
         """Return the ratio metrics of both halves of a batch; nothing unless its tensors have a row per example."""
-        shapes: list[tuple[int, ...]] = []
-        batches.map_tensors((outputs, targets), lambda leaf: shapes.append(tuple(getattr(leaf, "shape", ()))[:1]))
-        if set(shapes) == {(count,)}:
-            with contextlib.suppress(Exception):  # a task that needs its whole batch may raise anything
-                halves = (slice(count // 2), slice(count // 2, None))
-                pieces = [batches.map_tensors((outputs, targets), operator.itemgetter(half)) for half in halves]
-                return [self._scalars(self._ratio_parts(*piece)) for piece in pieces]
+        with contextlib.suppress(Exception):  # a task that needs its whole batch may raise anything
+            return [self._scalars(self._ratio_parts(*it.pair)) for it in halves(Examples(count, (outputs, targets)))]
         return []
 
     def _check_additivity(self, whole: Mapping[str, float], first: Mapping[str, Any], last: Mapping[str, Any]) -> None:
@@ -229,14 +242,14 @@ class LossAndMetrics:
                 data_warnings.warn(warning, public=warning)
 
     def _ratio_parts(self, outputs: Any, targets: Any) -> dict[str, Any]:
-        quotients, parts = self._task.ratio_metrics(outputs, targets), {}
+        quotients, parts = self._ratio_metrics(outputs, targets), {}
         for name in self._ratios:
             if name not in quotients:
                 table = TABLE_OF.get(name)
                 built_in = f'add "{table}" to evaluation.metrics for the built-in one, or ' if table else ""
                 raise TaskError(
                     f"evaluation.metrics names {name}, which the task {type(self._task).__name__} does not compute",
-                    hint=f"{built_in}return it from the task's ratio_metrics method",
+                    hint=f"{built_in}return it from the task's ratio_metrics or evaluate method",
                     public=True,
                 )
             parts[f"{name}/above"], parts[f"{name}/below"] = quotients[name]
@@ -246,23 +259,45 @@ class LossAndMetrics:
         """Return the model's outputs for the batch of the last ``loss`` call."""
         import torch
 
-        is_needed = overrides(self._task, "metrics") or self._of_classes or self._of_numbers or self._ratios
         # The hook does not fire if the loss calls only submodules. Lightning's forward may be unrelated to the loss.
-        if self._outputs is None and (is_needed or not self._has_steps):
+        if self._outputs is None and (self._needs_outputs or not self._has_steps):
             with (
-                _evaluating(self._model) if self._has_steps else contextlib.nullcontext(),
+                _evaluating(self._model),
                 torch.no_grad(),
                 torch.autocast(self._device_type, torch.bfloat16, enabled=self._is_bfloat16),
             ):
                 try:
                     structure.call_model(self._model, self._inputs)
                 except (NotImplementedError, TypeError):  # a model without a usable ``forward`` has only its loss
-                    if is_needed:
+                    if self._needs_outputs:
                         raise
+            self._take_outputs()
         return self._outputs
 
-    def _remember(self, outputs: Any) -> None:
-        self._outputs = batches.detached(outputs)
+    def _take_outputs(self) -> None:
+        self._is_ambiguous = self._calls.is_ambiguous
+        self._has_token_classes = type(self._calls.value).__name__ == "TokenClassifierOutput"
+        self._outputs = batches.detached(self._calls.value)
+        self._calls.reset(None)  # the model refers to its hook, which must not keep a batch or a graph
+
+    def _targets_of(self, count: int) -> Any:
+        """Return the batch's targets; of a PyTorch Geometric batch, ``y`` if it has one row for each graph."""
+        labels = getattr(self._inputs, "y", None) if self._targets is None else None
+        return labels if getattr(labels, "shape", ())[:1] == (count,) else self._targets
+
+    def _predictions(self, outputs: Any, targets: Any) -> list[Tensor]:
+        if self._has_token_classes and not overrides(self._task, "predictions"):
+            is_labelled = targets != -100
+            outputs = outputs["logits"][is_labelled]
+            targets = targets[is_labelled]
+        pair = self._task.predictions(outputs, targets)
+        if not all(hasattr(tensor, "is_cuda") for tensor in pair):
+            raise TaskError(
+                f"{(self._of_classes or self._of_numbers)[0]} needs a tensor of outputs and a tensor of targets",
+                hint="return them from the task's predictions method, or compute sums in an evaluate method",
+                public=True,
+            )
+        return [self._copy(tensor) for tensor in pair]
 
 
 @contextlib.contextmanager
@@ -270,9 +305,11 @@ def _evaluating(model: nn.Module) -> Iterator[None]:
     """Use evaluation mode, so that a further forward pass changes neither batch statistics nor random state."""
     modes = {module: module.training for module in model.modules()}
     model.eval()
-    yield
-    for module, mode in modes.items():
-        module.training = mode
+    try:
+        yield
+    finally:
+        for module, mode in modes.items():
+            module.training = mode
 
 
 def _are_labels(outputs: Tensor, targets: Tensor) -> Tensor | bool:
@@ -283,7 +320,7 @@ def _are_labels(outputs: Tensor, targets: Tensor) -> Tensor | bool:
 def _has_builtin_metrics(task: Task) -> bool:
     """Whether ``metrics`` is known to be the mean of ``record_metrics``, which returns tensors instead of floats."""
     modules = {getattr(method, "__module__", "") for method in (task.metrics, task.record_metrics)}
-    return len(modules) == 1 and str(modules.pop()).startswith(("fl.tasks.base", "fl.tasks.builtin."))
+    return len(modules) == 1 and code.is_built_in(task.metrics)
 
 
 def _to_host(measurements: list[Measurement]) -> list[Measurement]:

@@ -36,6 +36,21 @@ class Optimiser(Protocol):
         ...
 
 
+class _Parameters(Iterator["nn.Parameter"]):
+    """What ``Task.optimiser`` receives: ``model.parameters()``, with their names."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._remaining = iter(model.parameters())
+
+    def __next__(self) -> nn.Parameter:
+        return next(self._remaining)
+
+    def named(self) -> list[tuple[str, nn.Parameter]]:
+        """Return ``model.named_parameters()``."""
+        return list(self._model.named_parameters())
+
+
 @contextlib.contextmanager
 def _dense_gradients(parameters: Iterable[nn.Parameter]) -> Iterator[None]:
     """Make sparse gradients dense for hooks and clipping, and then sparse again, as ``SparseAdam`` requires."""

@@ -18,12 +18,13 @@ from typing import TYPE_CHECKING, get_args
 import numpy as np
 
 from fl.arrays import F32, ArrayFile, Arrays, FileArrays, Layout
-from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks import _adapters
+from fl.tasks._data import seeds
 from fl.tasks.base import Task, assigns_roles
 from fl.tasks.frozen import LOCAL, BaseMismatchError, FrozenBase, Role, base_of, check_complete, local_names
 from fl.tasks.trainer._dry_run import build
+from fl.tasks.trainer._unsent import MODEL_SEED
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose
 from fl.tasks.trainer.frozen_statistics import freeze_statistics
@@ -126,19 +127,6 @@ def whole_model(task: Task, entry: str) -> dict[str, F32] | None:
     return get(model)
 
 
-def _check_unsent_buffers(task: Task, model: nn.Module) -> None:
-    """Warn of a random buffer that is not sent. It is harmless only if the model overwrites or ignores its values."""
-    unsent = {name: it for name, it in model.named_buffers() if it.numel() > 1 and not it.is_floating_point()}
-    again = dict(build(task).named_buffers()) if unsent else {}
-    for name, buffer in unsent.items():
-        if not buffer.to_dense().equal(again[name].to_dense()):
-            warning = (
-                f"the integer buffer {name} is random and differs between sites and rounds, so a model that depends "
-                "on it is wrong; draw it with generator=torch.Generator().manual_seed(0)"
-            )
-            data_warnings.warn(warning, public=warning)
-
-
 def _buffer_names(task: Task, seed: int) -> list[str]:
     """Return the names of a new model's shared tensors that are not parameters."""
     from torch import nn
@@ -185,7 +173,9 @@ def load_model(task: Task, arrays: Arrays | Path | str, local: Arrays | None = N
     if local is None:
         check_complete(arrays)
     if (base := base_of(arrays)) is None:
-        model = build(task, arrays)
+        choose("cpu")  # imports torch, so that it is seeded
+        with seeds.seeded(MODEL_SEED):
+            model = build(task, arrays)
         _adapters.check_tensors(task, model, arrays)
         chosen = _floating(model)
     else:
@@ -266,8 +256,15 @@ def check_base_unchanged(model: nn.Module, arrays: Arrays) -> Iterator[None]:
         }
 
     before = samples()
+    untrainable = {name for name, parameter in model.named_parameters() if not parameter.requires_grad}
     yield
     if changed := next((name for name, sample in samples().items() if sample != before.get(name)), None):
+        if changed in untrainable and model.get_parameter(changed).requires_grad:
+            raise TaskError(
+                f"training unfroze {changed}, which is not shared with the centre, because model() froze it",
+                hint="leave it trainable there, and call requires_grad_(epoch >= first_epoch) in every epoch",
+                public=True,
+            )
         raise TaskError(
             f"training changed {changed}, which is not shared with the centre",
             hint="to keep such tensors at each site, set run.site_state = true and add this method to the task: "

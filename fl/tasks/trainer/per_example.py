@@ -44,11 +44,12 @@ from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import risk_scores
 from fl.privacy.noise import clip_to_unit_norm
-from fl.tasks import shards, units
-from fl.tasks._data import dtypes, loaders, structure
+from fl.tasks import _opt_in, shards, units
+from fl.tasks._data import code, dtypes, loaders, seeds, structure
 from fl.tasks.base import Site, Task, _default_metrics, check_weights, overrides
 from fl.tasks.site import use_site
 from fl.tasks.trainer import _dry_run, _lightning, batches, loop, memory, parameters, per_example_layers
+from fl.tasks.trainer._outputs import loss_and_outputs
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose, has_failed_assert, warn_of_unused_gpus
 from fl.tasks.trainer.frozen_statistics import freeze_statistics
@@ -71,7 +72,6 @@ LARGE_RECORD = 2048
 CLIP_NORM = 1 - 2**-10
 """The L2 norm to which gradients are clipped: 1, minus a margin for rounding errors."""
 
-_BUILT_IN = ("fl.tasks.builtin.", "fl.tasks.base")
 
 MIN_CLIP = 1e-9
 """The smallest allowed ``clip``. Below it, squares underflow in float32 and norms would be underestimated."""
@@ -108,7 +108,7 @@ class Records:
             TaskError: If there are no training records, or the task's patients do not match ``protects``.
         """
         task.check_private()
-        patients = task.patients(site, part)
+        patients = seeds.identifiers(task.patients, site, part)
         check_unit(protects, has_patients=patients is not None)
         dataset = _as_records(task, loaders.read(task, site, part))
         number = batches.count(dataset, f"site {site.id}", part) if part == "training" else len(dataset)
@@ -117,7 +117,10 @@ class Records:
             return cls(dataset, np.arange(number) if rows is None else np.unique(rows, return_inverse=True)[1])
         if np.shape(patients) != (number,):
             raise TaskError(f"the task's patients method must return one patient for each {part} example", public=True)
-        if part == "evaluation" and np.isin(patients, np.asarray(task.patients(site, "training"))).any():
+        if (
+            part == "evaluation"
+            and np.isin(patients, np.asarray(seeds.identifiers(task.patients, site, "training"))).any()
+        ):
             raise TaskError(
                 "a patient has examples for training and for evaluation, and would count twice",
                 hint="divide them with fl.tasks.shards.divide(…, groups=…)",
@@ -152,6 +155,7 @@ def check_task(task: Task, table: Mapping[str, Any], protects: str, metrics: Col
     Raises:
         TaskError: Naming the layer or the option.
     """
+    _opt_in.check_private(_opt_in.methods_of(task))
     if protects != "site":
         task.check_private()
         loaders.check_private(task)
@@ -171,9 +175,8 @@ def _rehearse(task: Task, site: Site, protects: str) -> None:
     Raises:
         TaskError: With the reason.
     """
-    is_built_in = all(
-        getattr(it, "__module__", "").startswith(_BUILT_IN) for it in (task.model, task.loss, task.train_data)
-    )
+    _opt_in.check_private(_opt_in.methods_of(task))
+    is_built_in = all(code.is_built_in(it) for it in (task.model, task.loss, task.train_data))
     with use_site(site), _dry_run.unreported(), deterministic(0, torch.device("cpu"), cpu_threads=1):
         model = _dry_run.build(task)
         freeze_statistics(model, lambda name, tensor: task.role(name, tensor) == "frozen")
@@ -462,7 +465,7 @@ def _warn_if_no_accuracy(task: Task, site: Site, records: Records, training: Tra
     ):
         dataset = records.dataset if len(records) else _as_records(task, loaders.read(task, site))
         inputs, targets = batches.blank(next(batches.batches(loaders.head(dataset), 1)))
-        if task.model.__module__.startswith(_BUILT_IN) and not overrides(task, "loss"):
+        if code.is_built_in(task.model) and not overrides(task, "loss"):
             return  # a classifier
         if "accuracy" not in _loss_and_default_metrics(task, task.model().eval(), inputs, targets):
             data_warnings.warn(data_warnings._NO_ACCURACY, public=data_warnings._NO_ACCURACY)
@@ -470,15 +473,13 @@ def _warn_if_no_accuracy(task: Task, site: Site, records: Records, training: Tra
 
 def _loss_and_default_metrics(task: Task, model: nn.Module, inputs: Any, targets: Any) -> dict[str, Tensor]:
     """Measure the outputs that the loss computed, because only the loss may know how to call the model."""
-    outputs: list[Any] = []
-    with model.register_forward_hook(lambda module, arguments, output: outputs.append(output)):
-        loss = task.loss(model, inputs, targets)
-    if not outputs:  # the loss called only submodules
+    loss, outputs = loss_and_outputs(task.loss, model, inputs, targets)
+    if outputs is None:
         with contextlib.suppress(NotImplementedError, TypeError):
-            outputs.append(structure.call_model(model, inputs))
-    if not outputs:
+            outputs = structure.call_model(model, inputs)
+    if outputs is None:
         return {"loss": loss}
-    return {"loss": loss, **_default_metrics(task, outputs[-1], targets), **task.record_metrics(outputs[-1], targets)}
+    return {"loss": loss, **_default_metrics(task, outputs, targets), **task.record_metrics(outputs, targets)}
 
 
 def _sum_metrics(
@@ -688,7 +689,8 @@ def _prepared(
         check_model(task, model, dataset)
         # Reseed, so that later randomness does not depend on how the model was built. A failed GPU cannot be seeded.
         (torch.default_generator if device.type == "cpu" else torch).manual_seed(seed)
-        yield model.to(device), device
+        with seeds.own_generators([*loaders.augmenting(dataset), model], seed):
+            yield model.to(device), device
 
 
 def check_model(task: Task | Loss, model: nn.Module, dataset: Dataset[Any]) -> None:

@@ -37,7 +37,7 @@ def prefetch(dataset: Dataset[Any], index_batches: Sequence[Tensor], *, pin_memo
 
     if not index_batches:
         return
-    if not isinstance(dataset, TensorDataset):
+    if type(dataset) is not TensorDataset:
         iter(DataLoader(dataset))  # draws one seed from the global generator, as an epoch on a CPU does
     is_grad_enabled = torch.is_grad_enabled()
 

@@ -194,8 +194,8 @@ def test_a_module_without_forward_needs_no_declaration():
 def test_unused_settings_and_methods_are_named():
     with data_warnings.collect() as found:
         federated(task_of(module(train_dataloader=lambda _: LOADER)), training=TrainingConfig(learning_rate=0.3))
-    assert "train_dataloader" in found[0].public
-    assert "learning_rate has no effect" in found[1].public
+    assert "train_dataloader" in found[-2].public
+    assert "learning_rate has no effect" in found[-1].public
 
 
 def simulated(directory, model, overrides, **functions):

@@ -95,14 +95,14 @@ def test_extra_state_that_is_not_a_tensor_is_not_sent():
     assert list(initialise(task_of(lambda: versioned(5, 2)), protects="record").arrays) == ["weight"]
 
 
-def test_a_random_integer_buffer_gives_a_warning():
+def test_an_integer_buffer_that_no_seed_controls_gives_a_warning():
     def model():
-        (made := nn.Embedding(5, 2)).register_buffer("order", torch.randperm(20))
+        (made := nn.Embedding(5, 2)).register_buffer("order", torch.tensor(np.random.default_rng().permutation(20)))
         return made
 
     reply = initialise(task_of(model))
     assert list(reply.arrays) == ["weight"]
-    assert "order is random" in reply.warnings[0]
+    assert "order is not sent, and differs" in reply.warnings[0]
 
 
 def test_a_site_refuses_to_initialise_a_private_run_whose_gradients_it_cannot_compute():

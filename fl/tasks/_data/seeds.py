@@ -1,0 +1,157 @@
+"""Seeds the random generators that a task's code uses: the global ones, and those that its objects hold."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import logging
+import random
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, TypeVar
+
+import numpy as np
+
+from fl import seeding
+from fl.tasks._data import code
+from fl.tasks.site import Site
+from fl.tasks.trainer.determinism import _one_at_a_time
+
+T = TypeVar("T")
+
+MAX_OBJECTS = 20_000
+"""The search for generators visits this many objects, the nearest first."""
+
+MAX_ITEMS = 64
+"""A longer container is searched only if it holds datasets, transforms or generators."""
+
+
+@contextlib.contextmanager
+def seeded(seed: int, replaced: Mapping[str, int] | None = None) -> Iterator[set[str]]:
+    """Seed the global generators of Python, NumPy and, if it is imported, torch. Restore them afterwards.
+
+    Args:
+        seed: The seed of each generator.
+        replaced: Other seeds, by library.
+
+    Yields:
+        A set that receives, on exit, the libraries whose generators the enclosed code has used.
+    """
+    generators: dict[str, Any] = {"random": random, "numpy.random": np.random}
+    if torch := sys.modules.get("torch"):
+        generators["torch"] = torch.default_generator
+    used: set[str] = set()
+    with _one_at_a_time, _restored(generators.values()):
+        for library, generator in generators.items():
+            _seed(generator, (replaced or {}).get(library, seed))
+        before = {library: _comparable(generator) for library, generator in generators.items()}
+        yield used
+        used.update(library for library, generator in generators.items() if _comparable(generator) != before[library])
+
+
+def reading(site: Site, replaced: Mapping[str, int] | None = None) -> contextlib.AbstractContextManager[set[str]]:
+    """As ``seeded``, for a task's methods that read a site's data. No request or run file changes the seed."""
+    return seeded(seeding.derive(site.secret, "reading", site.id), replaced)
+
+
+def identifiers(method: Callable[[Site, Any], T], site: Site, part: str) -> T:
+    """Call a task's ``patients``, ``person_ids`` or ``source_rows`` such that a random split matches the readers'."""
+    with reading(site):
+        return method(site, part)
+
+
+@contextlib.contextmanager
+def own_generators(holders: Iterable[Any], seed: int) -> Iterator[None]:
+    """Reseed the generators of datasets, transforms and layers, which start from the same state in each round.
+
+    Generators with equal states stay equal, as those for an image and its mask must. All are restored afterwards.
+    """
+    generators = list(_find_generators(holders))
+    numbers: dict[Any, int] = {}
+    groups = [numbers.setdefault(_comparable(generator), len(numbers)) for generator in generators]
+    with _restored(generators):
+        for generator, group in zip(generators, groups, strict=True):
+            _seed(generator, seeding.derive(seed, "own generator", group))
+        yield
+
+
+def _find_generators(holders: Iterable[Any]) -> Iterator[Any]:
+    import torch
+
+    kinds = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+    leaves = (torch.Tensor, np.ndarray, str, int, float, type(None), type(sys), logging.Logger, random.SystemRandom)
+    waiting = list(holders)
+    seen = {id(torch.default_generator), id(np.random.mtrand._rand), id(vars(random)["_inst"])}
+    for value in waiting:
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+        if isinstance(value, kinds):
+            yield value
+        elif len(waiting) < MAX_OBJECTS:
+            waiting += [
+                part for part in _parts(value, (*kinds, torch.utils.data.Dataset)) if not isinstance(part, leaves)
+            ]
+
+
+def _parts(value: Any, searched: tuple[type, ...]) -> Iterable[Any]:
+    """Return the objects that a value refers to. Of a library's class, that is only its own generators, as in MONAI."""
+    if isinstance(value, dict | list | tuple):
+        items = value.values() if isinstance(value, dict) else value
+        first = next(iter(items), None)
+        return items if len(items) <= MAX_ITEMS or callable(first) or isinstance(first, searched) else ()
+    if isinstance(value, type):
+        is_custom = code._is_custom(value.__module__)
+        members = [member for member in vars(value).values() if is_custom or isinstance(member, searched)]
+        return [*members, *value.__bases__]
+    if inspect.isfunction(value):
+        return code.referenced(value) if code._is_custom(value.__module__) else ()
+    if inspect.ismethod(value):
+        return value.__func__, value.__self__
+    if isinstance(value, functools.partial):
+        return value.func, value.args, value.keywords
+    attributes = getattr(value, "__dict__", {}).values()
+    return [*(part for part in attributes if not isinstance(part, dict | set) or part), type(value)]
+
+
+@contextlib.contextmanager
+def _restored(generators: Iterable[Any]) -> Iterator[None]:
+    states = [(generator, _state(generator)) for generator in generators]
+    try:
+        yield
+    finally:
+        for generator, state in states:
+            if isinstance(generator, np.random.Generator):
+                generator.bit_generator.state = state
+            elif hasattr(generator, "setstate"):
+                generator.setstate(state)
+            else:
+                generator.set_state(state)
+
+
+def _state(generator: Any) -> Any:
+    if isinstance(generator, np.random.Generator):
+        return generator.bit_generator.state
+    return generator.getstate() if hasattr(generator, "getstate") else generator.get_state()
+
+
+def _comparable(generator: Any) -> Any:
+    """Return a generator's state as a hashable value."""
+    state = _state(generator)
+    if hasattr(generator, "getstate"):
+        return state
+    if isinstance(state, tuple):
+        return state[1].tobytes(), *state[2:]
+    return repr(state) if isinstance(state, dict) else state.numpy().tobytes()
+
+
+def _seed(generator: Any, seed: int) -> None:
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(seed).state
+    elif hasattr(generator, "manual_seed"):
+        generator.manual_seed(seed)
+    elif hasattr(generator, "setstate"):
+        generator.seed(seed)
+    else:
+        generator.seed(seed % 2**32)

@@ -1,0 +1,123 @@
+"""Reads a round's training set, and compares it with the site's evaluation set.
+
+Both are read under the site's stable seed, so that a random split is the same in every request. A generator that only
+the training set's reader uses cannot have made the split. It gets the round's seed, because a task may resample on
+purpose. Under differential privacy, the stable seed always applies, and nothing is compared.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import hashlib
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from fl.data import data_warnings
+from fl.tasks import fingerprints
+from fl.tasks._data import code, loaders, seeds, structure
+from fl.tasks.site import Site
+from fl.tasks.trainer._dry_run import unreported
+
+MAX_HELD_EXAMPLES = 50_000
+MAX_LOADED_EXAMPLES = 64
+MAX_BYTES = 64 << 20
+"""The comparison uses so many of a set's first examples: of a list or ``TensorDataset``, of others, and bytes."""
+
+RESAMPLED = (
+    "train_data draws random numbers, so each round has another training set; "
+    "give it its own generator, seeded with a constant, or with site.round to resample on purpose"
+)
+OVERLAP = (
+    "the evaluation set contains training examples, so its metrics are too good; "
+    "split the data with fl.divide or a seeded generator"
+)
+
+
+def read(task: Any, site: Site, round_seed: int) -> Any:
+    """Return a site's training set for one round. The first round also warns of examples that are in both sets."""
+    training, used = loaders.read_seeded(task, site, "training")
+    is_first = site.round <= 1
+    if not (_is_checked(task, site) and (used or is_first)):
+        return training
+    evaluation, used_by_both = _evaluation_set(task, site)
+    if used & used_by_both and _start_alike(training, evaluation):  # two draws from one seed, and not a split
+        used_by_both = set()
+    if resampling := used - used_by_both:
+        stable_inputs = sorted(_inputs(training)) if is_first else []
+        del training
+        training, _ = loaders.read_seeded(task, site, "training", dict.fromkeys(resampling, round_seed))
+        if is_first and sorted(_inputs(training)) != stable_inputs:
+            data_warnings.warn(RESAMPLED, public=RESAMPLED)
+    if is_first and _overlaps(training, evaluation):
+        data_warnings.warn(OVERLAP, public=OVERLAP)
+    return training
+
+
+def _is_checked(task: Any, site: Site) -> bool:
+    is_built_in = code.is_built_in(task.train_data) and code.is_built_in(task.evaluation_data)
+    return not (site.secret or is_built_in)
+
+
+def _evaluation_set(task: Any, site: Site) -> tuple[Any, set[str]]:
+    with unreported(), contextlib.suppress(Exception):  # an evaluation reports it, and a run may have none
+        return loaders.read_seeded(task, site, "evaluation")
+    return (), set()
+
+
+def _selection(data: Any) -> tuple[Any, Sequence[int]]:
+    """Return the dataset below samplers and subsets, and the indices that they select."""
+    from torch.utils.data import Subset
+
+    rows: Sequence[int] = range(len(data))
+    while type(data) in (Subset, loaders.Batched):
+        rows = np.asarray(data.indices if type(data) is Subset else data.rows, np.int64)[rows].tolist()
+        data = data.dataset
+    return data, rows
+
+
+def _inputs(data: Any, *, seed: int = 0, leading: int | None = None) -> list[bytes]:
+    """Digest the inputs of the ``leading`` examples, or else of those that come first in the underlying dataset."""
+    import torch
+
+    digests: list[bytes] = []
+    with unreported(), seeds.seeded(seed), contextlib.suppress(Exception):  # training reports an invalid example
+        dataset, rows = _selection(data)
+        if isinstance(dataset, loaders._Stream):  # it may be readable only once
+            return []
+        is_held = type(dataset) in (list, torch.utils.data.TensorDataset)
+        limit = MAX_HELD_EXAMPLES if is_held else MAX_LOADED_EXAMPLES
+        size_bytes = 0
+        with seeds.own_generators([dataset], seed):
+            for row in rows[:leading] if leading else sorted(rows)[:limit]:
+                content = b"".join(fingerprints._contents(structure.split(dataset[row])[0]))
+                digests.append(hashlib.sha256(content).digest())
+                size_bytes += len(content)
+                if size_bytes > MAX_BYTES:
+                    break
+    return digests
+
+
+def _start_alike(training: Any, evaluation: Any) -> bool:
+    first = _inputs(training, leading=4)
+    return len(set(first)) == 4 and first == _inputs(evaluation, seed=1, leading=4)
+
+
+def _overlaps(training: Any, evaluation: Any) -> bool:
+    """Whether more evaluation examples have a training example's inputs than chance explains."""
+    evaluated = _inputs(evaluation, seed=1)
+    trained = collections.Counter(_inputs(training))
+    if len(evaluated) < 3 or not trained:  # one graph can hold both sets
+        return False
+    dataset, training_rows = _selection(training)
+    other_dataset, evaluation_rows = _selection(evaluation)
+    if dataset is other_dataset and not set(training_rows).isdisjoint(evaluation_rows):
+        return True
+    # Distinct records can be equal. The share of repeated training examples estimates how often (Good and Turing).
+    chance = sum(count for count in trained.values() if count > 1) / trained.total()
+    expected = chance * len(evaluated)
+    variance = expected * (1 - chance) * (1 + 2 * len(evaluated) / trained.total())
+    return sum(digest in trained for digest in evaluated) > expected + 4 * math.sqrt(variance) + 2

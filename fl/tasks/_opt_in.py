@@ -1,0 +1,111 @@
+"""The methods that a task opts in to with a class keyword: ``evaluate`` and ``site_weight``.
+
+``Task`` does not define them, because a task may have a helper or an option with one of these names.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from fl.data import data_warnings
+from fl.errors import TaskError
+from fl.metrics import pooled
+from fl.tasks.site import _current
+
+ARGUMENTS = {"evaluate": ("model", "data"), "site_weight": ("data",)}
+
+MAX_WEIGHT = 10**9
+
+
+def declare(cls: Any, method: str, *, is_used: bool) -> None:
+    """Record a class keyword, or raise a ``TaskError`` if the class lacks the method."""
+    if is_used:
+        arguments = ARGUMENTS[method]
+        is_plain = inspect.isfunction(inspect.getattr_static(cls, method, None))
+        try:
+            inspect.signature(getattr(cls, method)).bind(*(("self", *arguments) if is_plain else arguments))
+        except (AttributeError, TypeError) as err:
+            problem = f"the task {cls.__name__} has {method}=True, but no method {method}(self, {', '.join(arguments)})"
+            raise TaskError(problem, hint="define it, or remove the keyword", public=True) from err
+    setattr(cls, f"_uses_{method}", is_used)
+
+
+def uses(task: Any, method: str) -> bool:
+    """Whether a task, or the task that it wraps, has opted in to a method."""
+    return getattr(task, f"_uses_{method}", False)
+
+
+def methods_of(task: Any) -> tuple[str, ...]:
+    """Return the methods that a task has opted in to."""
+    return tuple(method for method in ARGUMENTS if uses(task, method))
+
+
+def check_private(methods: Sequence[str]) -> None:
+    """Refuse these methods under differential privacy, with a ``TaskError``."""
+    if methods:
+        raise TaskError(
+            f"[privacy] cannot use the task's {methods[0]} method, because one record's effect on it has no bound",
+            hint="leave the method out; a private run measures each record with loss and record_metrics",
+            public=True,
+        )
+
+
+def check_equal_time(methods: Sequence[str]) -> None:
+    """Refuse a stated weight where the centre would compute a site's number of batches from it."""
+    if "site_weight" in methods:
+        problem = 'round.work = "equal_time" needs each site\'s number of examples, but the task states a site_weight'
+        raise TaskError(problem, hint="leave one of them out, or add [secagg]", public=True)
+
+
+def weight(task: Any, data: Any) -> int | None:
+    """Return the weight that a task states for a site's training set, if it states any."""
+    if not uses(task, "site_weight"):
+        return None
+    stated = task.site_weight(data)
+    try:
+        number = float(stated)
+    except (TypeError, ValueError, RuntimeError):
+        number = math.nan
+    if not (1 <= number <= MAX_WEIGHT and number.is_integer()):
+        problem = f"the task's site_weight method did not return a whole number from 1 to {MAX_WEIGHT:,}"
+        raise TaskError(problem, hint="return a count, such as that of the training nodes", public=True)
+    return int(number)
+
+
+def evaluate(
+    task: Any, model: Any, data: Any, num_examples: int, names: Sequence[str]
+) -> tuple[dict[str, float], dict[str, float]]:
+    """Call a task's ``evaluate``. Return its means, and the sums of the metrics that ``names`` asks to pool."""
+    built_in = (*pooled.of_classes(names), *pooled.REGRESSION_METRICS)
+    means: dict[str, float] = {}
+    sums: dict[str, float] = {}
+    for name, (above, below) in _as_ratios(task.evaluate(model, data), num_examples).items():
+        if name in names and name not in built_in:
+            sums |= {f"{name}/above": above, f"{name}/below": below}
+            continue
+        if below:
+            means[name] = above / below
+        if below != num_examples and name not in names and _current.get():
+            is_reserved = name in (*pooled.MEAN_METRICS, *pooled.CLASSIFICATION_METRICS, *pooled.REGRESSION_METRICS)
+            fix = "return it under a name that is not built in, and list that" if is_reserved else "list it"
+            warning = f"the metric {name} is a mean of sites; to pool its sums, {fix} in evaluation.metrics"
+            data_warnings.warn(warning, public=warning)
+    return means, sums
+
+
+def _as_ratios(returned: Mapping[str, Any], num_examples: int) -> dict[str, tuple[float, float]]:
+    ratios = {}
+    try:
+        for name, value in returned.items():
+            above, below = value if isinstance(value, tuple | list) else (float(value) * num_examples, num_examples)
+            ratios[str(name)] = float(above), float(below)
+    except (AttributeError, TypeError, ValueError, RuntimeError) as err:
+        raise TaskError(
+            "the task's evaluate method did not return a mapping from names to means or to pairs of sums",
+            hint='end it with return {"loss": loss, "dice": (numerator, denominator)}',
+            public=True,
+        ) from err
+    return ratios

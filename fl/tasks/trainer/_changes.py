@@ -1,0 +1,77 @@
+"""Compares a model before and after a local training, to find what the update would lose."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from fl.arrays import Arrays
+from fl.data import data_warnings
+from fl.errors import TaskError
+from fl.system._formatting import join_names
+from fl.tasks._data import code
+from fl.tasks.base import Task
+from fl.tasks.frozen import local_names
+from fl.tasks.trainer import _unsent, parameters
+
+if TYPE_CHECKING:
+    from torch import nn
+
+NO_CHANGE = (
+    "training changed no parameter, so the update is zero; check the learning rate, and that the optimiser and fit "
+    "train the model that they are given, and not a copy"
+)
+
+
+@contextlib.contextmanager
+def checked(task: Task, model: nn.Module, arrays: Arrays) -> Iterator[None]:
+    """Enclose a training. Remove the wrappers that it puts around layers, and warn of changes that are not sent.
+
+    Raises:
+        TaskError: If it renames a trained tensor in another way, or changes a frozen one.
+    """
+    children = [(parent, *pair) for parent in model.modules() for pair in parent._modules.items()]
+    before = parameters._tensors(model)
+    unsent = {} if code.is_built_in(task.model) else _unsent.digests(model)
+    with parameters.check_base_unchanged(model, arrays):
+        yield
+        known = set(map(id, before.values()))
+        lost = [name for name, it in model.named_parameters() if id(it) not in known and name not in before]
+        for parent, name, child in children:
+            current = parent._modules.get(name)
+            if current is not None and current is not child and child in current.modules():
+                parent._modules[name] = child  # as after torch.compile or DataParallel
+        after = parameters._tensors(model)
+        if renamed := [name for name in before if name not in after]:
+            raise TaskError(
+                f"training renamed or removed {join_names(renamed)}, so the trained values cannot be sent",
+                hint="prune, parametrise and replace layers in model(), or end with prune.remove or its equivalent",
+                public=True,
+            )
+    if lost:
+        _warn(f"training added {join_names(lost)} to the model, which is not sent; create all layers in model()")
+    if unsent and (changed := _changed(model, unsent, arrays)):
+        _warn(
+            f"training changed {join_names(changed)}, which is not sent, and is reset in each round and in the final "
+            "model; keep such state in a floating-point buffer, with register_buffer"
+        )
+
+
+def _changed(model: nn.Module, before: dict[str, tuple[tuple[int, ...] | None, bytes]], arrays: Arrays) -> list[str]:
+    """Return the unsent tensors with new values. One with a new shape is a cache, and a local layer keeps its own."""
+    kept = parameters.snapshot(model, local_names(arrays))
+    after = _unsent.digests(model)
+    candidates = [name for name in before if name in after and name not in kept]
+    return [name for name in candidates if after[name][0] == before[name][0] and after[name] != before[name]]
+
+
+def warn_if_zero(model: nn.Module, update: Arrays) -> None:
+    """Warn if no parameter has changed. Buffers do not count, because they change without an optimiser."""
+    names = [name for name, _ in model.named_parameters() if name in update] or list(update)
+    if not any(update[name].any() for name in names):
+        _warn(NO_CHANGE)
+
+
+def _warn(message: str) -> None:
+    data_warnings.warn(message, public=message)

@@ -1,0 +1,182 @@
+"""Calls a task's own ``metrics``, and computes those that are not means over examples on the whole set.
+
+The outputs and targets are kept, up to a limit. A metric is a mean if its value on some joined batches is the weighted
+mean of its values on each. Only the others, such as AUROC or F1, are computed again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+import operator
+import warnings
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from fl.data import data_warnings
+from fl.errors import TaskError
+from fl.metrics import weighted_mean
+from fl.tasks.site import _current
+from fl.tasks.trainer import batches, memory
+
+MAX_KEPT_VALUES = 1 << 24
+NUM_PROBED_BATCHES = 8
+
+POOLING_HINT = "for the pooled value, use evaluation.metrics, or return sums from ratio_metrics or an evaluate method"
+
+Metrics = Callable[[Any, Any], Mapping[str, Any]]
+
+
+class OnEitherDevice:
+    """A function of outputs and targets that gets copies on the CPU once it has failed on another device."""
+
+    def __init__(self, function: Metrics, device_type: str) -> None:
+        self._function = function
+        self._is_on_cpu = device_type == "cpu"
+        self._needs_cpu = False
+
+    def __call__(self, outputs: Any, targets: Any) -> Mapping[str, Any]:
+        """Call the function."""
+        if not self._needs_cpu:
+            try:
+                return self._function(outputs, targets)
+            except (RuntimeError, TypeError, ValueError):
+                if self._is_on_cpu:
+                    raise
+        values = self._function(*batches._map_only_tensors((outputs, targets), lambda tensor: tensor.cpu()))
+        self._needs_cpu = True
+        return values
+
+
+@dataclasses.dataclass(frozen=True)
+class Examples:
+    """The outputs and targets of some examples."""
+
+    count: int
+    pair: Any
+
+
+class CustomMetrics:
+    """The metrics of one epoch or evaluation.
+
+    Args:
+        function: The task's ``metrics``.
+        pooled: The names in ``evaluation.metrics``, whose pooled values replace these.
+    """
+
+    def __init__(self, function: Metrics, pooled: Collection[str]) -> None:
+        self._function = function
+        self._pooled = pooled
+        self._kept: list[Examples] = []
+        self._num_values = 0
+        self._error: Exception | None = None
+
+    def of_batch(self, outputs: Any, targets: Any) -> Mapping[str, Any]:
+        """Return a batch's metrics; none if they are undefined on it, as a C-index is without an event."""
+        try:
+            return self._function(outputs, targets)
+        except (ValueError, ArithmeticError, RuntimeError, IndexError, AssertionError) as err:
+            if isinstance(err, TaskError) or memory.is_out_of_memory(err):
+                raise
+            self._error = err
+            return {}
+
+    def keep(self, examples: Examples) -> None:
+        """Keep a measured batch. It is copied, because it may be a view of a large or reused tensor."""
+        if self._num_values <= MAX_KEPT_VALUES:
+            self._num_values += sum(math.prod(getattr(leaf, "shape", ())) for leaf in batches._leaves(examples.pair))
+        if self._num_values <= MAX_KEPT_VALUES or not self._kept:
+            pair = batches._map_only_tensors(examples.pair, lambda tensor: tensor.clone())
+            self._kept.append(Examples(examples.count, pair))
+
+    def corrections(self, by_batch: Sequence[Mapping[str, float]], *, is_training: bool) -> dict[str, float]:
+        """Return the whole set's value of each metric that is not a mean, given the values of all batches."""
+        if not by_batch:
+            return {}
+        names = {name for values in by_batch for name in values} - {"loss"}
+        suspects = {name for name in names if any(name not in values for values in by_batch)}
+        with warnings.catch_warnings(action="ignore"), contextlib.suppress(Exception):  # it may need a whole batch
+            suspects |= self._not_means(by_batch, names)
+        if not (suspects or self._error):
+            return {}
+        whole = self._of_whole_set(len(by_batch))
+        if whole is None and self._error and not names:
+            if not (is_training and isinstance(self._error, ValueError | ArithmeticError)):
+                raise self._error
+            warning = f"training reports only its loss, because the task's metrics raise {type(self._error).__name__}"
+            data_warnings.warn(f"{warning}: {self._error}", public=warning)
+            return {}
+        if self._error:  # one failing metric takes the others of its batch with it
+            self._warn(
+                f"the metrics ({', '.join(sorted(whole or names))}) fail on some batches", is_whole=whole is not None
+            )
+            return whole or {}
+        for name in sorted(suspects.difference(self._pooled)):
+            self._warn(f"the metric {name} is not a mean over examples", is_whole=whole is not None)
+        return {name: value for name, value in (whole or {}).items() if name in suspects}
+
+    def _not_means(self, by_batch: Sequence[Mapping[str, float]], names: Collection[str]) -> set[str]:
+        """Probe evenly spaced batches, and those in which a metric is extreme or undefined."""
+        places = set(range(0, len(self._kept), math.ceil(len(self._kept) / NUM_PROBED_BATCHES)))
+        for name in names:
+            values = np.array([batch.get(name, math.nan) for batch in by_batch[: len(self._kept)]])
+            places |= {int(values.argmin()), int(np.nan_to_num(values, nan=-math.inf).argmax())}
+        parts = [self._kept[place] for place in sorted(places)]
+        joined = _join(parts)
+        if joined is None or len(parts) == 1:
+            joined = parts[0]
+            parts = halves(joined)
+        together = self._values(joined)
+        apart = weighted_mean((part.count, self._values(part)) for part in parts)
+        defined = [name for name in apart if math.isfinite(together[name])]
+        return {name for name in defined if not math.isclose(together[name], apart[name], rel_tol=1e-4, abs_tol=1e-6)}
+
+    def _of_whole_set(self, num_batches: int) -> dict[str, float] | None:
+        with contextlib.suppress(Exception):  # it is undefined, or needs too much memory
+            if len(self._kept) == num_batches and (whole := _join(self._kept)):
+                return self._values(whole)
+        return None
+
+    def _values(self, examples: Examples) -> dict[str, float]:
+        return {name: float(value) for name, value in self._function(*examples.pair).items() if name != "loss"}
+
+    def _warn(self, cause: str, *, is_whole: bool) -> None:
+        if is_whole and _current.get() is None:  # the centre's value is exact
+            return
+        effect = "a mean of sites, each on its whole set" if is_whole else "a mean of batches, which cannot be joined"
+        warning = f"{cause}, so the reported value is {effect}; {POOLING_HINT}"
+        data_warnings.warn(warning, public=warning)
+
+
+def halves(examples: Examples) -> list[Examples]:
+    """Return both halves of a batch; nothing unless it has several examples, and each tensor has a row for each."""
+    shapes = {tuple(getattr(leaf, "shape", ()))[:1] for leaf in batches._leaves(examples.pair)}
+    if examples.count < 2 or shapes != {(examples.count,)}:
+        return []
+    middle = examples.count // 2
+    parts = (slice(0, middle), slice(middle, examples.count))
+    return [Examples(it.stop - it.start, batches.map_tensors(examples.pair, operator.itemgetter(it))) for it in parts]
+
+
+def _join(parts: Sequence[Examples]) -> Examples | None:
+    """Concatenate batches along their first axis; ``None`` if their shapes do not allow that."""
+    import torch
+
+    joined: list[Any] = []
+    counts = [part.count for part in parts]
+    for leaves in zip(*(batches._leaves(part.pair) for part in parts), strict=True):
+        if not getattr(leaves[0], "ndim", 0) and not isinstance(leaves[0], list | tuple):
+            joined.append(None)  # such as the loss among a model's outputs
+        elif list(map(len, leaves)) != counts:
+            return None
+        elif not torch.is_tensor(leaves[0]):
+            joined.append([item for leaf in leaves for item in leaf])
+        elif len({leaf.shape[1:] for leaf in leaves}) > 1:
+            return None
+        else:
+            joined.append(torch.cat(leaves))
+    remaining = iter(joined)
+    return Examples(sum(counts), batches.map_tensors(parts[0].pair, lambda _: next(remaining)))

@@ -1,0 +1,140 @@
+"""Measures a model on a dataset: with the task's ``evaluate``, a module's ``validation_step``, or batch by batch."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import math
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from fl import disclosure
+from fl.data import data_warnings
+from fl.tasks import _opt_in
+from fl.tasks._data import code, dtypes, loaders
+from fl.tasks.base import Task, _uses_training_step, has_fit
+from fl.tasks.trainer import _lightning, _own_loss, batches, memory
+from fl.tasks.trainer.measurements import LossAndMetrics, Measurement
+from fl.tasks.training import TrainingConfig
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+SUMMED_LOSS = (
+    "the loss is a sum over a batch, so its reported value depends on the batch size, and so do gradients from "
+    'micro-batches or several GPUs; use reduction="mean", or report sums with evaluation.metrics'
+)
+
+Measured = tuple[dict[str, float], dict[str, float]]
+"""Means over the examples, and the sums for ``evaluation.metrics``."""
+
+
+class Evaluation:
+    """One evaluation of a model that is on its device, without gradients. ``epoch`` opens the dataset's batches."""
+
+    def __init__(
+        self, task: Task, model: nn.Module, training: TrainingConfig, device: torch.device, epoch: Callable[[], Any]
+    ) -> None:
+        self._task = task
+        self._model = model
+        self._training = training
+        self._device = device
+        self._epoch = epoch
+        self._convert = dtypes.Converter(model)
+        self._micro_batches = memory.MicroBatches(training.batch_size, device)
+
+    def run(self, dataset: Any) -> Measured:
+        """Measure the dataset. The built-in loop adds any of ``evaluation.metrics`` that ``evaluate`` does not."""
+        names = self._training.metrics or ()
+        if not _opt_in.uses(self._task, "evaluate"):
+            return self._built_in(names)
+        means, sums = _opt_in.evaluate(self._task, self._model.eval(), loaders.source_of(dataset), len(dataset), names)
+        if missing := [name for name in names if f"{name}/above" not in sums]:
+            sums |= self._built_in(missing)[1]
+        return means, sums
+
+    def _built_in(self, names: Sequence[str]) -> Measured:
+        if not _uses_training_step(self._task, self._model):
+            return self._with_loss(self._task.loss, names)
+        try:
+            return self._with_steps(names)
+        except Exception as err:  # a module that is written for the Trainer in fit may need anything of it
+            if not has_fit(self._task):
+                raise
+            warning = (
+                "the LightningModule is evaluated with cross entropy, because its steps fail without a Trainer; "
+                f"give the task an evaluate method ({disclosure.redact_error(err)})"
+            )
+            data_warnings.warn(warning, public=warning)
+        return self._with_loss(_own_loss.default_loss, names)
+
+    def _measured(self, names: Sequence[str]) -> LossAndMetrics:
+        precision = "bfloat16" if self._training.precision == "bfloat16" else "float32"
+        return LossAndMetrics(self._task, self._model.eval(), self._device, precision, names=names)
+
+    def _with_steps(self, names: Sequence[str]) -> Measured:
+        measured = self._measured(names)
+        steps = _lightning.Steps(self._task, self._model, self._training, self._device, measured)
+        with self._epoch() as loader:
+            steps.validate(loader)
+        means, sums = measured.result()
+        return means | steps.logged, sums
+
+    def _with_loss(self, function: Callable[..., Any], names: Sequence[str]) -> Measured:
+        measured = self._measured(names)
+
+        def loss(batch: Any, start: int, stop: int) -> Any:
+            part = batches.to(self._convert(batches.slice_batch(batch, start, stop)), self._device)
+            return measured.loss(part, compute=lambda: function(self._model, *part))
+
+        def measure(batch: Any) -> list[Measurement]:
+            pieces: list[Measurement] = []
+
+            def piece(start: int, stop: int) -> None:
+                loss(batch, start, stop)
+                pieces.append(measured.measure(stop - start))
+
+            self._convert.attempt(lambda: self._micro_batches.run(batches.size(batch), start=pieces.clear, piece=piece))
+            return pieces
+
+        first = None
+        with self._epoch() as loader:
+            for batch in loader:
+                first = first or batch
+                measured.record(measure(batch))
+        result = measured.result()
+        count = min(batches.size(first), self._micro_batches.size)
+        if _mentions_sum(self._task, self._model) and _is_sum(functools.partial(loss, first), count):
+            data_warnings.warn(SUMMED_LOSS, public=SUMMED_LOSS)
+        return result
+
+
+def _mentions_sum(task: Task, model: nn.Module) -> bool:
+    """Whether the code of a custom loss, or of its task or model, has a sum. Only then is the loss probed."""
+    if code.is_built_in(task.loss):
+        return False
+    owner = type(getattr(task.loss, "__self__", task))
+    values = [getattr(owner, name, None) for name in dir(owner) if not name.startswith("__")]
+    for function in filter(inspect.isfunction, code.definitions([owner, type(model), *map(type, values)])):
+        if "sum" in (*code.names_in(function.__code__), *function.__code__.co_consts):
+            return True
+        values += code.referenced(function)
+    settings = [it.keywords if isinstance(it, functools.partial) else getattr(it, "__dict__", {}) for it in values]
+    return any(str(it.get("reduction")) == "sum" for it in settings)
+
+
+def _is_sum(loss: Callable[[int, int], Any], count: int) -> bool:
+    """Whether a batch's loss is about the sum of its halves' losses. Any weighted mean would lie between them."""
+    if count < 2:
+        return False
+    with contextlib.suppress(Exception):  # a loss that needs its whole batch may raise anything
+        for _ in range(3):  # a random loss can look like a sum once
+            first = abs(float(loss(0, count // 2)))
+            last = abs(float(loss(count // 2, count)))
+            whole = abs(float(loss(0, count)))
+            if not (whole > 1.01 * max(first, last) and math.isclose(whole, first + last, rel_tol=0.05)):
+                return False
+        return True
+    return False

@@ -1,0 +1,84 @@
+"""The tensors of a model that are not sent: integer and non-persistent buffers, and plain attributes.
+
+They have the values that ``Task.model`` gives them, in every request. A model without a frozen base does not record its
+run's seed, so every process builds it from ``MODEL_SEED``. A model whose unsent tensors are random also starts from
+that seed, because its other tensors may be computed from them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fl import seeding
+from fl.data import data_warnings
+from fl.tasks import fingerprints
+from fl.tasks._data import code
+from fl.tasks.base import Task
+from fl.tasks.trainer._dry_run import build
+from fl.tasks.trainer._own_loss import _derives_from
+from fl.tasks.trainer.determinism import deterministic
+from fl.tasks.trainer.device import choose
+
+if TYPE_CHECKING:
+    from torch import nn
+
+MODEL_SEED = seeding.derive(0, "unsent tensors")
+
+HARMLESS = ("num_batches_tracked", "_example_input_array")
+
+
+def initial_model(task: Task, run_seed: int) -> tuple[nn.Module, int]:
+    """Return the model with which a run starts, and the seed that it was built from."""
+
+    def build_from(seed: int) -> nn.Module:
+        with deterministic(seed, choose("cpu"), cpu_threads=1):
+            return build(task)
+
+    seed = seeding.derive(run_seed, "initial parameters")
+    model = build_from(seed)
+    first = {} if code.is_built_in(task.model) else digests(model)
+    if not first:
+        return model, seed
+    del model  # so that only one is in memory
+    fixed = digests(build_from(MODEL_SEED))
+    if fixed != first:
+        seed = MODEL_SEED
+    model = build_from(seed)
+    if name := next((name for name, digest in digests(model).items() if digest != fixed.get(name)), None):
+        warning = (
+            f"{name} is not sent, and differs each time that the model is built, so a model that depends on it is "
+            "wrong; draw it from a global or a seeded generator"
+        )
+        data_warnings.warn(warning, public=warning)
+    return model, seed
+
+
+def digests(model: nn.Module) -> dict[str, tuple[tuple[int, ...] | None, bytes]]:
+    """Return the shape and a digest of each unsent tensor or array. A container of them has no shape."""
+    found = {}
+    for path, module in model.named_modules():
+        if _derives_from(module, ("torchmetrics.",)):
+            continue
+        for name, value in {**vars(module), **module._buffers}.items():
+            if _is_unsent(module, name, value):
+                digest = hashlib.sha256()
+                for content in fingerprints._contents(value):
+                    digest.update(content)
+                found[f"{path}.{name}".removeprefix(".")] = getattr(value, "shape", None), digest.digest()
+    return found
+
+
+def _is_unsent(module: nn.Module, name: str, value: Any) -> bool:
+    import torch
+
+    if isinstance(value, list | tuple) and value:
+        value = value[0]
+    if name in HARMLESS or not isinstance(value, torch.Tensor | np.ndarray) or getattr(value, "is_meta", False):
+        return False
+    if name in module._buffers:
+        return name in module._non_persistent_buffers_set or not torch.as_tensor(value).is_floating_point()
+    is_derived = module._parameters.keys() & {f"{name}_orig", f"{name}_v"}  # by pruning or weight normalisation
+    return not (is_derived or name == "_flat_weights")
