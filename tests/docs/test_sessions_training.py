@@ -23,13 +23,12 @@ STUDY = "docs/tutorials/multi-site-study.md"
 OWN_ANALYSIS = "docs/how-to/federated-statistics.md#write-a-custom-analysis"
 OWN_MODEL = "docs/tutorials/bring-your-own-model.md"
 SCORE_ADAPTER = """
-import pandas, peft, torch, transformers
+import pandas, torch
 
 rows = pandas.read_csv(folder / "held_out.csv")
-base = transformers.AutoModelForSequenceClassification.from_pretrained(options["base"], num_labels=4)
 tokens = model.tokenizer(list(rows["text"]), truncation=True, max_length=20, padding=True, return_tensors="pt")
 labels = torch.tensor([task.classes.index(name) for name in rows["package"]])
-output = peft.PeftModel.from_pretrained(base, "adapter")(**tokens, labels=labels)
+output = classifier(**tokens, labels=labels)
 print((output.logits.argmax(1) == labels).float().mean().item(), output.loss.item())
 """
 """Continues the tutorial: prints the accuracy and loss that peft gives the saved adapter on the centre's data."""
@@ -167,7 +166,7 @@ def test_a_language_model_is_fine_tuned_as_the_tutorial_says(session):
         reported.extend(re.search(r"round 1: accuracy (\S+), loss (\S+) at the centre", printed).groups())
 
     session.follow(TEXT, without=[training], before={export: train_one_round})
-    printed = session.python(pages.fences(TEXT, "python")[0] + SCORE_ADAPTER).split()
+    printed = session.python("\n".join(pages.fences(TEXT, "python")) + SCORE_ADAPTER).split()
     assert list(map(float, printed[-2:])) == pytest.approx(list(map(float, reported)), abs=1e-3)
     session.prepare("fl sim run --dry-run examples/text/scenario.toml")
 
