@@ -17,6 +17,7 @@ from fl.errors import ConfigError, FLError, JournalError
 from fl.journal.event_log import EVENTS, load_state
 from fl.system import state_directory
 from fl.system.files import write_atomic
+from fl.tasks import _adapters
 from fl.tasks.fingerprints import CONTENT, MARKED, OLDER_RELEASE, STABLE, UNCHECKED
 
 HEADER = "fedfleet.split"
@@ -80,12 +81,14 @@ def of_model(path: str | Path | None) -> str | None:
     """Return the split method of a model file, if a path is given."""
     if not path:
         return None
+    _adapters.refuse_peft_folder(Path(path))
     with ArrayFile(Path(path)) as model:
         return method_of(model)
 
 
 def check_initial_model(path: str | Path) -> None:
-    """Refuse the model of an analysis as ``run.initial_model``, with a ``ConfigError``."""
+    """Refuse a PEFT adapter or the model of an analysis as ``run.initial_model``, with a ``ConfigError``."""
+    _adapters.refuse_peft_folder(Path(path))
     with ArrayFile(Path(path)) as model:
         if kind := model.metadata.get(ANALYSIS_HEADER):
             raise ConfigError(
