@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import unicodedata
 from typing import Any
 
 from fl.arrays import I64
-from fl.data.tables import Table, as_text
+from fl.data.tables import Table, as_text, json_records
+from fl.data.tables.concatenated import ConcatenatedTable
+
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 
 def normalise_text(value: Any) -> str:
@@ -21,9 +25,29 @@ def read_texts(table: Table, column: str, rows: I64) -> list[str]:
     Raises:
         TaskError: If a cell holds a list, an object or bytes, unless the table is lenient.
     """
-    values = table.texts(column).take(rows).to_pylist()
-    for row, value in zip(rows, values, strict=True):
-        if isinstance(value, list | dict | bytes):
-            what = f"holds a {type(value).__name__}"
-            table.reject(table.refused(column, int(row), what, "which is not text", "holds a value that is not text"))
-    return [normalise_text(None if isinstance(value, list | dict | bytes) else value) for value in values]
+    values = _read_cells(table, column, rows)
+    for at, value in enumerate(values):
+        # JSON can escape half of a surrogate pair, which tokenizers reject.
+        if isinstance(value, list | dict | bytes) or (isinstance(value, str) and _SURROGATE.search(value)):
+            what = "holds invalid Unicode" if isinstance(value, str) else f"holds a {type(value).__name__}"
+            public = "holds a value that is not text"
+            table.reject(table.refused(column, int(rows[at]), what, "which is not text", public))
+            values[at] = None
+    return [normalise_text(value) for value in values]
+
+
+def _read_cells(table: Table, column: str, rows: I64) -> list[Any]:
+    """Return the given rows of a column as Python values."""
+    if isinstance(table, ConcatenatedTable):  # its files may store a column in types that Arrow cannot combine
+        all_cells = [*table.first.texts(column).to_pylist(), *table.second.texts(column).to_pylist()]
+        cells = [all_cells[row] for row in rows]
+    else:
+        cells = table.texts(column).take(rows).to_pylist()
+    return [json_records.unwrap(_without_nulls(cell)) for cell in cells]
+
+
+def _without_nulls(value: Any) -> Any:
+    """Remove null fields, because an Arrow struct also has the fields of all other rows."""
+    if isinstance(value, dict):
+        return {key: _without_nulls(field) for key, field in value.items() if field is not None}
+    return [_without_nulls(item) for item in value] if isinstance(value, list) else value

@@ -10,12 +10,13 @@ from typing import Any
 from fl.data.tables.words import as_text, is_missing
 
 
-def to_arrow(cells: Sequence[Any], *, is_number: bool) -> Any:
+def to_arrow(cells: Sequence[Any], *, is_number: bool, is_text: bool = False) -> Any:
     """Convert cells to an Arrow array of their common type, or of strings if their types differ.
 
     Args:
         cells: The values; ``None``, NaN and the empty string are missing.
         is_number: Whether words such as ``n/a`` are missing too. In other columns, ``none`` may be a category.
+        is_text: Whether strings keep their surrounding whitespace.
     """
     import pyarrow as pa
 
@@ -34,6 +35,8 @@ def to_arrow(cells: Sequence[Any], *, is_number: bool) -> Any:
             datetime.datetime.combine(moment, midnight) if type(moment) is datetime.date else moment for moment in known
         ]
         return pa.array(times, pa.timestamp("us"))
+    if is_text:
+        return pa.array([cell if isinstance(cell, str) else as_text(cell) for cell in cells], pa.string())
     return pa.array([_unambiguous_text(cell) if is_number else as_text(cell) for cell in cells], pa.string())
 
 

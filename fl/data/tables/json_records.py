@@ -30,14 +30,21 @@ def read(path: Path, request: Request) -> Table:
     with path.open("rb") as file:
         is_array = file.read(4096).removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"[")
     nested = [column for column, rules in request.rules.items() if rules.is_nested]
+    has_texts = any(map(request._is_text, request.columns))
+    options = arrow.ReadOptions(block_size=1 << 24)  # a line has to fit into a block
     lines = None
     if not is_array:
         with contextlib.suppress(pa.ArrowInvalid):  # such as a column of numbers and texts
-            lines = arrow.read_json(path, arrow.ReadOptions(block_size=1 << 24))  # a line has to fit into a block
+            lines = arrow.read_json(path, options)
     if lines is not None and lines.num_rows > 1:
         places = header.locate(path, request.columns, lines.column_names)
         found = {name: lines.column(at) for name, at in places.items()}
-        if not any(pa.types.is_nested(found[name].type) for name in nested):
+        if not any(pa.types.is_nested(found[name].type) for name in (found if has_texts else nested)):
+            for name, at in places.items():
+                if request._is_text(name) and pa.types.is_timestamp(found[name].type):  # inferred from the strings
+                    schema = pa.schema({lines.column_names[at]: pa.string()})
+                    as_strings = arrow.ParseOptions(explicit_schema=schema, unexpected_field_behavior="ignore")
+                    found[name] = arrow.read_json(path, options, as_strings).column(0)
             return Table.of(path, found, request, ["JSON Lines"], usual=".")
     rows, form = read_rows(path, nested)
     names = list(dict.fromkeys(name for row in rows for name in row))
@@ -51,8 +58,15 @@ def read(path: Path, request: Request) -> Table:
             values = [None if isinstance(cell, list | dict) else cell for cell in values]
         if row := next((n for n, cell in enumerate(values, start=1) if isinstance(cell, list | dict)), None):
             what = f"column {column} holds a list or an object in row {row}"
-            raise TaskError(f"{path}: {what}", hint="export one value per column", public=what)
-        found[column] = cells.to_arrow(values, is_number=request.parses_as_number(column))
+            hint = "export one value per column"
+            public = what
+            if has_texts and any(rules.listed for rules in request.rules.values()):
+                hint += ": join the texts of a pair, and train one model for each of several labels"
+                public = f"{what}; {hint}"
+            raise TaskError(f"{path}: {what}", hint=hint, public=public)
+        found[column] = cells.to_arrow(
+            values, is_number=request.parses_as_number(column), is_text=request._is_text(column)
+        )
     return Table.of(path, found, request, [form], usual=".")
 
 

@@ -28,7 +28,10 @@ FORMATS = {
 def read(path: Path, request: Request) -> Table:
     """Read the requested columns of a file."""
     columns, note = read_cells(path, request)
-    found = {name: cells.to_arrow(values, is_number=request.parses_as_number(name)) for name, values in columns.items()}
+    found = {
+        name: cells.to_arrow(values, is_number=request.parses_as_number(name), is_text=request._is_text(name))
+        for name, values in columns.items()
+    }
     return Table.of(path, found, request, [note], usual=".")
 
 

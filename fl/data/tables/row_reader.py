@@ -105,11 +105,12 @@ class RowReader:
             indices, members = groups[kind, type(cell) is int and abs(cell) > 2**53]
             indices.append(index)
             members.append(cell)
+        is_text = column in self.rules and self.rules[column].is_text
         for (kind, _), (indices, members) in groups.items():
             if kind in (np.float16, np.float32):  # the type shows how a code or date was rounded
                 yield indices, pa.array(np.array(members, kind), mask=np.isnan(members))
             else:
-                yield indices, cells.to_arrow(members, is_number=False)
+                yield indices, cells.to_arrow(members, is_number=False, is_text=is_text)
 
 
 class _Column(Table):

@@ -17,7 +17,9 @@ def read(path: Path, request: Request) -> Table:
     """Read the requested columns of a workbook."""
     sheet, names, rows, titles = read_sheet(path, request)
     table = {
-        column: cells.to_arrow([row[place] for row in rows], is_number=request.parses_as_number(column))
+        column: cells.to_arrow(
+            [row[place] for row in rows], is_number=request.parses_as_number(column), is_text=request._is_text(column)
+        )
         for column, place in header.locate(path, request.columns, names).items()
     }
     left_out = [f"{titles} title row{'s' * (titles > 1)}"] if titles else []
