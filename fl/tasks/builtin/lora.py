@@ -1,4 +1,4 @@
-"""LoRA fine-tuning of a Hugging Face model for the task ``text``; the only module that uses peft.
+"""LoRA fine-tuning of a Hugging Face model for the task ``text``, with peft.
 
 An adapter adds ``B @ A`` to a frozen weight (LoRA, Hu et al. 2022). By default ``A`` is frozen too, and only ``B`` is
 trained (FFA-LoRA, Sun et al. 2024), so that averaging the sites' ``B`` averages the products exactly. If both factors
@@ -28,9 +28,11 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 from transformers.pytorch_utils import Conv1D
 
 from fl import seeding
+from fl.data.tables import as_text
 from fl.errors import TaskError
 from fl.tasks import hub
 from fl.tasks.builtin import chat
+from fl.tasks.builtin._pooler import ClassifierWithPooler
 
 IGNORE_INDEX = -100
 """Marks padding in inputs, and positions without a label in targets. Cross entropy ignores this index."""
@@ -51,6 +53,7 @@ class Adapted(nn.Module):
     def __init__(self, adapted: Any, tokenizer: Any, settings: bytes) -> None:
         super().__init__()
         self.peft, self.tokenizer = adapted, tokenizer
+        self._has_discarded_head = False
         # Makes the base's digest depend on the vocabulary and the configuration, not only on the weights.
         self.register_buffer("settings", torch.tensor(list(hashlib.sha256(settings).digest()), dtype=torch.float32))
 
@@ -115,17 +118,18 @@ class Options(Protocol):
 
 
 def model(task: Options) -> Adapted:
-    """Load the base model and add new adapters and, for classification, a new head, seeded from torch's generator.
+    """Load the base model and add new adapters and, for classification, a head, seeded from torch's generator.
 
     Raises:
         TaskError: If the base cannot be read, or does not fit the task's options.
     """
     words = tokenizer(task.base)
-    # Options that were written against an earlier release lack these two.
+    # Options that were written against an earlier release lack these three.
+    keep_head = getattr(task, "keep_head", None)
     is_chat, trains_a = getattr(task, "chat", None), getattr(task, "lora_factors", None) == "both"
     if is_chat and (why := chat.missing_support(words)):
         raise TaskError(f"task.chat is set, but the model in {task.base} {why}", hint=chat.MODEL_HINT, public=True)
-    base = _pretrained(task)
+    base, missing = _pretrained(task)
     base.config.use_cache = False
     base.config.pad_token_id = next((it for it in (words.pad_token_id, words.eos_token_id) if it is not None), 0)
     longest = min(words.model_max_length, getattr(base.config, "max_position_embeddings", None) or math.inf)
@@ -134,6 +138,11 @@ def model(task: Options) -> Adapted:
             f"task.max_tokens is {task.max_tokens}, but the base model accepts at most {longest}", public=True
         )
     heads = [name for name, it in base.named_children() if task.classes and it is not base.base_model and _layers(it)]
+    pretrained_head = {
+        f"{head}.{name}" for head in heads for name, _ in base.get_submodule(head).named_parameters()
+    } - missing
+    if keep_head:
+        _check_class_order(task, base.config)
     config = peft.LoraConfig(
         task_type="SEQ_CLS" if task.classes else "CAUSAL_LM",
         r=task.rank,
@@ -143,12 +152,18 @@ def model(task: Options) -> Adapted:
         fan_in_fan_out=any(isinstance(module, Conv1D) for module in base.modules()),
     )
     adapted = peft.get_peft_model(base, config)
+    if task.classes and any(".pooler." in name for name in missing):
+        adapted.__class__ = ClassifierWithPooler
     for name, parameter in adapted.named_parameters():
         if ".lora_A." in name:
             _initialise(name, parameter.requires_grad_(trains_a))
         elif parameter.requires_grad and ".lora_B." not in name:
             parameter.data = parameter.data.float()  # small steps are lost in 16 bits
-            _initialise(name, parameter)  # even if the base has a head, so that no weights of a site's files are sent
+            name_in_base = name.removeprefix("base_model.model.").replace(".modules_to_save.default", "")
+            if not (keep_head and name_in_base in pretrained_head):  # by default, no weights of a site's files are sent
+                _initialise(name, parameter)
+                if parameter.dim() == 1 and name.endswith(".weight"):  # the scale of a normalisation layer
+                    parameter.data.fill_(1)
         elif ".original_module." in name:
             parameter.data.zero_()  # peft's unused copy of the head, whose random bits differ between processors
     for head in heads:
@@ -156,7 +171,9 @@ def model(task: Options) -> Adapted:
     settings = [json.loads((task.base / "config.json").read_bytes()), words.get_vocab()]
     if is_chat:
         settings.append(words.chat_template)
-    return Adapted(adapted, words, json.dumps(settings, sort_keys=True).encode())
+    result = Adapted(adapted, words, json.dumps(settings, sort_keys=True).encode())
+    result._has_discarded_head = keep_head is None and bool(pretrained_head)
+    return result
 
 
 def tokenizer(folder: Path) -> Any:
@@ -202,8 +219,7 @@ def continuations(folder: Path, prompts: Sequence[str], texts: Sequence[str], ma
     """
     words = tokenizer(folder)
     tokens_NT, targets_NT = np.full((2, len(texts), max_tokens), IGNORE_INDEX, np.int32)
-    end = [] if words.eos_token_id is None else [words.eos_token_id]
-    start = [token for token in words("")["input_ids"][:1] if token == words.bos_token_id]
+    start, end = _start_and_end(words)
     prompt_tokens = _encoded(words, prompts, None, special=False)
     for row, (prompt, text) in enumerate(
         zip(prompt_tokens, _encoded(words, texts, max_tokens, special=False), strict=True)
@@ -224,7 +240,7 @@ def truncate_conversation(
     As in ``continuations``, the context before the first answer is truncated from the left, to no less than half of
     ``max_tokens``, and then the rest from the right. Some target tokens therefore always remain.
     """
-    first = is_target.index(True)
+    first = [*is_target, True].index(True)
     start = int(first > 0 and sequence[0] == bos_token)
     context = max(max_tokens // 2, max_tokens - (len(sequence) - first))
     kept = [*range(start), *range(max(start, first - context + start), len(sequence))][:max_tokens]
@@ -251,6 +267,12 @@ def _next(targets_NT: Tensor, longest: int) -> Tensor:
     return nn.functional.pad(targets_NT[:, 1:longest].long(), (0, 1), value=IGNORE_INDEX)
 
 
+def _start_and_end(words: Any) -> tuple[list[int], list[int]]:
+    """Return the special tokens before a prompt and after its text."""
+    start = [token for token in words("")["input_ids"][:1] if token == words.bos_token_id]
+    return start, [] if words.eos_token_id is None else [words.eos_token_id]
+
+
 def _encoded(words: Any, texts: Sequence[str], most: int | None, *, special: bool = True) -> Iterator[list[int]]:
     for start in range(0, len(texts), _TOKENISER_BATCH):
         batch = list(texts[start : start + _TOKENISER_BATCH])
@@ -258,7 +280,8 @@ def _encoded(words: Any, texts: Sequence[str], most: int | None, *, special: boo
         yield from words(batch, verbose=False, **options)["input_ids"]
 
 
-def _pretrained(task: Options) -> Any:
+def _pretrained(task: Options) -> tuple[Any, set[str]]:
+    """Return the base model, and the names of the tensors that its files lack or have in another shape."""
     kind = AutoModelForSequenceClassification if task.classes else AutoModelForCausalLM
     options: dict[str, Any] = {"dtype": getattr(torch, task.dtype), "use_safetensors": True, **_LOCAL}
     if task.classes:
@@ -271,14 +294,30 @@ def _pretrained(task: Options) -> Any:
             hint="set task.classes, or use a causal language model",
             public=True,
         )
-    for name in sorted({*loaded["missing_keys"], *(entry[0] for entry in loaded["mismatched_keys"])}):
+    missing = {*loaded["missing_keys"], *(entry[0] for entry in loaded["mismatched_keys"])}
+    for name in sorted(missing):
         if ".pooler." in name:  # BERT checkpoints that were trained without a pooler lack it
             _initialise(name, base.get_parameter(name))
         elif not task.classes or name.startswith(f"{base.base_model_prefix}."):
             raise TaskError(
                 f"task.base: {task.base} lacks the weights {name}", hint="copy the model again", public=True
             )
-    return base
+    return base, missing
+
+
+def _check_class_order(task: Options, config: Any) -> None:
+    """Refuse to keep a classifier that has one of the task's classes at another output."""
+    labels = [str(label).casefold() for _, label in sorted(config.id2label.items())]
+    for index, value in enumerate(task.classes):
+        name = str(as_text(value)).casefold()
+        if name in labels and labels[index] != name:
+            raise TaskError(
+                f"task.keep_head is set, but {value} is class {index} in task.classes and {labels.index(name)} in the "
+                "base model",
+                hint="list task.classes in the order of id2label in the model's config.json",
+                public=True,
+                key="task.classes",
+            )
 
 
 def _layers(module: nn.Module) -> list[str]:
