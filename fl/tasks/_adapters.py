@@ -75,9 +75,8 @@ def check_table(table: Mapping[str, Any], file: ArrayFile) -> None:
         alpha = trained.usual_alpha
     if None in (alpha, trained.alpha) and table["name"] != trained.task:
         return  # only the sites can import a subclass to find its default
-    alpha = alpha or trained.usual_alpha
-    if alpha != (trained.alpha or trained.usual_alpha):
-        raise trained.mismatch(ConfigError, alpha)
+    if alpha != trained.alpha:
+        raise trained.mismatch(ConfigError, alpha or "unset")
 
 
 def check_task(task: Any, file: ArrayFile) -> None:
@@ -121,7 +120,7 @@ class _Trained:
     alpha: Any
     usual_alpha: int
 
-    def mismatch(self, kind: type[ConfigError | TaskError], alpha: float) -> Exception:
+    def mismatch(self, kind: type[ConfigError | TaskError], alpha: float | str) -> Exception:
         fix = f"set task.alpha = {self.alpha}" if self.alpha else "leave task.alpha out"
         return kind(
             f"task.alpha is {alpha}, but the model was trained with {self.alpha or 'the default'}",

@@ -15,16 +15,17 @@ import numpy.typing as npt
 from fl.arrays import I64
 from fl.config._bounds import Positive, Range, check_bounds
 from fl.data import conversations, data_warnings, identities, tables
-from fl.data.conversations import Conversation, ConversationError, Message
+from fl.data.conversations import Conversation, ConversationError
 from fl.data.holdout import DEFAULT, holdout_of
 from fl.data.tables import holdout_rows
-from fl.data.texts import read_texts
+from fl.data.texts import _read_cells, read_texts
 from fl.errors import ConfigError, TaskError
 from fl.system.extras import require
 from fl.system.files import _convert_paths
 from fl.system.text import counted
-from fl.tasks import hub, shards
+from fl.tasks import _unsupported, hub, shards
 from fl.tasks.base import Site, Task, weighted_cross_entropy
+from fl.tasks.builtin._truncation import Truncation
 from fl.tasks.builtin.tabular_split import of_group
 from fl.tasks.summary import DataSummary, format_error
 
@@ -62,7 +63,7 @@ class Text(Task):
 
     prompt: str | tuple[str, ...] | None = None
     """For generation: a column with the prompt that precedes each text. It is excluded from the loss. With a list of
-    columns, each value that is not empty is a paragraph of the prompt."""
+    columns, each value that is not empty is a paragraph of the prompt. A single column may hold lists of messages."""
 
     prompt_template: str | None = None
     """The layout of the prompt, with ``{column}`` for each column of ``prompt``."""
@@ -71,11 +72,18 @@ class Text(Task):
     """Whether to apply the model's chat template, and compute the loss on the assistant's answers only. ``text`` then
     holds conversations or, with ``prompt``, the answers. Unset: only cells that are lists are conversations."""
 
+    tools_column: str | None = None
+    """With ``chat``: a column with the JSON schemas of the functions that each conversation may call."""
+
     group: str | None = None
     """A column that identifies related rows, such as ``patient_id``; training and evaluation share no group."""
 
     max_tokens: Annotated[int, Range(at_least=4, at_most=1 << 20)] = 128
     """Maximum sequence length in tokens; longer texts are truncated."""
+
+    truncate: Literal["ends", "middle"] | None = None
+    """Where a longer example is cut. ``ends``: at the start of the prompt, then at the end of the text. ``middle``, for
+    generation: first inside the longest messages or prompt columns. Unset: ``ends``, with a warning if much is lost."""
 
     rank: Annotated[int, Range(at_least=1, at_most=1024)] = 8
     """The LoRA rank. The size of an update is proportional to it."""
@@ -90,6 +98,10 @@ class Text(Task):
     target_modules: tuple[str, ...] = ()
     """The linear layers that get an adapter, such as ``["q_proj", "v_proj"]``; unset: peft's choice for the kind of
     model, or all where it has none."""
+
+    keep_head: bool | None = None
+    """For classification: whether the head starts from those of the base model's weights that fit, which are then sent
+    to the centre. Unset: the head is new, with a warning if there are such weights."""
 
     dtype: Literal["float32", "bfloat16"] = "float32"
     """The dtype of the frozen base model; ``bfloat16`` halves its memory. Trained parameters are always float32."""
@@ -115,13 +127,22 @@ class Text(Task):
     def __post_init__(self) -> None:
         _convert_paths(self, "base", "path", "centre")
         check_bounds(self, "task.")
+        if type(self) is Text:  # a subclass may read several columns itself
+            _unsupported.check_text_columns({"text": self.text, "target": self.target})
         if len(self.classes) == 1:
             raise ConfigError(
                 f"task.classes names only {self.classes[0]}", hint="name two, or none for text generation"
             )
-        for key in ("prompt", "chat"):
+        for key, hint in (("prompt", f"leave one out; {_unsupported.NO_PAIRS}"), ("chat", "leave one out")):
             if self.classes and getattr(self, key):
-                raise ConfigError(f"task.{key} is for text generation, but task.classes is set", hint="leave one out")
+                raise ConfigError(f"task.{key} is for text generation, but task.classes is set", hint=hint)
+        for key, is_unusable, needs in (
+            ("keep_head", self.keep_head and not self.classes, "task.classes"),
+            ("tools_column", self.tools_column and not self.chat, "task.chat = true"),
+            ("truncate", self.truncate == "middle" and not (self.prompt or self.chat), "task.prompt or task.chat"),
+        ):
+            if is_unusable:
+                raise ConfigError(f"this value of task.{key} needs {needs}", hint="leave it out", key=f"task.{key}")
         if self.prompt_template is not None:
             named, listed = sorted(set(_PLACEHOLDER.findall(self.prompt_template))), sorted(self._prompt_columns())
             if named != listed or not listed:
@@ -243,7 +264,7 @@ class Text(Task):
         """Also confine ``task.path``, and ``task.base``, whose weights the centre can fetch."""
         site.check_source()
         super().check_access(site)
-        hub._check_declared(self.base, site)
+        hub._check_declared(self.base, site, is_uploaded=bool(self.keep_head))
 
     def labels(self, source: Path | None) -> I64:
         """Return the class of each text, or 0 for text generation."""
@@ -277,14 +298,13 @@ class Text(Task):
         except TaskError as err:
             return dataclasses.replace(summary, refused=(format_error(err),))
         table, rows = self._rows(site, "training")
-        inputs, targets = self._dataset(table, rows)[:]
-        full = int((inputs[:, -1] >= 0).sum())
+        inputs, targets, truncation = self._encode(table, rows)
         in_loss = (
             f"{int((targets >= 0).sum()):,} of their {counted(int((inputs >= 0).sum()), 'token')} count in the loss"
         )
         notes = (
             f"read as: {table.format_description}",
-            f"{full:,} of {len(rows):,} texts for training reach task.max_tokens, and are truncated",
+            f"{truncation.cut_rows:,} of {len(rows):,} texts for training exceed task.max_tokens, and are truncated",
             *([] if self.classes else [in_loss]),
             f"{sum(size for size, it in sizes if it):,} of {sum(size for size, _ in sizes):,} parameters are sent",
         )
@@ -311,16 +331,32 @@ class Text(Task):
         return [str(tables.as_text(value)) for value in self.classes]
 
     def _columns(self) -> list[str]:
-        return [self.text, *filter(None, (*([self.target] if self.classes else self._prompt_columns()), self.group))]
+        others = [self.target] if self.classes else self._prompt_columns()
+        return [self.text, *filter(None, (*others, self.tools_column, self.group))]
 
     def _prompt_columns(self) -> list[str]:
         return list(filter(None, [self.prompt] if isinstance(self.prompt, str) else self.prompt or ()))
 
-    def _allows_lists(self) -> bool:
-        return not (self.classes or self.prompt) and self.chat is not False
+    def _message_columns(self) -> list[str]:
+        """Return the columns that may hold lists of messages."""
+        prompts = self._prompt_columns()
+        if self.classes or self.chat is False or self.prompt_template is not None or len(prompts) > 1:
+            return []
+        return [self.text, *prompts]
 
     def _read(self, path: Path | None) -> tables.Table:
-        return holdout_rows.open_shared(self._reader(), DEFAULT, self._source(path))
+        table = holdout_rows.open_shared(self._reader(), DEFAULT, self._source(path))
+        self._check_one_label(table)
+        return table
+
+    def _check_one_label(self, table: tables.Table) -> None:
+        """Refuse a column of lists, which only the reader of Parquet files returns."""
+        import pyarrow as pa
+
+        if self.classes and pa.types.is_nested(table.texts(self.target).type):
+            what = f"column {self.target} holds lists or objects"
+            hint = _unsupported.ONE_LABEL
+            raise TaskError(f"{table.path}: {what}", hint=hint, public=f"{what}; {hint}")
 
     def _source(self, path: Path | None) -> Path:
         if (path := path or self.path) is None:
@@ -342,7 +378,8 @@ class Text(Task):
             access=site.access,
             target=self.target if self.classes else None,
             verbatim=[name for name in (*values, *keys) if name not in listed],
-            nested=[self.text] if self._allows_lists() else [],
+            texts=[name for name in values if name not in listed],
+            nested=[*self._message_columns(), *filter(None, [self.tools_column])],
             listed=listed,
             header=self.header,
             missing_values=self.missing_values,
@@ -357,6 +394,7 @@ class Text(Task):
             table = holdout_rows.open_shared(self._reader(site), holdout, self._source(None))
         else:
             table = holdout_rows.open_site(self._reader(site), holdout, site.data_dir, site.id, site.task)
+        self._check_one_label(table)
         keys = table.keys(column) if (column := site.split_column(self.group)) else None
         site_rows = np.arange(table.num_rows) if site.data_dir else shards.partition(table.num_rows, site, groups=keys)
         if site.access.invalid_rows == "skip":
@@ -373,9 +411,10 @@ class Text(Task):
         """Identify rows for the split by their group, or by their prompt and text, ignoring whitespace."""
         if key := site.split_column(self.group):
             return of_group(table, key, rows)
-        columns = [read_texts(table, column, rows) for column in self._prompt_columns()]
-        columns.append([conversations.as_plain_text(example) for example in self._examples(table, rows)])
-        hashes_N = identities.hash_texts(" ".join(" ".join(parts).split()) for parts in zip(*columns, strict=True))
+        examples = self._examples(table, rows)
+        pairs = zip(self._prompt_values(table, rows, examples), examples, strict=True)
+        texts = (" ".join([*prompt, conversations.as_plain_text(example)]) for prompt, example in pairs)
+        hashes_N = identities.hash_texts(" ".join(text.split()) for text in texts)
         labels_N = table.codes(self.target, self.classes)[rows] if self.classes else np.zeros(len(rows), np.int64)
         return identities.of_content(hashes_N, labels_N, private=self if site.secret else None)
 
@@ -386,8 +425,13 @@ class Text(Task):
 
     def _dataset(self, table: tables.Table, rows: I64) -> Dataset[Any]:
         _require()
-        import torch
         from torch.utils.data import TensorDataset
+
+        inputs, targets, _ = self._encode(table, rows)
+        return TensorDataset(inputs, targets)
+
+    def _encode(self, table: tables.Table, rows: I64) -> tuple[Tensor, Tensor, Truncation]:
+        import torch
 
         from fl.tasks.builtin import lora
 
@@ -396,32 +440,54 @@ class Text(Task):
             if isinstance(example, str) and not example.strip():
                 table.reject(table.empty(self.text, int(row), hint="fill it, or delete the row"))
         texts = [it if isinstance(it, str) and it.strip() else "." for it in examples]  # a blank row needs a token too
+        prompts = self._prompt_values(table, rows, examples)
+        truncation = Truncation(len(rows))
         if self.classes:
             targets = torch.from_numpy(table.codes(self.target, self.classes)[rows])
             inputs = lora.tokens(self.base, texts, self.max_tokens)
+            if full := [texts[at] for at in np.flatnonzero(inputs[:, -1].numpy() >= 0)]:
+                for tokens in lora._encoded(lora.tokenizer(self.base), full, None):
+                    truncation.add_text(len(tokens), self.max_tokens)
         else:
-            prompts = self._prompts(table, rows)
-            inputs, targets = lora.continuations(self.base, prompts, texts, self.max_tokens)
-            if self.chat and self.prompt:
-                examples = [
-                    (Message("user", prompt), Message("assistant", text, is_target=True))
-                    for prompt, text in zip(prompts, texts, strict=True)
-                ]
-            self._encode_conversations(table, rows, examples, inputs, targets)
+            inputs, targets = lora.continuations(self.base, list(map(self._prompt, prompts)), texts, self.max_tokens)
+            filled = [text if isinstance(it, str) else it for it, text in zip(examples, texts, strict=True)]
+            self._encode_singly(table, rows, filled, prompts, (inputs, targets), truncation)
         if table.is_lenient:
             targets[torch.from_numpy(self._are_blank(table, rows))] = lora.IGNORE_INDEX
-        return TensorDataset(inputs, targets)
+            return inputs, targets, truncation
+        self._check_chat_is_set(examples)
+        if self.prompt or not all(isinstance(example, str) for example in examples):
+            truncation.warn_of_prompts(table.path, self.truncate)
+        elif self.truncate is None:
+            truncation.warn_of_texts(table.path, int((inputs >= 0).sum()))
+        return inputs, targets, truncation
+
+    def _check_chat_is_set(self, examples: Sequence[Conversation | str]) -> None:
+        if self.chat is None and not self.classes and any(map(conversations._looks_like_messages, examples)):
+            advice = (
+                f"column {self.text} holds conversations as text, so the model is trained to write their JSON, "
+                "including the user's words; set task.chat = true, or false if that is intended"
+            )
+            data_warnings.warn(advice, public=advice)
 
     def _examples(self, table: tables.Table, rows: I64) -> Sequence[Conversation | str]:
-        if self._allows_lists():
-            return conversations.read_examples(table, self.text, rows, is_chat=bool(self.chat))
-        return read_texts(table, self.text, rows)
+        if not self._message_columns():
+            return read_texts(table, self.text, rows)
+        prompt = next(iter(self._prompt_columns()), None)
+        return conversations.read_examples(table, self.text, rows, is_chat=bool(self.chat), prompt=prompt)
 
-    def _prompts(self, table: tables.Table, rows: I64) -> list[str]:
-        columns = {column: read_texts(table, column, rows) for column in self._prompt_columns()}
-        return [self._prompt({name: texts[at] for name, texts in columns.items()}) for at in range(len(rows))]
+    def _prompt_values(self, table: tables.Table, rows: I64, examples: Sequence[Conversation | str]) -> list[list[str]]:
+        """Return each row's texts in the prompt's columns; empty ones for a conversation, which includes its prompt."""
+        columns = self._prompt_columns()
+        values = [[""] * len(columns) for _ in rows]
+        places = [at for at, example in enumerate(examples) if isinstance(example, str)]
+        for index, column in enumerate(columns):
+            for at, text in zip(places, read_texts(table, column, rows[places]), strict=True):
+                values[at][index] = text
+        return values
 
-    def _prompt(self, values: Mapping[str, str]) -> str:
+    def _prompt(self, texts: Sequence[str]) -> str:
+        values = dict(zip(self._prompt_columns(), texts, strict=True))
         if self.prompt_template is not None:
             return _PLACEHOLDER.sub(lambda found: values[found[1]], self.prompt_template)
         if isinstance(self.prompt, str):
@@ -429,25 +495,46 @@ class Text(Task):
         paragraphs = [value for value in values.values() if value.strip()]
         return "\n\n".join(paragraphs if self.chat else [*paragraphs, ""])
 
-    def _encode_conversations(
-        self, table: tables.Table, rows: I64, examples: Sequence[Conversation | str], inputs: Tensor, targets: Tensor
+    def _encode_singly(
+        self,
+        table: tables.Table,
+        rows: I64,
+        examples: Sequence[Conversation | str],
+        prompts: Sequence[Sequence[str]],
+        tensors: tuple[Tensor, Tensor],
+        truncation: Truncation,
     ) -> None:
-        """Overwrite the inputs and targets of the examples that are conversations."""
+        """Overwrite the inputs and targets of conversations and of shortened prompts, and count what is truncated."""
         from fl.tasks.builtin import chat, lora
+        from fl.tasks.builtin._generation import ExampleEncoder
 
-        if not (found := {at: example for at, example in enumerate(examples) if not isinstance(example, str)}):
+        inputs, targets = tensors
+        is_pair = bool(self.chat and self.prompt)
+        is_chat_N = np.array([is_pair or not isinstance(example, str) for example in examples], np.bool_)
+        places = np.flatnonzero(is_chat_N | (inputs[:, -1].numpy() >= 0)).tolist()
+        if not places:
             return
         tokenizer = lora.tokenizer(self.base)
-        encoder = chat.ChatEncoder(tokenizer)
+        encoder = ExampleEncoder(
+            tokenizer=tokenizer,
+            max_tokens=self.max_tokens,
+            is_chat=is_pair,
+            cuts_middle=self.truncate == "middle",
+            join_prompt=self._prompt,
+            truncation=truncation,
+        )
+        tools = _read_cells(table, self.tools_column, rows) if self.tools_column else [None] * len(rows)
         hint = chat.MODEL_HINT if chat.missing_support(tokenizer) else "correct the row, or use another chat template"
-        for at, conversation in found.items():
+        for at in places:
             try:
-                encoded = encoder.encode(conversation)
-                inputs[at], targets[at] = lora.truncate_conversation(*encoded, self.max_tokens, tokenizer.bos_token_id)
+                encoded = encoder.encode(examples[at], prompts[at], conversations._tools(tools[at]))
+                if is_chat_N[at] or encoder.cuts_middle:
+                    inputs[at], targets[at] = encoded
             except ConversationError as err:
                 table.reject(conversations.refused(table, self.text, int(rows[at]), err, hint=hint))
                 targets[at] = lora.IGNORE_INDEX
-        if self.chat is None:  # the base's digest cannot include the template, because it is computed without the data
+        # The base's digest cannot include the template, because it is computed without the data.
+        if self.chat is None and is_chat_N.any():
             advice = f"column {self.text} holds conversations; set task.chat = true, so that sites compare templates"
             data_warnings.warn(advice, public=advice)
 
