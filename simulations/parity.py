@@ -140,7 +140,7 @@ def prove(
     task = create_task(deployed.config, search_path)
 
     def worker_of(site: Site) -> Worker:
-        return Worker(task, deployed.config.training, site)
+        return Worker(task, deployed.config.training, dataclasses.replace(site, num_rounds=deployed.config.run.rounds))
 
     def amend(agreed: Mapping[str, Any]) -> None:
         nonlocal task

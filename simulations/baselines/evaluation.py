@@ -15,7 +15,7 @@ from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state
 from fl.metrics import diagnostic, pooled
 from fl.system.files import write_atomic
-from fl.tasks import fingerprints
+from fl.tasks import _opt_in, fingerprints
 from fl.tasks._data import loaders
 from fl.tasks.base import Site, Task, overrides
 from fl.tasks.builtin.tabular_data import TabularData
@@ -69,7 +69,7 @@ def check_data(plan: Plan, directory: Path) -> None:
                 test = batches.count(test_set, f"site {site.id}", "evaluation", may_be_empty=True)
             sizes.setdefault(site.split, {})[site.id] = [training, test, recording.fingerprint]
     has_test_examples = any(size[1] for fold in sizes.values() for size in fold.values())
-    if plan.design == "test set" and not has_test_examples and plan.task.centre_data() is None:
+    if plan.design == "test set" and not has_test_examples and loaders.centre_data(plan.task) is None:
         raise ConfigError("no site has a test example", hint="choose a test set in [holdout], or pass --folds 5")
     path, known = directory / DATA_FILE, {}
     with contextlib.suppress(OSError, ValueError):
@@ -89,7 +89,7 @@ def metric_names(plan: Plan) -> tuple[str, ...]:
     asked, task = plan.scenario.config.evaluation.metrics or (), plan.task
     if isinstance(task, TabularData) and not task.classes:
         return tuple(dict.fromkeys([*asked, *pooled.REGRESSION_METRICS]))
-    if not _is_classifier(task, next(subsets.sites(plan.scenario, task))):
+    if _opt_in.uses(task, "evaluate") or not _is_classifier(task, next(subsets.sites(plan.scenario, task))):
         return asked
     # A custom task's own metric keeps its definition, even if it has the name of a built-in one.
     own_tables = {diagnostic.TABLE_OF.get(name) for name in asked} if overrides(task, "ratio_metrics") else set()
@@ -141,5 +141,5 @@ def evaluate_trial(
                 site = dataclasses.replace(site, state=StateVersions(store, state.run_id).latest())
             for name, arrays in models(site).items():
                 yield name, site.id, evaluate_at_site(task, arrays, site, training)
-        if plan.design == "test set" and is_complete and (centre := task.centre_data()) is not None:
+        if plan.design == "test set" and is_complete and (centre := loaders.centre_data(task)) is not None:
             yield arm, CENTRE, evaluate(task, shared, centre, training)
