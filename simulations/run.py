@@ -38,7 +38,7 @@ from fl.worker.worker import Worker
 from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import centre_evaluation
 from fl.workflows.training import Engine
-from simulations import _arguments, _effects
+from simulations import _arguments, _effects, _site_count
 from simulations._inputs import Inputs
 from simulations.engine._task_errors import as_failed_round
 from simulations.engine.choose import choose, recorded, write
@@ -206,6 +206,7 @@ def simulate(
                 "the noise cannot be disabled, because this run needs individual site updates",
                 hint="try it with fedavg or fedavgm",
             )
+    _site_count.check(config, aggregator, world.population.names)
     inputs = Inputs.of(scenario, own_task, search_path, noise=noise)
     warnings = [*_effects.warnings(scenario, own_task, is_on_ray=bool(ray)), *inputs.warnings]
     warnings += _effects.about_sites(scenario, world)

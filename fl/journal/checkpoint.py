@@ -13,9 +13,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Literal, Protocol
 
+import numpy as np
+
 from fl.arrays import F32, ArrayFile, ArrayWriter, Layout, write_arrays
-from fl.errors import JournalError
-from fl.journal import events, spool
+from fl.errors import JournalError, RunError
+from fl.journal import _finite, events, spool
 from fl.journal.event_log import Journal, round_directory
 from fl.metrics import weighted_mean
 from fl.strategies.base import Strategy, Update
@@ -97,6 +99,7 @@ def commit(
     Raises:
         StorageError: If the disk is full or a write fails.
         JournalError: If the last model or the strategy's state is damaged.
+        RunError: If the next model or state is not finite.
     """
     started = time.perf_counter()
     directory, received = journal.round_directory(number), spool.survivors(journal, number)
@@ -111,6 +114,7 @@ def commit(
             writers[VARIABLES] = stack.enter_context(ArrayWriter(path, layout, durable=journal.durable))
             writers[VARIABLES].write(_next_variables(journal, number, own, model.layout, updates))
             updates = [dataclasses.replace(each, vector_P=each.vector_P[: model.layout.size]) for each in updates]
+        stack.enter_context(np.errstate(over="ignore", invalid="ignore"))  # the check below reports the result
         blocks = strategy.fold(
             model.layout,
             model.vector_P,
@@ -120,6 +124,14 @@ def commit(
         )
         for block in blocks:
             for name, part in {MODEL: block.model, **block.state}.items():
+                if not spool._is_finite(part):
+                    last_model = model.path.relative_to(journal.directory)
+                    raise RunError(
+                        f"round {number} was not committed: {_not_finite(name)}; {_finite.describe_largest(updates)}",
+                        hint="lower the learning rates, leave out a faulty site or use a robust strategy; a new run "
+                        f"can start from the journal's {last_model} as run.initial_model",
+                        code="not_finite",
+                    )
                 if name not in writers:
                     path = directory / file_name(name)
                     metadata = model.metadata if name == MODEL else None
@@ -141,6 +153,28 @@ def commit(
             fold_s=round(time.perf_counter() - started, 3),
         )
     )
+
+
+def _not_finite(name: str) -> str:
+    """Describe the fault of a checkpoint's vector. ``fl.report.condition`` recognises the text."""
+    subject = "the global model" if name == MODEL else f"the strategy's {name}"
+    return f"{subject} has non-finite values"
+
+
+def _check_finite(journal: Journal) -> None:
+    """Raise a ``RunError`` if the newest checkpoint is not finite, which releases up to 0.3.0 allowed."""
+    number = journal.state.committed_rounds
+    committed = journal.state.round(number).committed if number else None
+    if committed is None or number in journal.state.completed_models:  # frozen parameters may be infinite
+        return
+    for name in (MODEL, *committed.state_digests):
+        with ArrayFile(round_directory(journal.directory, number) / file_name(name)) as file:
+            if not _finite.is_finite(file):
+                raise RunError(
+                    f"cannot resume after round {number}: {_not_finite(name)}",
+                    hint="start a new run, with lower learning rates or a robust strategy",
+                    code="not_finite",
+                )
 
 
 def _next_variables(journal: Journal, number: int, strategy: Strategy, model: Layout, updates: Sequence[Update]) -> F32:

@@ -133,6 +133,8 @@ def remedy(reason: str, rounds_done: int, summary: RunSummary | None, *, is_app:
         summary: The run's findings, if there are any.
         is_app: Whether it is a Flower app.
     """
+    if "has non-finite values" in reason:  # resuming would aggregate the same updates
+        return Remedy(False, "lower the learning rates, leave out a faulty site or use a robust strategy")
     code = summary.failure_codes[0] if summary and summary.failure_codes else ""
     if code in FIRST_STEPS:
         return Remedy(True, FIRST_STEPS[code])

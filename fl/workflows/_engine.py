@@ -58,6 +58,7 @@ class BaseEngine(abc.ABC):
         self.evaluate_centre = evaluate_centre
         self.credentials: Credentials | None = None
         self.exchange = Exchange(journal, sites, config.round, minimum=strategy.minimum_updates())
+        self.exchange._strategy_name = config.strategy["name"]
         if config.secagg:
             from fl.aggregation.secure import _require_masking  # imports cryptography
 

@@ -101,6 +101,7 @@ class Engine(BaseEngine):
         self._drop_damaged(self.state.committed_rounds + 1)
 
     def _execute(self) -> None:
+        checkpoint._check_finite(self.journal)
         self.exchange.screen = ValueChecks(self.config, self.state)
         self._choose_split()
         self.mode.check_holdout()
@@ -345,6 +346,7 @@ class Engine(BaseEngine):
                 failed += not self.exchange.await_space(entry.failed, space_wait, needed=shortfall)
         stage = f" ({_live.STAGE_NAMES[collected.stage]})" if collected.stage else ""
         reasons = "".join(f"; {site}: {failed.reason}" for site, failed in sorted(entry.failed.items())[:1])
+        reasons += self.exchange._explain_minimum(answered)
         raise TooFewSitesError(
             f"round {number}: {answered} of {opened.quorum} needed sites answered "
             f"in {counted(len(entry.opened), 'attempt')}{stage}{reasons}",

@@ -10,12 +10,12 @@ import typer
 
 from fl import console
 from fl.commands._options import AsJson, Overrides
-from fl.flower.strategy_factory import _preview_warnings
+from fl.flower.strategy_factory import _preview_warnings, create_aggregator
 from fl.report.formatting import names
 from fl.report.summary import group_by_message
 from fl.runfile import options
 from fl.tasks import registry
-from simulations import _effects, sources
+from simulations import _effects, _site_count, sources
 from simulations._inputs import Inputs
 from simulations.commands._options import scenario_names
 from simulations.sources import Source
@@ -57,6 +57,8 @@ def _scenario(source: Source) -> dict[str, Any]:
             scenario.config.task["name"], options(scenario.config.task), search_path=source.directory
         )
         world, _ = build(scenario, task)
+        aggregator = create_aggregator(scenario.config.strategy, source.directory)
+        _site_count.check(scenario.config, aggregator, world.population.names)
         note = _effects.privacy_note(scenario)
         warnings = [*_effects.warnings(scenario, task), *Inputs.of(scenario, task, source.directory).warnings]
         warnings += _effects.about_sites(scenario, world)

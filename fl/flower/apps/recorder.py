@@ -322,6 +322,10 @@ class Recorder(GridLayer):
         if event != journal.state.final_model and (is_final or event not in self._stored_before):
             model.write(journal.round_directory(number) / MODEL, durable=journal.durable)
             self._replace(event)
+        if is_final and (name := model._first_with_nan()) is not None:
+            self._rounds.warn(
+                f"the app's model contains NaN in {json.dumps(name[:64])}; check its learning rates and the sites' data"
+            )
 
     def _replace(self, event: events.ModelCompleted) -> None:
         """Journal the run's model, and delete the previous one, because an app may start a strategy in every round."""

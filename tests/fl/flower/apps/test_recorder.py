@@ -382,6 +382,15 @@ def test_hostile_metrics_are_bounded_and_the_report_shows_the_rest(tmp_path):
     assert "some metrics are not recorded" in page.render(gather(tmp_path))
 
 
+@pytest.mark.parametrize(("value", "warnings"), [(np.nan, 1), (-np.inf, 0)])
+def test_nan_in_the_final_model_is_a_warning(tmp_path, value, warnings):
+    def main(grid, context):
+        grid.send_and_receive(messages("train", model()))
+        context.state["model"] = model(value)
+
+    assert sum('NaN in "w"' in warning for warning in run(tmp_path, main).warnings) == warnings
+
+
 def test_every_dtype_of_the_final_model_survives_exactly(tmp_path):
     kinds = ["bool", "uint8", "int8", "float16", "int16", "uint16", "float32", "int32", "float64", "int64", "uint64"]
     arrays = {kind: np.arange(3).astype(kind) for kind in kinds}

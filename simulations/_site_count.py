@@ -1,0 +1,36 @@
+"""Refuses a run with too few sites for a round. A centre waits for more, but none can join a simulation."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from fl.aggregation import cohort
+from fl.errors import ConfigError
+from fl.journal.checkpoint import BlockAggregator
+from fl.runfile import RunConfig
+from fl.system.text import counted
+
+
+def check(config: RunConfig, aggregator: BlockAggregator, names: Sequence[str]) -> None:
+    """Raise a ``ConfigError`` if the strategy or ``[round]`` needs more sites than can take part."""
+    if not config.kind.has_rounds:
+        return
+    chosen = set(config.round.sites)
+    available = len(chosen.intersection(names)) if chosen else len(names)
+    add_sites = "name more existing sites in round.sites" if chosen else "simulate more sites"
+    minimum = aggregator.minimum_updates()
+    if minimum > max(1, available):
+        raise ConfigError(
+            f"strategy {config.strategy['name']} with these options needs {minimum} updates in each round, "
+            f"but only {counted(available, 'site')} can take part",
+            hint=f'{add_sites}, or change [strategy]; "median" is robust with three sites',
+            code="too_few_sites",
+            key="strategy.name",
+        )
+    needed = cohort.min_sites_online(config.round, available)
+    if needed > available:
+        raise ConfigError(
+            f"a round needs {counted(needed, 'site')}, but only {available} can take part",
+            hint=f"{add_sites}, or lower round.quorum and round.min_online",
+            code="too_few_sites",
+        )
