@@ -48,6 +48,7 @@ from fl.protocol.operations import Evaluate, Initialise
 from fl.protocol.port import Amendable, Reply, Sites
 from fl.runfile import RunConfig
 from fl.system.text import counted
+from fl.tasks import _adapters
 from fl.tasks.frozen import base_of, local_names
 from fl.workflows import analytics, class_counts, complete_model, personalisation, standardisation
 from fl.workflows._engine import BaseEngine
@@ -221,6 +222,7 @@ class Engine(BaseEngine):
         if self.config.run.initial_model:
             initial = FileArrays(Path(self.config.run.initial_model), "")  # releases its pages as they are read
             with initial.file:
+                _adapters.check_table(self.config.task, initial.file)
                 if self.terms and ":" in self.config.task["name"]:  # a site checks that the model can train privately
                     self._fetch_initial_model(path)
                 arrays = complete_model.trained_arrays(initial.file) or initial
@@ -248,6 +250,7 @@ class Engine(BaseEngine):
 
     def _spool_model(self, path: Path, arrays: Arrays) -> tuple[Layout, str]:
         header = standardisation.as_header(self.exchange.agreed) | data_checks.as_header(self.exchange.split)
+        header |= _adapters.as_header(self.config.task, Layout.of(arrays))
         return spool.spool(path, arrays, None, metadata=header)
 
     def _fetch_initial_model(self, path: Path) -> tuple[Layout, str, str]:
