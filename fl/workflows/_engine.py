@@ -17,6 +17,7 @@ from fl.journal.event_log import Journal
 from fl.journal.state import RunState
 from fl.protocol.port import Sites
 from fl.runfile import RunConfig
+from fl.tasks import _adapters
 from fl.workflows import complete_model
 
 if TYPE_CHECKING:
@@ -58,6 +59,7 @@ class BaseEngine(abc.ABC):
         self.evaluate_centre = evaluate_centre
         self.credentials: Credentials | None = None
         self.exchange = Exchange(journal, sites, config.round, minimum=strategy.minimum_updates())
+        self.exchange._reads_texts = _adapters.is_text_task(config.task)
         self.exchange._strategy_name = config.strategy["name"]
         if config.secagg:
             from fl.aggregation.secure import _require_masking  # imports cryptography
