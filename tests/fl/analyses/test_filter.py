@@ -87,15 +87,16 @@ def test_a_filter_equals_an_export_of_its_rows(tmp_path, task):
 
 def test_masked_sums_count_each_reason(tmp_path):
     pooled = pd.concat(map(patients, range(3)))
-    sizes = [len(it) for it in (pooled, pooled[pooled.age >= 18], *[included(pooled)] * 2, included(pooled).dropna())]
+    adults = pooled[~(pooled.age < 18)], pooled[pooled.age >= 18]
+    sizes = [len(it) for it in (pooled, *adults, *[included(pooled)] * 2, included(pooled).dropna())]
     lines = run(tmp_path / "fit", GLM | FILTER, secure=True)["tables"]["exclusions"]
     assert [it["remaining"] for it in lines] == sizes
     assert [it["excluded"] for it in lines] == [0, *-np.diff(sizes)]
     assert (lines[1]["reason"], lines[-1]["reason"]) == ("not met: age >= 18", "missing crp")
     task = {"name": "tabular", "target": "days", "columns": ["crp"], **FILTER}
     found = run(tmp_path / "describe", task, secure=True, measure={"question": "statistics"})
-    assert (found["rows"], found["columns"][0]["mean"]) == (sizes[2], pytest.approx(included(pooled).crp.mean()))
-    assert f"age &gt;= 18: {sizes[0] - sizes[1]}" in data.render(found, "Adults")
+    assert (found["rows"], found["columns"][0]["mean"]) == (sizes[3], pytest.approx(included(pooled).crp.mean()))
+    assert f"age &gt;= 18: {sizes[0] - sizes[2]}" in data.render(found, "Adults")
 
 
 def test_a_small_count_of_people_does_not_follow_from_the_others():
@@ -119,6 +120,11 @@ def test_a_site_suppresses_its_own_count_in_statistics(site):
 def test_a_filter_does_not_move_the_test_set(site):
     whole, part = (create(GLM | it).read(site, "evaluation") for it in ({}, {"filter": "days > 99 & bed >= 0"}))
     assert part["days"].tolist() == [it for it in whole["days"] if it > 99] != []
+
+
+@pytest.mark.parametrize("criterion", ["log10(bed * 20) >= 3", "floor(log(bed * 20, 10)) == 3"])
+def test_the_logarithm_of_a_power_of_ten_is_exact(site, criterion):
+    assert create(GLM | {"filter": criterion}).survey(site).rows == len(range(50, 80))
 
 
 def test_excluded_rows_may_have_unlisted_values(site):

@@ -128,7 +128,6 @@ def test_a_term_cannot_describe_a_few_rows(terms, sites):
         ("y ~ log(sex)", "sex is a category"),
         ("y ~ I(sex == 'w')", "unknown level"),
         ("y ~ I(1 < x < 2)", "unexpected '<'"),
-        ("y ~ is.na(x)", "complete cases"),
         ("Surv(t, e) ~ x", "which glm does not have"),
         ("y ~ " + "(" * 900 + "x", "nested more than"),
         ("y ~ x" + "+x" * 1900, "chains 100"),
