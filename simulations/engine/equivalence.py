@@ -15,6 +15,7 @@ from fl.arrays import F32, vector_of
 from fl.data import data_warnings
 from fl.errors import ConfigError, TaskError
 from fl.protocol.port import Reply
+from fl.tasks._data import training_set
 from fl.tasks.site import use_site
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose
@@ -79,7 +80,7 @@ class StateCheck:
             deterministic(seed, choose("cpu"), cpu_threads=1),
             use_site(site),
         ):
-            self._executors.task.train_data(site)
+            training_set.read(self._executors.task, site, seed)  # a cache must get the examples that training would
         self.check(allow_new=True)
         self._snapshots.append(self._executors.snapshot())
 

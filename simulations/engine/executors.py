@@ -16,6 +16,7 @@ from simulations.engine.memory import trim_heap
 from simulations.engine.pool import Pool
 from simulations.engine.work import Executor
 from simulations.world.attacks import PoisonedTask
+from simulations.world.pooled import PooledTask
 
 if TYPE_CHECKING:
     import torch
@@ -111,7 +112,7 @@ class ExecutorFactory:
         from simulations.engine.state import Snapshot
         from simulations.engine.vectorised.support import global_hooks
 
-        task = self.task.inner if isinstance(self.task, PoisonedTask) else self.task
+        task = self.task.inner if isinstance(self.task, PoisonedTask | PooledTask) else self.task
         return Snapshot(task, "task", copies_bytes=copies_bytes, others=global_hooks())
 
     def vectorised(self, width: int, is_compiled: bool) -> Vectorised:
@@ -152,6 +153,7 @@ class ExecutorFactory:
         from torch import nn
 
         from simulations.engine.vectorised.executor import VECTORS_NATIVE, width_for
+        from simulations.engine.vectorised.support import _new_model
 
         if is_native:
             limit = max(self.threads, min(MAX_WIDTH, width_for(self._layout.size_bytes, self.device, VECTORS_NATIVE)))
@@ -159,7 +161,9 @@ class ExecutorFactory:
         if self.device.type == "cuda":
             limit = MAX_WIDTH_GPU
         else:
-            is_convolved = any(isinstance(module, nn.modules.conv._ConvNd) for module in self.task.model().modules())
+            is_convolved = any(
+                isinstance(module, nn.modules.conv._ConvNd) for module in _new_model(self.task).modules()
+            )
             limit = MAX_WIDTH_CONVOLUTION if is_convolved else MAX_WIDTH
         return min(limit, width_for(self._layout.size_bytes, self.device))
 

@@ -105,7 +105,7 @@ def simulate_noise_impact(config: RunConfig, *, sites: int, search_path: Path | 
     config = dataclasses.replace(
         config, journal=JournalConfig(), round=dataclasses.replace(config.round, over_selection=0.0)
     )
-    data = task.centre_data()
+    data = loaders.centre_data(task)
     if data is None:
         world, _ = build(Scenario(config=config, population=PopulationConfig(sites=sites)), task)
         data = loaders.concatenate(

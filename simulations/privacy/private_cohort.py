@@ -8,6 +8,8 @@ acts as the server that adds the noise in ``central`` mode.
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import functools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -25,21 +27,27 @@ from fl.data import data_warnings
 from fl.errors import ConfigError, RunError, TaskError, TooFewSitesError
 from fl.journal import checkpoint, events, spool
 from fl.journal.checkpoint import BlockAggregator
+from fl.metrics import weighted_mean
 from fl.protocol import private_sum
 from fl.protocol.operations import Train
 from fl.protocol.port import Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg.noised import noisy_sites
 from fl.secagg.parameters import thresholds
-from fl.tasks.base import Task
+from fl.tasks._data import loaders
+from fl.tasks.base import Site, Task
+from fl.tasks.site import use_site
 from fl.tasks.trainer.per_example import Records, clipped_update
+from fl.tasks.training import TrainingConfig
 from fl.updates import LocalUpdate
-from fl.worker import privacy
+from fl.worker import privacy, site_state
 from fl.worker.compute import training_config_for
 from fl.workflows.training import Engine
 from simulations.engine._task_errors import COUNTS_AS_ZERO, describe, unredacted
+from simulations.engine.state import Snapshot
 from simulations.engine.work import Job, Model, ReplyWithState
 from simulations.scenario import Scenario
+from simulations.world.attacks import PoisonedTask
 from simulations.world.port import World
 from simulations.world.simulated import SITE_CACHE_SIZE
 
@@ -75,7 +83,12 @@ class BatchedCohort:
         assert engine.terms
         self._engine, self._task, self._world, self._terms = engine, task, world, engine.terms
         self._config: RunConfig = engine.config
-        self._records = functools.lru_cache(SITE_CACHE_SIZE)(self._read)
+        self._cached_read = functools.lru_cache(SITE_CACHE_SIZE)(self._read)
+        self._cached_round = 0
+        self._is_built_in = ":" not in self._config.task["name"]
+        wrapped = task()
+        own_task = wrapped.inner if isinstance(wrapped, PoisonedTask) else wrapped
+        self._used_names = Snapshot(own_task, "task", copies_bytes=0).names
 
     def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
         """See ``Executor``. A site whose data cannot be read replies with a failure."""
@@ -83,9 +96,10 @@ class BatchedCohort:
             failure, error = None, None
             try:
                 if self._terms.protects == "site":
-                    self._task().train_data(job.site)
+                    with self._at_site(job.site.id, job.request.round) as site:
+                        loaders.read(self._task(), site)
                 else:
-                    self._records(job.site.id, self._terms.turn(job.request.round))
+                    self._records(job.site.id, job.request.round)
             except Exception as err:  # a user's task may raise anything
                 error = describe(err, job.site)
                 failure = Failure(code="task_failed", reason=str(error.public))
@@ -181,20 +195,66 @@ class BatchedCohort:
     def _sum(self, request: Request, arrays: Arrays, survivors: Sequence[str]) -> LocalUpdate:
         task, terms, training = self._task(), self._terms, training_config_for(request, self._config.training)
         if terms.protects != "site":
-            site_records = [self._records(name, terms.turn(request.round)) for name in survivors]
-            parts = [_joined(part) for part in zip(*site_records, strict=True)]
-            return privacy.sum_records(
-                task, arrays, self._world.site(survivors[0]), training, terms, parts, request.seed
-            )
+            return self._sum_records(request, arrays, survivors, training)
         total: Any = 0.0
         for name in survivors:
             seed = seeding.derive(request.seed, name)
-            update = clipped_update(task, arrays, self._world.site(name), training, clip=terms.clip, seed=seed)
+            with self._at_site(name, request.round) as site:
+                update = clipped_update(task, arrays, site, training, clip=terms.clip, seed=seed)
             total += update.vector
         return privacy.expand_to_layout(arrays, update.names, total, len(survivors))
 
-    def _read(self, name: str, turn: int) -> tuple[Records, Records]:
-        return privacy.records_for_round(self._task(), self._world.site(name), self._terms, turn + 1)[:2]
+    def _sum_records(
+        self, request: Request, arrays: Arrays, survivors: Sequence[str], training: TrainingConfig
+    ) -> LocalUpdate:
+        """Sum all records in one batch if the task's code cannot tell the difference, and otherwise site by site."""
+
+        def sum_at(name: str, parts: Sequence[Records], seed: int) -> LocalUpdate:
+            with self._at_site(name, request.round) as site:
+                return privacy.sum_records(self._task(), arrays, site, training, self._terms, parts, seed)
+
+        site_records = [self._records(name, request.round) for name in survivors]
+        by_part = list(zip(*site_records, strict=True))
+        if self._is_built_in or ("current_site" not in self._used_names and all(map(_are_alike, by_part))):
+            return sum_at(survivors[0], [_joined(part) for part in by_part], request.seed)
+        total: Any = 0.0
+        counted = []
+        for name, parts in zip(survivors, site_records, strict=True):
+            update = sum_at(name, parts, seeding.derive(request.seed, name))
+            total += update.vector_P
+            counted.append((update.num_examples, update.metrics))
+        num_examples = sum(count for count, _ in counted)
+        return LocalUpdate(vector_P=total, num_examples=num_examples, metrics=weighted_mean(counted))
+
+    def _records(self, name: str, number: int) -> tuple[Records, Records]:
+        """Return a site's records in a round. They are read once for each turn, unless the task uses the round."""
+        if "round" not in self._used_names:
+            return self._cached_read(name, self._terms.turn(number) + 1)
+        if number != self._cached_round:
+            self._cached_read.cache_clear()
+            self._cached_round = number
+        return self._cached_read(name, number)
+
+    def _read(self, name: str, number: int) -> tuple[Records, Records]:
+        with self._at_site(name, number) as site:
+            return privacy.records_for_round(self._task(), site, self._terms, number)[:2]
+
+    @contextlib.contextmanager
+    def _at_site(self, name: str, number: int) -> Iterator[Site]:
+        """Make a site the current one, as its request pipeline does in that round."""
+        site = dataclasses.replace(self._world.site(name), round=number, state=site_state.unavailable(is_private=True))
+        with use_site(site):
+            yield site
+
+
+def _are_alike(parts: Sequence[Records]) -> bool:
+    """Whether the sites' records are plain tensors with the same shapes and dtypes."""
+    kinds = set()
+    for part in parts:
+        if type(part.dataset) is not TensorDataset:
+            return False
+        kinds.add(tuple((type(tensor), tensor.shape[1:], tensor.dtype) for tensor in part.dataset.tensors))
+    return len(kinds) == 1
 
 
 def _joined(parts: Sequence[Records]) -> Records:

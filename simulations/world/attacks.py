@@ -165,7 +165,7 @@ class PoisonedTask(Task):
         import torch
         from torch.utils.data import TensorDataset, default_collate
 
-        if isinstance(honest, TensorDataset):
+        if type(honest) is TensorDataset:
             inputs, targets = structure.split(honest.tensors)
         else:
             inputs, targets = structure.split(default_collate([honest[i] for i in range(len(honest))]))
@@ -188,9 +188,10 @@ class PoisonedTask(Task):
 
 
 def marked_examples(inputs: Tensor) -> Tensor:
-    """Add the backdoor trigger: set the last 2 × 2 values of each input to the maximum."""
+    """Add the backdoor trigger: set the last 2 × 2 values of each input to the maximum, or the last 2 of a row."""
     marked = inputs.clone()
-    marked[..., -2:, -2:] = inputs.max()
+    corner = marked[:, -2:] if inputs.dim() == 2 else marked[..., -2:, -2:]
+    corner.fill_(inputs.max())
     return marked
 
 

@@ -201,7 +201,7 @@ class Vectorised:
     def _examples(self, job: Job) -> lanes.Examples | None:
         """Return a site's examples, or ``None`` if they cannot be loaded; the sequential fallback reports why."""
         try:
-            return self._example_cache.get(job.site, job.request.seed)
+            return self._example_cache.get(job.site, job.request.seed, round_number=job.request.round)
         except torch.OutOfMemoryError:
             raise
         except UnsupportedError as err:
@@ -279,7 +279,8 @@ class Vectorised:
         parameters.descending = self.program.descends if is_plain(training) else frozenset()
         others = len(self.program.layout.entries) - len(parameters.descending)
         generators = [torch.Generator().manual_seed(seeds[i]) for i in batched.order] if self.program.draws else []
-        means, weights_C = Means(self._task, number, self._device), class_weights(training, self._device)
+        means = Means(self._task, number, self._device, pooled=training.metrics or ())
+        weights_C = class_weights(training, self._device)
         for batch, is_last_K in batched.batches():
             batch.class_weights = weights_C
             if generators:

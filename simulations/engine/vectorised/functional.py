@@ -14,10 +14,12 @@ from fl.errors import TaskError
 from fl.tasks.base import Task
 from fl.tasks.frozen import FrozenBase, base_of
 from fl.tasks.trainer import parameters as values
+from fl.tasks.trainer._outputs import Outputs
 from simulations.engine.state import Snapshot
 from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.network import Network
 from simulations.engine.vectorised.parameters import Parameters
+from simulations.engine.vectorised.support import _new_model
 
 
 class Functional:
@@ -38,7 +40,9 @@ class Functional:
     descends: frozenset[str] = frozenset()
 
     def __init__(self, task: Task, device: torch.device, precision: str) -> None:
-        model, self._task = task.model(), task
+        model = _new_model(task)
+        self._task = task
+        self._device = device
         self._base: FrozenBase | None = None
         self._whole = _Loss(task, model).to(device).train()
         trained = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
@@ -57,7 +61,8 @@ class Functional:
     def load(self, arrays: Arrays) -> None:
         """See ``Program``. Frozen parameters and buffers are loaded into the shared model."""
         if (base := base_of(arrays)) != self._base:
-            self._whole.model.load_state_dict(values.load_model(self._task, arrays).state_dict())
+            model = values.load_model(self._task, arrays)  # its unsent tensors come from the base's seed too
+            self._whole = _Loss(self._task, model).to(self._device).train()
             self._base = base
         values.set(self._whole.model, arrays)
 
@@ -97,7 +102,8 @@ class Functional:
         prefixed = {f"model.{name}": value for name, value in values.items()}
         with torch.autocast(self._device_type, torch.bfloat16, enabled=self._is_bfloat16):
             loss = functional_call(self._whole, prefixed, (inputs, targets, class_weights))
-        outputs, self._whole.outputs = self._whole.outputs, None  # traced code must leave none of its tensors behind
+        outputs = self._whole.calls.value
+        self._whole.calls.reset(None)  # traced code must leave none of its tensors behind
         if not isinstance(outputs, Tensor):
             raise TaskError("the loss does not call the model as a whole, or the model returns more than one tensor")
         return loss, outputs.detach()
@@ -109,15 +115,12 @@ class _Loss(nn.Module):
     def __init__(self, task: Task, model: nn.Module) -> None:
         super().__init__()
         self.model = model
-        self.outputs: Any = None
+        self.calls = Outputs()
         self._task = task
-        model.register_forward_hook(self._remember)
+        model.register_forward_hook(self.calls, with_kwargs=True)
 
     def forward(self, inputs: Tensor, targets: Tensor, class_weights: Tensor | None) -> Tensor:
-        self.outputs = None
+        self.calls.reset(inputs)
         if class_weights is None:
             return self._task.loss(self.model, inputs, targets)
         return self._task.weighted_loss(self.model, inputs, targets, class_weights)
-
-    def _remember(self, module: nn.Module, inputs: Any, outputs: Any) -> None:
-        self.outputs = outputs

@@ -24,8 +24,9 @@ from fl import seeding
 from fl.arrays import I64
 from fl.data import data_warnings
 from fl.tasks import fingerprints
-from fl.tasks._data import dtypes, loaders
+from fl.tasks._data import dtypes, loaders, training_set
 from fl.tasks.base import Site, Task
+from fl.tasks.site import use_site
 from fl.tasks.trainer import batches
 from fl.tasks.training import TrainingConfig
 from fl.worker import site_state
@@ -92,7 +93,7 @@ class ExampleCache:
     def __contains__(self, site: Site) -> bool:
         return site.id in self._cache
 
-    def get(self, site: Site, round_seed: int) -> Examples:
+    def get(self, site: Site, round_seed: int, *, round_number: int = 1) -> Examples:
         """Return a site's examples. Loading them reseeds the global generators.
 
         Raises:
@@ -103,7 +104,7 @@ class ExampleCache:
         if found is not None:
             self._cache.move_to_end(site.id)
             return found
-        found = self._read(site, seeding.derive(round_seed, site.id))
+        found = self._read(site, seeding.derive(round_seed, site.id), round_number)
         self._cache[site.id] = found
         self._size_bytes += found.size_bytes
         while self._size_bytes > self._limit_bytes and len(self._cache) > 1:
@@ -115,39 +116,45 @@ class ExampleCache:
         self._cache.clear()
         self._size_bytes = 0
 
-    def _read(self, site: Site, seed: int) -> Examples:
+    def _read(self, site: Site, seed: int, number: int) -> Examples:
         any_round: Any = _AnyRound()
         site = dataclasses.replace(site, round=any_round, state=site_state.unavailable(is_private=False))
-
-        def read() -> Any:
+        recorder = fingerprints.record() if site.data_dir is not None else contextlib.nullcontext()
+        with data_warnings.collect() as warnings:
             try:
-                return loaders.read(self._task, site)
+                with recorder as recording:
+                    dataset, used_generators = loaders.read_seeded(self._task, site, "training")
             finally:
                 if any_round.is_used:
                     raise UnsupportedError("train_data depends on site.round", public=True)
-
-        recorder = fingerprints.record() if site.data_dir is not None else contextlib.nullcontext()
-        with data_warnings.collect() as warnings, recorder as recording:
-            dataset, drawn = call_seeded(read, seed)
+            batches.count(dataset, f"site {site.id}", "training")
+            if why := unsupported(dataset):
+                raise UnsupportedError(why, public=True)
+            site = dataclasses.replace(site, round=number)
+            if used_generators and self._depends_on_seed(site, dataset):
+                raise UnsupportedError("train_data draws different random numbers for each seed", public=True)
+            if number <= 1 and training_set._is_checked(self._task, site):
+                with use_site(site):
+                    second_read = training_set.read(self._task, site, seed)  # also for the trainer's warnings
+                if not _are_equal(dataset, second_read):
+                    raise UnsupportedError("train_data returns other examples in each call", public=True)
         for warning in warnings:
             data_warnings.log_once(f"site {site.id}: {warning.message}")
-        batches.count(dataset, f"site {site.id}", "training")
-        if why := unsupported(dataset):
-            raise UnsupportedError(why, public=True)
-        if drawn:  # harmless if the task sets its own seed first, or caches the result
-            with data_warnings.collect():
-                second_read, drawn_again = call_seeded(read, seed + 1)
-            if (
-                unsupported(second_read)
-                or not drawn_again.items() <= drawn.items()
-                or not _are_equal(dataset, second_read)
-            ):
-                raise UnsupportedError("train_data draws different random numbers in every round", public=True)
         inputs, targets = (tensor.to(self._device) for tensor in dtypes.converted(self._task, dataset).tensors)
         if self._is_channels_last and inputs.dim() == 4:
             inputs = channels_last(inputs)
         fingerprint = recording.keyed(b"") if recording and recording.fingerprint else ""
         return Examples(inputs, targets, tuple(warning.public for warning in warnings), fingerprint)
+
+    def _depends_on_seed(self, site: Site, dataset: Any) -> bool:
+        """Whether a reader's random numbers matter. They do not if it sets its own seed first, or caches its result."""
+
+        def read() -> Any:  # ``loaders.read`` would hide the states in which the reader leaves the generators
+            return loaders.adapt(self._task, self._task.train_data(site))
+
+        _, drawn = call_seeded(read, 0)
+        other_dataset, drawn_again = call_seeded(read, 1)
+        return drawn != drawn_again or not _are_equal(dataset, other_dataset)
 
 
 class _AnyRound:
@@ -172,11 +179,19 @@ def unsupported(dataset: object) -> str | None:
         return f"train_data returns a {type(dataset).__name__}, not a plain TensorDataset"
     if len(dataset.tensors) != 2:
         return "the examples are not (input, target) pairs"
+    if hasattr(dataset, "__getitems__"):
+        return "the dataset has its own __getitems__"
+    for tensor in dataset.tensors:
+        if type(tensor) is not Tensor or tensor.layout != torch.strided:
+            return f"the examples ({type(tensor).__name__}) are not plain, dense tensors"
     return None
 
 
 def _are_equal(one: Any, other: Any) -> bool:
-    return all(map(torch.equal, one.tensors, other.tensors))
+    if unsupported(other):
+        return False
+    pairs = zip(one.tensors, other.tensors, strict=True)
+    return all(torch.equal(first.nan_to_num(), second.nan_to_num()) for first, second in pairs)
 
 
 class Lanes:

@@ -16,6 +16,7 @@ from torch.nn import functional
 
 from simulations.engine.vectorised.images import Conv2d, unflattened
 from simulations.engine.vectorised.parameters import Parameters
+from simulations.engine.vectorised.support import UnsupportedError
 
 
 class Layer(Protocol):
@@ -115,6 +116,8 @@ class Stateless:
 
     def forward(self, x: Tensor, parameters: Parameters) -> Tensor:
         """See ``Layer``."""
+        if self._mixes_examples(x.dim() - 1):
+            raise UnsupportedError(f"{type(self._module).__name__} works across the examples of a batch", public=True)
         with torch.enable_grad():
             self._x = x.flatten(0, 1).detach().requires_grad_()
             self._y = self._apply(self._x)
@@ -128,6 +131,14 @@ class Stateless:
             return None
         (dx,) = torch.autograd.grad(y, x, dy.flatten(0, 1))
         return unflattened(dx, 0, dy.shape[:2])
+
+    def _mixes_examples(self, num_axes: int) -> bool:
+        """Whether an axis that is implicit, or counted from the end, is that of the batch."""
+        attributes = vars(self._module)
+        if "normalized_shape" in attributes:
+            return len(attributes["normalized_shape"]) == num_axes
+        axis = attributes.get("dim", attributes.get("start_dim", 1))
+        return num_axes in (1, 3) if axis is None else bool(axis == -num_axes)  # as torch chooses for a softmax
 
     def _apply(self, x: Tensor) -> Tensor:
         y: Tensor = self._module(x)

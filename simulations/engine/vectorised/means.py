@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 import numpy as np
@@ -9,7 +10,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from fl.tasks._data import code
 from fl.tasks.base import Task
+from fl.tasks.site import Site, use_site
+from fl.tasks.trainer._custom_metrics import CustomMetrics, Examples
 from fl.tasks.trainer.measurements import _are_labels
 from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.program import FEW_CLASSES, has_default
@@ -25,9 +29,10 @@ class Means:
         task: Defines the metrics.
         number: Number of lanes.
         device: The training device.
+        pooled: The names in ``evaluation.metrics``.
     """
 
-    def __init__(self, task: Task, number: int, device: torch.device) -> None:
+    def __init__(self, task: Task, number: int, device: torch.device, *, pooled: Collection[str] = ()) -> None:
         self._task = task
         self._is_default = has_default(task, "metrics")
         self._may_be_regression = self._is_default and not has_default(task, "loss")
@@ -36,6 +41,9 @@ class Means:
         self._losses_K = torch.zeros(number, device=device)
         self._hits_K = torch.zeros(number, device=device)
         self._sums: list[dict[str, float]] = [{} for _ in range(number)]
+        num_custom = 0 if code.is_built_in(task.metrics) else number
+        self._custom = [CustomMetrics(task.metrics, pooled) for _ in range(num_custom)]
+        self._by_batch: list[list[dict[str, float]]] = [[] for _ in range(num_custom)]
         self._buffered: list[tuple[Tensor, Tensor]] = []
         self._buffered_bytes = 0
 
@@ -75,9 +83,13 @@ class Means:
             return
         for k in np.flatnonzero(is_last_K).tolist():
             count = batch.counts[k]
-            measured = self._task.metrics(outputs[k, :count], batch.targets[k, :count])
+            pair = outputs[k, :count], batch.targets[k, :count]
+            measured = {name: float(value) for name, value in self._task.metrics(*pair).items()}
+            if self._custom:
+                self._custom[k].keep(Examples(count, pair))
+                self._by_batch[k].append(measured)
             for name, value in measured.items():
-                self._sums[k][name] = self._sums[k].get(name, 0.0) + count * float(value)
+                self._sums[k][name] = self._sums[k].get(name, 0.0) + count * value
 
     def per_lane(self) -> list[dict[str, float]]:
         """The means of each lane."""
@@ -93,6 +105,9 @@ class Means:
             ]
         for k in self._without_accuracy:
             lanes[k].pop("accuracy", None)
+        for k, custom in enumerate(self._custom):
+            with use_site(Site("lane")):  # a metric that is not a mean is a warning only at a site
+                lanes[k] |= custom.corrections(self._by_batch[k], is_training=True)
         return lanes
 
     def _flush(self) -> None:

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from fl.arrays import Arrays, Layout
+from fl.tasks import _opt_in
 from fl.tasks.base import Task, _uses_training_step, assigns_roles, check_weights, has_fit, overrides
 from fl.tasks.trainer._own_loss import is_hugging_face
 from fl.tasks.training import TrainingConfig
@@ -17,7 +18,7 @@ from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.fused_convolution import FirstConvolution
 from simulations.engine.vectorised.network import Network, has_native_steps, network_of
 from simulations.engine.vectorised.parameters import Parameters
-from simulations.engine.vectorised.support import is_from_torch, unsupported_feature
+from simulations.engine.vectorised.support import UnsupportedError, _new_model, is_from_torch, unsupported_feature
 
 STATELESS: tuple[type[nn.Module], ...] = (
     nn.Identity, nn.ELU, nn.SELU, nn.CELU, nn.GELU, nn.SiLU, nn.Mish, nn.Tanh, nn.Sigmoid, nn.Hardtanh, nn.ReLU6,
@@ -127,6 +128,8 @@ class Kernels:
         x = batch.inputs
         for layer in self._layers:
             x = layer.forward(x, parameters)
+        if x.dim() != 3 or batch.targets.dim() != 2:
+            raise UnsupportedError("an example has more than one row of class scores or one label", public=True)
         targets = batch.targets.unsqueeze(-1)
         dy: Tensor | None = torch.softmax(x, -1) if x.size(-1) >= FEW_CLASSES else torch.softmax(x.mT, -2).mT
         assert dy is not None
@@ -193,8 +196,10 @@ def program_for(task: Task, training: TrainingConfig, device: torch.device) -> t
         return None, "the task has a custom training loop"
     if assigns_roles(task):
         return None, "the task chooses which parameters are sent"
+    if _opt_in.uses(task, "site_weight"):
+        return None, "the task states its sites' weights"
     precision = precision_of(training)
-    model = task.model()
+    model = _new_model(task)
     if _uses_training_step(task, model) or (is_hugging_face(model) and has_default(task, "loss")):
         return None, "the model computes its own loss"
     if why := unsupported_feature(model):

@@ -6,12 +6,17 @@ is attached to a module or a tensor.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import torch
 from torch import nn
 from torch.nn.modules import module as torch_modules
 from torch.nn.utils import parametrize
 
 from fl.errors import TaskError
+from fl.tasks._data import seeds
+from fl.tasks.base import Task
+from fl.tasks.trainer._unsent import MODEL_SEED
 
 TENSOR_HOOKS = frozenset({"register_hook", "register_post_accumulate_grad_hook", "register_multi_grad_hook"})
 """Names in user code that may add a hook to a tensor at any step."""
@@ -44,11 +49,43 @@ def unsupported_feature(model: nn.Module) -> str | None:
     for name, parameter in parameters:
         if parameter._backward_hooks or parameter._post_accumulate_grad_hooks:
             return f"the parameter {name} has a gradient hook"
-        if type(parameter) is not nn.Parameter or parameter.dtype != torch.float32:
+        if type(parameter) is not nn.Parameter or parameter.dtype != torch.float32 or parameter.layout != torch.strided:
             return f"the parameter {name} is not a plain float32 tensor"
-    if len(parameters) > len(list(model.parameters())):
+    addresses = [parameter.data_ptr() for _, parameter in parameters if parameter.numel()]
+    if len(addresses) > len(set(addresses)):
         return "layers share parameters"
+    return _alias_of_parameter(model)
+
+
+def _new_model(task: Task) -> nn.Module:
+    """Build a model for inspection, from the same seed as ``parameters.load_model``."""
+    with seeds.seeded(MODEL_SEED):
+        return task.model()
+
+
+def _alias_of_parameter(model: nn.Module) -> str | None:
+    """Find a buffer, list or view through which the model would see a parameter's old value instead of its copy."""
+    trained = {
+        parameter.untyped_storage().data_ptr(): name
+        for name, parameter in model.named_parameters()
+        if parameter.requires_grad and parameter.numel()
+    }
+    for path, module in model.named_modules(prefix="model"):
+        for name, value in {**vars(module), **module._buffers}.items():
+            if name in ("_parameters", "_buffers", "_flat_weights"):  # an RNN renews that list itself
+                continue
+            for tensor in _tensors_in(value, depth=3):
+                if parameter := trained.get(tensor.untyped_storage().data_ptr()):
+                    return f"{path}.{name} refers to the parameter {parameter}"
     return None
+
+
+def _tensors_in(value: object, *, depth: int) -> Iterator[torch.Tensor]:
+    if isinstance(value, torch.Tensor) and value.layout == torch.strided:
+        yield value
+    elif depth and isinstance(value, dict | list | tuple | set):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _tensors_in(item, depth=depth - 1)
 
 
 def is_from_torch(module: nn.Module) -> bool:

@@ -61,6 +61,10 @@ class Base(MadeUp):
         inputs, targets = super().train_data(site).tensors
         return TensorDataset(inputs + shift(site), targets)
 
+    def evaluation_data(self, site):
+        inputs, targets = MadeUp.train_data(self, site).tensors
+        return TensorDataset(-inputs, targets)
+
 class Scaled(Base):
     def loss(self, model, inputs, targets):
         return cross_entropy(model(inputs) * scale(model), targets)
@@ -159,9 +163,43 @@ FEATURES = {
     "unused parameter": Feature(
         MODULE.format("self.spare = nn.Linear(6, 3)", "return self.layer(x)"), "spare.weight gets no gradient"
     ),
-    "random attribute": Feature(
-        MODULE.format("self.mask = torch.rand(6)", "return self.layer(x * self.mask)"), "its update differs"
+    "random attribute": Feature(MODULE.format("self.mask = torch.rand(6)", "return self.layer(x * self.mask)")),
+    "unsent buffers": Feature(
+        MODULE.format(
+            "self.register_buffer('b', torch.rand(6), False); self.register_buffer('at', torch.randperm(6))",
+            "return self.layer(x[:, self.at] * self.b)",
+        )
     ),
+    "tied storage": changing("model[2][0].bias.data = model[0].bias.data[:3]", "layers share parameters"),
+    "parameter in a list, with a small effect": Feature(
+        MODULE.format("self.kept = [self.layer.bias]", "return self.layer(x) + 1e-5 * self.kept[0]"),
+        "model.kept refers to the parameter layer.bias",
+    ),
+    "batch axis counted from the end": Feature(
+        "def make(): return nn.Sequential(nn.Linear(6, 3), nn.Softmax(-2))", "works across the examples"
+    ),
+    "second call of the model": Feature("""
+        class Case(Base):
+            def loss(self, model, x, y): return cross_entropy(model(x), y) + 0.01 * model(-x).square().mean()
+    """),
+    "stated weight": Feature("class Case(Base, site_weight=True):\n def site_weight(self, data): return 7", "weights"),
+    "subclass of TensorDataset": Feature(
+        """
+        class Flipped(TensorDataset):
+            def __getitem__(self, i): return self.tensors[0][i].flip(0), self.tensors[1][i]
+        class Case(Base):
+            def train_data(self, site): return Flipped(*super().train_data(site).tensors)
+        """,
+        "a Flipped",
+    ),
+    "subclass of Tensor": Feature(
+        "class Image(torch.Tensor): pass\ndef shift(site): return torch.zeros(6).as_subclass(Image)", "not plain"
+    ),
+    "cached random data": Feature("""
+        @functools.cache
+        def noise(name): return torch.randn(6)
+        def shift(site): return noise(site.id)
+    """),
     "step counter with a late effect": Feature(
         MODULE.format("self.steps = 0", "self.steps += 1; return self.layer(x) * (1 if self.steps < 7 else 3)"),
         "changes model.steps",
@@ -349,6 +387,11 @@ def test_settings_that_a_strategy_sends_later_reach_the_native_function(options:
     found = train(load(""), engine("vectorised", compile=True), before_round=later)
     assert found[2].plan.is_compiled
     assert_same(found, train(load(""), engine("sequential"), before_round=later))
+
+
+def test_a_metric_that_is_not_a_mean_has_the_sequential_value(load: Any) -> None:
+    code = "class Case(Base):\n def metrics(self, outputs, targets): return {'top': outputs.max().item()}"
+    assert_same(train(load(code), engine("vectorised")), train(load(code), engine("sequential")))
 
 
 def test_a_patched_function_of_torch_fails_the_comparison(load: Any, monkeypatch: pytest.MonkeyPatch) -> None:
