@@ -90,7 +90,9 @@ class PooledTask(Task):
 
         parts = []
         for member in self.members:
-            asked = dataclasses.replace(member, split=site.split, round=site.round, state=site.state)
+            asked = dataclasses.replace(
+                member, split=site.split, round=site.round, num_rounds=site.num_rounds, state=site.state
+            )
             with use_site(asked):
                 parts.append(loaders.read(self.inner, asked, purpose))
         parts = [part for part in parts if len(part)] or parts[:1]

@@ -19,6 +19,9 @@ from fl.protocol.operations import ANALYSIS, RunQuery, Train, operation_of
 from fl.protocol.port import Failure, Reply, Request
 from fl.queries.evaluation import SelfEvaluating
 from fl.runfile import analysis_rules
+from fl.runfile._effects import check_methods
+from fl.tasks import _opt_in
+from fl.tasks._outline import Outline
 from fl.tasks.base import Site, Task
 from fl.tasks.training import TrainingConfig
 from simulations.scenario import Scenario
@@ -77,7 +80,10 @@ def build(scenario: Scenario, task: Task) -> tuple[SimulatedWorld, Task]:
             f"hostile.kind {hostile.kind} changes updates, which secure aggregation hides from the simulation",
             hint='kind = "label_flip", or "backdoor" with factor = 1.0',
         )
-    world = SimulatedWorld(population, equipment, scenario.faults, attackers, config.training, seed)
+    check_methods(config, Outline(opted_in=_opt_in.methods_of(task)))
+    world = SimulatedWorld(
+        population, equipment, scenario.faults, attackers, config.training, seed, num_rounds=config.run.rounds
+    )
     return world, PoisonedTask(task, attackers) if attackers.poisons_data else task
 
 
@@ -106,6 +112,7 @@ class SimulatedWorld:
         conspiracy: The assignment of attacks to sites.
         training: Local training hyperparameters, which determine the compute time.
         seed: The run's seed.
+        num_rounds: The run's number of rounds, for ``Site.num_rounds``.
 
     Attributes:
         is_timed: Whether anything takes simulated time, so that the run needs a virtual clock.
@@ -120,9 +127,12 @@ class SimulatedWorld:
         conspiracy: Attackers,
         training: TrainingConfig,
         seed: int,
+        *,
+        num_rounds: int = 0,
     ) -> None:
         self.population, self.equipment, self.faults, self.attackers = population, equipment, faults, conspiracy
         self._training, self._seed = training, seed
+        self._num_rounds = num_rounds
         self.is_timed = bool(equipment.devices or equipment.links) or faults != FaultConfig()
         self.split = "hash"
         self._sites: dict[str, Site] = {}
@@ -152,7 +162,7 @@ class SimulatedWorld:
             if len(self._sites) >= SITE_CACHE_SIZE:
                 self._sites.clear()
             site = self.population.site(name)
-            site = self._sites[name] = site if site.split == self.split else dataclasses.replace(site, split=self.split)
+            site = self._sites[name] = dataclasses.replace(site, split=self.split, num_rounds=self._num_rounds)
         return site
 
     def trip(self, name: str, request: Request, *, down_bytes: int, up_bytes: int, now_s: float) -> RequestOutcome:

@@ -129,19 +129,20 @@ class CustomMetrics:
         if joined is None or len(parts) == 1:
             joined = parts[0]
             parts = halves(joined)
-        together = self._values(joined)
-        apart = weighted_mean((part.count, self._values(part)) for part in parts)
+        together, *of_parts = self._values(joined, *parts)
+        apart = weighted_mean(zip((part.count for part in parts), of_parts, strict=True))
         defined = [name for name in apart if math.isfinite(together[name])]
         return {name for name in defined if not math.isclose(together[name], apart[name], rel_tol=1e-4, abs_tol=1e-6)}
 
     def _of_whole_set(self, num_batches: int) -> dict[str, float] | None:
         with contextlib.suppress(Exception):  # it is undefined, or needs too much memory
             if len(self._kept) == num_batches and (whole := _join(self._kept)):
-                return self._values(whole)
+                return self._values(whole)[0]
         return None
 
-    def _values(self, examples: Examples) -> dict[str, float]:
-        return {name: float(value) for name, value in self._function(*examples.pair).items() if name != "loss"}
+    def _values(self, *parts: Examples) -> list[dict[str, float]]:
+        measured = batches._to_host([self._function(*part.pair) for part in parts])
+        return [{name: float(value) for name, value in values.items() if name != "loss"} for values in measured]
 
     def _warn(self, cause: str, *, is_whole: bool) -> None:
         if is_whole and _current.get() is None:  # the centre's value is exact

@@ -116,8 +116,8 @@ def _mentions_sum(task: Task, model: nn.Module) -> bool:
     if code.is_built_in(task.loss):
         return False
     owner = type(getattr(task.loss, "__self__", task))
-    values = [getattr(owner, name, None) for name in dir(owner) if not name.startswith("__")]
-    for function in filter(inspect.isfunction, code.definitions([owner, type(model), *map(type, values)])):
+    values = [getattr(member, "__func__", member) for cls in owner.__mro__ for member in vars(cls).values()]
+    for function in filter(inspect.isfunction, code.definitions([*values, type(model), *map(type, values)])):
         if "sum" in (*code.names_in(function.__code__), *function.__code__.co_consts):
             return True
         values += code.referenced(function)

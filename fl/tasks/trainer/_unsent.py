@@ -27,8 +27,6 @@ if TYPE_CHECKING:
 
 MODEL_SEED = seeding.derive(0, "unsent tensors")
 
-HARMLESS = ("num_batches_tracked", "_example_input_array")
-
 
 def initial_model(task: Task, run_seed: int) -> tuple[nn.Module, int]:
     """Return the model with which a run starts, and the seed that it was built from."""
@@ -76,9 +74,11 @@ def _is_unsent(module: nn.Module, name: str, value: Any) -> bool:
 
     if isinstance(value, list | tuple) and value:
         value = value[0]
-    if name in HARMLESS or not isinstance(value, torch.Tensor | np.ndarray) or getattr(value, "is_meta", False):
+    if not isinstance(value, torch.Tensor | np.ndarray) or getattr(value, "is_meta", False):
         return False
+    if name == "num_batches_tracked":  # only a cumulative average uses it
+        return getattr(module, "momentum", 0) is None
     if name in module._buffers:
         return name in module._non_persistent_buffers_set or not torch.as_tensor(value).is_floating_point()
     is_derived = module._parameters.keys() & {f"{name}_orig", f"{name}_v"}  # by pruning or weight normalisation
-    return not (is_derived or name == "_flat_weights")
+    return not (is_derived or name in ("_flat_weights", "_example_input_array"))  # of an RNN, and of Lightning

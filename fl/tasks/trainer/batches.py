@@ -241,3 +241,19 @@ def map_tensors(batch: Any, change: Callable[[Any], Any]) -> Any:
     if isinstance(batch, _Collated):
         vars(mapped).update(vars(batch))
     return mapped
+
+
+def _to_host(values: list[Any]) -> list[Any]:
+    """Replace all CUDA tensors with float64 copies on the CPU, using one transfer."""
+    import torch
+
+    on_gpu: list[Tensor] = []
+    map_tensors(values, lambda value: on_gpu.append(value) if getattr(value, "is_cuda", False) else None)
+    if not on_gpu:
+        return values
+    on_host = torch.cat([tensor.flatten().double() for tensor in on_gpu]).cpu()
+    parts = iter(torch.split(on_host, [tensor.numel() for tensor in on_gpu]))
+    copied: list[Any] = map_tensors(
+        values, lambda value: next(parts).view(value.shape) if getattr(value, "is_cuda", False) else value
+    )
+    return copied

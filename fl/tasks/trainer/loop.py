@@ -165,6 +165,7 @@ def train(
     pin_memory: bool = True,
     hooks: Sequence[TrainingHook] = (),
     local: Arrays | None = None,
+    is_private: bool = False,
 ) -> TrainResult:
     """Train the global model on a site's data.
 
@@ -179,6 +180,7 @@ def train(
         pin_memory: Whether batches for a CUDA device are loaded into pinned memory.
         hooks: Called in this order before training, at each step and after training.
         local: The site's own tensors, as for ``parameters.load_model``.
+        is_private: Whether differential privacy applies, so that a reader cannot resample in each round.
 
     Returns:
         The update, metrics and resource use. Divergence is not an error here: the non-finite update and loss are
@@ -192,7 +194,11 @@ def train(
     Guarantees:
         The result is bit-identical for the same arguments on the same kind of CPU. Global state is restored.
     """
-    read, owner = functools.partial(training_set.read, task, site, seed), f"site {site.id}"
+    owner = f"site {site.id}"
+
+    def read() -> Any:
+        return loaders.read(task, site) if is_private else training_set.read(task, site, seed)
+
     with use_site(site):
         return _with_float32_fallback(
             lambda config: _train(task, arrays, read, owner, config, seed, progress, effort, pin_memory, hooks, local),

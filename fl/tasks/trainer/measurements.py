@@ -199,7 +199,7 @@ class LossAndMetrics:
     def _flush(self) -> None:
         if not self._pending:
             return
-        measurements = _to_host(self._pending)
+        measurements = batches._to_host(self._pending)
         self._pending, self._pending_values = [], 0
         self._add(measurements)
         if self._uses_record_metrics and not all(map(math.isfinite, self._means[-1][1].values())):
@@ -321,19 +321,3 @@ def _has_builtin_metrics(task: Task) -> bool:
     """Whether ``metrics`` is known to be the mean of ``record_metrics``, which returns tensors instead of floats."""
     modules = {getattr(method, "__module__", "") for method in (task.metrics, task.record_metrics)}
     return len(modules) == 1 and code.is_built_in(task.metrics)
-
-
-def _to_host(measurements: list[Measurement]) -> list[Measurement]:
-    """Replace all CUDA tensors, which are float64, with copies on the CPU, using one transfer."""
-    import torch
-
-    on_gpu: list[Tensor] = []
-    batches.map_tensors(measurements, lambda value: on_gpu.append(value) if getattr(value, "is_cuda", False) else None)
-    if not on_gpu:
-        return measurements
-    on_host = torch.cat([tensor.flatten() for tensor in on_gpu]).cpu()
-    parts = iter(torch.split(on_host, [tensor.numel() for tensor in on_gpu]))
-    copied: list[Measurement] = batches.map_tensors(
-        measurements, lambda value: next(parts).view(value.shape) if getattr(value, "is_cuda", False) else value
-    )
-    return copied

@@ -401,7 +401,7 @@ def clipped_update(
     del model
     choose(training.device)  # a missing device does not depend on the data, so it is reported
     try:
-        update = loop.train(task, arrays, site, training, seed=seed, pin_memory=False).update
+        update = loop.train(task, arrays, site, training, seed=seed, pin_memory=False, is_private=True).update
     except Exception as err:  # a user's task may raise anything
         disclosure.redact_error(err)
         return RecordSum(np.zeros(sum(arrays[name].size for name in names)), 1, names)

@@ -32,12 +32,11 @@ _DIMENSIONS: dict[type[nn.Module], int | None] = {
 
 
 def is_supported(model: nn.Module) -> bool:
-    """Whether a model is an ``nn.Sequential`` of unmodified supported layers that share no parameter."""
+    """Whether a model is an ``nn.Sequential`` of unmodified supported layers."""
     if type(model) is not nn.Sequential:
         return False
-    is_tied = len(list(model.named_parameters(remove_duplicate=False))) > len(list(model.parameters()))
     has_global_hook = nn.modules.module._global_forward_hooks or nn.modules.module._global_forward_pre_hooks
-    return not (is_tied or has_global_hook) and _is_plain(model) and all(map(_is_known, model))
+    return not has_global_hook and _is_plain(model) and all(map(_is_known, model))
 
 
 def is_cross_entropy(loss: Any) -> bool:

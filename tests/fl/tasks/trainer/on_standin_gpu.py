@@ -14,6 +14,7 @@ from PIL import Image
 from torch import nn
 from torch.utils.data import Dataset, TensorDataset
 
+import fl
 from edge.status import probe, selftest
 from fl.arrays import vector_of
 from fl.errors import TaskError
@@ -106,7 +107,9 @@ def test_a_builtin_task_matches_the_cpu_and_runs_in_mixed_precision(builtin, nam
     assert exact.report.device == "cuda"
     assert distance(exact, expected) < 1e-4
     assert exact.metrics == pytest.approx(expected.metrics, rel=1e-5)
-    mixed = trained(task, "auto", precision="auto", **options)
+    automatic = trained(task, "auto", precision="auto", **options).report.precision
+    assert automatic == ("bfloat16" if name in ("images", "text", "generation") else "float32")
+    mixed = trained(task, "auto", precision="bfloat16", **options)
     assert (mixed.report.device, mixed.report.precision) == ("cuda", "bfloat16")
     assert 1e-4 < distance(mixed, expected) < 0.25
     options = {"batch_size": 20, "metrics": {"regression": ("rmse",), "generation": ()}.get(name, ("auroc", "f1"))}
@@ -121,9 +124,9 @@ def test_diverged_regression_is_still_explained(tmp_path):
         trained(task, epochs=2)
 
 
-def test_a_gpu_without_bfloat16_trains_in_float32(monkeypatch):
+def test_a_gpu_without_bfloat16_trains_in_float32(monkeypatch, builtin):
     monkeypatch.setenv("STANDIN_BF16", "0")
-    assert trained(Largest(), precision="auto").report.precision == "float32"
+    assert trained(create(*builtin["images"]), precision="auto").report.precision == "float32"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -132,8 +135,9 @@ class Binary(Largest):
         return nn.BCELoss()(model(inputs)[:, 0].sigmoid(), (targets == 0).float())
 
 
-def test_bceloss_falls_back_to_float32_and_reports_it(caplog):
-    task = Binary(normalised=True, dropout=0.2)
+def test_bceloss_falls_back_to_float32_and_reports_it(caplog, builtin):
+    images = create(*builtin["images"])
+    task = type("Binary", (type(images),), {"loss": Binary.loss})(**dataclasses.asdict(images))
     result = trained(task, precision="auto")
     assert result.report.precision == "float32"
     assert distance(result, trained(task)) == 0
@@ -146,6 +150,35 @@ def test_bceloss_in_explicit_bfloat16_is_refused_with_the_fix(function):
     with pytest.raises(TaskError, match="uses BCELoss") as caught:
         function(Binary(), precision="bfloat16")
     assert "BCEWithLogitsLoss" in caught.value.hint
+
+
+class Acidity(nn.Linear):
+    def forward(self, inputs):
+        outputs = torch.zeros(len(inputs), 1, device=inputs.device)
+        outputs.index_add_(0, torch.arange(len(inputs), device=inputs.device), super().forward(inputs))
+        return 7.4 + 0.05 * outputs
+
+
+def test_a_custom_model_trains_in_float32_by_default():
+    inputs = torch.linspace(-1, 1, 60).view(20, 3)
+    task = fl.Task.from_datasets(lambda: Acidity(3, 1), lambda _: (inputs, 7.4 + 0.05 * inputs[:, :1]), loss=nn.L1Loss)
+    assert distance(trained(task, precision="auto"), trained(task, "cpu")) < 1e-5
+
+
+@pytest.mark.parametrize("function", [trained, evaluated])
+@pytest.mark.parametrize("library", ["torchmetrics", "scikit-learn"])
+def test_a_librarys_metrics_have_the_values_of_the_cpu(function, library):
+    import torchmetrics
+    from sklearn.metrics import accuracy_score, f1_score
+
+    metrics = {"acc": torchmetrics.Accuracy("multiclass", num_classes=3)}
+    if library == "scikit-learn":
+        metrics["acc"] = lambda outputs, targets: accuracy_score(targets, outputs.argmax(1))
+        metrics["macro"] = lambda outputs, targets: f1_score(targets, outputs.argmax(1), average="macro")
+    task = fl.Task.from_datasets(Largest().model, Largest().train_data, metrics=metrics)
+    on_gpu = function(task).metrics
+    assert on_gpu.keys() == {"loss", *metrics}
+    assert on_gpu == pytest.approx(function(task, "cpu").metrics, rel=1e-5)
 
 
 def test_a_full_gpu_uses_micro_batches_with_the_same_result():
