@@ -98,3 +98,10 @@ class Augmented(Plain):
 
     def metrics(self, outputs, targets):
         return {"drawn": targets.double().mean()}
+
+
+class Evaluating(Plain, evaluate=True):
+    def evaluate(self, model, data):
+        inputs, targets = data.tensors
+        found = model(inputs).argmax(1)[targets == 1]
+        return {"loss": nn.functional.cross_entropy(model(inputs), targets), "found": (found.sum(), len(found))}

@@ -1,4 +1,4 @@
-"""A task's ``evaluate`` and ``site_weight``, alone and with secure aggregation, privacy, policies and baselines."""
+"""A task's ``evaluate`` and ``site_weight``, alone and with secure aggregation, privacy and policies."""
 
 import dataclasses
 
@@ -103,7 +103,9 @@ def test_one_graph_counts_as_its_stated_number_of_nodes(mode):
 def ask(directory, task, operation=Train(), policy="version = 1", private=None):  # noqa: B008
     (directory / "policy.toml").write_text(policy)
     worker = Worker(task, TrainingConfig(), Site("a"), SecureSite(directory, {}))
-    return worker.answer(operation.request(round=1, attempt=1, seed=1, cohort=3, privacy=private), initial_arrays(task, 1))
+    return worker.answer(
+        operation.request(round=1, attempt=1, seed=1, cohort=3, privacy=private), initial_arrays(task, 1)
+    )
 
 
 @pytest.mark.guarantee

@@ -411,3 +411,12 @@ def test_an_arm_with_a_failed_run_is_not_reported(tmp_path, capsys, monkeypatch)
     assert cli.run(["sim", "baselines", "run.toml", "--seeds", "1", "--jobs", "1", "--out", "out"]) == 1
     assert "2 runs failed: pooled-seed-1, local-site-2-seed-1" in capsys.readouterr().err
     assert list(json.loads(Path("out/baselines.json").read_text())["arms"]) == ["federated", "local site-1"]
+
+
+def test_a_tasks_evaluate_method_measures_every_arm(tmp_path):
+    scenario = small({"name": "tests.support.habits:Evaluating"}, evaluation={"metrics": ["found"]})
+    result = compared(scenario, tmp_path / "out")
+    assert set(result.metrics) == {"loss", "found"}
+    assert result.arms["pooled"]["all rows"]["found"].mean > 0.8
+    expected = simulate(scenario.changed({"run.seed": 1})).metrics["found"]
+    assert result.arms["federated"]["all rows"]["found"].mean == pytest.approx(expected)
