@@ -460,7 +460,7 @@ def _has_table(hint: Any) -> bool:
 
 
 def _commands() -> str:
-    root = typer.main.get_command(build())
+    root = typer.main.get_command(build(markup=None))
     return "\n\n".join(_command(command, path) for command, path in _walk(root, "fl"))
 
 

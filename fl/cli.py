@@ -39,7 +39,7 @@ INTERRUPTED = 130
 def build(
     entries: tuple[importlib.metadata.EntryPoint, ...] | None = None,
     load: Callable[[importlib.metadata.EntryPoint], Any] = operator.methodcaller("load"),
-    markup: Literal["rich"] | None = None,
+    markup: Literal["rich"] | None = "rich",
 ) -> typer.Typer:
     """Build the Typer app with all installed subcommands, or with those of the given entry points."""
     app = typer.Typer(
@@ -177,8 +177,8 @@ def _placeholder(entry: importlib.metadata.EntryPoint) -> Any:
 def _command(entries: tuple[importlib.metadata.EntryPoint, ...], *, is_called: bool = True) -> click.Command:
     """Build the click command for these entry points; cached, because it takes 0.1 s."""
     if is_called:
-        return typer.main.get_command(build(entries))
-    command = typer.main.get_command(build(entries, _placeholder))
+        return typer.main.get_command(build(entries, markup=None))
+    command = typer.main.get_command(build(entries, _placeholder, markup=None))
     assert isinstance(command, click.Group)
     command.commands = {name: _LazyCommand(name, it.help, it.hidden) for name, it in command.commands.items()}
     return command

@@ -76,7 +76,7 @@ def _accept(
             printable(f"accepted v{model.candidate} of {alias}: {model.served.reason.partition('): ')[2]}", 2000)
         )
     else:
-        console.warn(PENDING)
+        typer.echo(PENDING)
 
 
 @app.command()
@@ -98,7 +98,7 @@ def rollback(
     model = owner.find(site, alias)
     number = owner.rollback_target(model, version)
     if not owner.request_rollback(site, model, number, is_running=is_live):
-        console.warn(PENDING)
+        typer.echo(PENDING)
         return
     active = model.served.previous if number == model.served.active else model.served.active
     typer.echo(f"rolled back v{number} of {alias}; " + (f"v{active} is active" if active else "no version is active"))
@@ -114,7 +114,7 @@ def reset_baseline(alias: AliasArgument, home: HomeOption = None) -> None:
     if owner.request_reset(site, owner.find(site, alias), is_running=is_live):
         typer.echo(f"reset the drift baseline of {alias}")
     else:
-        console.warn(PENDING)
+        typer.echo(PENDING)
 
 
 def _is_running(home: Home) -> bool:

@@ -70,6 +70,16 @@ class AdaptiveStrategy(FedAvg):
     def __post_init__(self) -> None:
         check_bounds(self, "strategy.")
 
+    def __init_subclass__(cls) -> None:
+        """Give each hook both its names, because a subclass that was written for 0.1.0 defines the earlier one."""
+        super(AdaptiveStrategy, cls).__init_subclass__()  # ``slots`` replaces the class that plain super() would use
+        for hook in ("moments", "second_moment"):
+            if method := vars(cls).get(f"_update_{hook}"):
+                if f"_move_{hook}" not in vars(cls):
+                    setattr(cls, f"_move_{hook}", method)
+            elif method := vars(cls).get(f"_move_{hook}"):
+                setattr(cls, f"_update_{hook}", method)
+
     def initial_state(self, name: str) -> float:
         """Return ``second_moment_start`` for the second moment, 0 for the first."""
         return self.second_moment_start if name == "second_moment" else 0.0

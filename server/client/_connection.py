@@ -83,18 +83,22 @@ class Connection:
     def _get(self, kind: type[T], path: str, **params: Any) -> T:
         return self._request(kind, "GET", path, params=params)
 
-    def _request(self, kind: type[T], method: str, path: str, **options: Any) -> T:
-        """Send a request with httpx options, and parse the response."""
-        with self._errors():
+    def _request(self, kind: type[T], method: str, path: str, purpose: str = "", **options: Any) -> T:
+        """Send a request with httpx options, and parse the response. ``purpose`` is for the too-old-centre error."""
+        route_errors = self._needs_route(purpose) if purpose else contextlib.nullcontext()
+        with route_errors, self._errors():
             response = self._check(self._http.request(method, path, **options))
             return cast(T, _adapter(cast(Hashable, kind)).validate_json(response.content or b"null"))
 
-    def _pages(self, kind: type[T], path: str, limit: int | None, **params: Any) -> list[T]:
+    def _pages(
+        self, kind: type[T], path: str, limit: int | None, *, get: Callable[..., Any] | None = None, **params: Any
+    ) -> list[T]:
+        get = get or self._get
         found: list[T] = []
         after = ""
         while limit is None or len(found) < limit:
             size = min(1000, limit - len(found)) if limit is not None else 1000
-            page = self._get(views.page.Page[kind], path, **params, limit=size, **({"after": after} if after else {}))  # type: ignore[valid-type]
+            page = get(views.page.Page[kind], path, **params, limit=size, **({"after": after} if after else {}))  # type: ignore[valid-type]
             found += page.items
             if page.next is None:
                 break
@@ -145,6 +149,26 @@ class Connection:
                 return False
             self.url, self._http, current._http = current.url, current._http, self._http
         return True
+
+
+class OptionalConnection(Connection):
+    """The base of the mixins that were abstract in 0.2.0: a subclass without a URL sends the requests itself.
+
+    ``ForecastMethods`` may therefore use only ``_get``, ``_change`` and ``_needs_route``, and ``PipelineMethods`` only
+    ``_request``.
+    """
+
+    def __init__(
+        self,
+        url: str | None = None,
+        token: str = "",
+        *,
+        ca: Path | str | None = None,
+        name: str | None = None,
+        transport: httpx.BaseTransport | None = None,
+    ):
+        if url is not None:
+            super().__init__(url, token, ca=ca, name=name, transport=transport)
 
 
 @functools.cache

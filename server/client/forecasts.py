@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Unpack
 
-from server.client._connection import Connection
+from server.client._connection import OptionalConnection, _adapter
 from server.client._parameters import ForecastFields
+from server.client.errors import translated_errors
 
 if TYPE_CHECKING:
     from server.views.forecast.result import Backtest, Forecast
 
 
-class ForecastMethods(Connection):
+class ForecastMethods(OptionalConnection):
     """Forecasts of runs."""
 
     def forecast(self, **wanted: Unpack[ForecastFields]) -> Forecast:
@@ -19,7 +20,10 @@ class ForecastMethods(Connection):
         from server.views.forecast.result import Forecast
 
         with self._needs_route("forecast runs"):
-            return self._request(Forecast, "POST", "/forecasts", json=wanted)
+            body = self._change("POST", "/forecasts", wanted)
+        with translated_errors(getattr(self, "url", "the centre")):
+            forecast: Forecast = _adapter(Forecast).validate_python(body)
+        return forecast
 
     def backtest(self, *, project: str = "", limit: int = 100) -> Backtest:
         """Compare the forecasts of the newest completed runs with their durations."""

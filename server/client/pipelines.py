@@ -7,14 +7,14 @@ from typing import Any
 
 from fl.config import names
 from server import views
-from server.client._connection import Connection, T
+from server.client._connection import OptionalConnection, T
 from server.settings._submission import check_idempotency_key
 
 APPLY_TIMEOUT_S = 300.0
 """The centre validates the run file of each of up to 500 pipelines."""
 
 
-class PipelineMethods(Connection):
+class PipelineMethods(OptionalConnection):
     """Pipelines and their executions. ``project`` is needed only if several of the user's projects have the name."""
 
     def pipelines(self, *, project: str | None = None) -> tuple[views.pipelines.PipelineRow, ...]:
@@ -29,10 +29,11 @@ class PipelineMethods(Connection):
         self, name: str | None = None, *, project: str | None = None, state: str | None = None, limit: int | None = None
     ) -> list[views.pipelines.ExecutionRow]:
         """List the executions of one pipeline or of all, newest first."""
-        query = {"pipeline": name, "project": project, "state": state}
-        params = {key: value for key, value in query.items() if value is not None}
-        with self._needs_route("run pipelines"):
-            return self._pages(views.pipelines.ExecutionRow, "/executions", limit, **params)
+
+        def get(kind: type[T], path: str, **page: Any) -> T:
+            return self._pipeline_request(kind, "GET", path, pipeline=name, project=project, state=state, **page)
+
+        return self._pages(views.pipelines.ExecutionRow, "/executions", limit, get=get)
 
     def execution(self, name: str, number: int, *, project: str | None = None) -> views.pipelines.ExecutionDetail:
         """Return an execution with its snapshot of the definition, and its gate's verdict."""
@@ -117,8 +118,7 @@ class PipelineMethods(Connection):
     ) -> T:
         params = {key: value for key, value in query.items() if value is not None}
         upload = {"json": body, "timeout": APPLY_TIMEOUT_S} if body else {}
-        with self._needs_route("run pipelines"):
-            return self._request(kind, method, path, params=params, headers=headers, **upload)
+        return self._request(kind, method, path, "run pipelines", params=params, headers=headers, **upload)
 
 
 def _path(name: str) -> str:

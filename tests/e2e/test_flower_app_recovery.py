@@ -199,6 +199,8 @@ def test_a_paused_app_continues_where_it_was(federation, tmp_path):
         wait_until(lambda: run.command("show", run.name)["status"] == "paused", timeout_s=120, tick_s=1.0)
     run.command("resume", run.name, "--detach")
     run.check_model()
+    log = "\n".join(run.command("log", run.name)["lines"])
+    assert "Traceback" not in log, log
 
 
 def test_a_full_disk_interrupts_a_run_without_changing_its_model(federation, tmp_path):

@@ -186,6 +186,10 @@ def test_the_help_of_fl_imports_no_command_and_matches_their_summaries(tmp_path:
     assert said == {name: command.get_short_help_str(500) for name, command in outlined.commands.items()}
 
 
+def test_a_program_that_builds_the_command_gets_rich_markup_as_in_0_2_0() -> None:
+    assert cli.build(()).rich_markup_mode == "rich"
+
+
 SERVER_WITHOUT_TORCH = """
 import sys
 from pathlib import Path

@@ -82,7 +82,7 @@ def mentioned(page):
 
 def commands():
     """Return every installed command, keyed by its path, such as ``run start``."""
-    return dict(_walk(typer.main.get_command(build()), ()))
+    return dict(_walk(typer.main.get_command(build(markup=None)), ()))
 
 
 def _walk(command, words):

@@ -18,6 +18,7 @@ from flwr.superlink.cli.flwr_serverapp import flwr_serverapp
 
 from fl.flower.wire import bundles
 from fl.flower.wire._retries import retry_cut_connections
+from fl.flower.wire._stopping import silence_revoked_token
 from fl.flower.wire.leftovers import _APPS
 from fl.system import state_directory
 from fl.system.files import storage_error
@@ -48,6 +49,7 @@ def run_process(around: Callable[[Run, Grid, Context, str], Context]) -> None:
     module.install_from_fab = _install
     module.get_project_dir = lambda _name, _version, digest: _apps_directory() / digest
     retry_cut_connections()
+    silence_revoked_token()
     flwr_serverapp()
 
 

@@ -78,10 +78,19 @@ def test_the_owner_sees_every_change_of_a_declared_schema_and_accepts_it(owner, 
     assert "v3 of production awaits your acceptance" in owner.run("model", "accept", ALIAS, "--version", 2, status=2)
     response = site.servers["127.0.0.1"][0].http.post(f"/v2/models/{ALIAS}/infer", json=request())
     assert (site.tick().state, response.json()["model_version"]) == ("waiting", "2")
-    assert owner.run("model", "accept", ALIAS) == f"accepted v3 of production: {changes}"
+    assert owner.json("model", "accept", ALIAS) == {"message": f"accepted v3 of production: {changes}"}
     assert (site.tick().state, site.answering(columns={"age": [61.0]})) == ("active", 3)
     assert owner.run("model", "rollback", ALIAS) == "rolled back v3 of production; v2 is active"
     assert site.answering() == 2
+
+
+@pytest.mark.parametrize("command", [["accept"], ["accept", "--new-baseline"], ["rollback"]])
+def test_the_json_of_a_request_to_a_stopped_site_says_that_it_is_pending(owner, site, command):
+    release, file = artifact(site.directory, 3, inputs=INPUTS[:1])
+    site.controller.install(dataclasses.replace(release, format=2, has_new_schema=True), file, key=KEY)
+    site.tick(3, elapsed_s=3600)
+    site.home.status.unlink()
+    assert owner.json("model", *command, ALIAS)["message"].startswith("the request is recorded")
 
 
 def test_only_the_owner_is_told_of_a_token_file_that_cannot_be_used(owner, site):
