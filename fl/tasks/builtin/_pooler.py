@@ -15,7 +15,7 @@ import torch
 from safetensors.torch import load, save_file
 
 
-class ClassifierWithPooler(peft.PeftModelForSequenceClassification):
+class ClassifierWithPooler(peft.PeftModelForSequenceClassification):  # type: ignore[misc]
     """A classifier whose base model's files lack the pooler. Its saved adapter needs only peft to load."""
 
     def save_pretrained(self, save_directory: str, safe_serialization: bool = True, *args: Any, **kwargs: Any) -> None:

@@ -8,6 +8,7 @@ as ``apply_chat_template`` does, and character offsets map the answers to tokens
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import json
 import os
@@ -61,7 +62,7 @@ class ChatEncoder:
         messages = [self._as_dict(message) for message in conversation]
         text = self._render(messages, tools)
         self._check_tools(messages, tools, text)
-        spans = [self._find_answer(messages, tools, at, text) for at, it in enumerate(conversation) if it.is_target]
+        spans = [self._find_turn(messages, tools, at, text) for at, it in enumerate(conversation) if it.is_target]
         if last_token := self._added_token.search(text, spans[-1][1]):
             text = text[: last_token.end()]
         else:
@@ -103,6 +104,25 @@ class ChatEncoder:
                 if text == self._render([*messages[:index], message | change, *messages[index + 1 :]], tools):
                     raise ConversationError("a tool call or result that the chat template omits")
 
+    def _find_turn(
+        self, messages: list[dict[str, Any]], tools: Sequence[Any], index: int, text: str
+    ) -> tuple[int, int]:
+        """As ``_find_answer``, also for a call that its result refers to, or whose turn contains the result."""
+        if not any(message["role"] == "tool" for message in messages[index + 1 : index + 2]):
+            return self._find_answer(messages, tools, index, text)
+        until_call = messages[: index + 1]
+        result = messages[index + 1] | {"content": messages[index + 1]["content"] + "0"}
+        result_end = _common_length(text, self._render([*until_call, result, *messages[index + 2 :]], tools))
+        with contextlib.suppress(ConversationError):
+            start, end = self._find_answer(messages, tools, index, text)
+            if end < result_end:
+                return start, end
+        shorter = self._render(until_call, tools)
+        start, end = self._find_answer(until_call, tools, index, shorter)
+        if not text.startswith(shorter[:end]):
+            raise ConversationError("a tool call that the chat template does not separate from its result")
+        return start, end
+
     def _find_answer(
         self, messages: list[dict[str, Any]], tools: Sequence[Any], index: int, text: str
     ) -> tuple[int, int]:
@@ -119,7 +139,7 @@ class ChatEncoder:
         if "tool_calls" in messages[index] and not text.endswith(after):
             after = self._with_end_of_call(text, after)
         # The texts differ earlier if the template moves a part of the answer, such as its reasoning.
-        start = len(before if text.startswith(before) else os.path.commonprefix([before, text]))  # noqa: RUF071
+        start = _common_length(before, text)
         end = len(text) - len(after)
         if not (found and text.endswith(after) and start < end):
             raise ConversationError("a conversation with an answer that the chat template omits or repeats")
@@ -130,8 +150,8 @@ class ChatEncoder:
         if usual := self._added_token.match(after):
             rest = after[usual.end() :]
             for token in self._added_token.finditer(text):
-                if token.end() == len(text) - len(rest):
-                    return token[0] + rest
+                if text[token.end() :].rstrip() == rest.rstrip():
+                    return text[token.start() :]
         return after
 
     def _end_of_turn(self, text: str, end: int, usual: str) -> int:
@@ -151,3 +171,7 @@ class ChatEncoder:
             # Only a message that is a literal of the template cannot quote the conversation.
             reason = f" ({err})" if str(err) and str(err) in self._template else ""
             raise ConversationError(f"a conversation that the chat template rejects{reason}") from None
+
+
+def _common_length(first: str, second: str) -> int:
+    return len(first if second.startswith(first) else os.path.commonprefix([first, second]))  # noqa: RUF071
