@@ -2,13 +2,15 @@
 
 import csv
 import json
+import runpy
 import shutil
+import tomllib
 
 import numpy as np
 import pytest
 import torch
 
-from fl import disclosure
+from fl import Text, disclosure
 from fl.data import data_warnings
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, TaskError
@@ -16,7 +18,9 @@ from fl.tasks import Site, TrainingConfig, create, load_model
 from fl.tasks.frozen import BaseMismatchError
 from fl.tasks.trainer.loop import initial_arrays
 from simulations import Scenario, simulate
+from tests.support.pages import ROOT
 from tests.support.pretrained import pretrained
+from tests.support.text_tables import write_rows
 
 EACH = "{% for m in messages %}"
 CHATML = EACH + "<s>{{ m.role }}\n{{ m.content }}<end>\n{% endfor %}"
@@ -208,7 +212,10 @@ INVALID = [
     ([QUESTION | {"role": "Doe"}, ANSWER], "role is not"),
     ([QUESTION], "without an answer"),
     ([QUESTION, ANSWER | {"content": " "}], "an empty answer"),
-    ([QUESTION, ANSWER | {"tool_calls": [{"name": "Doe"}]}], "a tool call"),
+    ([QUESTION, ANSWER | {"tool_calls": [{"Doe": "Doe"}]}], "a tool call without"),
+    ([QUESTION, ANSWER | {"tool_calls": [{"name": "f", "arguments": "Doe"}]}], "arguments are not a JSON object"),
+    ([QUESTION, ANSWER | {"tool_calls": [{"name": "Doe\ud800"}]}], "a tool call that is not valid JSON"),
+    ([QUESTION | {"tool_calls": [{"name": "Doe"}]}, ANSWER], "not the assistant's"),
     ([QUESTION, ANSWER | {"weight": "Doe"}], "weight is not"),
     ([QUESTION | {"content": [{"image": "Doe"}]}, ANSWER], "content is not text"),
     ([QUESTION, ANSWER | {"content": "Doe\ud800"}], "not valid Unicode"),
@@ -301,6 +308,9 @@ def test_a_prompt_combines_columns(base, tmp_path, options, expected):
         ({"prompt_template": "Answer:"}, "task.prompt has the columns"),
         ({"prompt": ["a", "a"]}, "names the column a twice"),
         ({"chat": True, "classes": [0, 1]}, "task.chat is for text generation"),
+        ({"truncate": "middle", "classes": [0, 1]}, "task.truncate needs task.prompt or task.chat"),
+        ({"tools_column": "tools"}, "task.tools_column needs task.chat"),
+        ({"keep_head": True}, "task.keep_head needs task.classes"),
     ],
 )
 def test_options_that_contradict_each_other_are_refused(options, words):
@@ -317,3 +327,249 @@ def test_both_factors_are_trained_on_chat_data_with_secure_aggregation(base, tmp
     assert state.initialised.parameters == 2 * 2 * 16 * 8  # two adapters of two factors
     if "privacy" not in tables:
         assert state.round(2).evaluated["sites"].metrics["loss"] < state.round(1).evaluated["sites"].metrics["loss"]
+
+
+def pair_task(base, path, **more):
+    return create("text", {"base": base, "path": path, "prompt": "prompt", "text": "completion"} | more)
+
+
+def decoded_with_warnings(task):
+    with data_warnings.collect() as warnings:
+        return decoded(task), warnings
+
+
+@pytest.mark.parametrize("name", ["t.json", "t.jsonl", "mixed.jsonl", "t.csv", "t.parquet", "t.xlsx", "t.sav"])
+def test_a_text_reaches_the_tokenizer_as_the_file_has_it(base, tmp_path, name):
+    for prompt, completion in [
+        ("def double(x):\n", "    return 2 * x\n"),
+        ("2024-03-01", "2024-03-01T10:30:00+02:00"),
+        ("NA", "007.50"),
+    ]:
+        unused = [1, "a", 2] if name.startswith("mixed") else [1, 2, 3]
+        path = write_rows(tmp_path / name, [{"prompt": prompt, "completion": completion, "id": n} for n in unused])
+        for options in ({}, {"chat": False}):  # only the first allows lists
+            assert decoded(pair_task(base, path, **options)) == f"{prompt}[{completion}</s>]"
+
+
+def test_a_test_file_of_numbers_does_not_strip_the_texts_of_the_training_file(base, tmp_path):
+    task = pair_task(base, write_rows(tmp_path / "train.jsonl", [{"prompt": " a ", "completion": " b "}] * 2))
+    write_rows(tmp_path / "test.jsonl", [{"prompt": 1, "completion": 2}] * 2)
+    tokens, _ = task.train_data(Site("ward", tmp_path, split=Holdout(file="test.jsonl").as_split()))[0]
+    assert torch.equal(tokens[tokens >= 0], first_example(task)[0])
+
+
+def test_only_the_columns_of_a_tokenizer_are_read_unchanged(tmp_path):
+    from fl.data.tables import Reader
+
+    reader = Reader(columns=["text", "key", "other"], verbatim=["text", "key"], texts=["text"])
+    for name, cell, usual in [("t.json", " a ", "a"), ("t.jsonl", "2024-03-01", "2024-03-01 00:00:00")]:
+        table = reader.open(write_rows(tmp_path / name, [dict.fromkeys(reader.columns, cell)] * 2))
+        assert [str(table.texts(column)[0]) for column in reader.columns] == [cell, usual, usual]
+
+
+@pytest.mark.extended
+def test_an_exported_model_reads_a_json_array_like_a_csv_file(base, tmp_path):
+    from fl.predict import load
+    from tests.fl.tasks.test_export import exported
+
+    task = create("text", {"base": base, "classes": ["a", "b"], "max_tokens": 16})
+    model = load(exported(task, tmp_path).path)
+    rows = [{"text": "  Ward\n", "id": 1}, {"text": "Ward", "id": 2}]
+    first, second = (model.predict(write_rows(tmp_path / name, rows))["probability_a"] for name in ("t.json", "t.csv"))
+    np.testing.assert_array_equal(first, second)
+    assert not np.allclose(*first)
+
+
+NOTE = "First " + "Doe " * 168 + "last."
+LONG = [ROWS[0][0], QUESTION | {"content": NOTE}, ROWS[0][2]]
+GREETED = [ANSWER | {"content": "How can I help?"}, *LONG[1:]]
+COLUMNS = {"instruction": "Be brief.", "input": NOTE, "text": "Ward A."}
+REPLY = "last.<end>\n<s>assistant\n[Ward A.<end>]"
+
+
+@pytest.mark.parametrize(
+    ("row", "options", "start", "end"),
+    [
+        (COLUMNS, {"prompt": ["instruction", "input"]}, "Be brief.\n\nFirst", "last.\n\n[Ward A.</s>]"),
+        (COLUMNS, {"prompt": ["instruction", "input"], "chat": True}, "<s>user\nBe brief.\n\nFirst", REPLY),
+        ({"text": LONG}, {"chat": True}, "<s>system\nBe brief.<end>\n<s>user\nFirst", REPLY),
+        ({"text": GREETED}, {"chat": True}, "<s>assistant\n[How can I help?<end>]\n<s>user\nFirst", REPLY),
+    ],
+)
+def test_truncation_is_reported_and_the_suggested_rule_keeps_both_ends(base, tmp_path, row, options, start, end):
+    task = create("text", {"base": base, "path": write_rows(tmp_path / "t.jsonl", [row] * 2)} | options)
+    _, (warning,) = decoded_with_warnings(task)
+    assert "truncates 2 of 2 rows (100%)" in warning.message
+    assert ("2 of 2 rows (100%) lose a whole answer" in warning.message) == (row["text"] is GREETED)
+    assert 'task.truncate = "middle"' in warning.public
+    assert not any(map(str.isdigit, warning.public))
+
+    task = task.with_options({"truncate": "middle"})
+    text, warnings = decoded_with_warnings(task)
+    assert (text[: len(start)], text[-len(end) :], warnings) == (start, end, [])
+    assert 120 < len(first_example(task)[0]) <= 128
+
+
+@pytest.mark.parametrize("rule", ["ends", "middle"])
+def test_a_cut_answer_is_reported_under_either_rule(base, tmp_path, rule):
+    path = write(tmp_path / "t.jsonl", [[*LONG[:2], ANSWER | {"content": NOTE}], SHORT])
+    text, (warning,) = decoded_with_warnings(chat_task(base, path, truncate=rule))
+    assert "1 of 2 rows (50%) lose the end of an answer" in warning.message
+    assert ("Be brief." in text) == (rule == "middle")
+    assert not text.endswith("<end>]")
+
+
+@pytest.mark.parametrize(
+    ("lengths", "options", "count"),
+    [
+        ([8] * 4, {"classes": [0, 1]}, 0),
+        ([9, 8, 8, 8], {"classes": [0, 1]}, 0),
+        ([30, 8, 8, 8], {"classes": [0, 1]}, 1),
+        ([30] * 4, {"classes": [0, 1], "truncate": "ends"}, 0),
+        ([7] * 4, {}, 0),
+        ([8] * 4, {}, 1),
+    ],
+)
+def test_texts_without_a_prompt_are_reported_if_they_lose_much(base, tmp_path, lengths, options, count):
+    path = write_rows(tmp_path / "t.csv", [{"text": "7" * length, "label": 0} for length in lengths])
+    with data_warnings.collect() as warnings:
+        create("text", {"base": base, "centre": path, "max_tokens": 8} | options).centre_data()
+    assert len(warnings) == count
+
+
+@pytest.mark.parametrize("privacy", [{}, {"privacy": {"epsilon": 8.0}, "secagg": {}}])
+def test_warnings_about_texts_reach_the_result_unless_the_run_is_private(base, tmp_path, privacy):
+    path = write_rows(tmp_path / "t.csv", [{"text": row, "id": 1} for row in ROWS])
+    tables = {"task": {"name": "text", "base": str(base), "path": str(path), "max_tokens": 8}, "run": {"rounds": 1}}
+    state = simulate(Scenario.from_dict(tables | privacy | {"population": {"sites": 3}}), tmp_path / "run")
+    for key in ("task.chat = true", "task.max_tokens truncates most rows"):
+        assert (key in str(state.data_warnings)) == (not privacy)
+
+
+@pytest.mark.parametrize(
+    ("cell", "chat", "count"),
+    [
+        (json.dumps(SHORT), None, 1),
+        (json.dumps({"messages": SHORT}, indent=1, sort_keys=True), None, 1),
+        (repr(SHORT), None, 1),
+        (json.dumps(SHORT), False, 0),
+        ('[{"name": "Doe", "role": "user"}]', None, 0),
+    ],
+)
+def test_conversations_that_are_read_as_text_are_reported(base, tmp_path, cell, chat, count):
+    path = write_rows(tmp_path / "t.csv", [{"messages": cell, "id": 1}])
+    _, warnings = decoded_with_warnings(Text(base=base, path=path, text="messages", chat=chat, max_tokens=512))
+    assert ["task.chat" in warning.public for warning in warnings] == [True] * count
+
+
+@pytest.mark.parametrize(
+    ("template", "role"), [(CHATML, "system"), ("{% set r = 'developer' %}" + CHATML, "developer")]
+)
+def test_a_developer_is_the_system_unless_the_template_knows_the_role(base, tmp_path, template, role):
+    path = write(tmp_path / "t.jsonl", [[QUESTION | {"role": "developer"}, ANSWER]])
+    task = chat_task(with_template(base, tmp_path, template), path)
+    assert decoded(task) == f"<s>{role}\nDoe<end>\n<s>assistant\n[Doe<end>]"
+
+
+@pytest.mark.parametrize(
+    ("name", "completion"), [("t.jsonl", [ANSWER]), ("t.parquet", [ANSWER]), ("t.csv", [ANSWER]), ("t.json", "Doe")]
+)
+def test_of_two_lists_of_messages_only_the_completion_is_trained(base, tmp_path, name, completion):
+    task = pair_task(base, write_rows(tmp_path / name, [{"prompt": SHORT[:3], "completion": completion}]), chat=True)
+    expected = "<s>user\na<end>\n<s>assistant\nb\n<end>\n<s>user\nb<end>\n<s>assistant\n[Doe<end>]"
+    assert decoded(task) == expected
+    task.write_shard(None, np.arange(1), tmp_path)
+    assert decoded(pair_task(base, tmp_path / "shard.parquet", chat=True)) == expected
+
+
+CALL = {"name": "bed", "arguments": {"ward": "A"}}
+CALL_AS_TEXT = CALL | {"arguments": json.dumps(CALL["arguments"])}
+SCHEMA = {"type": "function", "function": {"name": "bed"}}
+WITH_TOOLS = (
+    "{% for tool in tools or [] %}{{ tool | tojson }}{% endfor %}" + EACH + "<s>{{ m.role }}:"
+    "{% if m.role == 'assistant' %}{% generation %}{{ m.content }}{% for call in m.tool_calls %}"
+    "{{ call.function | tojson }}{% endfor %}{{ '<return>' if m.tool_calls else '<end>' }}{% endgeneration %}"
+    "{% else %}{{ m.content }}<end>{% endif %}{% endfor %}"
+)
+
+
+def with_call(role="tool", **fields):
+    return [QUESTION, {"role": "assistant", **fields}, {"role": role, "content": "7"}, ANSWER]
+
+
+USES_TOOL = with_call(tool_calls=[{"type": "function", "function": CALL}])
+SHAREGPT = {"human": "Doe", "function_call": json.dumps(CALL), "observation": "7", "gpt": "Doe"}
+
+
+@pytest.mark.parametrize(
+    ("name", "messages"),
+    [
+        ("t.parquet", USES_TOOL),
+        ("t.jsonl", USES_TOOL[:2]),
+        ("t.csv", with_call(content=None, tool_calls=[{"id": "1", "type": "function", "function": CALL_AS_TEXT}])),
+        ("t.jsonl", with_call("function", function_call=CALL_AS_TEXT)),
+        ("t.json", [{"from": speaker, "value": value} for speaker, value in SHAREGPT.items()]),
+    ],
+)
+def test_tool_turns_in_each_format_have_the_tokens_and_mask_of_transformers(base, tmp_path, name, messages):
+    from transformers import AutoTokenizer
+
+    other = with_call(tool_calls=[{"function": {"name": "time", "arguments": {"zone": 1}}}])
+    path = write_rows(tmp_path / name, [{"messages": messages, "tools": [SCHEMA]}, {"messages": other, "tools": None}])
+    task = chat_task(with_template(base, tmp_path, WITH_TOOLS), path, tools_column="tools", max_tokens=256)
+    tokens, targets = first_example(task)
+    theirs = AutoTokenizer.from_pretrained(task.base).apply_chat_template(
+        USES_TOOL[: len(messages)], tools=[SCHEMA], return_assistant_tokens_mask=True
+    )
+    assert tokens.tolist() == theirs["input_ids"]
+    assert (targets >= 0).tolist() == theirs["assistant_masks"]
+
+
+def test_a_call_is_found_if_the_template_repeats_its_name_in_the_result(base, tmp_path):
+    name = "{{ loop.previtem.tool_calls[0].function.name if m.role == 'tool' }}"
+    folder = with_template(base, tmp_path, WITH_TOOLS.replace("{% else %}", "{% else %}" + name))
+    text = decoded(chat_task(folder, write(tmp_path / "t.jsonl", [USES_TOOL])))
+    assert text.endswith(f"assistant:[{json.dumps(CALL)}<return>]<s>tool:bed7<end><s>assistant:[Doe<end>]")
+
+
+def test_a_result_inside_the_turn_of_its_call_is_not_trained(base, tmp_path):
+    template = (
+        EACH + "{% if m.tool_calls %}{{ m.tool_calls[0].function.name }}<return>"
+        "{{ loop.nextitem.content + '<end> ' if not loop.last }}{% elif m.role != 'tool' %}{{ m.content }}<end> "
+        "{% endif %}{% endfor %}"
+    )
+    task = chat_task(with_template(base, tmp_path, template), write(tmp_path / "t.jsonl", [USES_TOOL]))
+    assert decoded(task) == "Doe<end> [bed<return>]7<end> [Doe<end>]"
+
+
+def test_a_template_without_tool_calls_gets_them_as_text_with_a_warning(base, tmp_path):
+    text, (warning,) = decoded_with_warnings(chat_task(base, write(tmp_path / "t.jsonl", [USES_TOOL])))
+    assert f"[<tool_call>\n{json.dumps(CALL)}\n</tool_call><end>]\n<s>tool\n7<end>" in text
+    assert "has no tool calls" in warning.public
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("tools or []", "[]"), ("in messages", "in messages if m.role != 'tool'"), ("in m.tool_calls", "in []")],
+)
+def test_a_template_that_drops_a_part_of_a_tool_turn_is_refused(base, tmp_path, old, new):
+    path = write_rows(tmp_path / "t.json", [{"messages": USES_TOOL, "tools": [SCHEMA]}])
+    with pytest.raises(TaskError, match=r"tool.* the chat template omits"):
+        decoded(chat_task(with_template(base, tmp_path, WITH_TOOLS.replace(old, new)), path, tools_column="tools"))
+
+
+@pytest.mark.extended
+@pytest.mark.download
+@pytest.mark.parametrize(("script", "file"), [("make_table.py", "scenario.toml"), ("make_chats.py", "chat.toml")])
+def test_the_examples_raise_no_warning(tmp_path, script, file):
+    runpy.run_path(ROOT / "examples/text" / script)["main"](tmp_path)
+    options = tomllib.loads((ROOT / "examples/text" / file).read_text())["task"]
+    task = create(options.pop("name"), options | {"base": pretrained(options["base"])}, search_path=tmp_path)
+    with data_warnings.collect() as warnings:
+        initial_arrays(task, 1)
+        task.centre_data()
+        for index in range(3):
+            site = Site("ward", partition_id=index, num_partitions=3)
+            task.train_data(site)
+            task.evaluation_data(site)
+    assert warnings == []

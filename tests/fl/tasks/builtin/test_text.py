@@ -4,21 +4,30 @@ import csv
 import dataclasses
 import json
 import shutil
+import subprocess
 
 import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from fl import disclosure
+from fl import Text, disclosure
 from fl.arrays import vector_of
-from fl.errors import ConfigError, TaskError
+from fl.data import data_warnings
+from fl.data.access import DataAccess
+from fl.errors import ConfigError, FLError, TaskError
 from fl.journal.checkpoint import model_path
+from fl.journal.event_log import load_state
+from fl.runfile import RunConfig
 from fl.tasks import Site, TrainingConfig, create, load_model
 from fl.tasks.frozen import BaseMismatchError
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
 from simulations import Scenario, simulate
+from tests.support import old_release
+from tests.support.errors import raises_error
 from tests.support.pages import ROOT
+from tests.support.rounds.working import WorkingSites, serve
+from tests.support.text_tables import write_rows
 
 WORDS = ["<unk>", "</s>", "fever", "cough", "calm", "sleeps", "the", "patient", "then", "doctor", "home"]
 ROWS = [
@@ -40,10 +49,17 @@ def place(tmp_path_factory):
     words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
     sizes = {"vocab_size": len(WORDS), "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2}
     sizes |= {"intermediate_size": 32, "max_position_embeddings": 16, "initializer_range": 0.2}
+    special = {f"{name}_token_id": 1 for name in ("pad", "bos", "eos", "cls", "sep")}
+    labels = {0: "BENIGN", 1: "URGENT"}
     torch.manual_seed(1)
     for name, model in {
         "llama": hf.LlamaForCausalLM(hf.LlamaConfig(**sizes, tie_word_embeddings=True)),
         "bert": hf.BertForMaskedLM(hf.BertConfig(**sizes)),
+        "albert": hf.AlbertForMaskedLM(hf.AlbertConfig(**sizes)),
+        "modernbert": hf.ModernBertForMaskedLM(hf.ModernBertConfig(**sizes, **special)),
+        "classifier": hf.DistilBertForSequenceClassification(
+            hf.DistilBertConfig(**sizes, hidden_dim=8, id2label=labels)
+        ),
     }.items():
         model.save_pretrained(place / name)
         hf.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="</s>").save_pretrained(place / name)
@@ -239,3 +255,182 @@ def test_under_differential_privacy_a_row_without_a_text_or_class_adds_no_gradie
         sums.append(sum_gradients(task, initial_arrays(task, 1), site, TRAINING, clip=1.0, seed=1))
     assert sums[1].num_examples > sums[0].num_examples
     assert sums[1].vector == pytest.approx(sums[0].vector, abs=1e-4)
+
+
+TOKENS = torch.tensor([[6, 7, 2]])
+THREE = {"classes": ["benign", "urgent", "other"]}
+
+
+def perturbed(task):
+    generator = np.random.default_rng(1)
+    return {name: generator.normal(it, 0.2).astype(np.float32) for name, it in initial_arrays(task, 1).items()}
+
+
+@pytest.mark.parametrize(
+    ("base", "layers", "is_safetensors"),
+    [("bert", [], True), ("bert", ["dense"], True), ("albert", [], False), ("modernbert", [], True)],
+)
+def test_peft_gives_the_same_logits_for_a_base_without_a_pooler(place, tmp_path, base, layers, is_safetensors):
+    from peft import AutoPeftModelForSequenceClassification
+
+    task = task_in(place, base=base, target_modules=layers, **THREE)
+    model = load_model(task, perturbed(task)).eval()
+    model.peft.save_pretrained(tmp_path, safe_serialization=is_safetensors)
+    theirs = AutoPeftModelForSequenceClassification.from_pretrained(tmp_path, num_labels=3)
+    torch.testing.assert_close(theirs(TOKENS).logits, model(TOKENS))
+
+
+@pytest.mark.parametrize("keep_head", [None, False, True])
+def test_a_pretrained_head_is_kept_or_replaced_by_a_working_one(place, keep_head):
+    with data_warnings.collect() as warnings:
+        arrays = initial_arrays(Text(base=place / "modernbert", max_tokens=12, keep_head=keep_head, **THREE), 1)
+    head = "peft.base_model.model.head.modules_to_save.default"
+    stored = load_file(place / "modernbert/model.safetensors")
+    assert np.array_equal(arrays[f"{head}.dense.weight"], stored["head.dense.weight"].numpy()) == bool(keep_head)
+    assert (arrays[f"{head}.norm.weight"] == 1).all()
+    assert ["task.keep_head" in warning.public for warning in warnings] == ([True] if keep_head is None else [])
+
+
+def test_a_kept_classifier_starts_with_the_logits_of_transformers(place):
+    from transformers import AutoModelForSequenceClassification
+
+    task = task_in(place, base="classifier", keep_head=True, **CLASSIFY)
+    theirs = AutoModelForSequenceClassification.from_pretrained(task.base)
+    torch.testing.assert_close(load_model(task, initial_arrays(task, 1)).eval()(TOKENS), theirs(TOKENS).logits)
+    with raises_error(TaskError, key="task.classes"):
+        dataclasses.replace(task, classes=("urgent", "benign")).model()
+
+
+def test_a_confined_site_sends_a_head_only_from_a_declared_directory(place, tmp_path):
+    site = Site("ward", tmp_path, access=DataAccess(is_confined=True))
+    task_in(place, **CLASSIFY).check_access(site)
+    with pytest.raises(TaskError, match="not in a directory that the site's owner has declared"):
+        task_in(place, keep_head=True, **CLASSIFY).check_access(site)
+
+
+def one_round(place, directory, initial_model=None, tables=(), **more):
+    tables = {
+        "task": {"name": "text", **options(place, **CLASSIFY, **more)},
+        "population": {"sites": 3},
+        **dict(tables),
+    }
+    tables["run"] = {"rounds": 1} | ({"initial_model": str(initial_model)} if initial_model else {})
+    return simulate(Scenario.from_dict(tables), directory, exact=True)
+
+
+@pytest.mark.parametrize("tables", [{}, {"privacy": {"epsilon": 8.0}, "secagg": {}}])
+def test_a_run_warns_of_a_discarded_classifier(place, tmp_path, tables):
+    assert "task.keep_head" in str(one_round(place, tmp_path / "run", None, tables, base="classifier").data_warnings)
+
+
+@pytest.fixture(scope="module")
+def stored(place):
+    assert not any(one_round(place, place / "run", tables={"secagg": {}}).data_warnings.values())
+    return model_path(place / "run", 1)
+
+
+@pytest.mark.parametrize(
+    ("key", "value"), [("alpha", 128), ("lora_factors", "both"), ("rank", 4), ("target_modules", ["q_proj"])]
+)
+def test_a_model_file_is_refused_with_the_option_that_differs(place, stored, tmp_path, key, value):
+    with raises_error(TaskError, key=f"task.{key}"):
+        load_model(task_in(place, **CLASSIFY, **{key: value}), stored)
+    with pytest.raises(FLError, match=f"task.{key} is"):
+        one_round(place, tmp_path / "run", stored, **{key: value})
+
+
+def test_the_same_alpha_and_a_file_without_one_are_accepted(place, stored, tmp_path):
+    one_round(place, tmp_path / "run", stored, alpha=16.0)
+    load_model(task_in(place, **CLASSIFY), model_path(tmp_path / "run", 1))
+    save_file(load_file(stored), tmp_path / "released.safetensors")
+    load_model(task_in(place, **CLASSIFY, alpha=128), tmp_path / "released.safetensors")
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Strong(Text):
+    alpha: float | None = 64.0
+
+
+def test_a_subclass_may_have_its_own_default_alpha(place, tmp_path):
+    name = f"{__name__}:Strong"
+    one_round(place, tmp_path / "run", name=name)
+    file = model_path(tmp_path / "run", 1)
+    load_model(create(name, options(place, **CLASSIFY)), file)
+    load_model(task_in(place, **CLASSIFY, alpha=64), file)
+    with raises_error(TaskError, key="task.alpha"):
+        load_model(create(name, options(place, **CLASSIFY, alpha=16)), file)
+    with pytest.raises(FLError, match=r"task\.alpha is 16"):
+        one_round(place, tmp_path / "next", file, name=name, alpha=16)
+
+
+def test_an_evaluation_refuses_another_alpha(place, stored, tmp_path):
+    task = {"name": "text", **options(place, **CLASSIFY, alpha=128)}
+    config = RunConfig.from_dict({"task": task, "measure": {"question": "evaluation", "models": [str(stored)]}})
+    with raises_error(ConfigError, key="task.alpha"):
+        serve(tmp_path / "run", config, WorkingSites(config, dict.fromkeys("ab", place / "notes.jsonl")), None)
+
+
+def test_a_site_of_an_earlier_release_is_named(place, tmp_path):
+    class Mixed(WorkingSites):
+        def replies(self, timeout_s):
+            for reply in super().replies(timeout_s):
+                lacking = {"verbatim-texts"} if reply.site == "old" else set()
+                yield dataclasses.replace(reply, capabilities=reply.capabilities - lacking)
+
+    config = RunConfig.from_dict({"task": {"name": "text", **options(place, **WRITE)}, "run": {"rounds": 1}})
+    serve(tmp_path / "run", config, Mixed(config, dict.fromkeys(["old", "new"], place / "notes.jsonl")), None)
+    warnings = load_state(tmp_path / "run").data_warnings
+    assert [site for site in warnings if "earlier release" in str(warnings[site])] == ["old"]
+
+
+def test_a_peft_adapter_is_refused_as_a_model_file_with_a_workaround(place, tmp_path):
+    task = task_in(place, **CLASSIFY)
+    task.model().peft.save_pretrained(tmp_path / "adapter")
+    file = tmp_path / "adapter/adapter_model.safetensors"
+    for path in (file, file.parent):
+        with raises_error(ConfigError, key="run.initial_model") as caught:
+            one_round(place, tmp_path / "run", path)
+        assert "merge_and_unload" in caught.value.hint
+    with pytest.raises(TaskError, match="a PEFT adapter"):
+        load_model(task, file)
+
+
+@pytest.mark.parametrize(
+    ("more", "words"),
+    [({"text": ["a", "b"]}, "pairs"), ({"prompt": "a"}, "pairs"), ({"target": ["a", "b"]}, "several labels")],
+)
+def test_pairs_and_several_labels_are_refused_with_a_workaround(place, more, words):
+    with pytest.raises(ConfigError) as caught:
+        task_in(place, **CLASSIFY, **more)
+    assert words in caught.value.hint
+
+
+@pytest.mark.parametrize("name", ["t.json", "t.jsonl", "t.parquet"])
+def test_lists_of_labels_are_refused_with_a_workaround(place, tmp_path, name):
+    write_rows(tmp_path / name, [{"text": "fever", "label": ["benign", "urgent"]}] * 2)
+    with pytest.raises(TaskError) as caught:
+        task_in(place, **CLASSIFY).train_data(Site("ward", tmp_path))
+    assert "several labels" in disclosure.public(caught.value)
+
+
+RELEASED_LOGITS = f"""
+import json, sys, torch
+from fl.tasks import create, load_model
+for options, file in json.loads(sys.argv[1]):
+    print(load_model(create("text", options), file).eval()(torch.tensor({TOKENS.tolist()})).tolist())
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("commit", ["9738fb56", "aa465822"])
+def test_a_model_file_has_the_same_base_and_logits_in_an_earlier_release(place, tmp_path, commit):
+    models = []
+    for base in ("bert", "modernbert", "classifier"):
+        one_round(place, tmp_path / base, base=base, alpha=128)
+        models.append((options(place, base, alpha=128, **CLASSIFY), str(model_path(tmp_path / base, 1))))
+    argv = [old_release.install(tmp_path / "release", commit), "-I", "-c", RELEASED_LOGITS, json.dumps(models)]
+    printed = subprocess.run(argv, stdout=subprocess.PIPE, text=True, check=True).stdout
+    for (table, file), line in zip(models, printed.splitlines(), strict=True):
+        torch.testing.assert_close(
+            load_model(create("text", table), file).eval()(TOKENS), torch.tensor(json.loads(line))
+        )
