@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from typing import Protocol
 
 import numpy as np
 
@@ -28,7 +28,6 @@ class Predictive(Protocol):
     """The methods of ``fl.analyses.Analysis`` that an evaluation uses."""
 
     def source(self) -> TableSource: ...  # noqa: D102
-    def _outcome(self) -> tuple[str, tuple[Any, ...]]: ...
     def read(self, site: Site, part: Part) -> Rows: ...  # noqa: D102
     def predict(self, model: Arrays, rows: Rows) -> F64: ...  # noqa: D102
     def mean_metrics(self, predictions_N: F64, rows: Rows) -> Mapping[str, float]: ...  # noqa: D102
@@ -41,7 +40,12 @@ def evaluate(analysis: Predictive, model: Arrays, site: Site, asked: Sequence[st
     Raises:
         TaskError: If the site's data or the model does not match the analysis.
     """
-    (target, classes), rows = analysis._outcome(), analysis.read(site, "evaluation")
+    if outcome := getattr(analysis, "_outcome", None):  # the released protocol does not require it
+        target, classes = outcome()
+    else:
+        source = analysis.source()
+        target, classes = source.target, source.classes
+    rows = analysis.read(site, "evaluation")
     if not len(rows):
         return EvaluationResult(0, {})
     targets_N, sums = rows[target], dict[str, float]()
