@@ -120,7 +120,7 @@ def _contents(value: Any) -> Iterator[bytes | memoryview]:
     import torch
 
     if isinstance(value, torch.Tensor) and value.layout == torch.strided:
-        flat = value.detach().cpu().contiguous().view(-1)
+        flat = value.detach().resolve_conj().cpu().contiguous().view(-1)
         if len(flat):  # a single value counts as contiguous with any stride
             yield flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy().data
     elif isinstance(value, np.ndarray | np.generic) and value.dtype != object:

@@ -87,12 +87,12 @@ def _find_generators(holders: Iterable[Any]) -> Iterator[Any]:
         if id(value) in seen:
             continue
         seen.add(id(value))
-        if isinstance(value, kinds):
+        if issubclass(type(value), kinds):
             yield value
         elif len(waiting) < MAX_OBJECTS:
-            waiting += [
-                part for part in _parts(value, (*kinds, torch.utils.data.Dataset)) if not isinstance(part, leaves)
-            ]
+            with contextlib.suppress(Exception):  # a proxy may raise anything when it is inspected
+                parts = _parts(value, (*kinds, torch.utils.data.Dataset))
+                waiting += [part for part in parts if not issubclass(type(part), leaves)]
 
 
 def _parts(value: Any, searched: tuple[type, ...]) -> Iterable[Any]:

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from fl.data import data_warnings
+from fl.errors import TaskError
 from fl.tasks import fingerprints
 from fl.tasks._data import code, loaders, seeds, structure
 from fl.tasks.site import Site
@@ -33,7 +34,7 @@ RESAMPLED = (
 )
 OVERLAP = (
     "the evaluation set contains training examples, so its metrics are too good; "
-    "split the data with fl.divide or a seeded generator"
+    "split before any oversampling, with fl.divide or a seeded generator"
 )
 
 
@@ -43,7 +44,7 @@ def read(task: Any, site: Site, round_seed: int) -> Any:
     is_first = site.round <= 1
     if not (_is_checked(task, site) and (used or is_first)):
         return training
-    evaluation, used_by_both = _evaluation_set(task, site)
+    evaluation, used_by_both = _evaluation_set(task, site, used)
     if used & used_by_both and _start_alike(training, evaluation):  # two draws from one seed, and not a split
         used_by_both = set()
     if resampling := used - used_by_both:
@@ -62,10 +63,15 @@ def _is_checked(task: Any, site: Site) -> bool:
     return not (site.secret or is_built_in)
 
 
-def _evaluation_set(task: Any, site: Site) -> tuple[Any, set[str]]:
-    with unreported(), contextlib.suppress(Exception):  # an evaluation reports it, and a run may have none
-        return loaders.read_seeded(task, site, "evaluation")
-    return (), set()
+def _evaluation_set(task: Any, site: Site, used_by_training: set[str]) -> tuple[Any, set[str]]:
+    """Return the evaluation set and the generators that its reader uses. An evaluation reports any error."""
+    try:
+        with unreported():
+            return loaders.read_seeded(task, site, "evaluation")
+    except (NotImplementedError, FileNotFoundError, TaskError):  # the site has none
+        return (), set()
+    except Exception:  # a passing fault must not move the split
+        return (), used_by_training
 
 
 def _selection(data: Any) -> tuple[Any, Sequence[int]]:
@@ -118,6 +124,20 @@ def _overlaps(training: Any, evaluation: Any) -> bool:
         return True
     # Distinct records can be equal. The share of repeated training examples estimates how often (Good and Turing).
     chance = sum(count for count in trained.values() if count > 1) / trained.total()
+    if _is_continuous(dataset, training_rows):  # the repetitions are copies, as after oversampling
+        chance = min(chance, 0.01)
     expected = chance * len(evaluated)
     variance = expected * (1 - chance) * (1 + 2 * len(evaluated) / trained.total())
     return sum(digest in trained for digest in evaluated) > expected + 4 * math.sqrt(variance) + 2
+
+
+def _is_continuous(dataset: Any, rows: Sequence[int]) -> bool:
+    """Whether the rows of a ``TensorDataset`` have so many distinct values that no two are equal by chance."""
+    import torch
+
+    if type(dataset) is not torch.utils.data.TensorDataset or not torch.is_tensor(inputs := dataset.tensors[0]):
+        return False
+    if inputs.ndim != 2 or inputs.layout != torch.strided or not inputs.is_floating_point():
+        return False
+    distinct = inputs[list(rows[:1000]), :100].nan_to_num().unique(dim=0)
+    return len(distinct) >= 30 and len(distinct.unique()) > 2 * len(distinct)

@@ -40,7 +40,7 @@ def checked(task: Task, model: nn.Module, arrays: Arrays) -> Iterator[None]:
         lost = [name for name, it in model.named_parameters() if id(it) not in known and name not in before]
         for parent, name, child in children:
             current = parent._modules.get(name)
-            if current is not None and current is not child and child in current.modules():
+            if current is not None and current is not child and child in set(current.modules()):
                 parent._modules[name] = child  # as after torch.compile or DataParallel
         after = parameters._tensors(model)
         if renamed := [name for name in before if name not in after]:

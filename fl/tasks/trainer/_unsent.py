@@ -74,7 +74,9 @@ def _is_unsent(module: nn.Module, name: str, value: Any) -> bool:
 
     if isinstance(value, list | tuple) and value:
         value = value[0]
-    if not isinstance(value, torch.Tensor | np.ndarray) or getattr(value, "is_meta", False):
+    if not isinstance(value, torch.Tensor | np.ndarray):
+        return False
+    if any(getattr(value, kind, False) for kind in ("is_meta", "is_nested", "is_quantized")):  # no plain bytes
         return False
     if name == "num_batches_tracked":  # only a cumulative average uses it
         return getattr(module, "momentum", 0) is None

@@ -100,11 +100,12 @@ def synthetic(site):
     [
         (unseeded_half, unseeded_half, [training_set.OVERLAP]),
         (habits.noise, lambda site: habits.noise(site)[90:], [training_set.OVERLAP]),
+        (lambda site: habits.noise(site)[np.arange(160) % 80], habits.noise, [training_set.OVERLAP]),
         (coded, functools.partial(coded, part="test"), []),
         (shuffled, Plain().evaluation_data, []),
         (synthetic, synthetic, [training_set.RESAMPLED]),
     ],
-    ids=["no seed", "a slice", "equal by chance", "only shuffled", "generated"],
+    ids=["no seed", "a slice", "oversampled", "equal by chance", "only shuffled", "generated"],
 )
 def test_examples_in_both_sets_are_detected(train, evaluation, expected):
     with data_warnings.collect() as found:

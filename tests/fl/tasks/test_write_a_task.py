@@ -12,7 +12,7 @@ import pytest
 from fl.runfile import RunConfig, options
 from fl.system.deprecation import RENAMED_MEMBERS
 from fl.tasks import Site, Task, TrainingConfig, available, create
-from fl.tasks.trainer.loop import initial_arrays, train
+from fl.tasks.trainer.loop import evaluate_at_site, initial_arrays, train
 
 GUIDE = (Path(__file__).parents[3] / "docs" / "how-to" / "write-a-task.md").read_text()
 REFERENCE = (Path(__file__).parents[3] / "docs" / "reference" / "custom-tasks.md").read_text()
@@ -66,3 +66,14 @@ def test_the_guide_states_the_defaults_of_training():
 def test_the_guide_starts_with_a_simulation_that_learns():
     exec(blocks("python")[0], names := {"__name__": "__main__"})
     assert names["result"].metrics["accuracy"] > 0.7
+
+
+def test_the_guides_evaluate_method_has_the_built_in_loss(wards):
+    task = create("wards:Wards", {}, search_path=wards)
+    names = dict(vars(sys.modules["wards"]))
+    exec(next(block for block in blocks("python") if "def evaluate" in block), names)
+    own = type("Own", (type(task),), {"evaluate": names["evaluate"]}, evaluate=True)()
+    arguments = initial_arrays(task, 1), Site("a", wards), TrainingConfig()
+    assert evaluate_at_site(own, *arguments).metrics["loss"] == pytest.approx(
+        evaluate_at_site(task, *arguments).metrics["loss"]
+    )
