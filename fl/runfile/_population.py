@@ -174,7 +174,7 @@ class Population:
         is_builtin = type(task).__module__.startswith("fl.tasks.builtin.") or isinstance(task, SelfEvaluating)
         if not (holdout_of(evaluation_split).is_default or source or is_builtin):
             with holdout_marks.require_applied(task, site := self.site(self.names[0])):
-                task.evaluation_data(site)
+                loaders.read(task, site, "evaluation")
 
     def __len__(self) -> int:
         return len(self.names)

@@ -28,7 +28,7 @@ from fl.system.files import read_secret
 from server import views
 from server.client._admin import AdminMethods
 from server.client._admin import Verified as Verified
-from server.client._connection import TIMEOUT_S, Connection, segment
+from server.client._connection import TIMEOUT_S, segment
 from server.client._connection import Me as Me
 from server.client._connection import T as T
 from server.client._models import ModelMethods, _artifact_path, _scope
@@ -64,8 +64,17 @@ class Client(RunMethods, ModelMethods, AdminMethods, ForecastMethods, PipelineMe
         name: The host name in the server certificate, if it differs from the URL's.
     """
 
-    if not TYPE_CHECKING:  # mypy would lose the signature
-        __init__ = Connection.__init__  # unlike two of its mixins, a client needs a URL and a token
+    def __init__(
+        self,
+        url: str,
+        token: str,
+        *,
+        ca: Path | str | None = None,
+        name: str | None = None,
+        transport: httpx.BaseTransport | None = None,
+    ):
+        # Unlike two of its mixins, a client needs a URL and a token.
+        super().__init__(url, token, ca=ca, name=name, transport=transport)
 
     @classmethod
     def of_home(cls, home: Path | str, *, at: str | None = None) -> Self:

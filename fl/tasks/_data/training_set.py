@@ -139,5 +139,5 @@ def _is_continuous(dataset: Any, rows: Sequence[int]) -> bool:
         return False
     if inputs.ndim != 2 or inputs.layout != torch.strided or not inputs.is_floating_point():
         return False
-    distinct = inputs[list(rows[:1000]), :100].nan_to_num().unique(dim=0)
+    distinct = torch.unique(inputs[list(rows[:1000]), :100].nan_to_num(), dim=0)
     return len(distinct) >= 30 and len(distinct.unique()) > 2 * len(distinct)

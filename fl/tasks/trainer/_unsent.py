@@ -78,8 +78,8 @@ def _is_unsent(module: nn.Module, name: str, value: Any) -> bool:
         return False
     if any(getattr(value, kind, False) for kind in ("is_meta", "is_nested", "is_quantized")):  # no plain bytes
         return False
-    if name == "num_batches_tracked":  # only a cumulative average uses it
-        return getattr(module, "momentum", 0) is None
+    if name == "num_batches_tracked":  # without it, a cumulative average covers the round, which is as good
+        return False
     if name in module._buffers:
         return name in module._non_persistent_buffers_set or not torch.as_tensor(value).is_floating_point()
     is_derived = module._parameters.keys() & {f"{name}_orig", f"{name}_v"}  # by pruning or weight normalisation

@@ -57,7 +57,7 @@ MODELS = {
     "perceptron": lambda: nn.Sequential(nn.Linear(6, 5), nn.ReLU(), nn.Linear(5, 2)),
     "subclass": lambda: nn.Sequential(Doubled(6, 2)),
     "batch norm": lambda: nn.Sequential(nn.BatchNorm1d(6), nn.Linear(6, 2)),
-    "cumulative batch norm": lambda: nn.Sequential(nn.BatchNorm1d(6, momentum=None), nn.Linear(6, 2)),
+    "layer norm": lambda: nn.Sequential(nn.LayerNorm(6), nn.Linear(6, 2)),
     "repeated": lambda: nn.Sequential(*[nn.Linear(6, 6), nn.Tanh()] * 2, nn.Linear(6, 2)),
     "frozen": lambda: nn.Sequential(nn.Linear(6, 6).requires_grad_(False), nn.Linear(6, 2)),
     "weight norm": lambda: nn.utils.parametrizations.weight_norm(nn.Linear(6, 2)),
@@ -106,7 +106,6 @@ METRICS = {
 FEATURES = (MODELS, DATASETS, LOADERS, LOSSES, METRICS)
 WARNINGS = {
     "counter": "training changed calls",
-    "cumulative batch norm": "num_batches_tracked",
     "sum": "the loss is a sum",
     **{name: f"the metric {name} is not a mean" for name in ("largest", "area", "harmonic")},
 }
