@@ -50,7 +50,7 @@ class _OwnAttribute:
 def keep_own_attributes(cls: Any) -> None:
     """Remove the options that are newer than 0.2.0 from a custom class that uses their names for something else."""
     custom = [base for base in cls.__mro__ if not base.__module__.startswith("fl.")]
-    for key in ("filter", "formula", "contrasts", "by_site"):
+    for key in ("filter", "formula", "contrasts", "by_site", "truncate", "keep_head", "tools_column"):
         if not any(key in vars(base) for base in cls.__mro__ if base not in custom):
             continue
         owner = next((base for base in custom if key in {**vars(base), **inspect.get_annotations(base)}), None)
