@@ -64,7 +64,7 @@ def weight(task: Any, data: Any) -> int | None:
     """Return the weight that a task states for a site's training set, if it states any."""
     if not uses(task, "site_weight"):
         return None
-    stated = task.site_weight(data)
+    stated = task.site_weight(_as_given(data))
     try:
         number = float(stated)
     except (TypeError, ValueError, RuntimeError):
@@ -79,10 +79,13 @@ def evaluate(
     task: Any, model: Any, data: Any, num_examples: int, names: Sequence[str]
 ) -> tuple[dict[str, float], dict[str, float]]:
     """Call a task's ``evaluate``. Return its means, and the sums of the metrics that ``names`` asks to pool."""
+    if isinstance(data, Mapping):
+        problem = "the evaluation data is a dictionary, whose examples cannot be counted"
+        raise TaskError(problem, hint="return a dataset, a DataLoader, or a tuple of arrays", public=True)
     built_in = (*pooled.of_classes(names), *pooled.REGRESSION_METRICS)
     means: dict[str, float] = {}
     sums: dict[str, float] = {}
-    for name, (above, below) in _as_ratios(task.evaluate(model, data), num_examples).items():
+    for name, (above, below) in _as_ratios(task.evaluate(model, _as_given(data)), num_examples).items():
         if name in names and name not in built_in:
             sums |= {f"{name}/above": above, f"{name}/below": below}
             continue
@@ -96,11 +99,15 @@ def evaluate(
     return means, sums
 
 
+def _as_given(data: Any) -> Any:
+    return data.tensors if hasattr(data, "_is_from_arrays") else data
+
+
 def _as_ratios(returned: Mapping[str, Any], num_examples: int) -> dict[str, tuple[float, float]]:
     ratios = {}
     try:
         for name, value in returned.items():
-            above, below = value if isinstance(value, tuple | list) else (float(value) * num_examples, num_examples)
+            above, below = value if isinstance(value, tuple) else (float(value) * num_examples, num_examples)
             ratios[str(name)] = float(above), float(below)
     except (AttributeError, TypeError, ValueError, RuntimeError) as err:
         raise TaskError(

@@ -130,3 +130,5 @@ def _contents(value: Any) -> Iterator[bytes | memoryview]:
             yield from _contents(part)
     elif isinstance(value, str | bytes | int | float):
         yield repr(value).encode()
+    elif type(value).__module__.startswith("torch_geometric.") and hasattr(value, "to_dict"):
+        yield from _contents(value.to_dict())

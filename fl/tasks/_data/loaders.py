@@ -13,7 +13,7 @@ import functools
 import inspect
 import itertools
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -95,6 +95,10 @@ class _Stream:
         return self._examples[place]
 
 
+class _Streamed(list[Any]):
+    """The examples of a ``_Stream``."""
+
+
 def read(task: Any, site: Any, part: str = "training") -> Any:
     """Return a site's training or evaluation data as a dataset. It is read under the site's stable seed."""
     return read_seeded(task, site, part)[0]
@@ -104,7 +108,10 @@ def read_seeded(task: Any, site: Any, part: str, replaced: Mapping[str, int] | N
     """As ``read``, and also return the libraries whose global generators the reader used; see ``seeds.seeded``."""
     with _reading(site, replaced) as used:
         source = task.train_data(site) if part == "training" else task.evaluation_data(site)
-    data = as_dataset(task, source, part)
+        data = as_dataset(task, source, part)
+        is_passed_on = _has_fit(task) if part == "training" else _opt_in.uses(task, "evaluate")
+        if isinstance(data, Batched) and isinstance(data.dataset, _Stream) and not is_passed_on:
+            data = dataclasses.replace(data, dataset=_Streamed(data.dataset._examples))  # its __iter__ may split
     if data is not source:
         _check_people(task, site, part, data)
     return data, used
@@ -147,7 +154,9 @@ def source_of(data: Any) -> Any:
 
 def augmenting(data: Any) -> list[Any]:
     """Return the objects that may augment a dataset's examples. Loaders and samplers only order them."""
-    return [data.dataset, data.collate] if isinstance(data, Batched) else [data]
+    if not isinstance(data, Batched):
+        return [data]
+    return [data.collate] if isinstance(data.dataset, _Stream) else [data.dataset, data.collate]  # a stream may split
 
 
 def _has_fit(task: Any) -> bool:
@@ -280,7 +289,7 @@ def concatenate(datasets: Sequence[Any]) -> Any:
     from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 
     if all(type(part) is TensorDataset for part in datasets):  # batching one is much faster
-        return TensorDataset(*map(torch.cat, zip(*(part.tensors for part in datasets), strict=True)))
+        return with_tensors(datasets[0], map(torch.cat, zip(*(part.tensors for part in datasets), strict=True)))
     if not any(isinstance(part, Batched) for part in datasets):
         return ConcatDataset(datasets)
     parts = [_batched(part) for part in datasets]
@@ -309,6 +318,14 @@ def concatenate(datasets: Sequence[Any]) -> Any:
         source = tuple(torch.cat(it) if torch.is_tensor(it[0]) else np.concatenate(it) for it in columns)
     merged = dataclasses.replace(first, dataset=whole, rows=rows, source=source, is_shuffled=True, sampler_name=name)
     return dataclasses.replace(merged, draw=draw if name else None, groups=groups if has_groups else None)
+
+
+def with_tensors(dataset: Any, tensors: Iterable[Any]) -> Any:
+    """Return a ``TensorDataset`` of other tensors, which remembers if ``from_datasets`` made this one from arrays."""
+    result = type(dataset)(*tensors)
+    if hasattr(dataset, "_is_from_arrays"):
+        result._is_from_arrays = True
+    return result
 
 
 def _batched(data: Any) -> Batched:

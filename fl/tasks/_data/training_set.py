@@ -11,7 +11,7 @@ import collections
 import contextlib
 import hashlib
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -28,10 +28,18 @@ MAX_LOADED_EXAMPLES = 64
 MAX_BYTES = 64 << 20
 """The comparison uses so many of a set's first examples: of a list or ``TensorDataset``, of others, and bytes."""
 
+MIN_USED_SHARE = 0.7
+"""A random split may leave out a third set, but a smaller share of the dataset is a sample."""
+
 RESAMPLED = (
     "train_data draws random numbers, so each round has another training set; "
     "give it its own generator, seeded with a constant, or with site.round to resample on purpose"
 )
+FIXED_SAMPLE = (
+    "train_data draws a sample that is the same in every round, and unrelated to those of other sites; "
+    "give it its own generator, seeded with a constant, or with site.round to resample"
+)
+UNSTABLE = "evaluation_data returns other examples in each call, so they may have been trained on; seed its generator"
 OVERLAP = (
     "the evaluation set contains training examples, so its metrics are too good; "
     "split before any oversampling, with fl.divide or a seeded generator"
@@ -51,10 +59,15 @@ def read(task: Any, site: Site, round_seed: int) -> Any:
         stable_inputs = sorted(_inputs(training)) if is_first else []
         del training
         training, _ = loaders.read_seeded(task, site, "training", dict.fromkeys(resampling, round_seed))
-        if is_first and sorted(_inputs(training)) != stable_inputs:
+        is_stream = isinstance(getattr(training, "dataset", None), loaders._Streamed)  # which augments as it is read
+        if is_first and not is_stream and sorted(_inputs(training)) != stable_inputs:
             data_warnings.warn(RESAMPLED, public=RESAMPLED)
+    elif is_first and used and _is_fixed_sample(task, site, training, evaluation, used):
+        data_warnings.warn(FIXED_SAMPLE, public=FIXED_SAMPLE)
     if is_first and _overlaps(training, evaluation):
         data_warnings.warn(OVERLAP, public=OVERLAP)
+    elif is_first and _is_unstable(task, site, training, evaluation):
+        data_warnings.warn(UNSTABLE, public=UNSTABLE)
     return training
 
 
@@ -92,9 +105,10 @@ def _inputs(data: Any, *, seed: int = 0, leading: int | None = None) -> list[byt
     digests: list[bytes] = []
     with unreported(), seeds.seeded(seed), contextlib.suppress(Exception):  # training reports an invalid example
         dataset, rows = _selection(data)
-        if isinstance(dataset, loaders._Stream):  # it may be readable only once
+        has_iterator = any(isinstance(value, Iterator) for value in getattr(dataset, "__dict__", {}).values())
+        if isinstance(dataset, loaders._Stream) or has_iterator:  # it may be readable only once
             return []
-        is_held = type(dataset) in (list, torch.utils.data.TensorDataset)
+        is_held = type(dataset) in (list, loaders._Streamed, torch.utils.data.TensorDataset)
         limit = MAX_HELD_EXAMPLES if is_held else MAX_LOADED_EXAMPLES
         size_bytes = 0
         with seeds.own_generators([dataset], seed):
@@ -110,6 +124,27 @@ def _inputs(data: Any, *, seed: int = 0, leading: int | None = None) -> list[byt
 def _start_alike(training: Any, evaluation: Any) -> bool:
     first = _inputs(training, leading=4)
     return len(set(first)) == 4 and first == _inputs(evaluation, seed=1, leading=4)
+
+
+def _is_fixed_sample(task: Any, site: Site, training: Any, evaluation: Any, used: set[str]) -> bool:
+    """Whether the stable seed selects a subset that, with the evaluation set, leaves much of its dataset unused."""
+    with unreported(), contextlib.suppress(TypeError):  # without a length, which training reports
+        dataset, rows = _selection(training)
+        if len(set(rows)) + len(evaluation) < MIN_USED_SHARE * len(dataset):
+            other, _ = loaders.read_seeded(task, site, "training", dict.fromkeys(used, 0))
+            return set(_selection(other)[1]) != set(rows)
+    return False
+
+
+def _is_unstable(task: Any, site: Site, training: Any, evaluation: Any) -> bool:
+    """Whether a second read gives another evaluation set. It is needed only if ``_overlaps`` compares a sample."""
+    from torch.utils.data import TensorDataset
+
+    first = _inputs(evaluation, leading=4)
+    if not first or type(training) in (list, TensorDataset) or len(evaluation) <= MAX_LOADED_EXAMPLES:
+        return False
+    second = _inputs(_evaluation_set(task, site, set())[0], leading=4)
+    return bool(second) and first != second
 
 
 def _overlaps(training: Any, evaluation: Any) -> bool:

@@ -63,7 +63,7 @@ class Reader:
                 raise TaskError(problem, hint=f"pass, for example, {missing}", public=True)
             targets = [self._targets(*_column(data, name, where)) for name in self.target]
             stacked = targets[0] if len(targets) == 1 else torch.stack(targets, 1).float()
-            return TensorDataset(self._inputs(data, where), stacked)
+            return _from_arrays(self._inputs(data, where), stacked)
         if self.target:
             raise TaskError(f"target is set, but {where} is not a data frame", hint="leave it out", public=True)
         if is_array(data):
@@ -73,7 +73,7 @@ class Reader:
             if len(inputs) != len(labels):
                 problem = f"X and y of {where} differ in length"
                 raise TaskError(f"{problem}: {len(inputs):,} and {len(labels):,}", public=problem)
-            return TensorDataset(inputs, labels)
+            return _from_arrays(inputs, labels)
         if isinstance(data, tuple) and data and all(map(is_array, data)):
             raise TaskError(f"{where} is not a pair of arrays", hint="pass (X, y), or a TensorDataset", public=True)
         dataset = dataset_of(data)
@@ -104,6 +104,12 @@ class Reader:
         return targets if targets.is_floating_point() else targets.long()
 
 
+def _from_arrays(inputs: torch.Tensor, targets: torch.Tensor) -> TensorDataset:
+    dataset = TensorDataset(inputs, targets)
+    vars(dataset)["_is_from_arrays"] = True  # evaluate and site_weight then get a pair again
+    return dataset
+
+
 def _column(frame: Any, name: Any, where: str) -> tuple[Any, str]:
     if (count := list(frame.columns).count(name)) != 1:
         problem = f"{where} has {'more than one' if count else 'no'} column {name}"
@@ -128,7 +134,7 @@ def subset(data: Any, indices: I64) -> Any:
     if len(indices) == len(dataset):
         return data
     if type(dataset) is TensorDataset:  # batching one is much faster
-        return like(data, TensorDataset(*dataset[torch.from_numpy(indices)]))
+        return like(data, loaders.with_tensors(dataset, dataset[torch.from_numpy(indices)]))
     return like(data, Subset(dataset, indices.tolist()))
 
 

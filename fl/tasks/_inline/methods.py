@@ -138,6 +138,8 @@ def _apply(function: Any, outputs: Any, targets: Any) -> Any:
 
 def _loss(task: Any, model: nn.Module, inputs: Any, targets: Any) -> Any:
     expected = targets if structure.has_targets(targets) else inputs
+    if targets is None and str(getattr(task._loss, "__module__", "")).startswith("torch."):
+        expected = getattr(inputs, "y", inputs)  # of a batch of graphs, which only a custom function can take whole
     return _apply(task._loss, structure.call_model(model, inputs), expected)
 
 

@@ -36,8 +36,7 @@ def checked(task: Task, model: nn.Module, arrays: Arrays) -> Iterator[None]:
     unsent = {} if code.is_built_in(task.model) else _unsent.digests(model)
     with parameters.check_base_unchanged(model, arrays):
         yield
-        known = set(map(id, before.values()))
-        lost = [name for name, it in model.named_parameters() if id(it) not in known and name not in before]
+        trained = parameters._tensors(model)
         for parent, name, child in children:
             current = parent._modules.get(name)
             if current is not None and current is not child and child in set(current.modules()):
@@ -49,8 +48,9 @@ def checked(task: Task, model: nn.Module, arrays: Arrays) -> Iterator[None]:
                 hint="prune, parametrise and replace layers in model(), or end with prune.remove or its equivalent",
                 public=True,
             )
-    if lost:
-        _warn(f"training added {join_names(lost)} to the model, which is not sent; create all layers in model()")
+    known = {id(after[name]) for name in before}
+    if lost := [name for name, tensor in trained.items() if id(tensor) not in known and name not in before]:
+        _warn(f"training added {join_names(lost)} to the model, which is not sent; create all tensors in model()")
     if unsent and (changed := _changed(model, unsent, arrays)):
         _warn(
             f"training changed {join_names(changed)}, which is not sent, and is reset in each round and in the final "

@@ -77,7 +77,7 @@ class CustomMetrics:
     def of_batch(self, outputs: Any, targets: Any) -> Mapping[str, Any]:
         """Return a batch's metrics; none if they are undefined on it, as a C-index is without an event."""
         try:
-            return self._function(outputs, targets)
+            return self._function(*copied((outputs, targets)))
         except (ValueError, ArithmeticError, RuntimeError, IndexError, AssertionError) as err:
             if isinstance(err, TaskError) or memory.is_out_of_memory(err):
                 raise
@@ -89,8 +89,7 @@ class CustomMetrics:
         if self._num_values <= MAX_KEPT_VALUES:
             self._num_values += sum(math.prod(getattr(leaf, "shape", ())) for leaf in batches._leaves(examples.pair))
         if self._num_values <= MAX_KEPT_VALUES or not self._kept:
-            pair = batches._map_only_tensors(examples.pair, lambda tensor: tensor.clone())
-            self._kept.append(Examples(examples.count, pair))
+            self._kept.append(Examples(examples.count, copied(examples.pair)))
 
     def corrections(self, by_batch: Sequence[Mapping[str, float]], *, is_training: bool) -> dict[str, float]:
         """Return the whole set's value of each metric that is not a mean, given the values of all batches."""
@@ -100,6 +99,11 @@ class CustomMetrics:
         suspects = {name for name in names if any(name not in values for values in by_batch)}
         with warnings.catch_warnings(action="ignore"), contextlib.suppress(Exception):  # it may need a whole batch
             suspects |= self._not_means(by_batch, names)
+        if not is_training and all(math.isfinite(values["loss"]) for values in by_batch):
+            for name in sorted(names.difference(suspects, self._pooled)):
+                if any(math.isnan(values[name]) for values in by_batch):
+                    warning = f"the metric {name} is NaN, as when a site has only one class; {POOLING_HINT}"
+                    data_warnings.warn(warning, public=warning)
         if not (suspects or self._error):
             return {}
         whole = self._of_whole_set(len(by_batch))
@@ -132,7 +136,7 @@ class CustomMetrics:
         together, *of_parts = self._values(joined, *parts)
         apart = weighted_mean(zip((part.count for part in parts), of_parts, strict=True))
         defined = [name for name in apart if math.isfinite(together[name])]
-        return {name for name in defined if not math.isclose(together[name], apart[name], rel_tol=1e-4, abs_tol=1e-6)}
+        return {name for name in defined if not _is_close(together[name], apart[name])}
 
     def _of_whole_set(self, num_batches: int) -> dict[str, float] | None:
         with contextlib.suppress(Exception):  # it is undefined, or needs too much memory
@@ -141,7 +145,7 @@ class CustomMetrics:
         return None
 
     def _values(self, *parts: Examples) -> list[dict[str, float]]:
-        measured = batches._to_host([self._function(*part.pair) for part in parts])
+        measured = batches._to_host([self._function(*copied(part.pair)) for part in parts])
         return [{name: float(value) for name, value in values.items() if name != "loss"} for values in measured]
 
     def _warn(self, cause: str, *, is_whole: bool) -> None:
@@ -150,6 +154,16 @@ class CustomMetrics:
         effect = "a mean of sites, each on its whole set" if is_whole else "a mean of batches, which cannot be joined"
         warning = f"{cause}, so the reported value is {effect}; {POOLING_HINT}"
         data_warnings.warn(warning, public=warning)
+
+
+def copied(pair: Any) -> Any:
+    """Copy outputs and targets, which a metric may change in place."""
+    return batches._map_only_tensors(pair, lambda tensor: tensor.clone())
+
+
+def _is_close(value: float, mean: float) -> bool:
+    is_rounded = value != 0 and value == round(value, 4)  # as by round(accuracy, 3)
+    return math.isclose(value, mean, rel_tol=1e-4, abs_tol=1e-3 if is_rounded else 1e-6)
 
 
 def halves(examples: Examples) -> list[Examples]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -78,8 +79,13 @@ class Evaluation:
         measured = self._measured(names)
         steps = _lightning.Steps(self._task, self._model, self._training, self._device, measured)
         with self._epoch() as loader:
-            steps.validate(loader)
+            first = next(loader)
+            steps.validate(itertools.chain([first], loader))
         means, sums = measured.result()
+        if _mentions_sum(self._task, self._model):
+            with steps.attached("validate"):
+                if _is_sum(functools.partial(steps.loss_of, first), batches.size(first)):
+                    data_warnings.warn(SUMMED_LOSS, public=SUMMED_LOSS)
         return means | steps.logged, sums
 
     def _with_loss(self, function: Callable[..., Any], names: Sequence[str]) -> Measured:
@@ -113,10 +119,11 @@ class Evaluation:
 
 def _mentions_sum(task: Task, model: nn.Module) -> bool:
     """Whether the code of a custom loss, or of its task or model, has a sum. Only then is the loss probed."""
-    if code.is_built_in(task.loss):
+    if code.is_built_in(task.loss) and not _uses_training_step(task, model):
         return False
     owner = type(getattr(task.loss, "__self__", task))
     values = [getattr(member, "__func__", member) for cls in owner.__mro__ for member in vars(cls).values()]
+    values += [module for module in model.modules() if hasattr(module, "reduction")]
     for function in filter(inspect.isfunction, code.definitions([*values, type(model), *map(type, values)])):
         if "sum" in (*code.names_in(function.__code__), *function.__code__.co_consts):
             return True

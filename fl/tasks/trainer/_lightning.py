@@ -58,7 +58,8 @@ _TRAINING_HOOK = re.compile(r"on_(fit|train|before|after)_|(setup|backward|optim
 _VALIDATION_LOSS = re.compile(r"(e?val[a-z]*[_/ -])?loss([_/]val[a-z]*)?", re.IGNORECASE)
 _MEAN_CLASS = re.compile(r"Mean(Metric|\w+Error)|\w+(Accuracy|HammingDistance)")
 _NOT_A_MEAN = re.compile(
-    r"(?<![a-z])(auc|auroc|auprc|f1|precision|recall|sensitivity|specificity|r2|rmse|c_?index|kappa|mcc)(?![a-z])",
+    r"(?<![a-z])(auc|auroc|auprc|f1|precision|recall|sensitivity|specificity|r2|rmse|c_?index|kappa|mcc|"
+    r"m?ap|m?iou|jaccard|dice|pearson|spearman|bleu|perplexity|ppl)(?![a-z])",
     re.IGNORECASE,
 )
 
@@ -365,6 +366,10 @@ class Steps:
             self._end_epoch(model.on_validation_epoch_end)
             model.on_validation_end()
 
+    def loss_of(self, batch: Any, start: int, stop: int) -> Any:
+        """Return the validation loss of a part of a batch."""
+        return self._loss(self._validation_loss, self._transfer(batches.slice_batch(batch, start, stop)))
+
     def _transfer(self, batch: Any) -> Any:
         model, self._count = self._model, batches.size(batch)
         batch = model.on_before_batch_transfer(structure.original(*batch), 0)
@@ -427,13 +432,13 @@ class Steps:
             return {name: it / count if count else it.compute() for name, (it, count) in self._values.items()}
 
         self._trainer.callback_metrics |= results()
+        per_batch = {name for name, (_, count) in self._values.items() if count}
         hook()
         self.logged = {name: float(value) for name, value in results().items() if name != "loss"}
         for name, (metric, count) in self._values.items():
             if self._trainer.validating and _current.get() and not _is_mean(name, metric):
-                _warn(
-                    f"the logged {name} is not a mean over examples, but is reported as a mean of sites; {POOLING_HINT}"
-                )
+                parts = "batches" if name in per_batch else "sites"
+                _warn(f"the logged {name} is reported as a mean of {parts}, which can be far off; {POOLING_HINT}")
             if not count:
                 metric.reset()
         self._values, self._index = {}, 0

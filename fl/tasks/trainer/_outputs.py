@@ -36,7 +36,7 @@ class Outputs:
     def __call__(self, module: Any, arguments: Any, keywords: Any, outputs: Any) -> None:
         """Record a call."""
         self._num_calls += 1
-        if self._num_calls == 1 or self._count_own((arguments, keywords)) >= self._count_own(self._arguments):
+        if self._num_calls == 1 or self._rank((arguments, keywords)) >= self._rank(self._arguments):
             self._arguments = arguments, keywords
             self.value = outputs
 
@@ -44,6 +44,11 @@ class Outputs:
     def is_ambiguous(self) -> bool:
         """Whether there were several calls, of which none got the batch."""
         return self._num_calls > 1 and not self._count_own(self._arguments)
+
+    def _rank(self, arguments: Any) -> tuple[int, int]:
+        """Among equals, prefer the plain call to one with a flag such as ``features=True``."""
+        num_flags = sum(leaf is True or isinstance(leaf, str) for leaf in batches._leaves(arguments))
+        return self._count_own(arguments), -num_flags
 
     def _count_own(self, arguments: Any) -> int:
         return len(_identities(arguments) & _identities(self._inputs))

@@ -13,7 +13,7 @@ from torch.nn import functional
 from fl.tasks._data import code
 from fl.tasks.base import Task
 from fl.tasks.site import Site, use_site
-from fl.tasks.trainer._custom_metrics import CustomMetrics, Examples
+from fl.tasks.trainer._custom_metrics import CustomMetrics, Examples, copied
 from fl.tasks.trainer.measurements import _are_labels
 from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.program import FEW_CLASSES, has_default
@@ -84,7 +84,7 @@ class Means:
         for k in np.flatnonzero(is_last_K).tolist():
             count = batch.counts[k]
             pair = outputs[k, :count], batch.targets[k, :count]
-            measured = {name: float(value) for name, value in self._task.metrics(*pair).items()}
+            measured = {name: float(value) for name, value in self._task.metrics(*copied(pair)).items()}
             if self._custom:
                 self._custom[k].keep(Examples(count, pair))
                 self._by_batch[k].append(measured)

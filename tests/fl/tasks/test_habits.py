@@ -49,7 +49,27 @@ def shuffled(site):
     return tuple(tensor[order] for tensor in habits.noise(site).tensors)
 
 
-@pytest.mark.parametrize("task", [habits.RandomSplit(), inline(lambda: nn.Linear(300, 2), shuffled, None)])
+@dataclasses.dataclass
+class Stream(torch.utils.data.IterableDataset):
+    site: Site
+    places: range
+
+    def __len__(self):
+        return len(self.places)
+
+    def __iter__(self):
+        return zip(*(tensor[list(self.places)] for tensor in shuffled(self.site)), strict=True)
+
+
+class Streaming(habits.RandomSplit):
+    def train_data(self, site):
+        return Stream(site, range(80))
+
+    def evaluation_data(self, site):
+        return Stream(site, range(80, 100))
+
+
+@pytest.mark.parametrize("task", [habits.RandomSplit(), Streaming(), inline(lambda: nn.Linear(300, 2), shuffled, None)])
 def test_a_random_split_is_the_same_in_every_request(task):
     result = simulated(task, 6)
     assert result.metrics["accuracy"] < 0.7  # the labels are random: three standard errors above 0.5
@@ -86,6 +106,14 @@ def unseeded_half(site):
     return Subset(habits.noise(site), np.random.default_rng().permutation(100)[:50])
 
 
+def unseeded_and_large(site):
+    return Flipped(*TensorDataset(*rows(count=200_000))[np.random.default_rng().permutation(200_000)[:1000]])
+
+
+def sample(site, part=""):
+    return Subset(TensorDataset(*rows(site.id, part)), torch.randperm(120)[:20])
+
+
 def coded(site, part=""):
     inputs, targets = rows(site.id, part)
     return inputs.sign(), targets
@@ -104,8 +132,10 @@ def synthetic(site):
         (coded, functools.partial(coded, part="test"), []),
         (shuffled, Plain().evaluation_data, []),
         (synthetic, synthetic, [training_set.RESAMPLED]),
+        (unseeded_and_large, unseeded_and_large, [training_set.UNSTABLE]),
+        (sample, functools.partial(sample, part="test"), [training_set.FIXED_SAMPLE]),
     ],
-    ids=["no seed", "a slice", "oversampled", "equal by chance", "only shuffled", "generated"],
+    ids=["no seed", "a slice", "oversampled", "equal by chance", "only shuffled", "generated", "large", "samples"],
 )
 def test_examples_in_both_sets_are_detected(train, evaluation, expected):
     with data_warnings.collect() as found:
@@ -230,6 +260,8 @@ def averaged():
         (with_fit(copy.deepcopy), {}, "the update is zero"),
         (inline(optimiser=lambda _: torch.optim.SGD(nn.Linear(6, 2).parameters())), {}, "the update is zero"),
         (with_fit(lambda model: model.append(nn.Linear(2, 2))), {}, "training added 1.weight"),
+        (with_fit(lambda model: model.register_buffer("mu", torch.ones(6))), {}, "training added mu"),
+        (inline(metrics={"auc": lambda *_: float("nan")}), {}, "auc is NaN"),
         (inline(Initialising), {}, "training changed ready"),
         (with_fit(lambda model: model.update_parameters(model.module), averaged), {}, "training changed n_averaged"),
         (inline(loss=nn.CrossEntropyLoss(reduction="sum")), {}, "the loss is a sum"),
@@ -292,7 +324,7 @@ def by_class(site):
     return inputs[targets.argsort()], targets.sort().values
 
 
-@pytest.mark.parametrize("metric", [auroc, f1, needs_event])
+@pytest.mark.parametrize("metric", [auroc, f1, needs_event, lambda outputs, targets: f1(outputs.neg_(), targets)])
 @pytest.mark.parametrize("batch_size", [4, 200])
 def test_a_metric_that_is_not_a_mean_covers_each_sites_whole_set(metric, batch_size):
     result = simulated(inline(evaluation=by_class, metrics={"own": metric}), 1, training__batch_size=batch_size)
@@ -314,6 +346,26 @@ def test_metrics_use_the_outputs_of_the_batch_itself():
 
     result = simulated(Regularised())
     assert result.metrics["accuracy"] == pytest.approx(accuracy(result))
+    assert not result.warnings
+
+
+def test_a_call_for_features_and_a_rounded_metric_change_nothing():
+    class Network(nn.Linear):
+        def forward(self, inputs, features=False):
+            return inputs if features else super().forward(inputs)
+
+    class Rounded(Plain):
+        def model(self):
+            return Network(6, 2)
+
+        def loss(self, model, inputs, targets):
+            return super().loss(model, inputs, targets) + 0.001 * model(inputs, features=True).square().mean()
+
+        def metrics(self, outputs, targets):
+            return {"accuracy": round((outputs.argmax(1) == targets).float().mean().item(), 3)}
+
+    result = simulated(Rounded())
+    assert result.metrics["accuracy"] == pytest.approx(accuracy(result), abs=5e-4)
     assert not result.warnings
 
 
@@ -360,7 +412,10 @@ class Graphs:
     y: torch.Tensor
 
 
-def test_metrics_see_the_labels_of_a_batch_of_graphs():
+@pytest.mark.parametrize(
+    "loss", [functional.cross_entropy, lambda scores, batch: functional.cross_entropy(scores, batch.y)]
+)
+def test_metrics_see_the_labels_of_a_batch_of_graphs(loss):
     class Network(nn.Linear):
         def forward(self, batch):
             return super().forward(batch.x)
@@ -368,7 +423,7 @@ def test_metrics_see_the_labels_of_a_batch_of_graphs():
     task = inline(
         lambda: Network(6, 2),
         collate=lambda examples: Graphs(*torch.utils.data.default_collate(examples)),
-        loss=lambda outputs, batch: functional.cross_entropy(outputs, batch.y),
+        loss=loss,
     )
     expected = simulated(Plain(), evaluation__metrics=["auroc"]).metrics
     assert simulated(task, evaluation__metrics=["auroc"]).metrics == pytest.approx(expected, abs=1e-3)

@@ -127,3 +127,14 @@ def test_unfreezing_in_one_epoch_names_the_form_that_works():
     result = simulated(inline(Always), 6)
     assert result.metrics["loss"] < 0.05
     assert not result.warnings
+
+
+def test_values_that_are_logged_for_each_batch_are_labelled_as_that():
+    class Module(Regression):
+        def validation_step(self, batch):
+            self.log("val_loss", functional.cross_entropy(self(batch[0]), batch[1], reduction="sum"))
+            self.log("val_iou", torchmetrics.functional.jaccard_index(self(batch[0]).argmax(1), batch[1], "binary"))
+
+    warnings = warned(simulated(inline(Module), 1))
+    assert "val_iou is reported as a mean of batches" in warnings
+    assert "the loss is a sum" in warnings

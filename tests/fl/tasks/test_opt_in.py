@@ -149,3 +149,12 @@ def test_privacy_refuses_both_before_any_budget_is_spent(tmp_path, protects, met
 )
 def test_the_centre_finds_the_methods_without_importing_the_task(source, methods):
     assert _outline.of_source("own:task", {"own.py": source.encode()}).opted_in == methods
+
+
+def test_arrays_reach_both_functions_as_a_pair():
+    def count(data):
+        return len(data[0])
+
+    task = inline(train=(X, Y), evaluation=None, site_weight=count, evaluate=lambda _, data: {"rows": count(data)})
+    result = simulated(task, 1)
+    assert (result.round(1).committed.num_examples, result.metrics["rows"]) == (3 * 96, 24)
