@@ -18,6 +18,9 @@ ROLES = ("system", "user", "assistant", "developer", "tool")
 _OTHER_ROLES = {"human": "user", "gpt": "assistant", "function_call": "assistant"}
 _OTHER_ROLES |= dict.fromkeys(("function", "observation"), "tool")
 
+_ARGUMENT_KEYS = ("arguments", "parameters", "args", "input")
+_OTHER_CALL_KEYS = frozenset({"function", "name", "type", "index", "id", "call_id", "tool_call_id"})
+
 _MESSAGES_AS_TEXT = re.compile(
     r"""\s*(\{\s*["']\w+["']\s*:\s*)?\[\s*\{"""
     r"""(?=.*?["'](content|value)["'])"""
@@ -75,13 +78,16 @@ def read_examples(
             if not prompt:
                 examples.append(_example(value, is_chat=is_chat))
                 continue
-            # If only one of the two is JSON, the model may be meant to read or write that JSON.
-            is_json = is_chat and _looks_like_messages(start) and _looks_like_messages(value)
-            if not (is_json or _is_nested(start) or _is_nested(value)):
+            # In other combinations, the model may be meant to read or write the JSON.
+            has_messages = is_chat and _looks_like_messages(start)
+            is_json = has_messages and _looks_like_messages(value)
+            is_json_prompt = is_json or (has_messages and _awaits_answer(start))
+            if not (is_json_prompt or _is_nested(start) or _is_nested(value)):
                 examples.append(_text(value))
                 continue
             at_fault = prompt
-            context = [dataclasses.replace(turn, is_target=False) for turn in _turns(start, "user", is_json=is_json)]
+            turns = _turns(start, "user", is_json=is_json_prompt)
+            context = [dataclasses.replace(turn, is_target=False) for turn in turns]
             at_fault = column
             examples.append(_conversation([*context, *_turns(value, "assistant", is_json=is_json)]))
         except ConversationError as err:
@@ -106,6 +112,14 @@ def as_plain_text(example: Conversation | str) -> str:
 
 def _looks_like_messages(value: Any) -> bool:
     return isinstance(value, str) and _MESSAGES_AS_TEXT.match(value) is not None
+
+
+def _awaits_answer(prompt: Any) -> bool:
+    """Whether a prompt is a valid list of messages, of which the last is not the assistant's."""
+    try:
+        return _messages(prompt)[-1].role != "assistant"
+    except ConversationError:
+        return False
 
 
 def _tools(value: Any) -> list[Any]:
@@ -202,8 +216,12 @@ def _tool_call(call: Any) -> dict[str, Any]:
     function = call.get("function", call) if isinstance(call, dict) else None
     if not (isinstance(function, dict) and isinstance(function.get("name"), str)):
         raise ConversationError("a tool call without a function's name")
+    fields = {key: value for part in (call, function) for key, value in part.items() if value is not None}
+    candidates = [fields[key] for key in _ARGUMENT_KEYS if key in fields]
+    if not candidates and fields.keys() - _OTHER_CALL_KEYS:
+        raise ConversationError('a tool call with an unknown key in place of "arguments"')
     problem = "a tool call whose arguments are not a JSON object"
-    arguments = _json(function.get("arguments") or function.get("parameters") or {}, problem)
+    arguments = _json(next(filter(None, candidates), {}), problem)
     if not isinstance(arguments, dict):
         raise ConversationError(problem)
     identifier = {"id": call["id"]} if call.get("id") else {}

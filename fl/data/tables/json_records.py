@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import contextlib
+import functools
 import json
 from collections.abc import Sequence
 from pathlib import Path
@@ -32,6 +33,7 @@ def read(path: Path, request: Request) -> Table:
     nested = [column for column, rules in request.rules.items() if rules.is_nested]
     has_texts = any(map(request._is_text, request.columns))
     options = arrow.ReadOptions(block_size=1 << 24)  # a line has to fit into a block
+    literal_rows = functools.cache(lambda: read_rows(path, nested, _parse_number=str)[0])
     lines = None
     if not is_array:
         with contextlib.suppress(pa.ArrowInvalid):  # such as a column of numbers and texts
@@ -45,12 +47,19 @@ def read(path: Path, request: Request) -> Table:
                     schema = pa.schema({lines.column_names[at]: pa.string()})
                     as_strings = arrow.ParseOptions(explicit_schema=schema, unexpected_field_behavior="ignore")
                     found[name] = arrow.read_json(path, options, as_strings).column(0)
+                elif request._is_text(name) and found[name].type in (pa.int64(), pa.float64()):
+                    literals = [row.get(lines.column_names[at]) for row in literal_rows()]
+                    found[name] = cells.to_arrow(literals, is_number=False, is_text=True)
             return Table.of(path, found, request, ["JSON Lines"], usual=".")
     rows, form = read_rows(path, nested)
     names = list(dict.fromkeys(name for row in rows for name in row))
     found = {}
     for column, place in header.locate(path, request.columns, names).items():
         values = [row.get(names[place]) for row in rows]
+        if request._is_text(column):
+            for at, cell in enumerate(values):
+                if type(cell) in (int, float):
+                    values[at] = literal_rows()[at][names[place]]
         if column in nested and any(isinstance(cell, list | dict) for cell in values):
             found[column] = pa.array([None if cell is None else {_WRAPPED: json.dumps(cell)} for cell in values])
             continue
@@ -75,11 +84,14 @@ def unwrap(cell: Any) -> Any:
     return json.loads(cell[_WRAPPED]) if isinstance(cell, dict) and cell.keys() == {_WRAPPED} else cell
 
 
-def read_rows(path: Path, nested: Sequence[str] = ()) -> tuple[list[dict[str, Any]], str]:
+def read_rows(
+    path: Path, nested: Sequence[str] = (), *, _parse_number: type[str] | None = None
+) -> tuple[list[dict[str, Any]], str]:
     """Return the rows and the name of the format. A list in a ``nested`` column is a cell, not the list of rows."""
     content = path.read_bytes()
     text = content.decode(json.detect_encoding(content))
-    documents, position, decoder = [], 0, json.JSONDecoder()
+    decoder = json.JSONDecoder(parse_int=_parse_number, parse_float=_parse_number)
+    documents, position = [], 0
     try:
         while position < len(text):
             if text[position].isspace():

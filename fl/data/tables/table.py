@@ -78,6 +78,7 @@ class Table:
         self._parsed_dates: dict[str, tuple[F64, F64]] = {}
         self._checked: set[str] = set()
         self.num_rows = len(next(iter(self._columns.values())))
+        self._skipped_empty_rows = False
         if not (keeps_empty or is_lenient):
             self._drop_empty_rows()
 
@@ -506,8 +507,12 @@ class Table:
         from pyarrow import compute
 
         is_empty: Any = None
-        for values in sorted(self._columns.values(), key=lambda values: pa.types.is_string(values.type)):
-            if pa.types.is_string(values.type):
+        for name in sorted(self._columns, key=lambda name: pa.types.is_string(self._columns[name].type)):
+            values = self._columns[name]
+            if pa.types.is_string(values.type) and self._rules[name].is_text:  # "None" and "NA" are texts too
+                is_blank = compute.equal(compute.utf8_trim_whitespace(values), "")
+                values = compute.if_else(is_blank, None, values)
+            elif pa.types.is_string(values.type):
                 values = notation.trimmed(values)
             if values.null_count == 0:
                 return
@@ -515,7 +520,9 @@ class Table:
             is_empty = is_null if is_empty is None else compute.and_(is_empty, is_null)
         if is_empty is not None and (is_empty := is_empty.to_numpy(zero_copy_only=False)).any():
             is_record = np.isin(np.arange(1, self.num_rows + 1), list(records()))
-            self.drop(is_empty & ~is_record, "empty row{s}")
+            is_dropped = is_empty & ~is_record
+            self._skipped_empty_rows = bool(is_dropped.any())
+            self.drop(is_dropped, "empty row{s}")
 
 
 def _map_distinct(number: Callable[[str], float], texts: Sequence[str | None], index: I64) -> F64:

@@ -34,6 +34,8 @@ class Truncation:
     """The rows that have lost any token of an answer."""
     lost_answers: int = 0
     """The rows that have lost a whole answer."""
+    lost_starts: int = 0
+    """The rows that have lost the start of their prompt, because cutting its middle was not enough."""
 
     def add_text(self, length: int, max_tokens: int) -> None:
         """Count a row by its number of tokens before truncation."""
@@ -55,8 +57,9 @@ class Truncation:
             self._warn(path, 'raise it, or accept this with task.truncate = "ends"')
 
     def warn_of_prompts(self, path: Path, rule: str | None) -> None:
-        """Warn of truncated prompts and answers; only of answers if the run file has chosen a ``rule``."""
-        if (self.cut_answers if rule else self.cut_rows) > ROW_SHARE * self.rows:
+        """Warn of truncated prompts and answers; with a ``rule``, only of losses that the rule does not ask for."""
+        affected_rows = max(self.cut_answers, self.lost_starts) if rule else self.cut_rows
+        if affected_rows > ROW_SHARE * self.rows:
             alternative = ', or set task.truncate = "middle" to keep instructions and role markers'
             self._warn(path, "raise it" if rule == "middle" else f"raise it{alternative}")
 
@@ -69,6 +72,8 @@ class Truncation:
 
     def _describe(self, share: Callable[[int], str]) -> str:
         findings = [f"task.max_tokens truncates {share(self.cut_rows)}"]
+        if self.lost_starts:
+            findings.append(f"{share(self.lost_starts)} lose the start of the prompt, with any instruction there")
         if partly := self.cut_answers - self.lost_answers:
             findings.append(f"{share(partly)} lose the end of an answer")
         if self.lost_answers:

@@ -32,6 +32,7 @@ from fl.data.tables import as_text
 from fl.errors import TaskError
 from fl.tasks import hub
 from fl.tasks.builtin import chat
+from fl.tasks.builtin._filter import built_in_option
 from fl.tasks.builtin._pooler import ClassifierWithPooler
 
 IGNORE_INDEX = -100
@@ -124,8 +125,8 @@ def model(task: Options) -> Adapted:
         TaskError: If the base cannot be read, or does not fit the task's options.
     """
     words = tokenizer(task.base)
-    # Options that were written against an earlier release lack these three.
-    keep_head = getattr(task, "keep_head", None)
+    keep_head = built_in_option(task, "keep_head")
+    # Options that were written against an earlier release lack these two.
     is_chat, trains_a = getattr(task, "chat", None), getattr(task, "lora_factors", None) == "both"
     if is_chat and (why := chat.missing_support(words)):
         raise TaskError(f"task.chat is set, but the model in {task.base} {why}", hint=chat.MODEL_HINT, public=True)

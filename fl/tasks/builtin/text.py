@@ -25,6 +25,7 @@ from fl.system.files import _convert_paths
 from fl.system.text import counted
 from fl.tasks import _unsupported, hub, shards
 from fl.tasks.base import Site, Task, weighted_cross_entropy
+from fl.tasks.builtin._filter import built_in_option, keep_own_attributes
 from fl.tasks.builtin._truncation import Truncation
 from fl.tasks.builtin.tabular_split import of_group
 from fl.tasks.summary import DataSummary, format_error
@@ -124,6 +125,12 @@ class Text(Task):
     missing_target: Literal["refuse", "skip"] | None = None
     """What to do with a row without a class: refuse the table (the default), or skip and count the row."""
 
+    # Subclasses that were written for 0.2.0 may use any newer name. Newer options are therefore read with
+    # ``built_in_option``, and newer helper methods have two leading underscores.
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        keep_own_attributes(cls)
+
     def __post_init__(self) -> None:
         _convert_paths(self, "base", "path", "centre")
         check_bounds(self, "task.")
@@ -136,10 +143,11 @@ class Text(Task):
         for key, hint in (("prompt", f"leave one out; {_unsupported.NO_PAIRS}"), ("chat", "leave one out")):
             if self.classes and getattr(self, key):
                 raise ConfigError(f"task.{key} is for text generation, but task.classes is set", hint=hint)
+        cuts_middle = built_in_option(self, "truncate") == "middle"
         for key, is_unusable, needs in (
-            ("keep_head", self.keep_head and not self.classes, "task.classes"),
-            ("tools_column", self.tools_column and not self.chat, "task.chat = true"),
-            ("truncate", self.truncate == "middle" and not (self.prompt or self.chat), "task.prompt or task.chat"),
+            ("keep_head", built_in_option(self, "keep_head") and not self.classes, "task.classes"),
+            ("tools_column", built_in_option(self, "tools_column") and not self.chat, "task.chat = true"),
+            ("truncate", cuts_middle and not (self.prompt or self.chat), "task.prompt or task.chat"),
         ):
             if is_unusable:
                 raise ConfigError(f"this value of task.{key} needs {needs}", hint="leave it out", key=f"task.{key}")
@@ -264,7 +272,7 @@ class Text(Task):
         """Also confine ``task.path``, and ``task.base``, whose weights the centre can fetch."""
         site.check_source()
         super().check_access(site)
-        hub._check_declared(self.base, site, is_uploaded=bool(self.keep_head))
+        hub._check_declared(self.base, site, is_uploaded=bool(built_in_option(self, "keep_head")))
 
     def labels(self, source: Path | None) -> I64:
         """Return the class of each text, or 0 for text generation."""
@@ -298,7 +306,7 @@ class Text(Task):
         except TaskError as err:
             return dataclasses.replace(summary, refused=(format_error(err),))
         table, rows = self._rows(site, "training")
-        inputs, targets, truncation = self._encode(table, rows)
+        inputs, targets, truncation = self.__encode(table, rows)
         in_loss = (
             f"{int((targets >= 0).sum()):,} of their {counted(int((inputs >= 0).sum()), 'token')} count in the loss"
         )
@@ -332,12 +340,12 @@ class Text(Task):
 
     def _columns(self) -> list[str]:
         others = [self.target] if self.classes else self._prompt_columns()
-        return [self.text, *filter(None, (*others, self.tools_column, self.group))]
+        return [self.text, *filter(None, (*others, built_in_option(self, "tools_column"), self.group))]
 
     def _prompt_columns(self) -> list[str]:
         return list(filter(None, [self.prompt] if isinstance(self.prompt, str) else self.prompt or ()))
 
-    def _message_columns(self) -> list[str]:
+    def __message_columns(self) -> list[str]:
         """Return the columns that may hold lists of messages."""
         prompts = self._prompt_columns()
         if self.classes or self.chat is False or self.prompt_template is not None or len(prompts) > 1:
@@ -346,10 +354,10 @@ class Text(Task):
 
     def _read(self, path: Path | None) -> tables.Table:
         table = holdout_rows.open_shared(self._reader(), DEFAULT, self._source(path))
-        self._check_one_label(table)
+        self.__check_one_label(table)
         return table
 
-    def _check_one_label(self, table: tables.Table) -> None:
+    def __check_one_label(self, table: tables.Table) -> None:
         """Refuse a column of lists, which only the reader of Parquet files returns."""
         import pyarrow as pa
 
@@ -379,7 +387,7 @@ class Text(Task):
             target=self.target if self.classes else None,
             verbatim=[name for name in (*values, *keys) if name not in listed],
             texts=[name for name in values if name not in listed],
-            nested=[*self._message_columns(), *filter(None, [self.tools_column])],
+            nested=[*self.__message_columns(), *filter(None, [built_in_option(self, "tools_column")])],
             listed=listed,
             header=self.header,
             missing_values=self.missing_values,
@@ -394,7 +402,7 @@ class Text(Task):
             table = holdout_rows.open_shared(self._reader(site), holdout, self._source(None))
         else:
             table = holdout_rows.open_site(self._reader(site), holdout, site.data_dir, site.id, site.task)
-        self._check_one_label(table)
+        self.__check_one_label(table)
         keys = table.keys(column) if (column := site.split_column(self.group)) else None
         site_rows = np.arange(table.num_rows) if site.data_dir else shards.partition(table.num_rows, site, groups=keys)
         if site.access.invalid_rows == "skip":
@@ -412,7 +420,7 @@ class Text(Task):
         if key := site.split_column(self.group):
             return of_group(table, key, rows)
         examples = self._examples(table, rows)
-        pairs = zip(self._prompt_values(table, rows, examples), examples, strict=True)
+        pairs = zip(self.__prompt_values(table, rows, examples), examples, strict=True)
         texts = (" ".join([*prompt, conversations.as_plain_text(example)]) for prompt, example in pairs)
         hashes_N = identities.hash_texts(" ".join(text.split()) for text in texts)
         labels_N = table.codes(self.target, self.classes)[rows] if self.classes else np.zeros(len(rows), np.int64)
@@ -427,10 +435,10 @@ class Text(Task):
         _require()
         from torch.utils.data import TensorDataset
 
-        inputs, targets, _ = self._encode(table, rows)
+        inputs, targets, _ = self.__encode(table, rows)
         return TensorDataset(inputs, targets)
 
-    def _encode(self, table: tables.Table, rows: I64) -> tuple[Tensor, Tensor, Truncation]:
+    def __encode(self, table: tables.Table, rows: I64) -> tuple[Tensor, Tensor, Truncation]:
         import torch
 
         from fl.tasks.builtin import lora
@@ -440,7 +448,7 @@ class Text(Task):
             if isinstance(example, str) and not example.strip():
                 table.reject(table.empty(self.text, int(row), hint="fill it, or delete the row"))
         texts = [it if isinstance(it, str) and it.strip() else "." for it in examples]  # a blank row needs a token too
-        prompts = self._prompt_values(table, rows, examples)
+        prompts = self.__prompt_values(table, rows, examples)
         truncation = Truncation(len(rows))
         if self.classes:
             targets = torch.from_numpy(table.codes(self.target, self.classes)[rows])
@@ -449,34 +457,45 @@ class Text(Task):
                 for tokens in lora._encoded(lora.tokenizer(self.base), full, None):
                     truncation.add_text(len(tokens), self.max_tokens)
         else:
-            inputs, targets = lora.continuations(self.base, list(map(self._prompt, prompts)), texts, self.max_tokens)
+            joined = list(map(self.__join_prompt, prompts))
+            inputs, targets = lora.continuations(self.base, joined, texts, self.max_tokens)
             filled = [text if isinstance(it, str) else it for it, text in zip(examples, texts, strict=True)]
-            self._encode_singly(table, rows, filled, prompts, (inputs, targets), truncation)
+            self.__encode_singly(table, rows, filled, prompts, (inputs, targets), truncation)
         if table.is_lenient:
             targets[torch.from_numpy(self._are_blank(table, rows))] = lora.IGNORE_INDEX
             return inputs, targets, truncation
-        self._check_chat_is_set(examples)
+        self.__warn_of_raw_messages(examples, prompts)
+        rule = built_in_option(self, "truncate")
         if self.prompt or not all(isinstance(example, str) for example in examples):
-            truncation.warn_of_prompts(table.path, self.truncate)
-        elif self.truncate is None:
+            truncation.warn_of_prompts(table.path, rule)
+        elif rule is None:
             truncation.warn_of_texts(table.path, int((inputs >= 0).sum()))
         return inputs, targets, truncation
 
-    def _check_chat_is_set(self, examples: Sequence[Conversation | str]) -> None:
-        if self.chat is None and not self.classes and any(map(conversations._looks_like_messages, examples)):
-            advice = (
-                f"column {self.text} holds conversations as text, so the model is trained to write their JSON, "
-                "including the user's words; set task.chat = true, or false if that is intended"
-            )
-            data_warnings.warn(advice, public=advice)
+    def __warn_of_raw_messages(self, examples: Sequence[Conversation | str], prompts: Sequence[Sequence[str]]) -> None:
+        if self.classes or self.chat is False or (self.chat and self.prompt_template is not None):
+            return
+        columns = {self.text: examples}
+        for column in self.__message_columns()[1:]:
+            columns[column] = [values[0] for values in prompts]
+        fix = "set task.chat = true, or false if that is intended"
+        if self.chat:
+            fix = "store prompt and answer as JSON lists of messages, or set task.prompt_template if that is intended"
+        for column, cells in columns.items():
+            if any(map(conversations._looks_like_messages, cells)):
+                effect = "write their JSON, including the user's words" if column == self.text else "read their JSON"
+                advice = f"column {column} holds conversations as text, so the model is trained to {effect}; {fix}"
+                data_warnings.warn(advice, public=advice)
 
     def _examples(self, table: tables.Table, rows: I64) -> Sequence[Conversation | str]:
-        if not self._message_columns():
+        if not self.__message_columns():
             return read_texts(table, self.text, rows)
         prompt = next(iter(self._prompt_columns()), None)
         return conversations.read_examples(table, self.text, rows, is_chat=bool(self.chat), prompt=prompt)
 
-    def _prompt_values(self, table: tables.Table, rows: I64, examples: Sequence[Conversation | str]) -> list[list[str]]:
+    def __prompt_values(
+        self, table: tables.Table, rows: I64, examples: Sequence[Conversation | str]
+    ) -> list[list[str]]:
         """Return each row's texts in the prompt's columns; empty ones for a conversation, which includes its prompt."""
         columns = self._prompt_columns()
         values = [[""] * len(columns) for _ in rows]
@@ -486,8 +505,10 @@ class Text(Task):
                 values[at][index] = text
         return values
 
-    def _prompt(self, texts: Sequence[str]) -> str:
-        values = dict(zip(self._prompt_columns(), texts, strict=True))
+    def __join_prompt(self, texts: Sequence[str]) -> str:
+        return self._prompt(dict(zip(self._prompt_columns(), texts, strict=True)))
+
+    def _prompt(self, values: Mapping[str, str]) -> str:
         if self.prompt_template is not None:
             return _PLACEHOLDER.sub(lambda found: values[found[1]], self.prompt_template)
         if isinstance(self.prompt, str):
@@ -495,7 +516,7 @@ class Text(Task):
         paragraphs = [value for value in values.values() if value.strip()]
         return "\n\n".join(paragraphs if self.chat else [*paragraphs, ""])
 
-    def _encode_singly(
+    def __encode_singly(
         self,
         table: tables.Table,
         rows: I64,
@@ -519,11 +540,12 @@ class Text(Task):
             tokenizer=tokenizer,
             max_tokens=self.max_tokens,
             is_chat=is_pair,
-            cuts_middle=self.truncate == "middle",
-            join_prompt=self._prompt,
+            cuts_middle=built_in_option(self, "truncate") == "middle",
+            join_prompt=self.__join_prompt,
             truncation=truncation,
         )
-        tools = _read_cells(table, self.tools_column, rows) if self.tools_column else [None] * len(rows)
+        tools_column = built_in_option(self, "tools_column")
+        tools = _read_cells(table, tools_column, rows) if tools_column else [None] * len(rows)
         hint = chat.MODEL_HINT if chat.missing_support(tokenizer) else "correct the row, or use another chat template"
         for at in places:
             try:

@@ -1,6 +1,7 @@
 """Chat data and prompts of the task text, on a tiny language model with a byte-level tokenizer."""
 
 import csv
+import dataclasses
 import json
 import runpy
 import shutil
@@ -11,6 +12,7 @@ import pytest
 import torch
 
 from fl import Text, disclosure
+from fl.config import to_dict
 from fl.data import data_warnings
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, TaskError
@@ -215,6 +217,7 @@ INVALID = [
     ([QUESTION, ANSWER | {"tool_calls": [{"Doe": "Doe"}]}], "a tool call without"),
     ([QUESTION, ANSWER | {"tool_calls": [{"name": "f", "arguments": "Doe"}]}], "arguments are not a JSON object"),
     ([QUESTION, ANSWER | {"tool_calls": [{"name": "Doe\ud800"}]}], "a tool call that is not valid JSON"),
+    ([QUESTION, ANSWER | {"tool_calls": [{"name": "f", "Doe": {"a": 1}}]}], "an unknown key"),
     ([QUESTION | {"tool_calls": [{"name": "Doe"}]}, ANSWER], "not the assistant's"),
     ([QUESTION, ANSWER | {"weight": "Doe"}], "weight is not"),
     ([QUESTION | {"content": [{"image": "Doe"}]}, ANSWER], "content is not text"),
@@ -344,11 +347,26 @@ def test_a_text_reaches_the_tokenizer_as_the_file_has_it(base, tmp_path, name):
         ("def double(x):\n", "    return 2 * x\n"),
         ("2024-03-01", "2024-03-01T10:30:00+02:00"),
         ("NA", "007.50"),
+        ("None", "null"),
+        (".", "nan"),
     ]:
         unused = [1, "a", 2] if name.startswith("mixed") else [1, 2, 3]
         path = write_rows(tmp_path / name, [{"prompt": prompt, "completion": completion, "id": n} for n in unused])
         for options in ({}, {"chat": False}):  # only the first allows lists
             assert decoded(pair_task(base, path, **options)) == f"{prompt}[{completion}</s>]"
+
+
+def test_only_blank_rows_of_texts_are_dropped(base, tmp_path):
+    (tmp_path / "t.csv").write_text("prompt,completion\na,b\n,NA\n , \n,\n")
+    assert len(pair_task(base, tmp_path / "t.csv").labels(None)) == 2
+
+
+@pytest.mark.parametrize("other", ["1", '"a"', json.dumps([ANSWER])])
+def test_a_json_number_is_trained_as_it_is_written(base, tmp_path, other):
+    path = tmp_path / "t.jsonl"
+    for literal in ("2.0", "1.50", "12345678901234567891", "1E3", "-0"):
+        path.write_text("\n".join(f'{{"prompt": {literal}, "completion": {cell}}}' for cell in (literal, other)))
+        assert decoded(pair_task(base, path)) == f"{literal}[{literal}</s>]"
 
 
 def test_a_test_file_of_numbers_does_not_strip_the_texts_of_the_training_file(base, tmp_path):
@@ -408,6 +426,21 @@ def test_truncation_is_reported_and_the_suggested_rule_keeps_both_ends(base, tmp
     text, warnings = decoded_with_warnings(task)
     assert (text[: len(start)], text[-len(end) :], warnings) == (start, end, [])
     assert 120 < len(first_example(task)[0]) <= 128
+
+
+@pytest.mark.parametrize(
+    ("prompt", "options"),
+    [
+        ([LONG[0], *[QUESTION, ANSWER] * 12, QUESTION], {"chat": True}),
+        ("Doe", {"prompt_template": f"Be brief. {NOTE} {{prompt}}"}),
+    ],
+)
+def test_a_prompt_that_loses_its_start_despite_the_rule_is_reported(base, tmp_path, prompt, options):
+    path = write_rows(tmp_path / "t.jsonl", [{"prompt": prompt, "completion": "Doe"}] * 2)
+    text, (warning,) = decoded_with_warnings(pair_task(base, path, truncate="middle", max_tokens=64, **options))
+    assert "Be brief." not in text
+    assert "2 of 2 rows (100%) lose the start" in warning.message
+    assert "most rows lose the start" in warning.public
 
 
 @pytest.mark.parametrize("rule", ["ends", "middle"])
@@ -472,7 +505,8 @@ def test_a_developer_is_the_system_unless_the_template_knows_the_role(base, tmp_
 
 
 @pytest.mark.parametrize(
-    ("name", "completion"), [("t.jsonl", [ANSWER]), ("t.parquet", [ANSWER]), ("t.csv", [ANSWER]), ("t.json", "Doe")]
+    ("name", "completion"),
+    [("t.jsonl", [ANSWER]), ("t.parquet", [ANSWER]), ("t.csv", [ANSWER]), ("t.json", "Doe"), ("t.csv", "Doe")],
 )
 def test_of_two_lists_of_messages_only_the_completion_is_trained(base, tmp_path, name, completion):
     task = pair_task(base, write_rows(tmp_path / name, [{"prompt": SHORT[:3], "completion": completion}]), chat=True)
@@ -480,6 +514,41 @@ def test_of_two_lists_of_messages_only_the_completion_is_trained(base, tmp_path,
     assert decoded(task) == expected
     task.write_shard(None, np.arange(1), tmp_path)
     assert decoded(pair_task(base, tmp_path / "shard.parquet", chat=True)) == expected
+
+
+@pytest.mark.parametrize(
+    ("column", "cell", "chat"),
+    [
+        ("prompt", SHORT[:3], None),
+        ("prompt", repr(SHORT[:3]), True),
+        ("prompt", SHORT, True),
+        ("completion", [ANSWER], True),
+    ],
+)
+def test_messages_in_a_pair_that_stay_text_are_reported(base, tmp_path, column, cell, chat):
+    path = write_rows(tmp_path / "t.csv", [{"prompt": "Doe", "completion": "Doe", column: cell}])
+    task = Text(base=base, path=path, prompt="prompt", text="completion", chat=chat, max_tokens=512)
+    text, (warning,) = decoded_with_warnings(task)
+    assert f"column {column} holds conversations as text" in warning.public
+    intended = {"prompt_template": "{prompt}"} if chat else {"chat": False}
+    assert decoded_with_warnings(task.with_options(intended)) == (text, [])
+
+
+@pytest.mark.parametrize("name", ["truncate", "keep_head", "tools_column", "_encode", "_prompt_values"])
+def test_a_subclass_keeps_its_own_method_or_field(base, tmp_path, name):
+    options = {"base": base, "path": write_rows(tmp_path / "t.csv", [{"text": "Doe", "id": 1}])}
+    for decorate in (lambda cls: cls, dataclasses.dataclass(frozen=True)):
+        task = decorate(type("Custom", (Text,), {name: lambda _, text: text[:2]}))(**options)
+        assert (getattr(task, name)("abc"), decoded(task)) == ("ab", "[Doe</s>]")
+        assert to_dict(task) == to_dict(Text(**options))
+    task = dataclasses.make_dataclass("Custom", [(name, str, "")], bases=(Text,), frozen=True)("middle", **options)
+    assert (getattr(task, name), decoded(task)) == ("middle", "[Doe</s>]")
+
+
+def test_the_options_in_stored_digests_are_those_of_0_2_0_in_their_order():
+    released = ["base", "text", "classes", "target", "max_tokens", "rank", "target_modules", "dtype"]
+    assert list(to_dict(Text(base="model"))) == released
+    assert all(field.kw_only for field in dataclasses.fields(Text))
 
 
 CALL = {"name": "bed", "arguments": {"ward": "A"}}
@@ -506,6 +575,9 @@ SHAREGPT = {"human": "Doe", "function_call": json.dumps(CALL), "observation": "7
     [
         ("t.parquet", USES_TOOL),
         ("t.jsonl", USES_TOOL[:2]),
+        ("t.parquet", with_call(tool_calls=[{"name": "bed", "args": {"ward": "A"}, "type": "tool_call"}])),
+        ("t.jsonl", with_call(tool_calls=[{"name": "bed", "input": {"ward": "A"}, "unused": 1}])),
+        ("t.jsonl", with_call(tool_calls=[{"function": {"name": "bed"}, "arguments": {"ward": "A"}}])),
         ("t.csv", with_call(content=None, tool_calls=[{"id": "1", "type": "function", "function": CALL_AS_TEXT}])),
         ("t.jsonl", with_call("function", function_call=CALL_AS_TEXT)),
         ("t.json", [{"from": speaker, "value": value} for speaker, value in SHAREGPT.items()]),

@@ -291,6 +291,15 @@ def test_a_pretrained_head_is_kept_or_replaced_by_a_working_one(place, keep_head
     assert ["task.keep_head" in warning.public for warning in warnings] == ([True] if keep_head is None else [])
 
 
+def test_a_subclass_with_its_own_keep_head_sends_no_pretrained_head(place):
+    @dataclasses.dataclass(frozen=True, kw_only=True)
+    class Custom(Text):
+        keep_head: int = 64
+
+    options = {"base": place / "modernbert", "max_tokens": 12, **THREE}
+    np.testing.assert_equal(dict(initial_arrays(Custom(**options), 1)), dict(initial_arrays(Text(**options), 1)))
+
+
 def test_a_kept_classifier_starts_with_the_logits_of_transformers(place):
     from transformers import AutoModelForSequenceClassification
 
