@@ -136,7 +136,11 @@ class CustomMetrics:
         together, *of_parts = self._values(joined, *parts)
         apart = weighted_mean(zip((part.count for part in parts), of_parts, strict=True))
         defined = [name for name in apart if math.isfinite(together[name])]
-        return {name for name in defined if not _is_close(together[name], apart[name])}
+        return {
+            name
+            for name in defined
+            if not _is_close(together[name], apart[name], [it.get(name, 0.0) for it in of_parts])
+        }
 
     def _of_whole_set(self, num_batches: int) -> dict[str, float] | None:
         with contextlib.suppress(Exception):  # it is undefined, or needs too much memory
@@ -161,8 +165,8 @@ def copied(pair: Any) -> Any:
     return batches._map_only_tensors(pair, lambda tensor: tensor.clone())
 
 
-def _is_close(value: float, mean: float) -> bool:
-    is_rounded = value != 0 and value == round(value, 4)  # as by round(accuracy, 3)
+def _is_close(value: float, mean: float, parts: Sequence[float]) -> bool:
+    is_rounded = value != 0 and all(it == round(it, 4) for it in (value, *parts))  # as by round(accuracy, 3)
     return math.isclose(value, mean, rel_tol=1e-4, abs_tol=1e-3 if is_rounded else 1e-6)
 
 
