@@ -21,6 +21,9 @@ SHARE = 0.9
 
 MAX_CELLS = 50
 
+_MISSING = -np.inf
+"""Differs from every level, because ``nan_to_num`` makes infinite values finite."""
+
 
 def groups(term: Node, compiler: Compiler, columns: Mapping[str, F64], used_N: Mask) -> dict[str, dict[str, Mask]]:
     """Return the ``levels`` of each part of a term with their smallest combinations, and the ``extremes`` of numbers.
@@ -31,7 +34,7 @@ def groups(term: Node, compiler: Compiler, columns: Mapping[str, F64], used_N: M
     for name, values_N, is_discrete in _parts(term, compiler, columns):
         known_N = used_N & np.isfinite(values_N)
         if is_discrete or len(np.unique(values_N[known_N])) <= 2:
-            discrete[name] = np.nan_to_num(values_N, nan=-1)
+            discrete[name] = np.nan_to_num(values_N, nan=_MISSING)
             continue
         if name in map(quote, columns):  # task.columns could name it without an approval
             continue
@@ -46,7 +49,9 @@ def groups(term: Node, compiler: Compiler, columns: Mapping[str, F64], used_N: M
     for name, values_N in discrete.items():
         values, sizes = np.unique(values_N[used_N], return_counts=True)
         smallest = values[np.argsort(sizes)[:MAX_CELLS]]
-        levels |= {f"level {value:g} of {name}": used_N & (values_N == value) for value in smallest}
+        for value in smallest:
+            label = f"missing {name}" if value == _MISSING else f"level {value:g} of {name}"
+            levels[label] = used_N & (values_N == value)
     return {"levels": levels, "extremes": extremes}
 
 

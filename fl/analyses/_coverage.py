@@ -1,4 +1,4 @@
-"""Finds the sites that contribute no rows or no events to a fit, or leave a column empty.
+"""Finds the sites that contribute no rows or no events to a fit, or leave a column empty or code it differently.
 
 Each site adds 0 or 1 to counts in the first sum, so the centre learns how many sites there are of each kind. A site
 names itself in a warning only with an unmasked sum, which shows the same.
@@ -13,10 +13,11 @@ from fl.analyses.rows import Rows
 from fl.analyses.steps import Total
 from fl.data import data_warnings
 from fl.system.text import counted
+from fl.tasks.builtin import _filter_coding
 
 FIELD = "sites without data"
 KINDS = 3
-"""The field counts the sites without rows, without events and with only events, and then those of each column."""
+"""The field counts the sites without rows, without events and with only events, then by empty and miscoded column."""
 
 MANY_ROWS = 20
 """A site with fewer rows often has no event by chance."""
@@ -29,18 +30,26 @@ class Covered(Protocol):
 
     def _event_column(self) -> str | None: ...
     def _watched_columns(self) -> list[str]: ...
+    def _filter_columns(self) -> list[str]: ...
+
+
+def field_size(analysis: Covered) -> int:
+    return KINDS + len(analysis._watched_columns()) + len(analysis._filter_columns())
 
 
 def answer(analysis: Covered, rows: Rows) -> list[bool]:
     """At a site: return its part of the field."""
-    are_empty = [name in rows._empty for name in analysis._watched_columns()]
+    by_column = [name in rows._empty for name in analysis._watched_columns()]
+    by_column += [name in rows._miscoded for name in analysis._filter_columns()]
     events_N = rows.values.get(analysis._event_column() or "")
     if events_N is None or not len(rows):
-        return [not len(rows), False, False, *are_empty]
-    return [False, not events_N.any(), len(rows) >= MANY_ROWS and bool((events_N == 1).all()), *are_empty]
+        return [not len(rows), False, False, *by_column]
+    return [False, not events_N.any(), len(rows) >= MANY_ROWS and bool((events_N == 1).all()), *by_column]
 
 
-def warn_of_empty_columns(analysis: Covered, rows: Rows) -> None:
+def warn_of_columns(analysis: Covered, rows: Rows) -> None:
+    for coding in rows._miscoded.values():
+        data_warnings.warn(coding.message, public=coding.public)
     for name in analysis._watched_columns():
         if name in rows._empty:
             warning = f"column {name} is empty in all or nearly all rows; {_CHECK_COLUMN}"
@@ -71,7 +80,11 @@ def notes(analysis: Covered, total: Total) -> Iterator[str]:
 
 
 def warnings(analysis: Covered, total: Total) -> Iterator[str]:
-    """At the centre: name the columns that some sites leave empty."""
-    for name, count in zip(analysis._watched_columns(), total[FIELD][KINDS:].tolist(), strict=True):
-        if count:
+    """At the centre: name the columns that some sites leave empty or code differently."""
+    counts = iter(total[FIELD][KINDS:].tolist())
+    for name in analysis._watched_columns():
+        if count := next(counts):
             yield f"column {name} is empty in all or nearly all rows of {counted(count, 'site')}; {_CHECK_COLUMN}"
+    for name in analysis._filter_columns():
+        if count := next(counts):
+            yield _filter_coding.describe(name, f" at {counted(count, 'site')}")

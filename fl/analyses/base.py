@@ -16,6 +16,7 @@ import numpy.typing as npt
 from fl import disclosure
 from fl.analyses import _coverage, evaluation
 from fl.analyses._cells import Cell
+from fl.analyses._incomplete import Gap
 from fl.analyses.codec import Field
 from fl.analyses.estimates import Estimates
 from fl.analyses.rows import Rows, TableSource, _Nullable
@@ -110,6 +111,10 @@ class Analysis(TableOptions, SelfEvaluating):
 
     def _cells(self) -> Sequence[Cell]:
         """Return the sets of rows that must each have ``min_cell`` people, or none."""
+        return ()
+
+    def _gaps(self) -> Sequence[Gap]:
+        """Return the columns whose terms could set apart the few rows that lack them."""
         return ()
 
     def _reveals_site(self) -> bool:
@@ -278,7 +283,7 @@ class Analysis(TableOptions, SelfEvaluating):
             fitted, tested = self.read(site), self.read(site, "evaluation")
         except TaskError as err:
             return dataclasses.replace(summary, refused=(format_error(err),))
-        _coverage.warn_of_empty_columns(self, fitted)
+        _coverage.warn_of_columns(self, fitted)
         notes = summary.notes
         for criterion, (rows, _), (more, _) in zip(self._criteria(), fitted._excluded, tested._excluded, strict=False):
             notes += (f"the criterion {criterion} excludes {counted(rows + more, 'row')}",)

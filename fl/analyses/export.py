@@ -57,6 +57,7 @@ def export_analysis(
         forest = Forest.from_arrays(arrays)
         scores, drawn = export_graphs.tree_ensemble(graph, forest), _at_thresholds(forest, manifest.inputs, generator)
     else:
+        analysis._warn_of_logarithms()
         linear, values = analysis._linear_model(arrays)
         constants = dict(zip(analysis._expansion.constants, values, strict=True))
         scores = _linear_scores(graph, analysis, linear, manifest.inputs, constants)

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from fl.analyses import _cells, _coverage, _exclusions
+from fl.analyses import _cells, _coverage, _exclusions, _incomplete
 from fl.analyses._errors import _naming
 from fl.analyses.base import Analysis
 from fl.analyses.codec import BITS, Field, Integers
@@ -100,7 +100,7 @@ class AnalysisQuery(Query):
             step=step.name,
             arguments=dict(step.arguments),
             arrays=_digest(step.arrays),
-            length=_length(_fields(analysis, step, number, cells, coverage)),
+            length=_length(_fields(analysis, step, number, cells, coverage, by_term)),
             cells=cells or None,
             coverage=coverage or None,
             by_term=by_term or None,
@@ -171,7 +171,7 @@ class AnalysisQuery(Query):
         if not (self.by_term or self.coverage):  # the centre may be too old to warn of it
             task._warn_of_old_rule("the fit began with a site or centre of fedfleet 0.3.0; upgrade it, and fit again")
         step = Step(self.step, self.arguments, model)
-        fields = _fields(task, step, self.number, bool(self.cells), bool(self.coverage))
+        fields = _fields(task, step, self.number, bool(self.cells), bool(self.coverage), bool(self.by_term))
         if _length(fields) != self.length:
             raise TaskError("the site's code of the analysis differs from the centre's", public=True)
         rows = _ROWS.read(self.fit, task, site)
@@ -185,6 +185,8 @@ class AnalysisQuery(Query):
                 values[_exclusions.BY_CAUSE] = np.ravel(rows._by_cause)
             if _coverage.FIELD in fields:
                 values[_coverage.FIELD] = _coverage.answer(task, rows)
+            if _incomplete.FIELD in fields:
+                values[_incomplete.FIELD] = _incomplete.answer(task._gaps(), rows)
             if _cells.SHARES in fields:
                 values[_cells.SHARES] = task._shares(step, rows)
         try:
@@ -217,7 +219,7 @@ class AnalysisQuery(Query):
 
 
 def _fields(
-    analysis: Analysis, step: Step, number: int, counts_people: bool, has_coverage: bool = False
+    analysis: Analysis, step: Step, number: int, counts_people: bool, has_coverage: bool = False, by_term: bool = False
 ) -> dict[str, Field]:
     fields = dict(analysis.fields(step))
     if counts_people and number == 1:
@@ -227,9 +229,11 @@ def _fields(
     if number == 1 and (reasons := _exclusions.reasons(analysis)):
         fields[_exclusions.FIELD] = Integers(2 * len(reasons))
     if number == 1 and has_coverage:
-        fields[_coverage.FIELD] = Integers(_coverage.KINDS + len(analysis._watched_columns()))
+        fields[_coverage.FIELD] = Integers(_coverage.field_size(analysis))
         if criteria := analysis._criteria():
             fields[_exclusions.BY_CAUSE] = Integers(4 * len(criteria))
+    if number == 1 and by_term and (gaps := analysis._gaps()):
+        fields[_incomplete.FIELD] = Integers(_incomplete.field_size(gaps))
     return fields
 
 

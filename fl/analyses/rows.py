@@ -15,12 +15,12 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.arrays import F64, I64
-from fl.data import identities, tables
+from fl.data import data_warnings, identities, tables
 from fl.data._expressions import Expression
 from fl.errors import TaskError
 from fl.tasks.base import Site
 from fl.tasks.builtin import _filter
-from fl.tasks.builtin._filter_coding import check_coding
+from fl.tasks.builtin._filter_coding import find_miscoded
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.builtin.tabular_split import split_rows
 from fl.tasks.shards import Part
@@ -50,6 +50,8 @@ class Rows:
     """For each criterion, what it excluded as false, and then as undecided."""
     _empty: tuple[str, ...] = ()
     """The filtered and nullable columns in which fewer than ``_min_cell`` of all the site's people have a value."""
+    _miscoded: Mapping[str, data_warnings.DataWarning] = dataclasses.field(default_factory=dict)
+    """The filtered columns that the site seems to code differently."""
     _site: str = ""
     _min_cell: int = 1
 
@@ -141,6 +143,19 @@ class TableSource(Tabular):
             gaps[name] &= np.any([np.isnan(term.evaluate(values)) for term in nullable[name]], axis=0)
         return _Screening(values, criteria, gaps)
 
+    def _warn_of_empty_rows(self, table: tables.Table, optional: Sequence[str], nullable: _Nullable) -> None:
+        """Warn if a record without any value would be used. It looks like the padding that spreadsheets export."""
+        blank = dict.fromkeys(self._named(), np.full(1, np.nan))
+        if not nullable.keys() >= set(self._required(optional)):
+            return
+        is_defined = not any(np.isnan(term.evaluate(blank)) for terms in nullable.values() for term in terms)
+        if is_defined and all(test.evaluate(blank) == 1 for test in self._conditions()):
+            warning = (
+                "entirely empty rows are skipped, although task.formula is defined for them and R would use them; if "
+                "they are records, write NA in them or add a column of IDs, and otherwise delete them"
+            )
+            data_warnings.warn(f"{table.path}: {warning}", public=warning)
+
     def read_rows(self, site: Site, part: Part, optional: Sequence[str], *, _nullable: _Nullable | None = None) -> Rows:
         """Return the rows of one part that meet the filter, and have a value in each column but the ``optional``.
 
@@ -148,7 +163,8 @@ class TableSource(Tabular):
             TaskError: If the table is unreadable, or such a column has a category that the run file does not list.
         """
         table, site_rows = self.read_table(site)
-        check_coding(self, table, site_rows, site)
+        if _nullable and table._skipped_empty_rows and not site.id_column(self.group):
+            self._warn_of_empty_rows(table, optional, _nullable)
         screening = self._screen(table, optional, _nullable or {})
         part_rows = split_rows(self, table, site_rows, site)[part]
         people_N = table.keys(person) if (person := site.people_column(self.group)) else None
@@ -168,6 +184,7 @@ class TableSource(Tabular):
             _excluded=unmet + missing,
             _by_cause=_filter.narrow(part_rows, causes, people_N)[1],
             _empty=tuple(empty),
+            _miscoded=find_miscoded(self, table, site_rows, site),
             _site=site.id,
             _min_cell=site.access.min_cell,
             _persons=table.keys(person)[kept] if person and site.access.id_column else None,

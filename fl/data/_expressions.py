@@ -28,11 +28,8 @@ from fl.errors import ConfigError
 
 NUMBER, CONDITION, CATEGORY, DATE, TEXT = "number", "condition", "category", "date", "text"
 TESTS: Mapping[str, Callable[..., Any]] = {"Equal": np.equal, "Less": np.less, "LessOrEqual": np.less_equal}
-SNAP_TOLERANCE = 1e-15
-"""``snap`` rounds a number within this relative distance of an integer, such as ``log(1000) / log(10)``."""
 _OPERATIONS: dict[str, Callable[..., Any]] = {
     "is.na": np.isnan,
-    "snap": lambda x: np.where(np.abs(x / np.rint(x) - 1) < SNAP_TOLERANCE, np.rint(x), x),
     "&": lambda a, b: np.where((a == 0) | (b == 0), 0, a * b),
     "ifelse": lambda test, yes, no: np.where(test == 1, yes, np.where(test == 0, no, np.nan)),
 }
@@ -230,9 +227,7 @@ class Compiler:
             return apply("Add", self.typed(args["x"], NUMBER, DATE), 0)
         operand = self.typed(args["x"], NUMBER)
         if base := self.typed(args["base"], NUMBER) if "base" in args else {"log2": 2, "log10": 10}.get(name):
-            quotient = apply("Div", apply("Log", operand), apply("Log", base))
-            is_exact_in_r = "base" not in args or args["base"].value in (2, 10)
-            return apply("snap", quotient) if is_exact_in_r else quotient
+            return apply("Div", apply("Log", operand), apply("Log", base))  # see ``fl.data._logarithms``
         return apply("Log", apply("Add", operand, 1)) if name == "log1p" else apply(name.title(), operand)
 
     def _factor(self, node: Node) -> Expression:

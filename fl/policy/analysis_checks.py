@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from fl.analyses import Analysis, _cells, _coverage
+from fl.analyses import Analysis, _cells, _coverage, _incomplete
 from fl.analyses._errors import _naming
 from fl.analyses.query import _ROWS, AnalysisQuery
 from fl.data import _people, _row_rule
@@ -208,7 +208,7 @@ def _warn_of_coverage(job: DecodedRequest) -> None:
         return
     for name, part in task._parts().items():
         rows = _ROWS.read(query.fit, part, job.site)
-        _coverage.warn_of_empty_columns(part, rows)
+        _coverage.warn_of_columns(part, rows)
         if not task._is_subgroup(name):
             _coverage.warn_of_rows(part, rows)
 
@@ -249,3 +249,5 @@ def _small_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
     for cell in task._cells():
         if cell.is_derived and 0 < cell.people(rows) < min_cell:
             yield cell.what.removeprefix("a group of ")
+    gaps = task._gaps()
+    yield from _incomplete.exposed_columns(gaps, _incomplete.answer(gaps, rows), min_cell)

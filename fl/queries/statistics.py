@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from fl.arrays import F64, I64, Arrays
-from fl.data import _people
+from fl.data import _people, data_warnings
 from fl.errors import ConfigError, TaskError
 from fl.queries import moments, suppression
 from fl.queries.base import HEAD, Query
@@ -284,6 +284,8 @@ def _survey(task: Task, site: Site, columns: tuple[Column, ...]) -> Survey:
         raise TaskError("; ".join(survey.unreadable), public=True)
     if survey.columns != columns:
         raise TaskError("this site interprets the columns of the run file differently", public=True)
+    for warning in survey._miscoded:
+        data_warnings.warn(warning.message, public=warning.public)
     return suppression.suppress_survey(survey, suppression.min_cell_of(site))
 
 

@@ -16,6 +16,7 @@ import numpy as np
 
 from fl import disclosure
 from fl.arrays import F64, I64
+from fl.data.data_warnings import DataWarning
 from fl.data.tables import BLANK
 from fl.errors import TaskError
 from fl.tasks._data import loaders
@@ -59,6 +60,8 @@ class Survey:
     """Redacted errors that would exclude the site from a run."""
     _excluded: tuple[tuple[int, int], ...] = ()
     """The rows and people that each criterion of ``task.filter`` excluded."""
+    _miscoded: tuple[DataWarning, ...] = ()
+    """Warnings for statistics. A data check omits them, because it also precedes a masked fit, which names no site."""
 
 
 def survey(task: DataSource, site: Site) -> Survey:

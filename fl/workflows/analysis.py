@@ -24,13 +24,13 @@ from fl import __version__, analyses
 from fl.aggregation import data_checks
 from fl.aggregation.aggregator import Sum
 from fl.aggregation.exchange import Exchange
-from fl.analyses import _cells, _coverage, _exclusions
+from fl.analyses import _cells, _coverage, _exclusions, _incomplete
 from fl.analyses._errors import _naming
 from fl.analyses._study import Study
 from fl.analyses.base import check_run_file
 from fl.analyses.query import AnalysisQuery, _fields
 from fl.arrays import Arrays
-from fl.data import _row_rule
+from fl.data import _logarithms, _row_rule
 from fl.data.holdout import holdout_of
 from fl.errors import FLError, RunError, TooFewSitesError
 from fl.journal import checkpoint, events, spool
@@ -110,13 +110,17 @@ class FitAnalysis(Workflow[_Progress]):
                 hint="fl data describe RUN.toml counts the missing values of each column",
             )
         with _analysis_errors(self.analysis):
-            fields = _fields(self.analysis, state.pending, state.number, self._counts_people, self._has_coverage)
+            fields = _fields(
+                self.analysis, state.pending, state.number, self._counts_people, self._has_coverage, self._by_term
+            )
             decoded = query.total(fields, total.vector_P, len(total.survivors))
             if _coverage.FIELD in decoded.values:
                 self._report_coverage(decoded)
             if _cells.CELLS in decoded.values:
                 cells, people = self.analysis._cells(), decoded[_cells.CELLS]
                 _cells.check(cells, people, self.options.min_cell, checks_recoded=self._checks_recoded)
+            if _incomplete.FIELD in decoded.values:
+                _incomplete.check(self.analysis._gaps(), decoded[_incomplete.FIELD], self.options.min_cell)
             if _exclusions.FIELD in decoded.values:
                 self._tables["exclusions"] = _exclusions.table(self.analysis, decoded, self.options.min_cell)
             pending = _advance(state.generator, decoded, query.step)
@@ -271,6 +275,8 @@ def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials
     workflow = FitAnalysis(task, fit_options, fit)
     workflow._warn = exchange.warn
     if config.privacy:
+        for warning in _logarithms.warnings(task._criteria()):  # the warnings of a private run stay at its sites
+            exchange.warn(warning)
         total = runner.fit(SingleQuery(Step(task.private_query()))).basis
         found = task.private_estimates(total.vector_P, total.noise, fit_options).to_dict()
         found |= {"rows": int(total.vector_P[0]), "rows_dropped": None, "sums": 1}

@@ -79,6 +79,31 @@ def test_a_filter_does_not_hide_another_spelling(run, task, own, other):
         assert "Subgroup arm, drug: 1 of 2 sites has no rows" in part["notes"][-1]
 
 
+def test_a_masked_fit_counts_another_spelling_and_names_no_site(run):
+    task = GLM | {"formula": "y ~ age", "filter": 'arm == "drug"'}
+    result, warning, by_site = run(task, trial(5), trial(15, "verum"), trial(5), secagg={})
+    assert "column arm has unlisted values and few or no rows of a listed level at 1 site" in warning
+    assert result["notes"][-1].startswith("1 of 3 sites has no rows")
+    assert not by_site
+
+
+@pytest.mark.parametrize(
+    ("keys", "blank", "rows", "warns"),
+    [
+        ({}, None, 80, True),
+        ({}, "NA", 120, False),
+        ({"filter": "x >= 0"}, None, 80, False),
+        ({"formula": "y %in% 1 ~ x"}, None, 80, False),
+        ({"formula": "I(y == 1 | x > 1) ~ I(x %in% 1)"}, None, 80, False),
+    ],
+)
+def test_skipping_empty_lines_that_r_would_use_causes_a_warning(run, keys, blank, rows, warns):
+    table = pd.DataFrame([(0, 0), (0, 1), (1, 0), (1, 1), (blank, blank), (blank, blank)] * 10, columns=["y", "x"])
+    result, _, by_site = run({"name": "glm", "formula": "y %in% 1 ~ I(x %in% 1)"} | keys, table, table)
+    assert result["rows"] == rows
+    assert ("entirely empty rows are skipped" in str(by_site)) == warns
+
+
 def test_listing_only_the_wanted_level_causes_no_warning(run):
     task = GLM | {"formula": "y ~ age", "filter": 'arm == "placebo"', "categories": {"arm": ["placebo"]}}
     result, *warnings = run(task, trial(5), trial(15, "verum"))
@@ -101,7 +126,7 @@ def test_the_warning_does_not_confirm_a_rare_value(tmp_path, drug, verum, count)
     arms = ["drug"] * drug + ["verum"] * verum + ["placebo"] * 40
     trial(5).assign(arm=arms[:40]).to_csv(tmp_path / "t.csv", index=False)
     with data_warnings.collect() as warnings:
-        registry.create("glm", options(BOTH_ARMS)).read(Site("a", tmp_path, access=DataAccess(min_cell=5)))
+        registry.create("glm", options(BOTH_ARMS)).data_summary(Site("a", tmp_path, access=DataAccess(min_cell=5)))
     assert len(warnings) == count
 
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from fl.analyses.export_graphs import INPUT, Graph
 from fl.arrays import F64
-from fl.data._expressions import SNAP_TOLERANCE, TESTS, Expression
+from fl.data._expressions import TESTS, Expression
 from fl.predict.manifest import Input
 
 
@@ -38,10 +38,6 @@ def derive(
             return result
         if it.op == "is.na":
             return add("Where", add("IsNaN", *args), 1.0, 0.0)
-        if it.op == "snap":
-            nearest = add("Floor", add("Add", *args, 0.5))
-            distance = add("Abs", add("Sub", add("Div", *args, nearest), 1.0))
-            return add("Where", add("Less", distance, SNAP_TOLERANCE), nearest, *args)
         if it.op == "&":
             return add("Where", add("Or", *(add("Equal", arg, 0.0) for arg in args)), 0.0, add("Mul", *args))
         if it.op == "ifelse":

@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.analyses._formulas.terms import Expansion, columns_of
+from fl.analyses._incomplete import Gap
 from fl.analyses.base import Analysis
 from fl.analyses.codec import Field, Moments, pack_float64, unpack_float64
 from fl.analyses.estimates import Estimates
@@ -27,9 +28,10 @@ from fl.analyses.regression.linear import LinearModel
 from fl.analyses.rows import Rows, TableSource, _Nullable, _WithoutTarget
 from fl.analyses.steps import Fit, FitOptions, Step
 from fl.arrays import F64, Arrays
-from fl.data import _row_rule
+from fl.data import _logarithms, _row_rule
 from fl.data._expressions import CONDITION, Compiler, Expression, located
 from fl.data._formula import KEY, Formula
+from fl.data._grammar import parse
 from fl.errors import ConfigError, RunError, TaskError
 from fl.tasks.builtin._filter import built_in_option
 
@@ -119,7 +121,15 @@ class FormulaAnalysis(Analysis):
         columns = [name for name in _row_rule.nullable_columns(text) if name not in required]
         return {name: [term for term in terms if name in columns_of(term)] for name in columns}
 
+    def _gaps(self) -> Sequence[Gap]:
+        return [gap for column in self._nullable() if (gap := self._expansion.gap(column))]
+
+    def _warn_of_logarithms(self) -> None:
+        if text := built_in_option(self, "formula"):
+            _logarithms.warn([parse(text, KEY)])
+
     def _derive(self, rows: Rows) -> Rows:
+        self._warn_of_logarithms()
         roles = self._expansion.roles
         if twice := rows.values.keys() & {*roles, *self._expansion.columns}:
             raise TaskError(f"{min(twice)} is both a column and a term of {KEY}; rename the column", public=True)

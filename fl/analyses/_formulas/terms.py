@@ -13,6 +13,7 @@ import numpy.typing as npt
 
 from fl.analyses._cells import Cell, _binary
 from fl.analyses._formulas.variables import Variable
+from fl.analyses._incomplete import Gap
 from fl.analyses.regression.design import MAX_TERMS, Design, Term
 from fl.analyses.regression.linear import NUMERIC
 from fl.analyses.rows import Rows
@@ -31,6 +32,7 @@ class Expansion:
     variables: Sequence[Variable] = ()
     roles: Mapping[str, Expression] = dataclasses.field(default_factory=dict)
     columns: Mapping[str, Expression] = dataclasses.field(default_factory=dict)
+    products: Sequence[Sequence[Variable]] = ()
 
     @classmethod
     def of(cls, formula: Formula, compiler: Compiler) -> Expansion:
@@ -58,7 +60,26 @@ class Expansion:
         if len(cells := tuple(itertools.islice(_cells(products), MAX_CELLS + 1))) > MAX_CELLS:
             raise ConfigError(f"the terms form more than {MAX_CELLS:,} groups of rows", hint="use fewer conditions")
         design = Design((*formula.options()["columns"], *columns), tuple(terms), _cells=cells)
-        return cls(design._checked(), list(variables.values()), roles, columns)
+        return cls(design._checked(), list(variables.values()), roles, columns, products)
+
+    def gap(self, column: str) -> Gap | None:
+        """Return what to count for a column that may be missing; nothing if the cells of its one term suffice."""
+        terms: dict[Expression, None] = {}
+        crossings: dict[tuple[Expression, ...], None] = {(): None}
+        for variables in self.products:
+            own = [variable.operand for variable in variables if column in columns_of(variable.operand)]
+            if not own:
+                continue
+            terms |= dict.fromkeys(own)
+            parts = dict.fromkeys(part for variable in variables for part in _partitions(variable))
+            others = tuple(part for part in parts if column not in columns_of(part))
+            crossings[others] = None
+            for operand in own:
+                crossings |= {(*others, test): None for test in _conditions_without(column, operand)}
+        if len(terms) < 2:
+            return None
+        groups = [functools.partial(_select, parts, levels) for parts in crossings for levels in _levels(parts)]
+        return Gap(column, list(terms), groups)
 
     @property
     def constants(self) -> list[str]:
@@ -117,9 +138,22 @@ def _cells(products: Sequence[Sequence[Variable]]) -> Iterator[Cell]:
             crossings.setdefault((first, second), f"{labels[second]} with {labels[first]}")
     for parts, label in crossings.items():
         if len(parts) > 1 or any(it.op != "column" for it in parts):
-            for levels in itertools.product(*(range(len(it.levels) or 2) for it in parts)):
+            for levels in _levels(parts):
                 fix = "merge levels, move cut points or knots, or leave the term out of task.formula"
                 yield Cell(f"a group of {label}", fix, functools.partial(_select, parts, levels), is_derived=True)
+
+
+def _conditions_without(column: str, expression: Expression) -> Iterator[Expression]:
+    """Yield the outermost conditions on other columns, because ``a & b`` is an interaction too."""
+    if column in columns_of(expression):
+        for operand in expression.args:
+            yield from _conditions_without(column, operand)
+    elif expression.kind == CONDITION:
+        yield expression
+
+
+def _levels(parts: Sequence[Expression]) -> Iterator[tuple[int, ...]]:
+    return itertools.product(*(range(len(part.levels) or 2) for part in parts))
 
 
 def _select(parts: Sequence[Expression], levels: Sequence[int], rows: Rows) -> npt.NDArray[np.bool_]:

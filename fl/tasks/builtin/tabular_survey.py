@@ -15,7 +15,7 @@ from fl.data.holdout import holdout_of
 from fl.errors import TaskError
 from fl.tasks.base import Site
 from fl.tasks.builtin import _filter
-from fl.tasks.builtin._filter_coding import check_coding
+from fl.tasks.builtin._filter_coding import find_miscoded
 from fl.tasks.builtin.tabular_data import TabularData
 from fl.tasks.builtin.tabular_split import split_rows
 from fl.tasks.survey import Column, Survey
@@ -54,7 +54,7 @@ def survey(task: TabularData, site: Site) -> Survey:
     key = site.id_column(task.group)
     keys_N = attempt(lambda: table.keys(key)) if key else None
     meets = attempt(lambda: task._meets(table))
-    attempt(partial(check_coding, task, table, site_rows, site))
+    miscoded = attempt(partial(find_miscoded, task, table, site_rows, site)) or {}
     unreadable = tuple(refused)
     for name in task.columns:
         if name in readable:
@@ -77,6 +77,7 @@ def survey(task: TabularData, site: Site) -> Survey:
         unreadable=unreadable,
         refused=tuple(refused),
         _excluded=excluded,
+        _miscoded=tuple(miscoded.values()),
     )
 
 

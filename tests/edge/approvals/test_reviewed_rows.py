@@ -79,6 +79,12 @@ def test_levels_differ_from_numbers_only_where_they_are_merged(home, order, is_m
     assert groups == {"used": 108} | ({"other values of extent than an earlier analysis": 4} if is_merged else {})
 
 
+def test_the_review_calls_a_missing_value_missing(home):
+    groups = str(counts(home, submit(home, GLM)))
+    assert "'missing lab > 50': 2" in groups
+    assert "level -" not in groups
+
+
 def test_a_new_approval_covers_both_rules_and_the_review_counts_both(home):
     entry = submit(home, GLM)
     policy = Policy.from_file(home.policy)

@@ -7,6 +7,7 @@ import pandas as pd
 import pytest
 
 from fl.analyses import Total, _exclusions
+from fl.data import data_warnings
 from fl.data.access import DataAccess
 from fl.errors import ConfigError, FLError, TaskError, TooFewSitesError
 from fl.protocol.port import _OUTPUT_CONTROL, Failure
@@ -122,9 +123,28 @@ def test_a_filter_does_not_move_the_test_set(site):
     assert part["days"].tolist() == [it for it in whole["days"] if it > 99] != []
 
 
-@pytest.mark.parametrize("criterion", ["log10(bed * 20) >= 3", "floor(log(bed * 20, 10)) == 3"])
-def test_the_logarithm_of_a_power_of_ten_is_exact(site, criterion):
-    assert create(GLM | {"filter": criterion}).survey(site).rows == len(range(50, 80))
+@pytest.mark.parametrize(
+    ("criterion", "first", "warns"),
+    [
+        ("log10(bed * 20) >= 3", 51, True),
+        ("floor(log(bed * 20, 10)) == 3", 51, True),
+        ("log10(bed) > 0", 2, False),
+        ("log10(bed) > 1.5", 32, False),
+        ("log2(bed) >= 3", 8, True),
+    ],
+)
+def test_a_logarithm_selects_the_rows_of_0_3_0_and_warns_if_r_can_differ(site, criterion, first, warns):
+    with data_warnings.collect() as warnings:
+        assert create(GLM | {"filter": criterion}).survey(site).rows == len(range(first, 80))
+    assert ("just below 3" in str(warnings)) == warns
+
+
+def test_statistics_warn_of_another_coding(tmp_path):
+    task = GLM | {"filter": "ward != 'rest'", "categories": {"ward": ["icu", "rest"]}}
+    study = Study(tmp_path, task=task, measure={"question": "statistics"})
+    for site in study.data:
+        study.write(site, patients(0))
+    assert "column ward has unlisted values" in str(study.serve().data_warnings)
 
 
 def test_excluded_rows_may_have_unlisted_values(site):

@@ -12,7 +12,7 @@ import pytest
 from fl import predict
 from fl.analyses import Estimates, Reals, Step
 from fl.analyses.regression.glm_options import GLMOptions
-from fl.data import _row_rule
+from fl.data import _row_rule, data_warnings
 from fl.data.access import DataAccess
 from fl.errors import FLError, RunError, TooFewSitesError
 from fl.protocol.port import _ROW_RULE, Failure, Reply
@@ -198,6 +198,52 @@ def test_output_control_covers_the_incomplete_rows_that_a_term_keeps(tmp_path, t
     table = pd.DataFrame({"y": np.arange(92) % 7, "z": range(92), "x": [*range(91), None]})
     with pytest.raises(RunError, match="fewer than 5"):
         prepare(tmp_path, {"name": "glm", "family": "gaussian", "formula": f"y ~ {term}"}, table).serve()
+
+
+P, Q, R = (f'g %in% c("{level}")' for level in "pqr")
+
+
+def with_gaps(folder, terms, missing, **options):
+    """Only one site has rows without ``g``. The odd rows have ``w`` = 1."""
+    table = pd.DataFrame({"y": np.arange(90) % 7, "g": list("pqr") * 30, "w": [0, 1] * 45})
+    task = {"name": "glm", "family": "gaussian", "formula": f"y ~ {terms}", "categories": {"g": list("pqr")}}
+    study = prepare(folder, task, table, **options)
+    study.write("site-2", table.assign(g=table.g.mask(table.index.isin(missing))))
+    return study
+
+
+@pytest.mark.parametrize(
+    ("terms", "missing"),
+    [
+        (f"I({P}) + I({Q}) + I({R})", [5]),
+        (f"ifelse({P}, 2, 0) + ifelse({Q}, 2, 0) + as.numeric({R})", range(4)),
+        (f"(I({P}) + I({Q}) + I({R})) * w", [5, *range(0, 20, 2)]),
+        (f"I({P} & w == 1) + I({Q} & w == 1) + I({R} & w == 1) + w", [5]),
+    ],
+)
+def test_several_terms_must_not_set_apart_a_few_incomplete_rows(tmp_path, terms, missing):
+    with pytest.raises(RunError, match="the terms of g set apart fewer than 5 people"):
+        with_gaps(tmp_path, terms, missing, secure=True).serve()
+
+
+@pytest.mark.parametrize(
+    ("terms", "missing"),
+    [(f"I({P})", [5]), (f"I({P}) * w + I({Q})", [5, 6]), (f"I({P}) + I({Q}) + I({R})", range(5))],
+)
+def test_incomplete_rows_with_enough_look_alikes_are_used(tmp_path, terms, missing):
+    study = with_gaps(tmp_path, terms, missing)
+    study.serve()
+    assert study.result()["rows"] == 270
+
+
+def test_fits_and_exports_compute_logarithms_as_0_3_0_does(tmp_path):
+    table = pd.DataFrame({"x": [10, 1000, 2000, 3000] * 10, "y": [1, 3, 6, 8] * 10})
+    study = prepare(tmp_path, {"name": "glm", "family": "gaussian", "formula": "y ~ I(log10(x) >= 3)"}, table)
+    assert "log10(x) is compared or rounded" in str(study.serve().data_warnings)
+    with data_warnings.collect() as warnings:
+        export.export(export.from_journal(study.directory), tmp_path / "model.onnx", export.ExportOptions())
+    assert "an export may differ" in str(warnings)
+    assert predict.load(tmp_path / "model.onnx").predict({"x": [1000, 1001]})["value"] == pytest.approx([2, 7])
 
 
 def test_a_subclass_of_the_options_needs_only_the_methods_of_0_2_0():
