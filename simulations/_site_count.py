@@ -21,7 +21,7 @@ def check(config: RunConfig, aggregator: BlockAggregator, names: Sequence[str]) 
     minimum = aggregator.minimum_updates()
     if minimum > max(1, available):
         raise ConfigError(
-            f"strategy {config.strategy['name']} with these options needs {minimum} updates in each round, "
+            f"strategy {config.strategy['name']} with these options needs {counted(minimum, 'update')} in each round, "
             f"but only {counted(available, 'site')} can take part",
             hint=f'{add_sites}, or change [strategy]; "median" is robust with three sites',
             code="too_few_sites",

@@ -239,9 +239,7 @@ class _Trial:
         if not self._exact and (found := self._time_vectorised(best[1])) and found[1] < MARGIN * best[1]:
             best = found
         plan, best_s = best
-        if best_s == float(
-            "inf"
-        ):  # the vectorised engine was asked for, but the sites fail or warn, as the run reports
+        if best_s == float("inf"):  # the vectorised engine was asked for, but the sites fail or warn
             return self._choice(Plan(), "the trial failed")
         return self._choice(self._distribute(plan, best_s, processors), "fastest in the trial")
 

@@ -152,9 +152,10 @@ def test_the_centre_reads_from_the_source_what_the_class_declares(notebook, head
 
 
 def test_identical_datasets_give_warnings(notebook, tmp_path):
-    _, leak, copies = simulate(scenario_of("Careless"), tmp_path / "run").warnings
+    _, leak, copies, of_sites = simulate(scenario_of("Careless"), tmp_path / "run").warnings
     assert "is identical to a training set" in leak
     assert "site-1, site-2, site-3 have identical training data" in copies
+    assert "the evaluation set contains training examples" in of_sites
 
 
 @pytest.mark.parametrize(

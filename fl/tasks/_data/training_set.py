@@ -46,10 +46,10 @@ OVERLAP = (
 )
 
 
-def read(task: Any, site: Site, round_seed: int) -> Any:
+def read(task: Any, site: Site, round_seed: int, *, is_centralised: bool = False) -> Any:
     """Return a site's training set for one round. The first round also warns of examples that are in both sets."""
     training, used = loaders.read_seeded(task, site, "training")
-    is_first = site.round <= 1
+    is_first = site.round == 1 or is_centralised
     if not (_is_checked(task, site) and (used or is_first)):
         return training
     evaluation, used_by_both = _evaluation_set(task, site, used)

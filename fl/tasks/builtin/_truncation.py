@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from fl.data import data_warnings
+from fl.system.text import counted
 
 Encoded = tuple[list[int], list[bool]]
 """All tokens of an example, and whether each is part of an answer."""
@@ -67,7 +68,8 @@ class Truncation:
         exact = self._describe(lambda count: f"{count:,} of {self.rows:,} rows ({count / self.rows:.0%})")
         coarse = self._describe(lambda count: "most rows" if count > self.rows / 2 else "some rows")
         data_warnings.warn(
-            f"{path}: the longest row has {self.longest:,} tokens, and {exact}; {fix}", public=f"{coarse}; {fix}"
+            f"{path}: the longest row has {counted(self.longest, 'token')}, and {exact}; {fix}",
+            public=f"{coarse}; {fix}",
         )
 
     def _describe(self, share: Callable[[int], str]) -> str:

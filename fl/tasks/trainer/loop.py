@@ -280,7 +280,7 @@ def centralised(
     evaluation = loaders.read(task, data_site, "evaluation") if centre is None else centre
 
     def read() -> Dataset[Any]:
-        own: Dataset[Any] = training_set.read(task, data_site, seed)
+        own: Dataset[Any] = training_set.read(task, data_site, seed, is_centralised=True)
         return own if centre is None else batches.concatenate(own, loaders.read(task, data_site, "evaluation"))
 
     training = dataclasses.replace(training, epochs=epochs)

@@ -270,7 +270,7 @@ def test_all_batches_but_the_first_are_loaded_in_the_background_with_the_same_ra
 
     task = Transformed(transform=transform, dropout=0.3)
     result = trained(task, epochs=2)
-    assert is_main == [True] * 50 + ([True] * 8 + [False] * 42) * 2  # the check for overlap reads them first
+    assert is_main == ([True] * 8 + [False] * 42) * 2
     with pytest.MonkeyPatch.context() as patch:  # CUDA's dropout draws differently from the CPU's
         patch.setattr("fl.tasks.trainer.loop._epoch", foreground_epoch)
         assert distance(result, trained(task, epochs=2)) == 0

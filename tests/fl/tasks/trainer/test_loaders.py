@@ -103,7 +103,7 @@ def test_a_loader_decides_the_batches_but_evaluation_drops_nothing():
         result, seen = drawn(trained, batch_size=5, drop_last=True)
     assert seen == [[0, 1, 2, 3, 4], [5, 6, 7, 8, 9]] * 2
     assert (result.num_examples, result.num_drawn) == (13, 10)
-    assert "training.batch_size is ignored" in warnings[-1].public
+    assert "training.batch_size is ignored" in warnings[0].public
     assert drawn(evaluated, batch_size=5, drop_last=True)[1][-1] == [10, 11, 12]
     assert drawn(lambda task: trained(task, effort=0.5), batch_size=5, drop_last=True)[1] == seen[:2]
 
