@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.arrays import ArrayFile, Arrays, Layout
+from fl.config._task_specs import spec_of
 from fl.data import data_warnings
 from fl.errors import ConfigError, JournalError, TaskError
 
@@ -35,9 +36,14 @@ _TEXT_KEYS = frozenset({"text", "target", "prompt", "chat", "max_tokens", "rank"
 Shapes = Mapping[str, Sequence[int]]
 
 
+def is_built_in_text(table: Mapping[str, Any]) -> bool:
+    """Whether a ``[task]`` table names ``text`` itself."""
+    return spec_of(table).outcome == "classes_or_text"
+
+
 def is_text_task(table: Mapping[str, Any]) -> bool:
     """Whether a ``[task]`` table names ``text``, or has the keys of a subclass, which the centre cannot import."""
-    return table.get("name") == "text" or ("base" in table and not _TEXT_KEYS.isdisjoint(table))
+    return is_built_in_text(table) or ("base" in table and not _TEXT_KEYS.isdisjoint(table))
 
 
 def as_header(table: Mapping[str, Any], layout: Layout) -> dict[str, str]:
@@ -45,7 +51,7 @@ def as_header(table: Mapping[str, Any], layout: Layout) -> dict[str, str]:
     rank = _rank(dict(layout.entries))
     if rank is None or "base" not in table:
         return {}
-    default = 2 * rank if table["name"] == "text" else None
+    default = 2 * rank if is_built_in_text(table) else None
     return {HEADER: json.dumps({"task": table["name"], "alpha": table.get("alpha") or default})}
 
 
@@ -71,7 +77,7 @@ def check_table(table: Mapping[str, Any], file: ArrayFile) -> None:
     if (trained := _read_header(file)) is None:
         return
     alpha = table.get("alpha")
-    if alpha is None and table["name"] == "text":
+    if alpha is None and is_built_in_text(table):
         alpha = trained.usual_alpha
     if None in (alpha, trained.alpha) and table["name"] != trained.task:
         return  # only the sites can import a subclass to find its default

@@ -11,7 +11,7 @@ from typing import Any
 
 from fl.config import _keys, _keys_of, _task_specs, load, plugins, unknown
 from fl.errors import ConfigError, TaskError
-from fl.tasks import _unsupported
+from fl.tasks import _adapters, _unsupported
 from fl.tasks._inline import naming
 from fl.tasks.base import Task
 
@@ -46,7 +46,7 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | N
         error = unknown("task", name, BUILT_IN)
         more = "" if "did you mean" in str(error.hint) else "; a custom task is written as my_module:MyTask"
         raise ConfigError(error.message, hint=f"{error.hint}{more}")
-    if name == "text":
+    if _adapters.is_built_in_text({"name": name}):
         _unsupported.check_text_columns(options)
     if name in ANALYSES:
         _unsupported.check_keys(name, options, [field.name for field in dataclasses.fields(cls)])
