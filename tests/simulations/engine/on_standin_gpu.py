@@ -116,8 +116,14 @@ def mlp():
     return nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3))
 
 
+class HeldOut(made_up.MadeUp):
+    def evaluation_data(self, site):
+        inputs, targets = self.train_data(site).tensors
+        return -inputs, targets
+
+
 @dataclasses.dataclass(frozen=True)
-class CustomLoss(made_up.MadeUp):
+class CustomLoss(HeldOut):
     def loss(self, model, inputs, targets):
         return nn.BCELoss()(model(inputs)[:, 0].sigmoid(), (targets == 0).float())
 
@@ -136,7 +142,7 @@ def test_torch_func_matches_the_cpu_with_bceloss_and_the_default_precision(in_fo
 
 
 @dataclasses.dataclass(frozen=True)
-class ReportsGpu(made_up.MadeUp):
+class ReportsGpu(HeldOut):
     def metrics(self, outputs, targets):
         return {"gpu": torch.cuda.current_device()}
 
