@@ -59,9 +59,13 @@ def _at_resolution(row: Row) -> Row:
 
 
 def _quartile_decimals(rows: Sequence[Row], of_mean: int) -> int:
-    """Return the decimals that were computed, without trailing zeros beyond those of the mean."""
+    """Return the mean's decimals, or enough for two digits of each quartile and range; at most those computed."""
     known = [row for row in rows if row.get("resolution")]
     decimals = max(map(_computed_decimals, known), default=of_mean)
+    sizes = [abs(row[key]) for row in known for key in QUARTILES]
+    sizes += [row["q3"] - row["q1"] for row in known]
+    needed = [1 - math.floor(math.log10(size)) for size in sizes if size > 0]
+    decimals = min(decimals, max([of_mean, *needed]))
     while decimals > of_mean and all(round(row[key], decimals - 1) == row[key] for row in known for key in QUARTILES):
         decimals -= 1
     return max(decimals, 0)
