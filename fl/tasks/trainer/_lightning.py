@@ -174,7 +174,8 @@ def check_per_record(task: Task, model: Any) -> None:
     """Raise a ``TaskError`` if a module needs more than ``training_step``, which is all that a private sum calls."""
     if not _uses_training_step(task, model):
         return
-    found = [name for name in _own_methods(model) if _TRAINING_HOOK.match(name)]
+    members = dir(type(structure.uncompiled(model)))  # a hook need not be a plain function
+    found = [name for name in members if _TRAINING_HOOK.match(name) and defines(model, name)]
     if not model.automatic_optimization:
         found.append("manual optimisation")
     found += ["torchmetrics" for module in model.modules() if _derives_from(module, ("torchmetrics.",))]

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 
 from fl.errors import FLError
 from fl.tasks import Site, TrainingConfig, load_model
-from fl.tasks.trainer import loop
+from fl.tasks.trainer import _lightning, loop
 from tests.fl.tasks.test_habits import X, Y, inline, simulated, warned
 from tests.fl.tasks.trainer import test_own_loss as reference
 from tests.support import habits
@@ -138,3 +138,9 @@ def test_values_that_are_logged_for_each_batch_are_labelled_as_that():
     warnings = warned(simulated(inline(Module), 1))
     assert "val_iou is reported as a mean of batches" in warnings
     assert "the loss is a sum" in warnings
+
+
+def test_a_private_sum_refuses_a_hook_that_is_not_a_plain_function():
+    module = type("Module", (Regression,), {"on_after_backward": classmethod(lambda _: None)})
+    with pytest.raises(FLError, match="on_after_backward"):
+        _lightning.check_per_record(inline(module), module())
