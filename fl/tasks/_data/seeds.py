@@ -27,6 +27,18 @@ MAX_ITEMS = 64
 """A longer container is searched only if it holds datasets, transforms or generators."""
 
 
+def _global_generators() -> dict[str, Any]:
+    generators: dict[str, Any] = {"Python": random, "NumPy": np.random}
+    if torch := sys.modules.get("torch"):
+        generators["torch"] = torch.default_generator
+    return generators
+
+
+def global_states() -> dict[str, object]:
+    """Return comparable states of the global generators, by library."""
+    return {library: _comparable(generator) for library, generator in _global_generators().items()}
+
+
 @contextlib.contextmanager
 def seeded(seed: int, replaced: Mapping[str, int] | None = None) -> Iterator[set[str]]:
     """Seed the global generators of Python, NumPy and, if it is imported, torch. Restore them afterwards.
@@ -38,14 +50,12 @@ def seeded(seed: int, replaced: Mapping[str, int] | None = None) -> Iterator[set
     Yields:
         A set that receives, on exit, the libraries whose generators the enclosed code has used.
     """
-    generators: dict[str, Any] = {"random": random, "numpy.random": np.random}
-    if torch := sys.modules.get("torch"):
-        generators["torch"] = torch.default_generator
+    generators = _global_generators()
     used: set[str] = set()
     with _one_at_a_time, _restored(generators.values()):
         for library, generator in generators.items():
             _seed(generator, (replaced or {}).get(library, seed))
-        before = {library: _comparable(generator) for library, generator in generators.items()}
+        before = global_states()
         yield used
         used.update(library for library, generator in generators.items() if _comparable(generator) != before[library])
 

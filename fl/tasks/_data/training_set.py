@@ -140,8 +140,10 @@ def _is_unstable(task: Any, site: Site, training: Any, evaluation: Any) -> bool:
     """Whether a second read gives another evaluation set. It is needed only if ``_overlaps`` compares a sample."""
     from torch.utils.data import TensorDataset
 
+    if type(training) in (list, TensorDataset):
+        return False
     first = _inputs(evaluation, leading=4)
-    if not first or type(training) in (list, TensorDataset) or len(evaluation) <= MAX_LOADED_EXAMPLES:
+    if not first or len(evaluation) <= MAX_LOADED_EXAMPLES:
         return False
     second = _inputs(_evaluation_set(task, site, set())[0], leading=4)
     return bool(second) and first != second
@@ -150,8 +152,10 @@ def _is_unstable(task: Any, site: Site, training: Any, evaluation: Any) -> bool:
 def _overlaps(training: Any, evaluation: Any) -> bool:
     """Whether more evaluation examples have a training example's inputs than chance explains."""
     evaluated = _inputs(evaluation, seed=1)
+    if len(evaluated) < 3:  # one graph can hold both sets
+        return False
     trained = collections.Counter(_inputs(training))
-    if len(evaluated) < 3 or not trained:  # one graph can hold both sets
+    if not trained:
         return False
     dataset, training_rows = _selection(training)
     other_dataset, evaluation_rows = _selection(evaluation)

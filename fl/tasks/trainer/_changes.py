@@ -60,10 +60,13 @@ def checked(task: Task, model: nn.Module, arrays: Arrays) -> Iterator[None]:
 
 def _changed(model: nn.Module, before: dict[str, tuple[tuple[int, ...] | None, bytes]], arrays: Arrays) -> list[str]:
     """Return the unsent tensors with new values. One with a new shape is a cache, and a local layer keeps its own."""
-    kept = parameters.snapshot(model, local_names(arrays))
     after = _unsent.digests(model)
-    candidates = [name for name in before if name in after and name not in kept]
-    return [name for name in candidates if after[name][0] == before[name][0] and after[name] != before[name]]
+    same_shape = [name for name in before if name in after and after[name][0] == before[name][0]]
+    changed = [name for name in same_shape if after[name] != before[name]]
+    if not changed:  # a snapshot copies all local tensors
+        return []
+    kept = parameters.snapshot(model, local_names(arrays))
+    return [name for name in changed if name not in kept]
 
 
 def warn_if_zero(model: nn.Module, update: Arrays) -> None:

@@ -99,11 +99,8 @@ class CustomMetrics:
         suspects = {name for name in names if any(name not in values for values in by_batch)}
         with warnings.catch_warnings(action="ignore"), contextlib.suppress(Exception):  # it may need a whole batch
             suspects |= self._not_means(by_batch, names)
-        if not is_training and all(math.isfinite(values["loss"]) for values in by_batch):
-            for name in sorted(names.difference(suspects, self._pooled)):
-                if any(math.isnan(values[name]) for values in by_batch):
-                    warning = f"the metric {name} is NaN, as when a site has only one class; {POOLING_HINT}"
-                    data_warnings.warn(warning, public=warning)
+        if not is_training:
+            _warn_of_nan(by_batch, names.difference(suspects, self._pooled))
         if not (suspects or self._error):
             return {}
         whole = self._of_whole_set(len(by_batch))
@@ -158,6 +155,15 @@ class CustomMetrics:
         effect = "a mean of sites, each on its whole set" if is_whole else "a mean of batches, which cannot be joined"
         warning = f"{cause}, so the reported value is {effect}; {POOLING_HINT}"
         data_warnings.warn(warning, public=warning)
+
+
+def _warn_of_nan(by_batch: Sequence[Mapping[str, float]], names: Collection[str]) -> None:
+    if not all(math.isfinite(values["loss"]) for values in by_batch):  # the model has diverged
+        return
+    for name in sorted(names):
+        if any(math.isnan(values[name]) for values in by_batch):
+            warning = f"the metric {name} is NaN, as when a site has only one class; {POOLING_HINT}"
+            data_warnings.warn(warning, public=warning)
 
 
 def copied(pair: Any) -> Any:

@@ -9,15 +9,12 @@ from __future__ import annotations
 
 import contextvars
 import itertools
-import pickle
-import random
 from collections import deque
 from collections.abc import Generator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
+from fl.tasks._data import seeds
 from fl.tasks.trainer import batches, memory
 
 if TYPE_CHECKING:
@@ -46,9 +43,9 @@ def prefetch(dataset: Dataset[Any], index_batches: Sequence[Tensor], *, pin_memo
             batch = batches.load(dataset, indices)
         return batches._map_only_tensors(batch, _pinned) if pin_memory else batch
 
-    before = _random_state()
+    before = seeds.global_states()
     first = load(index_batches[0])
-    if len(index_batches) == 1 or _random_state() != before:
+    if len(index_batches) == 1 or seeds.global_states() != before:
         yield first
         yield from map(load, index_batches[1:])
         return
@@ -79,9 +76,3 @@ def _pinned(tensor: Tensor) -> Tensor:
         if not memory.is_out_of_memory(err):
             raise
         return tensor
-
-
-def _random_state() -> bytes:
-    import torch
-
-    return pickle.dumps((random.getstate(), np.random.get_state(), torch.get_rng_state().numpy()))

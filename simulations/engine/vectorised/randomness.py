@@ -9,19 +9,10 @@ from typing import TypeVar
 import numpy as np
 import torch
 
+from fl.tasks._data.seeds import global_states as global_states
 from simulations.engine.flower.seeding import seed_all
 
 T = TypeVar("T")
-
-
-def global_states() -> dict[str, object]:
-    """Comparable states of the global generators, by library."""
-    _, key, *rest = np.random.get_state()
-    return {
-        "Python": random.getstate(),
-        "NumPy": (np.asarray(key).tobytes(), *rest),
-        "torch": torch.get_rng_state().numpy().tobytes(),
-    }
 
 
 def call_seeded(function: Callable[[], T], seed: int) -> tuple[T, dict[str, float]]:
