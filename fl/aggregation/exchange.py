@@ -115,6 +115,12 @@ class Window:
             self._closes = self._clock.monotonic() + seconds
             self.shortened = True
 
+    def _observe(self, waiting: Collection[str]) -> None:
+        """Called with the sites that have not replied, before the time left is read."""
+
+    def _on_reply(self, reply: Reply) -> None:
+        """Called with each awaited reply."""
+
 
 class Exchange:
     """Waits for sites and their replies, and journals failed and late replies.
@@ -156,6 +162,8 @@ class Exchange:
         """Limits the total wait for approvals before the first round."""
         self._lacking_space: set[str] = set()
         """The sites whose latest reply was a failure to write."""
+        self._late_failures: dict[str, bool] = {}
+        """Whether each site's latest late reply was a failure, which the journal does not record."""
         self._not_reconnected: set[str] = set()
         """The sites that the resumed run has waited for in vain, so that its next round does not wait again."""
         self._suspender, last = Suspender(journal), journal.state.last_suspension
@@ -459,6 +467,7 @@ class Exchange:
                 self.record_failure(reply, reply.failure, 0.0)
         elif replied_to.stage != "forget" and not _is_query(replied_to):  # otherwise it is no longer needed
             self.journal.append(events.ReplyLate(round=replied_to.round, phase=replied_to.phase, site=reply.site))
+            self._late_failures[reply.site] = reply.failure is not None
             return self.on_late_reply(reply)
         return False
 
@@ -647,6 +656,7 @@ class Exchange:
                 checked_s, online_s = now_s, now_s if waiting <= set(self.online()) else online_s
                 if now_s - online_s > self.config.rejoin_s:
                     return
+            window._observe(waiting)
             read_until_s = until_s()
             left_s = (window.left_s if waiting else 0.0) if read_until_s is None else read_until_s - clock.unix_time()
             if left_s <= 0:
@@ -660,6 +670,7 @@ class Exchange:
                         waiting.discard(reply.site)
                 elif reply.site in waiting:
                     waiting.discard(reply.site)
+                    window._on_reply(reply)
                     if not reply.failure:
                         self.approvals.decided(reply.site)
                     else:

@@ -553,8 +553,11 @@ class Envelope(_message.Message):
     OBJECT_FILE_FIELD_NUMBER: _builtins.int
     FILES_FIELD_NUMBER: _builtins.int
     PREFETCH_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
     head: _builtins.bytes
     """Flower's Message without its content, with its id"""
+    stage: _builtins.str
+    """the stage of secure aggregation, if any, by which the gateway orders a site's queue"""
     @_builtins.property
     def objects(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """Flower's objects by id, as far as they are small"""
@@ -579,10 +582,11 @@ class Envelope(_message.Message):
         object_file: Global___FileRef | None = ...,
         files: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         prefetch: Global___FileRef | None = ...,
+        stage: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["object_file", b"object_file", "prefetch", b"prefetch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "head", b"head", "object_file", b"object_file", "objects", b"objects", "prefetch", b"prefetch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "head", b"head", "object_file", b"object_file", "objects", b"objects", "prefetch", b"prefetch", "stage", b"stage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1208,10 +1212,31 @@ Global___Undeliverable: _TypeAlias = Undeliverable  # noqa: Y015
 class GatewayFrame(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class StatesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     REPLIES_FIELD_NUMBER: _builtins.int
     UNDELIVERABLE_FIELD_NUMBER: _builtins.int
     NODES_CHANGED_FIELD_NUMBER: _builtins.int
     LANDED_FIELD_NUMBER: _builtins.int
+    STATES_FIELD_NUMBER: _builtins.int
     nodes_changed: _builtins.bool
     """a node went online or offline, or changed its route"""
     @_builtins.property
@@ -1224,6 +1249,10 @@ class GatewayFrame(_message.Message):
     def landed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """messages on the SuperLink route whose replies are complete"""
 
+    @_builtins.property
+    def states(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """by message id, the states that changed, or all after connecting; see fl.protocol._activity"""
+
     def __init__(
         self,
         *,
@@ -1231,10 +1260,11 @@ class GatewayFrame(_message.Message):
         undeliverable: _abc.Iterable[Global___Undeliverable] | None = ...,
         nodes_changed: _builtins.bool = ...,
         landed: _abc.Iterable[_builtins.str] | None = ...,
+        states: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["landed", b"landed", "nodes_changed", b"nodes_changed", "replies", b"replies", "undeliverable", b"undeliverable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["landed", b"landed", "nodes_changed", b"nodes_changed", "replies", b"replies", "states", b"states", "undeliverable", b"undeliverable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -98,8 +98,8 @@ class RoundConfig:
     """Maximum attempts per round before the run fails. Received updates are kept from one attempt to the next."""
 
     wait_s: NonNegative = 300.0
-    """Seconds to wait for enough online sites before the run fails. A non-default value also limits the wait for the
-    sites' training windows, which is otherwise at most 8 days."""
+    """Seconds to wait for enough online sites before the run fails. Unless ``owner_wait_s`` is set, a non-default
+    value also limits the wait for approvals and training windows."""
 
     rejoin_s: NonNegative = 60.0
     """Seconds to wait, when a round opens, for sites that replied in the previous round and are now offline. A resumed
@@ -111,6 +111,10 @@ class RoundConfig:
     ``[secagg]``, which needs all sites at the same time."""
 
     # The following keys are omitted when unset, so that the stored configuration of an older run stays the same.
+
+    owner_wait_s: NonNegative | None = None
+    """Seconds to wait for the owners' approvals and the sites' training windows. Unset: 8 days, or ``wait_s`` if that
+    is not the default."""
 
     work: Literal["epochs", "equal_time"] | None = None
     """Amount of local training. ``epochs`` (the default) trains ``training.epochs`` everywhere. ``equal_time`` gives
