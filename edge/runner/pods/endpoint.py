@@ -36,6 +36,7 @@ from typing import Any, BinaryIO
 
 from edge.runner import clientapp
 from edge.runner.pods import _network_probe
+from edge.runner.pods._heartbeats import Heartbeats
 from edge.runner.pods.client import CAPABILITIES_HEADER, OWNER_CONTROLS, REQUIREMENTS
 from edge.status import _isolation
 from fl.errors import BusyError
@@ -74,6 +75,7 @@ class Job:
     """Monotonic time at which the pod fetched its message, which is when the task starts."""
     outcome: dict[str, Any] | None = None
     is_withdrawn: bool = False
+    _heartbeats: Heartbeats = dataclasses.field(default_factory=Heartbeats, init=False)
 
 
 class PodSession:
@@ -294,6 +296,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         job, name = found
         if name == "outcome":
             session.close_job(job, payload)
+        elif name == "alive":
+            job._heartbeats.receive(payload)
         self._json(200 if name in ("outcome", "alive") else 404)
 
     def _authenticate(self) -> PodSession | None:

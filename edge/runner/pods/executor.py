@@ -35,6 +35,7 @@ from edge.runner.pods.sizing import Requests, Sizer
 from edge.runner.pods.spec import Owner, PodParameters
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
+from edge.runner.warm import _progress
 from edge.spool import datagrams
 from edge.status import _isolation
 from fl import disclosure
@@ -90,6 +91,7 @@ class _Workload:
     state: TaskState | None = dataclasses.field(default=None, compare=False)
     """The site state that is copied to the pod and back, if the task uses any."""
     step: RunStep | None = dataclasses.field(default=None, compare=False)
+    on_progress: Callable[[float | None], None] = dataclasses.field(default=_progress.ignore, compare=False)
 
     @property
     def run(self) -> str:
@@ -263,6 +265,7 @@ class PodExecutor:
         reuse_key: str = "",
         state: TaskState | None = None,
         step: RunStep | None = None,
+        on_progress: Callable[[float | None], None] = _progress.ignore,
     ) -> Outcome:
         """Execute a task in a pod, and return when the reply is ready or the task has failed.
 
@@ -276,10 +279,20 @@ class PodExecutor:
             reuse_key: Unused, because a pod forks a process for every task.
             state: The site state that the task may use.
             step: The task's place in its run, for which its usage is recorded and its pod is sized.
+            on_progress: Called about once a second while the app's code runs, with its latest fraction done, if any.
         """
         self.gpu_s = 0.0
         outcome = self._execute(
-            app, received, answered, beat, gpu_left_s, dataset_path, is_check=False, state=state, step=step
+            app,
+            received,
+            answered,
+            beat,
+            gpu_left_s,
+            dataset_path,
+            is_check=False,
+            state=state,
+            step=step,
+            on_progress=on_progress,
         )
         self.gpu_s = outcome.passed_s if outcome.used_gpu else 0.0
         return outcome
@@ -296,13 +309,14 @@ class PodExecutor:
         is_check: bool,
         state: TaskState | None = None,
         step: RunStep | None = None,
+        on_progress: Callable[[float | None], None] = _progress.ignore,
     ) -> Outcome:
         began = time.monotonic()
         self._cluster.tick = beat
         self.problem = None
         try:
             state = state if state and state.prefixes else None
-            workload = _Workload(app, dataset_path, datasets.access_of(received), is_check, state, step)
+            workload = _Workload(app, dataset_path, datasets.access_of(received), is_check, state, step, on_progress)
             if not is_check:
                 embed_objects(received)
             attempt = 0
@@ -578,10 +592,13 @@ class PodExecutor:
         offered = time.monotonic()
         poll_at = offered + POLL_STARTING_S
         image_bad_since: float | None = None
+        report_progress = _progress.throttled(lambda: workload.on_progress(job._heartbeats.fraction))
         while job.outcome is None:
             pod.session.wait(job, TICK_S)
             self._note_isolation(pod)
             beat()
+            if job._heartbeats.is_running:
+                report_progress()
             now = time.monotonic()
             if job.outcome is not None or now < poll_at:
                 continue

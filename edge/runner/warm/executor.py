@@ -21,6 +21,7 @@ from edge.runner.config import Limits
 from edge.runner.outcome import MessageCancelledError, Outcome
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
+from edge.runner.warm import _progress
 from edge.runner.warm.channel import Channel
 from edge.runner.warm.limits import Watch
 from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes, expect
@@ -124,6 +125,7 @@ class Executor:
         reuse_key: str = "",
         state: TaskState | None = None,
         step: RunStep | None = None,
+        on_progress: Callable[[float | None], None] = _progress.ignore,
     ) -> Outcome:
         """Execute a task, and return when the reply is ready or the task has failed.
 
@@ -138,6 +140,7 @@ class Executor:
             reuse_key: If not empty, the task may share its process with other tasks that have this key.
             state: The site state that the task may use.
             step: Unused, because a process has no resource requests.
+            on_progress: Called about once a second while the app's code runs, with its latest fraction done, if any.
 
         Raises:
             ZygoteGoneError: If the base process has exited.
@@ -162,10 +165,14 @@ class Executor:
         order |= {"folders": str(self._folders.resolve()) if self._folders else ""}
         order |= {"state": str(state.store.path) if state else ""}
         order |= {"limits": dataclasses.asdict(self._limits), "threads": self._threads}
+        progress_file = answered.with_suffix(".progress").absolute()
+        order["progress"] = str(progress_file)
+        report = _progress.throttled(lambda: on_progress(_progress.read(progress_file)))
         try:
             with MemoryGuard(watch.kill_for_memory):
-                failure, raised = self._run(app, order, reuse_key, beat, check_limits, watch)
+                failure, raised = self._run(app, order, reuse_key, beat, check_limits, watch, report)
         finally:
+            progress_file.unlink(missing_ok=True)
             self.gpu_s = time.monotonic() - began if watch.used_gpu else 0.0
         is_out_of_memory = bool(failure and watch.memory_failure)
         if is_out_of_memory:
@@ -182,12 +189,14 @@ class Executor:
         beat: Callable[[], None],
         check_limits: Callable[[int], None],
         watch: Watch,
+        report_progress: Callable[[], None],
     ) -> tuple[str, str]:
         """Return why there is no reply, and what the app raised. Either may be empty."""
 
         def tick(pid: int) -> None:
             check_limits(pid)  # first, so that the memory guard has the process while a heartbeat is slow
             beat()
+            report_progress()
 
         waiting, self._ending = self._ending, None
         zygote, pid, modules = (waiting.zygote, waiting.pid, waiting.modules) if waiting else (self._base, 0, [])
