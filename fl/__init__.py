@@ -44,6 +44,7 @@ _EXPORTS = {
     "load_state": "fl.journal.event_log",
     "partition": "fl.tasks.shards",
     "read_journal": "fl.journal.event_log:read",
+    "report_progress": "fl.system._task_progress",
     "simulate": "fl.simulation",
     "simulate_app": "fl.simulation",
 }
