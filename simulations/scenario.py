@@ -15,12 +15,14 @@ from pathlib import Path
 from typing import Any
 
 from fl.aggregation import data_checks
+from fl.aggregation._limits import MAX_SILENCE_S
 from fl.config import _keys, _keys_of, load, located, read_toml, to_dict, unknown
 from fl.data.partitioning import SplitConfig
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS, load_config
 from fl.metrics.thresholds import Interval
 from fl.runfile import RunConfig, _tables, options, privacy_defaults
+from fl.runfile._defaults import is_written
 from fl.runfile._effects import with_task_directions
 from fl.runfile._written import Written, dotted_keys, keys_in, written_of
 from fl.system.text import counted
@@ -382,6 +384,8 @@ def _with_stored_keys(config: RunConfig, stored: RunConfig) -> RunConfig:
     if config.secagg and stored.secagg:
         secagg = dataclasses.replace(config.secagg, clip_grows=stored.secagg.clip_grows)
         config = dataclasses.replace(config, secagg=secagg)
+    if not is_written(config.round.deadline_max_s) and stored.round.deadline_max_s == MAX_SILENCE_S:  # up to 0.3.0
+        config = dataclasses.replace(config, round=dataclasses.replace(config.round, deadline_max_s=MAX_SILENCE_S))
     return with_task_directions(config, Outline(directions=stored.evaluation.directions or {}))
 
 

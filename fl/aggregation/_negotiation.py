@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from fl.aggregation import _ranges
+from fl.aggregation import _history, _ranges
+from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.aggregator import REFUSALS
 from fl.aggregation.exchange import Exchange
 from fl.arrays import Layout
@@ -73,4 +74,5 @@ class Negotiation:
         if sites:
             request = operation.request(round=0, attempt=opened.attempt, seed=opened.seed)
             self._exchange.sites.ask(sites, request, None)
-            yield from (reply for reply, _ in self._exchange.replies(request, sites, self._exchange.window(timeout_s)))
+            window = ReplyWindow(self._exchange, timeout_s, history_of=_history.of_training)
+            yield from (reply for reply, _ in window.replies(request, sites))

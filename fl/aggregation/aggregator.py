@@ -20,8 +20,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fl import seeding
-from fl.aggregation import private
-from fl.aggregation.exchange import Exchange, Window
+from fl.aggregation import _limits, private
+from fl.aggregation._reply_window import ReplyWindow
+from fl.aggregation.exchange import Exchange
 from fl.aggregation.transport import PortTransport, list_reasons
 from fl.arrays import I64, ArrayFile, Layout, write_arrays
 from fl.errors import RunError, TooFewSitesError
@@ -112,6 +113,7 @@ class Aggregator:
         self.needs_all, self.refusals = False, set[str]()
         self.label = "measure"
         self._is_analysis = bool(config.analysis) or config.task["name"] in registry.ANALYSES
+        self._open_session: AggregatorSession | None = None
         self.masking = None
         if credentials:
             from fl.aggregation.masking import SecureAggregator  # imports cryptography
@@ -166,12 +168,12 @@ class Aggregator:
                 reply = dataclasses.replace(reply, request=dataclasses.replace(reply.request, phase="initialise"))
             self.exchange.record_failure(reply, failure, waited_s)
 
-        def replies(deadline_s: float, sent: Request, asked: Collection[str]) -> Iterator[Reply]:
-            return self._collect(sent, asked, self.exchange.window(deadline_s), on_failure, count_failures=False)
+        def replies(sent: Request, asked: Collection[str]) -> Iterator[Reply]:
+            return self._collect(sent, asked, self._window(sent), on_failure, count_failures=False)
 
         if not self.masking:
             self.exchange.sites.ask(sorted(sites), sent := request(""), None)
-            received = sorted(replies(self._config.round.deadline_max_s, sent, sites), key=lambda reply: reply.site)
+            received = sorted(replies(sent, sites), key=lambda reply: reply.site)
             if len(received) < self.exchange.minimum:
                 raise TooFewSitesError(f"too few sites replied{list_reasons(failures)}")
             sums = pooled.add_sums(reply.sums for reply in received)
@@ -181,8 +183,7 @@ class Aggregator:
         sites, zero_P = sorted(self.masking.roster().intersection(sites)), np.zeros(1, np.float32)
         path = self.exchange.journal.round_directory(0) / f"secagg-{label}.safetensors"
         write_arrays(path, PLACEHOLDER_LAYOUT, [zero_P], durable=False)
-        stage_replies = partial(replies, self._config.secagg.stage_deadline_s)
-        transport = PortTransport(self.exchange.sites, request, stage_replies, partial(_open_model, path))
+        transport = PortTransport(self.exchange.sites, request, replies, partial(_open_model, path))
         try:
             session = self.masking.credentials.session(
                 self._config.secagg,
@@ -195,6 +196,7 @@ class Aggregator:
                 metrics=names,
                 task=digest_of(self._config.task),
             )
+            self._open_session = session
             result = self.masking.attempt(session, transport, sites)
         except SecAggError as err:
             raise TooFewSitesError(f"too few sites replied: {err.message}") from err
@@ -273,9 +275,8 @@ class Aggregator:
                 return self._request(RunQuery(query=query.to_options() if stage == "mask" else encoded), attempt, stage)
 
             replies, open_model = partial(self._replies, excluded), partial(_open_model, model)
-            return self._session(query, remaining_sites, attempt), PortTransport(
-                self.exchange.sites, request, replies, open_model
-            )
+            self._open_session = self._session(query, remaining_sites, attempt)
+            return self._open_session, PortTransport(self.exchange.sites, request, replies, open_model)
 
         assert self.masking
         if self.needs_all:
@@ -334,10 +335,6 @@ class Aggregator:
 
     def _replies(self, excluded: dict[str, str], request: Request, asked: Collection[str]) -> Iterator[Reply]:
         """Yield the successful replies as they arrive, and add the other sites to ``excluded``."""
-        deadline_s = self._config.round.deadline_s
-        timeout_s = self._config.round.deadline_max_s if deadline_s == "auto" else deadline_s
-        if request.stage not in ("", "mask") and self._config.secagg:
-            timeout_s = self._config.secagg.stage_deadline_s
 
         def on_failure(reply: Reply, failure: Failure, _waited_s: float) -> None:
             if self._is_analysis and ANALYSES not in reply.capabilities and failure.until_s is None:
@@ -352,9 +349,28 @@ class Aggregator:
                 failure = dataclasses.replace(failure, reason=reason)
             self.exclude(reply, failure, excluded)
 
-        window = self.exchange.window(timeout_s)
+        window = self._window(request)
         for site in (yield from self._collect(request, asked, window, on_failure, count_failures=True)):
             excluded[site] = f"did not answer within {window.passed_s:.0f} s"
+
+    def _needed(self, request: Request) -> int:
+        """Return the number of successful replies without which a request was in vain."""
+        if not self.masking:
+            return self.quorum
+        return max(self.quorum, self._open_session.needed if request.stage and self._open_session else MIN_SITES)
+
+    def _window(self, request: Request) -> ReplyWindow:
+        needed = self._needed(request)
+        if request.stage not in ("", "mask") and self._config.secagg:
+            return ReplyWindow.for_stage(self.exchange, self._config.secagg, math.inf, needed=needed)
+        return ReplyWindow(self.exchange, _limits.untimed_deadline_s(self._config.round), needed=needed)
+
+    def _linger(self, window: ReplyWindow, seconds: float) -> None:
+        """Limit the wait for stragglers. Only the run file's own limit also applies to sites that are queued."""
+        if seconds == self._config.round.linger_s:
+            window.end_after(seconds)
+        else:
+            window.hurry(seconds, follows_work=self._config.kind.has_rounds)
 
     def _lacks_methods(self, reply: Reply) -> bool:
         return bool(self.exchange.task_methods) and _TASK_METHODS not in reply.capabilities
@@ -363,27 +379,32 @@ class Aggregator:
         self,
         request: Request,
         asked: Collection[str],
-        window: Window,
+        window: ReplyWindow,
         on_failure: Callable[[Reply, Failure, float], None],
         *,
         count_failures: bool,
     ) -> Generator[Reply, None, list[str]]:
         """Yield the successful replies as they arrive, and return the sites that did not reply.
 
-        Once half of the sites have replied (successfully, unless ``count_failures``), stragglers get ``linger_s``.
+        Once half of the sites have replied (successfully, unless ``count_failures``), stragglers get ``linger_s``,
+        unless secure aggregation needs them.
         """
-        pending, counted = set(asked), 0
-        for reply, waited_s in self.exchange.replies(request, asked, window, needs_all=self.needs_all):
+        pending = set(asked)
+        counted = 0
+        shortfall = self._needed(request) if self.masking else 0
+        for reply, waited_s in window.replies(request, asked, needs_all=self.needs_all):
             pending.discard(reply.site)
             if reply.failure:
                 on_failure(reply, reply.failure, waited_s)
                 if self.needs_all and request.stage not in ("agree", "unmask"):
                     window.end_after(LINGER_S)  # the sum has failed, but other sites may report their reasons
             else:
+                shortfall -= 1
                 yield reply
             counted += not reply.failure or (count_failures and not is_pending(reply.failure.reason))
-            if self._linger_s is not None and counted >= max(self.quorum, len(asked) / 2):
-                window.end_after(self._linger_s)
+            are_needed = 0 < shortfall <= len(pending)
+            if self._linger_s is not None and counted >= max(self.quorum, len(asked) / 2) and not are_needed:
+                self._linger(window, self._linger_s)
         return sorted(pending)
 
 

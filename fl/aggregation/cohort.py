@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 
 from fl import seeding
+from fl.aggregation import _history, _limits
 from fl.config import share_or_count
 from fl.journal.state import RoundState
 from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT
@@ -82,7 +83,7 @@ def deadline_s(config: RoundConfig, earlier: Iterable[RoundState]) -> float:
     """Return the deadline of an attempt, given the earlier rounds, newest first.
 
     It is either configured, or a multiple of the median over recent rounds of the slowest survivor's time. The result
-    is recorded when the round opens, so a resumed round keeps it.
+    is recorded when the round opens, so a resumed round keeps it. ``_reply_window`` extends it for working sites.
     """
     slowest_per_round = (_slowest_s(entry, entry.closed.survivors) for entry in earlier if entry.closed)
     return deadline_after_s(config, (waited_s for waited_s in slowest_per_round if waited_s is not None))
@@ -93,10 +94,11 @@ def deadline_after_s(config: RoundConfig, slowest_s: Iterable[float]) -> float:
     if config.deadline_s != "auto":
         return float(config.deadline_s)
     slowest = list(itertools.islice(slowest_s, HISTORY_ROUNDS))
+    longest_s = _limits.longest_automatic_s(config)
     if not slowest:
-        return config.deadline_max_s
+        return longest_s
     expected = config.deadline_factor * statistics.median(slowest)
-    return min(config.deadline_max_s, max(config.deadline_min_s, math.ceil(expected)))
+    return min(longest_s, max(config.deadline_min_s, math.ceil(expected)))
 
 
 def equal_work(
@@ -115,12 +117,13 @@ def equal_work(
     speeds: dict[str, tuple[int, float]] = {}
     for entry in itertools.islice(earlier, HISTORY_ROUNDS):
         for site, landed in entry.landed.items():
-            if site in speeds or landed.late_from or landed.waited_s <= 0:
+            own_s = _history.own_time_s(landed) or 0.0
+            if site in speeds or own_s <= 0:
                 continue
             epoch_batches = math.ceil(landed.num_examples / training.batch_size)
             epoch_batches = min(epoch_batches, training.max_batches or epoch_batches)
             epochs, batches = entry.opened[landed.attempt - 1].work.get(site, (training.epochs, epoch_batches))
-            speeds[site] = epoch_batches, landed.waited_s / (epochs * batches)
+            speeds[site] = epoch_batches, own_s / (epochs * batches)
     known = {site: speeds[site] for site in sites if site in speeds}
     if not known:
         return {}
@@ -161,11 +164,12 @@ def equal_effort(earlier: Iterable[RoundState], sites: Iterable[str]) -> dict[st
 def _slowest_s(entry: RoundState, survivors: Sequence[str]) -> float | None:
     """Return how long the slowest survivor took; with secure aggregation, until the last masked update arrived.
 
-    Times beyond the deadline are ignored, because they include a wait for the site's training window.
+    Times beyond the deadline are ignored, so that one slow site does not delay the detection of silent ones.
     """
     if entry.sum:
-        return next((stage_event.waited_s for stage_event in entry.stages if stage_event.stage == "mask"), None)
+        masked = (stage_event for stage_event in entry.stages if stage_event.stage == "mask")
+        return next((max(stage_event.each_s.values(), default=stage_event.waited_s) for stage_event in masked), None)
     if not survivors or not set(survivors) <= entry.landed.keys():
         return None
-    waited_s = [entry.landed[site].waited_s for site in survivors if not entry.landed[site].late_from]
+    waited_s = [own_s for site in survivors if (own_s := _history.own_time_s(entry.landed[site])) is not None]
     return max((latency_s for latency_s in waited_s if latency_s <= entry.opened[-1].deadline_s), default=None)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 
+from fl.aggregation import _limits
 from fl.journal.event_log import Journal
 from fl.protocol.port import Request
 from fl.runfile import RunConfig
@@ -16,18 +18,23 @@ class Deadline:
     Attributes:
         seconds: Counted from now.
         is_final: Whether a later reply is useless, which is not so if late updates count.
+        longest_s: If time in a site's queue does not count, the longest wait including it; otherwise 0.
     """
 
     seconds: float
     is_final: bool = True
+    longest_s: float = dataclasses.field(default=0.0, kw_only=True)
 
 
 def deadline_for(config: RunConfig, journal: Journal, request: Request) -> Deadline:
-    """Return the deadline of a request that is sent now: that of its attempt or evaluation, else the run's longest."""
-    entry, table = journal.state.rounds.get(request.round), config.round
-    if entry and request.phase == "evaluate" and entry.evaluation:
-        return Deadline(entry.evaluation.opened.deadline_s)
+    """Return the deadline of a request that is sent now. An automatic one allows for a site without history."""
+    table = config.round
+    entry = journal.state.rounds.get(request.round)
+    seconds = _limits.untimed_deadline_s(table)
+    is_final = True
     if entry and request.phase in ("train", "secagg") and (opened := entry.current):
-        open_for_s = max(0.0, opened.open_until_s - journal.clock.unix_time())
-        return Deadline(open_for_s + opened.deadline_s, is_final=not table.count_late)
-    return Deadline(table.deadline_max_s if table.deadline_s == "auto" else table.deadline_s)
+        seconds += max(0.0, opened.open_until_s - journal.clock.unix_time())
+        is_final = not table.count_late
+    is_flexible = math.isinf(_limits.written_limit_s(table))
+    longest_s = _limits.MAX_QUEUE_S + table.deadline_max_s if is_flexible else 0.0
+    return Deadline(seconds, is_final, longest_s=longest_s)

@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
+from fl.aggregation import _history
+from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.exchange import Exchange
 from fl.aggregation.variables import Broadcast
 from fl.arrays import Layout
@@ -17,7 +19,7 @@ from fl.journal.checkpoint import BlockAggregator
 from fl.journal.participation import LINGERED
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Train
-from fl.protocol.port import Reply
+from fl.protocol.port import MixesReleases, Reply
 
 log = logging.getLogger(__name__)
 
@@ -86,10 +88,10 @@ class PlainCollector:
 
     def __call__(self, opened: events.RoundOpened, *, resumed: bool) -> Collected:
         """See ``Collector``."""
-        reason = self._collect(opened)
+        reason = self._collect(opened, is_resumed=resumed and isinstance(self.exchange.sites, MixesReleases))
         return Collected(reason, tuple(sorted(self.journal.state.round(opened.round).landed)))
 
-    def _collect(self, opened: events.RoundOpened) -> str:
+    def _collect(self, opened: events.RoundOpened, *, is_resumed: bool) -> str:
         """Request the updates that the journal does not have yet, and return why the attempt ended."""
         entry = self.journal.state.round(opened.round)
         operation = train_operation(opened, self._options(opened.round), self.strategy)
@@ -130,10 +132,12 @@ class PlainCollector:
                     log.info("round %d: asking %d of %d sites", opened.round, len(to_ask), len(opened.cohort))
                     self.exchange.sites.ask(to_ask, request, model)
             sent_at |= dict.fromkeys(to_ask, clock.monotonic())
-            window = self.exchange.window(opened.deadline_s)
-            for reply, _ in self.exchange.replies(request, sent_at, window, next_s):
+            needed = opened.quorum - len(entry.landed)
+            window = ReplyWindow(self.exchange, opened.deadline_s, history_of=_history.of_training, needed=needed)
+            for reply, _ in window.replies(request, sent_at, until_s=next_s):
                 waited_s = round(clock.monotonic() - sent_at.pop(reply.site), 3)
-                self.exchange.process_reply(reply, waited_s, partial(self._store, layout, waited_s))
+                timed = _with_timing(reply, window.queued_s(reply.site), is_resumed=is_resumed)
+                self.exchange.process_reply(timed, waited_s, partial(self._store, layout, waited_s))
                 if len(entry.landed) >= opened.wanted:
                     return REASON_TARGET_REACHED
                 wait = self.journal.state.waits.get(reply.site)
@@ -148,10 +152,10 @@ class PlainCollector:
                 break
             to_ask = sorted(opening_later - self.exchange.closed().keys())
             opening_later.difference_update(to_ask)
-        if sent_at.keys() <= entry.landed.keys():
+        if sent_at.keys() <= entry.landed.keys() and not window.has_cut_off:
             has_closed_sites = self.exchange.closed().keys() & opened.cohort
             return REASON_AVAILABLE_REPLIED if has_closed_sites else "every site had answered"
-        return LINGERED if window.shortened else f"the deadline of {opened.deadline_s:g} s had passed"
+        return LINGERED if window.has_lingered else f"the deadline of {window.length_s:g} s had passed"
 
     def _store_late(self, reply: Reply) -> bool:
         """Count a straggler's update from an earlier round in the current or next round, discounted by staleness."""
@@ -186,6 +190,14 @@ class PlainCollector:
         digest = spool.store_update(self.journal, request.round, reply.site, reply.arrays or {}, layout)
         record = self.journal.defer if layout.size_bytes <= MAX_DEFERRED_BYTES else self.journal.append
         record(_landed(reply, digest, layout, waited_s))
+
+
+def _with_timing(reply: Reply, queued_s: float, *, is_resumed: bool) -> Reply:
+    """Add to a reply's report what the centre knows about its latency. A site cannot set these keys."""
+    timing = {_history.QUEUED_S: queued_s, _history.IS_RESUMED: is_resumed}
+    if not any(timing.values()) and timing.keys().isdisjoint(reply.report):
+        return reply
+    return dataclasses.replace(reply, report={**reply.report, **timing})
 
 
 def _landed(reply: Reply, digest: str, layout: Layout, waited_s: float) -> events.UpdateLanded:

@@ -22,9 +22,10 @@ import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 
-from fl.aggregation import _clipping, _ranges, private
+from fl.aggregation import _clipping, _history, _ranges, private
 from fl.aggregation._clipping import LEGACY_MAX_METRICS
 from fl.aggregation._negotiation import Negotiation
+from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.aggregator import digest_of
 from fl.aggregation.credentials import Credentials
 from fl.aggregation.exchange import Exchange
@@ -360,6 +361,8 @@ class _Attempt(SessionCallbacks):
         """The reply that the session is processing, with its latency in seconds."""
         self._latency_s: dict[str, float] = {}
         """The latency of each accepted reply of this stage, in order of arrival."""
+        self._own_s: dict[str, float] = {}
+        """The latency of each site's latest reply, without the time in its queue."""
         self.stage = ""
         """The stage whose requests were sent last."""
         self._published_at, self._published_waiting = 0.0, 0
@@ -369,16 +372,16 @@ class _Attempt(SessionCallbacks):
         """Yield a stage's successful replies, until all sites have replied or the deadline has passed."""
         opened, exchange, is_mask_stage = self._opened, self._collector.exchange, request.stage == "mask"
         log.info("round %d, %s: sending to %d sites", opened.round, request.stage, len(asked))
-        stage_s = self._collector.section.stage_deadline_s
-        window = exchange.window(opened.deadline_s if is_mask_stage else min(opened.deadline_s, stage_s))
+        window = self._window(request.stage)
         linger_s = exchange.config.linger_s
         self.stage, self._published_at, self._published_waiting = request.stage, exchange.journal.clock.monotonic(), 0
-        for reply, waited_s in exchange.replies(request, asked, window, on_poll=self._publish):
+        for reply, waited_s in window.replies(request, asked, on_poll=self._publish):
             if reply.failure:
                 self._collector._record_failure(reply, reply.failure, waited_s)
             else:
                 self._collector._withheld.update(_flags.metric_names(reply.report.get(_flags.WITHHELD)))
                 self._reply = reply, waited_s
+                self._own_s[reply.site] = round(waited_s - window.queued_s(reply.site), 3)
                 yield reply
             if (
                 is_mask_stage
@@ -389,6 +392,17 @@ class _Attempt(SessionCallbacks):
         self._reply = None  # its vector is as large as the model
         if self._published_waiting:
             _live.save_stage(exchange.journal.directory, None)
+
+    def _window(self, stage: str) -> ReplyWindow:
+        exchange = self._collector.exchange
+        common_s = self._opened.deadline_s
+        needed = self._session.needed
+        if stage not in ("agree", "unmask"):
+            needed = max(needed, self._opened.quorum)
+        if stage == "mask":
+            return ReplyWindow(exchange, common_s, history_of=_history.of_training, needed=needed)
+        section = self._collector.section
+        return ReplyWindow.for_stage(exchange, section, common_s, history_of=_history.of_training, needed=needed)
 
     def _publish(self, waiting: Collection[str]) -> None:
         """Save the replies to the open stage for the status of a centre's run."""
@@ -429,7 +443,8 @@ class _Attempt(SessionCallbacks):
         if session.stage in ("share", "mask", "agree") and len(session.asked) < opened.quorum:
             sites_are = counted(len(session.asked), "site is", "sites are")
             raise TooFewSurvivorsError(f"{sites_are} left after {stage}, quorum is {opened.quorum}")
-        needs_latencies = stage == "mask" and self._collector.config.round.work == "equal_time"
+        table = self._collector.config.round
+        needs_latencies = stage == "mask" and (table.work == "equal_time" or table.deadline_s == "auto")
         self._collector.journal.append(
             events.StageClosed(
                 round=opened.round,
@@ -437,7 +452,7 @@ class _Attempt(SessionCallbacks):
                 stage=stage,
                 sites=session.asked,
                 waited_s=max(self._latency_s.values(), default=0.0),
-                each_s=dict(sorted(self._latency_s.items())) if needs_latencies else {},
+                each_s={site: self._own_s[site] for site in sorted(self._latency_s)} if needs_latencies else {},
             )
         )
         self._latency_s = {}

@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import math
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -20,6 +22,7 @@ from typing import Any
 from flwr.app import Error, Message, RecordDict
 from flwr.serverapp import Grid
 
+from fl.aggregation.approvals import PROBE
 from fl.aggregation.deadlines import Deadline
 from fl.arrays import F32, ArrayFile, Layout, LazyArrays
 from fl.config import SITE_NAME
@@ -34,6 +37,7 @@ from fl.flower.wire.superlink_route import grid as wire
 from fl.journal.spool import UnusableError
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
+from fl.protocol._activity import State
 from fl.protocol.hours import Spans, next_s
 from fl.protocol.operations import as_sent, asks_for_update, operation_of
 from fl.protocol.port import Failure, Phase, Reply, Request
@@ -63,7 +67,7 @@ class _SentRequest:
     payloads: Mapping[str, bytes]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(slots=True)
 class _Outstanding:
     """A message whose reply has not been read."""
 
@@ -71,6 +75,17 @@ class _Outstanding:
     request: Request
     model_digest: str
     """The attached model; empty if there is none."""
+    superseded_at: float = math.inf
+    """When its site was sent the run's next request, on the monotonic clock."""
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether it is part of a round or a query, unlike a probe or a request to erase keys."""
+        return _is_awaited(self.request)
+
+
+def _is_awaited(request: Request) -> bool:
+    return request.stage != "forget" and request != PROBE
 
 
 class GridSites:
@@ -170,6 +185,8 @@ class GridSites:
         """
         self._sent = _SentRequest(request, model.path if model else None, payloads or {})
         prefetch, self._prefetch = self._prefetch, None
+        if _is_awaited(request):
+            self._supersede(set(sites))
         self.online()
         reachable = [site for site in sites if site in self._nodes]
         self._unreachable += [(site, request) for site in sites if site not in self._nodes]
@@ -207,6 +224,34 @@ class GridSites:
                 if file is not None:
                     file.unlink(missing_ok=True)  # the journal may already have moved it
 
+    def _states(self, sites: Collection[str]) -> Mapping[str, State]:
+        """See ``ReportsActivity``."""
+        return {message.site: self.grid._state_of(key) for key, message in self._awaited(sites).items()}
+
+    def _withdraw(self, sites: Collection[str], *, superseded_for_s: float | None = None) -> None:
+        """See ``ReportsActivity``."""
+        latest_at = math.inf if superseded_for_s is None else time.monotonic() - superseded_for_s
+        self._cancel([key for key, message in self._awaited(sites).items() if message.superseded_at <= latest_at])
+
+    def _supersede(self, sites: Collection[str]) -> None:
+        """Cancel the requests that these sites have not begun, so that a straggler continues with the newest one."""
+        earlier = self._awaited(sites)
+        for message in earlier.values():
+            message.superseded_at = min(message.superseded_at, time.monotonic())
+        self._cancel([key for key in earlier if self.grid._state_of(key) in (State.QUEUED, State.BEHIND)])
+
+    def _awaited(self, sites: Collection[str]) -> dict[str, _Outstanding]:
+        """Return the messages of these sites' rounds and queries, oldest first."""
+        return {key: sent for key, sent in self._outstanding.items() if sent.site in sites and sent.is_awaited}
+
+    def _cancel(self, message_ids: Sequence[str]) -> None:
+        """Cancel messages on the direct route. SuperLink would still deliver its own, which then need their files."""
+        for key in message_ids:
+            node = self._nodes.get(self._outstanding[key].site)
+            if node is not None and self.grid.is_direct(node):
+                self.grid.cancel([key])
+                del self._outstanding[key]
+
     def recycle(self, updates: Sequence[Path]) -> None:
         """See ``ServerBlobStore.recycle``."""
         self._blob_store.recycle(updates)
@@ -230,6 +275,7 @@ class GridSites:
             down_bytes, up_bytes = self._sizes(request, model, sites[0])
             if deadline and deadline.is_final:
                 file_group = deadlines.with_deadline(file_group, deadline.seconds)
+                file_group += " flexible" if deadline.longest_s else ""
             file_group = with_file(with_sizes(file_group, down_bytes, up_bytes), digest)
             if up_bytes:
                 capacity.check_reply_size(request.round, up_bytes, self.grid.max_file_bytes)
@@ -239,7 +285,7 @@ class GridSites:
         if model is not None and len(file_capable_nodes) < len(sites):
             # Release the mapped pages after each pack, so that only one copy is in memory.
             packed = records.pack(model.arrays(), model.release)
-        ttl = deadlines.ttl_for(deadline.seconds if deadline else 0.0)
+        ttl = deadlines.ttl_for(deadline.seconds + deadline.longest_s if deadline else 0.0)
         contents: dict[tuple[str, bytes, bool, Rounding | None, StateRef | None], RecordDict] = {}
         messages = []
         for site in sites:

@@ -35,6 +35,6 @@ class ReportsActivity(Protocol):
         """Return the state of the latest request to each of these sites. A site that is missing is silent."""
         ...
 
-    def _withdraw(self, sites: Collection[str]) -> None:
-        """Cancel the unanswered requests of these sites, so that they stop working on them."""
+    def _withdraw(self, sites: Collection[str], *, superseded_for_s: float | None = None) -> None:
+        """Cancel the unanswered requests of these sites: all, or those that a later one followed this long ago."""
         ...

@@ -10,7 +10,7 @@ from typing import Any
 from fl.config import to_dict
 from fl.errors import FLError
 from fl.privacy.section import PrivacySection
-from fl.runfile import DataSection, RunConfig, SecAggSection, options
+from fl.runfile import DataSection, RoundConfig, RunConfig, SecAggSection, options
 from fl.strategies import registry as strategies
 from fl.tasks import registry as tasks
 
@@ -21,7 +21,12 @@ UNSET: Mapping[str, Mapping[str, Any]] = {
     "data": to_dict(DataSection()),
     "evaluation": {"best_by": "loss"},
     "journal": {"keep_best": False},
-    "round": {"work": "epochs", "count_late": False, "encoding": "float32"},
+    "round": {
+        "work": "epochs",
+        "count_late": False,
+        "encoding": "float32",
+        "deadline_max_s": float(RoundConfig().deadline_max_s),
+    },
 }
 """The effective values of keys that a stored configuration omits when they are unset."""
 

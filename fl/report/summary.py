@@ -45,6 +45,8 @@ class BestRound:
     """The model's file, relative to the journal; empty for a Flower app's round other than the last."""
     guessed_direction: str | None = None
     """``higher`` or ``lower``, if only the metric's name suggests which is better."""
+    caveat: str | None = None
+    """Set if the rounds that were compared were evaluated at different sites."""
 
     @property
     def how_to_keep(self) -> str:
@@ -53,7 +55,8 @@ class BestRound:
 
     def __str__(self) -> str:
         guess = f" (guessing that {self.guessed_direction} is better)" if self.guessed_direction else ""
-        return f"{self.metric} {formatting.metric(self.metric, self.value)} at the {self.where}{guess}"
+        caveat = f" ({self.caveat})" if self.caveat else ""
+        return f"{self.metric} {formatting.metric(self.metric, self.value)} at the {self.where}{guess}{caveat}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -108,6 +111,8 @@ class RunSummary:
         found = dataclasses.asdict(self)
         if self.best and not self.best.guessed_direction:
             del found["best"]["guessed_direction"]
+        if self.best and not self.best.caveat:
+            del found["best"]["caveat"]
         return found
 
     def format_metric(self, name: str, value: float | None) -> str:
@@ -204,6 +209,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
     """
     from fl.journal.best_round import best_round
     from fl.journal.checkpoint import model_path
+    from fl.report import _comparability
     from fl.report.facts.missing_sites import missing_sites, not_evaluated
     from fl.report.scaling import scaling_warning
 
@@ -219,6 +225,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
             kept=has_file and model.is_file(),
             model=str(model.relative_to(journal)) if has_file else "",
             guessed_direction=_guessed_direction(found.metric, evaluation.get("directions")),
+            caveat=_comparability.caveat(state, found),
         )
     evaluations = (event for entry in state.rounds.values() for event in entry.evaluated.values())
     missing = missing_sites(state, config, journal)

@@ -19,7 +19,7 @@ from fl.data.holdout import Holdout
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.privacy.section import PrivacySection
-from fl.runfile import _tables, _written, analysis_rules, privacy_defaults, privacy_rules
+from fl.runfile import _defaults, _tables, _written, analysis_rules, privacy_defaults, privacy_rules
 from fl.runfile._labels import LabelsSection
 from fl.runfile.sections import (
     AnalysisSection,
@@ -334,6 +334,8 @@ class RunConfig(_written.RemembersKeys):
         """Convert to plain data; the inverse of ``from_dict``."""
         tables = to_dict(self)
         tables["training"].pop("personalisation", None)  # the sites' copy of its own table
+        if not _defaults.is_written(self.round.deadline_max_s):  # a stored value counts as written
+            del tables["round"]["deadline_max_s"]
         return tables
 
 

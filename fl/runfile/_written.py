@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from fl.config import DOCUMENTED_KEYS, to_dict
+from fl.runfile._defaults import is_written
 from fl.runfile.sections import RoundConfig
 
 Written = Mapping[str, Any] | None
@@ -26,7 +27,8 @@ def written_of(loaded: object) -> Written:
 def keys_in(tables: Mapping[str, Any]) -> Written:
     """Return the keys of valid tables, unless they are a stored configuration, which has all keys."""
     found = dict(pair for name, table in tables.items() for pair in dotted_keys(name, table))
-    return None if all(f"round.{key}" in found for key in to_dict(RoundConfig())) else found
+    stored_keys = [key for key, value in to_dict(RoundConfig()).items() if is_written(value)]
+    return None if all(f"round.{key}" in found for key in stored_keys) else found
 
 
 def dotted_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:

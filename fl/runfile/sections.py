@@ -18,6 +18,7 @@ from fl.config._bounds import (
 )
 from fl.errors import ConfigError
 from fl.protocol.study import check_study
+from fl.runfile._defaults import Default
 from fl.secagg.profiles import AES_SUITE, SUITES, profile_named
 
 ModelPath: TypeAlias = Annotated[str, "path of a model file"]
@@ -83,16 +84,19 @@ class RoundConfig:
     """Seconds to wait for stragglers once the quorum is reached. Unset: until the deadline."""
 
     deadline_s: float | Literal["auto"] = "auto"
-    """Timeout of one attempt, in seconds. ``"auto"`` derives it from the duration of earlier rounds."""
+    """Timeout of one attempt, in seconds, whatever the sites are doing. ``"auto"`` waits for sites that are working or
+    busy with another run, and derives the deadline of the others from earlier rounds."""
 
     deadline_min_s: Positive = 120.0
     """Lower bound of the ``"auto"`` deadline, in seconds. It allows for a site's restart, which takes a minute."""
 
-    deadline_max_s: float = 3600.0
-    """Upper bound of the ``"auto"`` deadline, in seconds; also the deadline until a round has been timed."""
+    deadline_max_s: float = Default(43_200.0)
+    """Seconds after which the ``"auto"`` deadline cuts off a site that is still working. If the key is written, time
+    behind other runs counts too, and it is also the deadline of a silent site until a round has been timed."""
 
     deadline_factor: Annotated[float, Range(at_least=1)] = 3.0
-    """The ``"auto"`` deadline is this factor times the slowest survivor's time (median of the last five rounds)."""
+    """A working site is a straggler after this factor times the longest of its own last five times. The ``"auto"``
+    deadline of a silent site is this factor times the slowest survivor's time (median of the last five rounds)."""
 
     attempts: Annotated[int, Range(at_least=1, at_most=100)] = 3
     """Maximum attempts per round before the run fails. Received updates are kept from one attempt to the next."""
@@ -181,10 +185,6 @@ class EvaluationConfig:
                 raise ConfigError(f'evaluation.directions.{name} is {direction!r}, must be "lower" or "higher"')
 
 
-class _Default(float):
-    """A default value, which is distinguishable from the same number written by the user."""
-
-
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SecAggSection:
     """The ``[secagg]`` table; a run file that has it runs its rounds with secure aggregation."""
@@ -195,7 +195,7 @@ class SecAggSection:
     suite: str = AES_SUITE
     """Cipher suite; the one with ChaCha20 is for processors without AES instructions."""
 
-    clip: Annotated[float, Range(above=0, at_most=1e30)] = _Default(1.0)
+    clip: Annotated[float, Range(above=0, at_most=1e30)] = Default(1.0)
     """Maximum absolute change of a parameter at one site in one round. Larger values are clipped, with a warning.
 
     Unless the key is written, this is the range of the first round, and a tensor's range grows with its updates.
@@ -217,10 +217,11 @@ class SecAggSection:
     """Maximum fraction of sites that may drop out between the key exchange and the sum."""
 
     stage_deadline_s: Positive = 120.0
-    """Timeout, in seconds, of each protocol stage that does not include training."""
+    """Timeout, in seconds, of each protocol stage that does not include training. Time behind another run does not
+    count. Unless the value is below the default, a site that is starting or working gets as long as for training."""
 
     def __post_init__(self) -> None:
-        grows = isinstance(self.clip, _Default) if self.clip_grows is None else self.clip_grows
+        grows = isinstance(self.clip, Default) if self.clip_grows is None else self.clip_grows
         object.__setattr__(self, "clip_grows", (grows and self.clip == 1) or None)
         object.__setattr__(self, "clip", float(self.clip))
         profile_named(self.profile)

@@ -17,6 +17,7 @@ from pathlib import Path
 import numpy as np
 
 from fl import seeding
+from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.exchange import Exchange
 from fl.arrays import F32, ArrayFile, Arrays, Layout, LazyArrays
 from fl.errors import JournalError
@@ -79,7 +80,7 @@ def fetch_base(exchange: Exchange, trained: Layout, seed: int, deadline_s: float
     online = exchange.await_sites("the frozen parameters")
     for site in list(dict.fromkeys([*filter(None, [first]), *online[:MAX_SITES_ASKED]])):
         exchange.sites.ask([site], request, None)
-        for reply, waited_s in exchange.replies(request, {site}, exchange.window(deadline_s)):
+        for reply, waited_s in ReplyWindow(exchange, deadline_s).replies(request, {site}):
             if exchange.process_reply(reply, waited_s, store):
                 return
     exchange.warn(INCOMPLETE)

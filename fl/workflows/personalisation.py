@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fl import seeding
-from fl.aggregation import private
+from fl.aggregation import _limits, private
+from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.exchange import OFFLINE_WAIT_S, Exchange
 from fl.aggregation.overrides import site_options
 from fl.aggregation.transport import list_reasons
@@ -201,7 +202,9 @@ class FinalStep:
 
     def _evaluate_masked(self, event: events.Personalised) -> events.Personalised:
         assert self._config.secagg
-        runner = analytics.Analytics(self._exchange, self._config, self._credentials, personalised=True)
+        runner = analytics.Analytics(
+            self._exchange, self._config, self._credentials, linger_s=self._config.round.linger_s, personalised=True
+        )
         answers, classes = analytics.Participation(), len(self._state.classes.counts) if self._state.classes else 0
         try:
             runner.find_ready(answers, None, event.survivors)
@@ -255,9 +258,9 @@ class FinalStep:
         request = operation.request(round=0, attempt=attempt, seed=seed, privacy=terms)
         with ArrayFile(model) if model else contextlib.nullcontext() as file:
             exchange.sites.ask(sorted(sites), request, file)
-        deadline_s = table.deadline_max_s if table.deadline_s == "auto" else table.deadline_s
+        window = ReplyWindow(exchange, _limits.untimed_deadline_s(table), needed=len(sites))
         failures |= dict.fromkeys(sites, "did not answer in time")
-        for reply, waited_s in exchange.replies(request, sites, exchange.window(deadline_s)):
+        for reply, waited_s in window.replies(request, sites):
             if reply.failure is None:
                 yield reply
                 continue

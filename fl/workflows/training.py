@@ -11,8 +11,8 @@ sends requests through ``port.Sites`` and polls for the replies. Secure aggregat
 selected once per run, as a ``fl.workflows.modes.Mode``.
 
 Each method first checks the journal for work that is already done. After a crash the run therefore resumes at the
-exact point, and only requests the replies that it does not have. Every wait is bounded: by the deadline for an
-unresponsive site, and by ``round.wait_s`` if too few sites are online.
+exact point, and only requests the replies that it does not have. Every wait is bounded: by the deadlines of
+``fl.aggregation._reply_window``, and by ``round.wait_s`` if too few sites are online.
 
 Invariants: an event's files are on disk before the event; the model does not depend on the order of replies; no single
 site's reply or failure ends a run.
@@ -20,6 +20,7 @@ site's reply or failure ends a run.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import logging
 import math
@@ -29,7 +30,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl import seeding
-from fl.aggregation import cohort, data_checks
+from fl.aggregation import _history, cohort, data_checks
+from fl.aggregation._reply_window import BUSY, ReplyWindow
 from fl.aggregation.overrides import strategy_options
 from fl.aggregation.transport import list_reasons
 from fl.aggregation.variables import check_variables
@@ -44,6 +46,7 @@ from fl.journal.event_log import Journal
 from fl.journal.state import RoundState, RunState
 from fl.metrics import _PERSONALISED, _guessed_direction, pooled, undefined_in, weighted_mean
 from fl.metrics.diagnostic import Tables
+from fl.protocol._activity import ReportsActivity
 from fl.protocol.operations import Evaluate, Initialise
 from fl.protocol.port import Amendable, Reply, Sites
 from fl.runfile import RunConfig
@@ -281,7 +284,7 @@ class Engine(BaseEngine):
                     hint="the journal records each site's error",
                 )
             self.exchange.sites.ask([site], request, None)
-            for reply, waited_s in self.exchange.replies(request, {site}, self.exchange.window(self._deadline_s(0))):
+            for reply, waited_s in ReplyWindow(self.exchange, self._deadline_s(0)).replies(request, {site}):
                 spooled = self.exchange.process_reply(
                     reply, waited_s, lambda reply: self._spool_model(path, reply.arrays or {})
                 )
@@ -337,7 +340,8 @@ class Engine(BaseEngine):
                     quorum=opened.quorum,
                 )
             )
-            if self.exchange._is_retry_futile():
+            overdue = {site for site, failure in entry.failed.items() if failure.code == _history.OVERDUE}
+            if overdue.issuperset(opened.cohort) or self.exchange._is_retry_futile():
                 break
             log.warning("round %d attempt %d abandoned: %s", number, opened.attempt, reason)
             closed = self.exchange.closed()
@@ -353,13 +357,21 @@ class Engine(BaseEngine):
         raise TooFewSitesError(
             f"round {number}: {answered} of {opened.quorum} needed sites answered "
             f"in {counted(len(entry.opened), 'attempt')}{stage}{reasons}",
-            hint="fl run report shows each site's reason; fix it, then fl run resume",
+            hint=self._failure_hint(entry),
         )
+
+    def _failure_hint(self, entry: RoundState) -> str:
+        """Name the setting that ended a round's last attempt, if it ran out of time. A resumed run would keep it."""
+        key = "round.deadline_max_s" if self.config.round.deadline_s == "auto" else "round.deadline_s"
+        if any(failure.code in (_history.OVERDUE, BUSY) for failure in entry.failed.values()):
+            return f"start a new run with a higher {key}, or with less work in each round"
+        hint = "fl run report shows each site's reason; fix it, then fl run resume"
+        return hint if entry.failed else f"{hint}; if the sites need more time, start a new run with a higher {key}"
 
     def _open_round(self, number: int) -> events.RoundOpened:
         """Select the cohort from the online sites, and journal it before any request is sent."""
         open_for_s = self.config.round.open_for_s or 0.0
-        self.mode.await_cohort(number, self._deadline_s(number), partial(self._excluded_sites, number))
+        self.mode.await_cohort(number, self._round_length_s(number), partial(self._excluded_sites, number))
         online = self.exchange.await_sites(
             f"round {number}",
             ahead_s=open_for_s,
@@ -437,6 +449,9 @@ class Engine(BaseEngine):
     def _evaluate_at_sites(self, number: int) -> None:
         entry = self.state.round(number)
         if entry.evaluation is None:
+            if number == self.config.run.rounds:
+                with contextlib.suppress(TooFewSitesError):  # the summary names the sites that are missing
+                    self._await_last_evaluation(number, needed=1)
             online, closed = self.exchange.online(), self.exchange.closed()
             if closed and not closed.keys() >= set(online):
                 online = [site for site in online if site not in closed]
@@ -460,8 +475,10 @@ class Engine(BaseEngine):
             with ArrayFile(checkpoint.model_path(self.journal.directory, number)) as model:
                 if asked:
                     self.exchange.sites.ask(sorted(asked), request, model)
-            window = self.exchange.window(evaluation.opened.deadline_s)
-            for reply, waited_s in self.exchange.replies(request, asked, window):
+            needed = share_or_count(self.config.round.quorum, len(evaluation.opened.cohort)) - len(evaluation.landed)
+            common_s = evaluation.opened.deadline_s
+            window = ReplyWindow(self.exchange, common_s, history_of=_history.of_evaluation, needed=needed)
+            for reply, waited_s in window.replies(request, asked):
                 self.exchange.process_reply(reply, waited_s, partial(self._store_evaluation, waited_s))
             if evaluation.landed or not self.exchange.await_hours(f"evaluation {number}", pending, max_wait):
                 break  # one reply is enough; do not wait a day for other training windows
@@ -479,13 +496,24 @@ class Engine(BaseEngine):
             )
         self._record_evaluation(number, "sites", num_examples, len(landed), metrics, undefined, tables)
 
+    def _await_last_evaluation(self, number: int, *, needed: int) -> None:
+        """Wait for the sites as before a round, and free the stragglers, whose updates no round can use."""
+        sites = self.exchange.sites
+        closed = self.state.round(number).closed
+        if closed and isinstance(sites, ReportsActivity) and self.config.round.deadline_s == "auto":
+            sites._withdraw(set(closed.missing))
+        self.exchange.await_sites("the last evaluation", returning=self._last_survivors(number + 1), needed=needed)
+
     def _evaluate_last(self, number: int) -> None:
         """Evaluate the last model with a masked query, because no further round carries its metrics."""
         assert self.config.secagg
-        runner, answers = analytics.Analytics(self.exchange, self.config, self.credentials), analytics.Participation()
+        runner = analytics.Analytics(self.exchange, self.config, self.credentials, linger_s=self.config.round.linger_s)
+        answers = analytics.Participation()
         classes = len(self.state.classes.counts) if self.state.classes else 0
         file, names = checkpoint.model_path(self.journal.directory, number), self.config.secagg.metrics
         try:
+            self.mode.await_cohort(number, self._round_length_s(number + 1), lambda sites: {})
+            self._await_last_evaluation(number, needed=self.exchange.minimum)
             runner.find_ready(answers, None)
             found = runner.evaluate(file, names, answers, classes=classes)
         except TooFewSitesError as err:  # the model is still valid
@@ -548,6 +576,14 @@ class Engine(BaseEngine):
 
     def _deadline_s(self, number: int) -> float:
         return cohort.deadline_s(self.config.round, self._before(number))
+
+    def _round_length_s(self, number: int) -> float:
+        """Return for how long a secure round needs its sites. It may work beyond its automatic deadline."""
+        deadline_s = self._deadline_s(number)
+        stages = self.state.round(number - 1).stages if number > 1 else []
+        if self.config.round.deadline_s != "auto":
+            return deadline_s
+        return max([deadline_s, *(own_s for stage in stages for own_s in stage.each_s.values())])
 
     def _prune(self, *, whole: bool = False) -> None:
         keep, best = self.config.journal, self._best_to_keep()

@@ -20,6 +20,8 @@ import torch
 from torch.utils.data import ConcatDataset, TensorDataset
 
 from fl import seeding
+from fl.aggregation import _history
+from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.overrides import site_options
 from fl.aggregation.plain import Collected
 from fl.arrays import Arrays
@@ -172,8 +174,8 @@ class BatchedCohort:
         exchange, survivors = self._engine.exchange, []
         with checkpoint.open_model(exchange.journal) as model:
             exchange.sites.ask(opened.cohort, request, model)
-        window = exchange.window(opened.deadline_s)
-        for reply, waited_s in exchange.replies(request, opened.cohort, window):
+        window = ReplyWindow(exchange, opened.deadline_s, history_of=_history.of_training, needed=opened.quorum)
+        for reply, waited_s in window.replies(request, opened.cohort):
             if reply.failure:
                 exchange.record_failure(reply, reply.failure, waited_s)
                 continue

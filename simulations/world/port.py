@@ -12,11 +12,12 @@ import heapq
 import math
 import operator
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 from fl.arrays import ArrayFile
 from fl.errors import TooFewSitesError
+from fl.protocol._activity import State
 from fl.protocol.hours import Spans
 from fl.protocol.port import Failure, Reply, Request
 from fl.tasks.base import Site
@@ -179,6 +180,18 @@ class SimulatedSites:
             yield self._pop_reply()
         if self._time and is_silent:
             self._time.advance(until_s)
+
+    def _states(self, sites: Collection[str]) -> Mapping[str, State]:
+        """See ``ReportsActivity``. A dropout is silent, and no other run shares the sites."""
+        if not self._time:
+            return {}
+        return {one.site: State.WORKING for one in (*self._in_progress, *self._waiting) if one.site in sites}
+
+    def _withdraw(self, sites: Collection[str], *, superseded_for_s: float | None = None) -> None:
+        """See ``ReportsActivity``. Earlier requests do not occupy a simulated site."""
+        if superseded_for_s is None:
+            self._requeue()
+            self._waiting = deque(pending for pending in self._waiting if pending.site not in sites)
 
     def close(self) -> None:
         """Close the executors."""

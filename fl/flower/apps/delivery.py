@@ -29,6 +29,8 @@ from fl.link import link_pb2 as link
 
 UNKNOWN_NODE_TIMEOUT_S = 45.0
 """How long a message waits for a node that has not been online since this process started."""
+FLOWER_TIMEOUT_S = 3600.0
+"""The default timeout of Flower's ``Strategy.start``. Time behind other runs does not count towards it."""
 MAX_KEPT_PER_NODE = 4
 """Number of a node's latest messages that stay in memory for resending while they are unanswered."""
 
@@ -114,8 +116,11 @@ class Delivery(AppGrid):
                 self._unanswered.pop(reply.metadata.reply_to_message_id, None)
         return replies
 
-    def wait(self, message_ids: Collection[str], timeout: float | None) -> Iterator[Message]:
-        """See ``AppGrid``. It polls only while the node of a message is unknown."""
+    def wait(
+        self, message_ids: Collection[str], timeout: float | None, *, excuses_queue: bool = False
+    ) -> Iterator[Message]:
+        """See ``AppGrid`` and ``DirectGrid``. It polls only while the node of a message is unknown."""
+        excuses_queue |= timeout == FLOWER_TIMEOUT_S
         waiting = set(message_ids)
         deadline = float("inf") if timeout is None else time.monotonic() + timeout
         while not waiting.isdisjoint(self._unsent):
@@ -125,7 +130,7 @@ class Delivery(AppGrid):
             if time.monotonic() >= deadline:
                 return
             time.sleep(POLL_S)
-        replies = self._grid.wait(waiting, deadline - time.monotonic())
+        replies = self._grid.wait(waiting, deadline - time.monotonic(), excuses_queue=excuses_queue)
         while True:
             with self._reporting_failure():
                 arrived = next(replies, None)

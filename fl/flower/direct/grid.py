@@ -28,6 +28,7 @@ from typing import Any
 from flwr.app import ArrayRecord, Error, Message, Metadata, RecordDict
 from flwr.serverapp import Grid
 
+from fl.flower.direct._stages import stage_of
 from fl.flower.direct.connection import Connection
 from fl.flower.direct.object_files import ObjectFiles, SharedFile, open_objects
 from fl.flower.direct.replies import DirectReply, LocalReply, Reply, SuperLinkReply
@@ -38,6 +39,7 @@ from fl.flower.wire.messages import CRASHED, REPLY_UNAVAILABLE, UNAVAILABLE, cac
 from fl.flower.wire.superlink_route import grid as wire
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
+from fl.protocol._activity import State
 from fl.system import quotas
 
 log = logging.getLogger(__name__)
@@ -50,6 +52,7 @@ POLL_S = 0.1
 """The interval between polls of SuperLink while no gateway reports replies."""
 NOTIFIED_POLL_S = 2.0
 """The interval otherwise."""
+STATES_POLL_S = 1.0
 MESSAGES_PER_FRAME = 16
 
 Resend = Callable[[str, Error], Message | None]
@@ -68,6 +71,8 @@ class _Sent:
     envelope: link.Envelope | None = None
     """Set while the message is unanswered on the direct route."""
     file: SharedFile | None = None
+    state: State | None = None
+    """What the gateway last reported."""
 
     @property
     def expires_s(self) -> float:
@@ -95,6 +100,8 @@ class DirectGrid(Grid):
         self._uploading: dict[str, wire.RemoteReply] = {}
         """The replies that SuperLink has announced, but whose objects may be incomplete."""
         self._landed: set[str] = set()
+        self._node_states: dict[str, State] = {}
+        """The states of messages on the SuperLink route whose IDs the gateway does not know yet."""
         self._returned: list[_Sent] = []
         """Direct messages that the gateway returned for the SuperLink route."""
         self._ready: dict[str, Reply] = {}
@@ -190,14 +197,22 @@ class DirectGrid(Grid):
         position = {key: number for number, key in enumerate(self.push_messages(messages)) if key}
         return sorted(self.wait(position, timeout), key=lambda reply: position[reply.metadata.reply_to_message_id])
 
-    def wait(self, message_ids: Iterable[str], timeout: float | None) -> Iterator[Message]:
-        """Yield the replies to messages as they arrive, until all have or the timeout has expired."""
+    def wait(
+        self, message_ids: Iterable[str], timeout: float | None, *, excuses_queue: bool = False
+    ) -> Iterator[Message]:
+        """Yield the replies to messages as they arrive, until all have or the timeout has expired.
+
+        With ``excuses_queue``, the timeout begins when the last site has finished its work for other runs.
+        """
         waiting, is_last = set(message_ids), False
         deadline = float("inf") if timeout is None else time.monotonic() + timeout
         while waiting and not is_last:
+            if excuses_queue and timeout is not None and any(self._state_of(key) is State.QUEUED for key in waiting):
+                deadline = time.monotonic() + timeout
             if is_last := time.monotonic() >= deadline:  # the replies that have arrived by now still count
                 self._poll_now(waiting)
-            for reply in self.receive_messages(waiting, deadline - time.monotonic()):
+            left_s = deadline - time.monotonic()
+            for reply in self.receive_messages(waiting, min(left_s, STATES_POLL_S) if excuses_queue else left_s):
                 waiting.discard(reply.metadata.reply_to_message_id)
                 yield reply
 
@@ -264,6 +279,13 @@ class DirectGrid(Grid):
                     if (sent := self._pending.pop(key, None)) is not None:
                         self._withdraw(sent)
             self._delete_unused_files()
+
+    def _state_of(self, message_id: str) -> State:
+        """Return what a site is doing with a message."""
+        sent = self._pending.get(message_id)
+        if sent is None or not self._is_connected:
+            return State.SILENT
+        return sent.state or self._node_states.get(f"node:{sent.metadata.dst_node_id}", State.SILENT)
 
     def prefetch_file(self, models: Mapping[int, ArrayRecord]) -> link.FileRef | None:
         """Write the object file of later messages whose only large record is a model, for use as ``prefetch``.
@@ -355,6 +377,7 @@ class DirectGrid(Grid):
         envelope, sent.file = self._files.pack(message, self.directory, sizes)
         if prefetch is not None:
             envelope.prefetch.CopyFrom(prefetch)
+        envelope.stage, _ = stage_of(message)
         sent.envelope = envelope
         self._routes.pin(sent.metadata.dst_node_id, is_direct=True)
         with self._changed:
@@ -385,6 +408,9 @@ class DirectGrid(Grid):
     def _on_connect(self) -> None:
         self._routes.invalidate()
         with self._changed:
+            self._node_states.clear()
+            for sent in self._pending.values():
+                sent.state = None
             envelopes = [sent.envelope for sent in self._direct.values() if sent.envelope is not None]
             for start in range(0, len(envelopes), MESSAGES_PER_FRAME):
                 self._send(link.GridFrame(messages=envelopes[start : start + MESSAGES_PER_FRAME]))
@@ -408,6 +434,11 @@ class DirectGrid(Grid):
                     self._fail(sent, objects.undeliverable(sent.metadata, Error(failure.code, failure.reason)))
                 elif failure.message_id in self._direct:
                     self._returned.append(self._direct.pop(failure.message_id))
+            for key, state in frame.states.items():
+                if sent := self._direct.get(key) or self._in_superlink.get(key):
+                    sent.state = State(state)
+                elif key.startswith("node:"):
+                    self._node_states[key] = State(state)
             self._landed.update(frame.landed)
             if received:
                 self._send(link.GridFrame(received=received))

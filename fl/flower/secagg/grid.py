@@ -209,7 +209,8 @@ class SecAggWorkflow:
         if self.terms or not (buffers or self.counters.next_clips):
             return _ranges.Ranges()
         asked, limits = self._push("forget", dict.fromkeys(sites, b"")), {}
-        for message_id, reply in _replies(self.grid, list(asked), min(self._timeout_s, self.section.stage_deadline_s)):
+        timeout_s = min(self._timeout_s, self.section.stage_deadline_s)
+        for message_id, reply in _replies(self.grid, list(asked), timeout_s, excuses_queue=True):
             if "payload" in (record := _stage_record(reply)):
                 limits[asked[message_id]] = _ranges.announced(record.get(_flags.MAX_CLIP))
         return _ranges.choose(self.section.clip, buffers, self.counters.next_clips or {}, limits)
@@ -260,7 +261,7 @@ class SecAggWorkflow:
         self._answers += stage == "mask"
         waiting = self._push(stage, payloads)
         timeout_s = timeout_s if stage == "mask" else min(timeout_s, self.section.stage_deadline_s)
-        for message_id, reply in _replies(self.grid, list(waiting), timeout_s):
+        for message_id, reply in _replies(self.grid, list(waiting), timeout_s, excuses_queue=stage != "mask"):
             site, record = waiting.pop(message_id), _stage_record(reply)
             if (answer := _answer(reply, site)) is not None:
                 self._withheld.update(_flags.metric_names(record.get(_flags.WITHHELD)))
@@ -542,10 +543,13 @@ class SecureGrid(Grid):
         return self.grid.pull_messages(message_ids)
 
 
-def _replies(grid: Grid, message_ids: list[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
+def _replies(
+    grid: Grid, message_ids: list[str], timeout_s: float, *, excuses_queue: bool = False
+) -> Iterator[tuple[str, Message]]:
     """Yield message ids with their replies as they arrive, one at a time, because each may hold a masked vector."""
     if isinstance(grid, Delivery | DirectGrid):
-        yield from ((reply.metadata.reply_to_message_id, reply) for reply in grid.wait(message_ids, timeout_s))
+        replies = grid.wait(message_ids, timeout_s, excuses_queue=excuses_queue)
+        yield from ((reply.metadata.reply_to_message_id, reply) for reply in replies)
         return
     deadline, waiting, timed_out = time.monotonic() + timeout_s, dict.fromkeys(message_ids), False
     while waiting and not timed_out:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from fl import console
 from fl.aggregation import cohort
+from fl.aggregation._limits import untimed_deadline_s
 from fl.aggregation.exchange import OFFLINE_WAIT_S
 from fl.errors import ConfigError
 from fl.protocol.hours import Spans, first_overlap_s, next_s
@@ -41,8 +42,8 @@ def announce(client: Client, config: RunConfig, labels: Mapping[str, str], *, st
     if config.secagg:
         from fl.secagg.parameters import MIN_SITES
 
-        minimum, deadline_s = MIN_SITES, config.round.deadline_s
-        least_s = config.round.deadline_max_s if deadline_s == "auto" else deadline_s
+        minimum = MIN_SITES
+        least_s = untimed_deadline_s(config.round)
     opens_at_s = {site: next_s(spans, least_s=least_s, now_s=now_s) for site, spans in hours.items()}
     opens_at_s = {site: opens_s for site, opens_s in opens_at_s.items() if opens_s > now_s}
     needed = cohort.min_sites_online(config.round, 0, minimum=minimum)
