@@ -1,0 +1,185 @@
+"""The causes of failures and waits, for texts that cross a process or are stored. No other code reads their wording.
+
+A Flower error, a site's report and a journal's event have a text, but no field for its cause, and earlier releases
+refuse new fields. The cause therefore travels in the text::
+
+    REASON [cause: NAME] [again from TIME]
+
+The code that writes a reason calls ``with_cause``, and the code that decides calls ``has_cause``. The tag is omitted
+while the reason has a released wording of its cause, so rewording a message adds the tag and changes no decision.
+Earlier releases know only that wording. A text that quotes another has the causes of both.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import enum
+import math
+import re
+
+
+class Cause(enum.StrEnum):
+    """Why something failed, waits or ended. The names are stored, and never change."""
+
+    # A site's reply
+    APPROVAL = enum.auto()
+    """The study waits for the owner's decision."""
+    DECIDED = enum.auto()
+    TRAINING_WINDOW = enum.auto()
+    DISK_FULL = enum.auto()
+    RANGES = enum.auto()
+    """The policy refuses the clipping ranges of secure aggregation."""
+    RESTARTED = enum.auto()
+    OFFLINE = enum.auto()
+    OLD_SITE = enum.auto()
+    UNKNOWN_SETTING = enum.auto()
+    """How a site of 0.2.0 refuses a later key, kind or family."""
+    UNKNOWN_ROW_RULE = enum.auto()
+    """How a site of 0.3.0 refuses a formula or a model that needs R's rule for incomplete rows."""
+
+    # The end of an attempt
+    DEADLINE = enum.auto()
+    LINGERED = enum.auto()
+    ALL_SETTLED = enum.auto()
+    """Each message of a Flower app was answered or timed out."""
+    BUDGET_SPENT = enum.auto()
+
+    # The failure of a run
+    UNAVAILABLE = enum.auto()
+    """Sites or the centre were unavailable, so resuming can help."""
+    UNWRITABLE = enum.auto()
+    NOT_FINITE = enum.auto()
+
+    # What a site's link waits for, and why it gave up a reply
+    AWAITS_LIMITS = enum.auto()
+    AWAITS_UPLOAD = enum.auto()
+    AWAITS_SPACE = enum.auto()
+    AWAITS_SUPERNODE = enum.auto()
+    AWAITS_CENTRE = enum.auto()
+    DUPLICATE = enum.auto()
+    RUN_OVER = enum.auto()
+    NOT_NEEDED = enum.auto()
+
+    # Rollouts of models and of the fleet
+    SCHEMA_BREAKS = enum.auto()
+    SCHEMA_UNACCEPTED = enum.auto()
+    NO_ARTIFACT = enum.auto()
+    MAINTENANCE_WINDOW = enum.auto()
+    REVOKED = enum.auto()
+
+    # The API of an older centre
+    UNKNOWN_ROUTE = enum.auto()
+    UNKNOWN_PRECONDITION = enum.auto()
+
+    # Warnings, and the notes of a result
+    CLIPPED = enum.auto()
+    UNDECIDED_VALUE = enum.auto()
+    OWN_UNITS = enum.auto()
+    ROUNDED_TIMES = enum.auto()
+    ROUNDED_ENTRIES = enum.auto()
+    MERGED_TIMES = enum.auto()
+
+
+_RELEASED = {
+    Cause.APPROVAL: r"waiting for the owner's approval",
+    Cause.DECIDED: r"^the owner has decided on the study$",
+    Cause.TRAINING_WINDOW: r"outside hours\.|training window",
+    Cause.DISK_FULL: r"be written to the site's disk|files to the site's disk|the site cannot write the reply"
+    r"|a disk is full or is not writable|the round needs .* of disk, and",
+    Cause.RANGES: r"secagg\.(max_clip|wide)",
+    Cause.RESTARTED: r"restarted while it was",
+    Cause.OFFLINE: r"^(was offline|is not online)$",
+    Cause.OLD_SITE: r"^runs an older release of fedfleet, which may not support this query",
+    Cause.UNKNOWN_SETTING: r"^(unknown keys? task\.|unknown task |task\.family is )",
+    Cause.UNKNOWN_ROW_RULE: r"is\.na\(\) is never true|tensors are not those of a linear model",
+    Cause.DEADLINE: r"deadline",
+    Cause.LINGERED: r"^the quorum had answered$",
+    Cause.ALL_SETTLED: r"^every site replied$",
+    Cause.BUDGET_SPENT: r"^the privacy budget is spent$",
+    Cause.UNAVAILABLE: r"online|training window|approval|needed sites|too few sites|crashed \d+ times",
+    Cause.UNWRITABLE: r"cannot write",
+    Cause.NOT_FINITE: r"has non-finite values",
+    Cause.AWAITS_LIMITS: r"^the owner's limits: ",
+    Cause.AWAITS_UPLOAD: r"^\d+ KiB of replies to reach the centre",
+    Cause.AWAITS_SPACE: r"^disk space: ",
+    Cause.AWAITS_SUPERNODE: r"^the SuperNode to call",
+    Cause.AWAITS_CENTRE: r"^the centre(: | to accept this site| to let it in)",
+    Cause.DUPLICATE: r"^another machine uses this site's identity",
+    Cause.RUN_OVER: r"^the run is over",
+    Cause.NOT_NEEDED: r"^(the centre and this site no longer use the direct route|no reply of site \S+ has announced"
+    r"|message \w+ (was not delivered to site |(already )?has another reply)|site \S+ has no message of run )",
+    Cause.SCHEMA_BREAKS: r"its schema would break clients",
+    Cause.SCHEMA_UNACCEPTED: r"^its new schema needs the owner's acceptance",
+    Cause.NO_ARTIFACT: r"the centre has no release with the file|^no artifact ",
+    Cause.MAINTENANCE_WINDOW: r"^outside its window",
+    Cause.REVOKED: r"^the site is revoked",
+    Cause.UNKNOWN_ROUTE: r"^not found$",
+    Cause.UNKNOWN_PRECONDITION: r"^body\.expected: extra",
+    Cause.CLIPPED: r"clipped updates:",
+    Cause.UNDECIDED_VALUE: r"^task\.value_map does not say what ",
+    Cause.OWN_UNITS: r"^each model's loss is in units of its own target_std",
+    Cause.ROUNDED_TIMES: r"are rounded up to multiples of",
+    Cause.ROUNDED_ENTRIES: r"survival may be overstated",
+    Cause.MERGED_TIMES: r"analysis\.min_cell",
+}
+"""The wording of older sites and stored journals. Do not edit it along with a message."""
+
+_TAG = re.compile(r" \[cause: [a-z_]{1,32}\]")
+_MAX_TAGS = 2
+_RETRY_SUFFIX = re.compile(r" \[again from (\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ)\]$")
+
+
+def has_cause(text: str, *causes: Cause) -> bool:
+    """Return whether a text of any release has one of these causes.
+
+    Example:
+        >>> has_cause("a disk is full or is not writable", Cause.DISK_FULL), has_cause("", Cause.DISK_FULL)
+        (True, False)
+    """
+    return any(_tag(cause) in text or (cause in _RELEASED and re.search(_RELEASED[cause], text)) for cause in causes)
+
+
+def with_cause(text: str, cause: Cause) -> str:
+    """Give a text its cause. Call this before ``with_retry_time``.
+
+    Example:
+        >>> with_cause("no room left", Cause.DISK_FULL)
+        'no room left [cause: disk_full]'
+    """
+    return text if has_cause(text, cause) else text + _tag(cause)
+
+
+def _tag(cause: Cause) -> str:
+    return f" [cause: {cause}]"
+
+
+def truncate(text: str, max_chars: int) -> str:
+    """Shorten a text, and keep its last tags."""
+    if len(text) <= max_chars:
+        return text
+    tags = "".join(_TAG.findall(text)[-_MAX_TAGS:])
+    return _TAG.sub("", text)[: max_chars - len(tags)] + tags
+
+
+def study_of(refusal: str) -> str:
+    """Return the ID of the study that waits for its owner, or that the owner refused; empty for any other refusal."""
+    pattern = r"\bstudy (\w+)" if has_cause(refusal, Cause.APPROVAL) else r"^the owner \w+ study ([0-9a-f]+)\b"
+    match = re.search(pattern, refusal)
+    return match[1] if match else ""
+
+
+def with_retry_time(reason: str, until_s: float | None) -> str:
+    """Append to a refusal's reason the Unix time from which a retry is allowed."""
+    if until_s is None:
+        return reason
+    retry_at = datetime.datetime.fromtimestamp(math.ceil(until_s), datetime.UTC)
+    return f"{reason} [again from {retry_at:%Y-%m-%dT%H:%M:%SZ}]"
+
+
+def split_retry_time(reason: str) -> tuple[str, float | None]:
+    """Split a refusal's reason into its text and its retry time."""
+    if suffix := _RETRY_SUFFIX.search(reason):
+        with contextlib.suppress(ValueError):  # an invalid date
+            return reason[: suffix.start()], datetime.datetime.fromisoformat(suffix[1]).timestamp()
+    return reason, None
