@@ -159,7 +159,7 @@ class AliasMovedError(BusyError):
 class StorageError(FLError):
     """The disk is full or not writable. Data that was already committed is intact."""
 
-    public = "a disk is full or is not writable"
+    public = "a file cannot be read or written; see the site's log"
 
 
 class ProcessError(FLError):

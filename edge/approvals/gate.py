@@ -19,6 +19,7 @@ from fl.errors import ConfigError, FLError, NotNowError, RefusedError, StorageEr
 from fl.flower import signing
 from fl.policy import _selections
 from fl.policy._request import is_fit_request
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import PENDING, probe_interval_s
 from fl.protocol.protection import MinimumProtection
 from fl.tasks.columns import columns_of
@@ -105,7 +106,8 @@ def decide(
         again = ", whose approval has expired" if entry.decision else ""
         why = f": {_selections.explain(undeclared)}" if undeclared else ""
         retry_s = now_s + probe_interval_s(now_s - entry.first_s)  # for a centre that does not back off itself
-        raise NotNowError(f"{PENDING} of study {entry.id}{again}{why}", until_s=retry_s, code="approval_pending")
+        reason = with_cause(f"{PENDING} of study {entry.id}{again}{why}", Cause.APPROVAL)
+        raise NotNowError(reason, until_s=retry_s, code="approval_pending")
     return Approval(id=entry.id, is_approved=False)
 
 

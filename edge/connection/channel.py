@@ -34,6 +34,7 @@ from fl.errors import FLError, RefusedError, UnreachableError
 from fl.link import flow_control, keepalive, link_pb2, link_pb2_grpc, waits, windows
 from fl.link._stripes import STRIPES_KEY
 from fl.link.chunks import stub_of
+from fl.protocol._causes import Cause, has_cause
 from fl.system._backoff import backoff_s
 
 log = logging.getLogger(__name__)
@@ -201,7 +202,7 @@ class Channel:
 
     def apply_reply(self, reply: link_pb2.HelloReply | link_pb2.ReportReply) -> None:
         """Record the centre's message, versions, marks, renewal time and quarantine state."""
-        if reply.message != self.message and reply.message.startswith(waits._DUPLICATE):
+        if reply.message != self.message and has_cause(reply.message, Cause.DUPLICATE):
             log.warning("%s", reply.message)
         self.message = reply.message
         self.roster_version = reply.roster_version
@@ -275,7 +276,7 @@ class Channel:
         )
         sent_s = time.time()
         try:
-            metadata = ((waits._DUPLICATE_KEY, "1"),) if self.refused.startswith(waits._DUPLICATE) else None
+            metadata = ((waits._DUPLICATE_KEY, "1"),) if has_cause(self.refused, Cause.DUPLICATE) else None
             call = stub.Hello(request, timeout=HELLO_S, metadata=metadata, wait_for_ready=False)
             hello, trailer = await call, await call.trailing_metadata()
         except BaseException:

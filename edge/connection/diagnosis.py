@@ -28,6 +28,7 @@ from fl.system._formatting import format_utc, one_line
 PROBE_S = 4.0
 CENTRE_CA = "fedfleet transport authority"
 """How the common name of every centre's CA begins."""
+_NO_HOST = re.compile("connection refused|DNS resolution failed|errors resolving|domain name not found", re.IGNORECASE)
 KNOWN_ERRORS = (
     ("certificate expired", "it reports that this site's certificate has expired"),
     ("certificate unknown", "it does not recognise this site's certificate"),
@@ -82,7 +83,7 @@ def diagnose(
     # No probe, because a second failed login would count towards locking the account.
     if status := re.search(r"HTTP proxy returned response code (\d+)", details):
         return Diagnosis(_describe_proxy_status(site, int(status[1])))
-    if reason == "connection refused" or "unknown host name" in reason:
+    if _NO_HOST.search(details):
         return Diagnosis(_describe_proxy_down(site, reason) if site.proxy else reason)
     if "failed to connect" not in details and err.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
         return Diagnosis(reason)  # the gateway itself responded

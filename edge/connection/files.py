@@ -47,7 +47,8 @@ from fl.link.files import (
     reuse,
     size_of,
 )
-from fl.system._file_errors import writing
+from fl.protocol._causes import Cause, with_cause
+from fl.system._file_errors import lacks_space, writing
 from fl.system.digests import file_digest
 
 log = logging.getLogger(__name__)
@@ -139,7 +140,8 @@ class Files:
         if shutil.disk_usage(self.directory).free < needed:
             self._evict(path, max_cached=1)
         if (free := shutil.disk_usage(self.directory).free) < needed:
-            raise RefusedError(f"the round needs {human_bytes(needed)} of disk, and {human_bytes(free)} are free")
+            reason = f"the round needs {human_bytes(needed)} of disk, and {human_bytes(free)} are free"
+            raise RefusedError(with_cause(reason, Cause.DISK_FULL))
         self._centre.limits.check_transfer(down_bytes, reply_bytes, due_s)
         self._sizes = sizes
 
@@ -213,7 +215,9 @@ class Files:
             log.info("stopped prefetching the model %s: %s", digest[:16], err.message)
             return
         log.warning("cannot download the model %s: %s", digest[:16], err.message)
-        reason = "it cannot be written to the site's disk" if isinstance(err, StorageError) else err.message
+        reason = "the site cannot store it; see the site's log" if isinstance(err, StorageError) else err.message
+        if lacks_space(err):
+            reason = with_cause("it cannot be written to the site's disk", Cause.DISK_FULL)
         datagrams.send(self._runner, {"missing": digest, "reason": reason})
 
     async def _fetch_whole(self, path: Path, digest: str) -> None:

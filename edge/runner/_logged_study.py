@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import re
 
 from edge.admission import Admission
 from edge.approvals.gate import scope_of
@@ -12,10 +11,9 @@ from edge.approvals.scope import ID_LENGTH, Scope
 from edge.request import SiteRequest
 from fl.errors import FLError
 from fl.policy._selections import selections_of
-from fl.protocol.approval import PENDING
+from fl.protocol._causes import study_of
 from fl.tasks import registry
 
-_HELD = re.compile(rf"(?:{re.escape(PENDING)} of|the owner \w+) study ([0-9a-f]{{{ID_LENGTH}}})")
 _MAX_RUNS = 64
 _first_scopes: dict[str | int, Scope] = {}
 """The scope with which each recent run began, at a site that stores no studies because its approvals are off."""
@@ -24,7 +22,7 @@ _first_scopes: dict[str | int, Scope] = {}
 def study_id(request: SiteRequest, admission: Admission | None, refusal: str) -> str:
     """Return the ID of the study that admitted or held the request; empty if there is none."""
     if admission is None:
-        return found[1] if (found := _HELD.match(refusal)) else ""
+        return study_of(refusal)
     if admission.approval:
         return admission.approval.id
     try:

@@ -13,6 +13,7 @@ import numpy as np
 
 from fl.aggregation._ranges import Ranges
 from fl.arrays import Layout
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol.port import EVALUATION
 from fl.runfile import SecAggSection
 from fl.secagg import _flags
@@ -76,8 +77,11 @@ def _of_values(number: int, result: RoundSum, section: SecAggSection, ranges: Ra
         elif section.clip_grows:
             fix = f"the default range grows in later rounds; to clip nothing, {fix}"
         yield (
-            f"secure aggregation clipped updates: {counted(side.clipped, 'value')} in round {number}, with "
-            f"secagg.clip = {section.clip:g}, {effect}; {fix}"
+            with_cause(
+                f"secure aggregation clipped updates: {counted(side.clipped, 'value')} in round {number}, with "
+                f"secagg.clip = {section.clip:g}, {effect}; {fix}",
+                Cause.CLIPPED,
+            )
         )
     if count := side.flags.get(_flags.WIDE):
         yield (

@@ -11,7 +11,6 @@ import dataclasses
 import hashlib
 import json
 import math
-import re
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -27,6 +26,7 @@ from fl.aggregation.transport import PortTransport, list_reasons
 from fl.arrays import I64, ArrayFile, Layout, write_arrays
 from fl.errors import RunError, TooFewSitesError
 from fl.metrics import pooled
+from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Operation, RunQuery
 from fl.protocol.port import _OUTPUT_CONTROL, _ROW_RULE, _TASK_METHODS, ANALYSES, Failure, Reply, Request
@@ -42,14 +42,10 @@ if TYPE_CHECKING:
     from fl.aggregation.credentials import Credentials
     from fl.secagg.aggregator import AggregatorSession
 
-OLD_SITE = "runs an older release of fedfleet, which may not support this query"
+OLD_SITE = with_cause("runs an older release of fedfleet, which may not support this query", Cause.OLD_SITE)
 LINGER_S = 20.0
 """How long to wait for stragglers once half of the sites have replied, if a user is waiting for the result."""
 OLD_SITE_FOR_ANALYSES = "runs an older release of fedfleet, which has no analyses; upgrade it and its task image"
-_NEW_SETTING = re.compile(r"unknown keys? task\.|unknown task |task\.family is ")
-"""How a site of 0.2.0 refuses a later key, kind or family. It does so in the data check, before it reads any data."""
-_NEW_ROW_RULE = re.compile(r"is\.na\(\) is never true|tensors are not those of a linear model")
-"""How a site of 0.3.0 refuses a formula or a model that needs R's rule for incomplete rows."""
 REFUSALS = ("refused", "task_failed", "app_not_loaded", "app_invalid", "malformed", BUDGET_SPENT)
 """The failure codes that a site would repeat, unlike those of a lost site, message or process."""
 FIRST_DROPOUT_FRACTION = 0.05
@@ -175,7 +171,7 @@ class Aggregator:
             self.exchange.sites.ask(sorted(sites), sent := request(""), None)
             received = sorted(replies(sent, sites), key=lambda reply: reply.site)
             if len(received) < self.exchange.minimum:
-                raise TooFewSitesError(f"too few sites replied{list_reasons(failures)}")
+                raise TooFewSitesError(with_cause(f"too few sites replied{list_reasons(failures)}", Cause.UNAVAILABLE))
             sums = pooled.add_sums(reply.sums for reply in received)
             return MetricSum(sums, sum(reply.num_examples for reply in received), len(received))
 
@@ -199,7 +195,7 @@ class Aggregator:
             self._open_session = session
             result = self.masking.attempt(session, transport, sites)
         except SecAggError as err:
-            raise TooFewSitesError(f"too few sites replied: {err.message}") from err
+            raise TooFewSitesError(with_cause(f"too few sites replied: {err.message}", Cause.UNAVAILABLE)) from err
         finally:
             path.unlink()
         num_examples = result.side.num_examples
@@ -212,7 +208,11 @@ class Aggregator:
             hint = "fl data check RUN.toml lists each site's problems"
             raise TooFewSitesError(f"no site could answer{list_reasons(excluded)}", hint=hint)
         if len(sites) < self.quorum:
-            raise TooFewSitesError(f"{len(sites)} of {self.quorum} needed sites can answer{list_reasons(excluded)}")
+            raise TooFewSitesError(
+                with_cause(
+                    f"{len(sites)} of {self.quorum} needed sites can answer{list_reasons(excluded)}", Cause.UNAVAILABLE
+                )
+            )
 
     def ask(
         self, operation: Operation, sites: Sequence[str], excluded: dict[str, str], model: Path | None = None
@@ -341,10 +341,10 @@ class Aggregator:
                 failure = dataclasses.replace(failure, reason=OLD_SITE_FOR_ANALYSES)
             elif failure.code == "task_failed" and (not reply.capabilities or self._lacks_methods(reply)):
                 failure = dataclasses.replace(failure, reason=f"{OLD_SITE}: {failure.reason}")
-            elif _OUTPUT_CONTROL not in reply.capabilities and _NEW_SETTING.match(failure.reason):
+            elif _OUTPUT_CONTROL not in reply.capabilities and has_cause(failure.reason, Cause.UNKNOWN_SETTING):
                 reason = f"runs an older release of fedfleet ({failure.reason}); upgrade it and its task image"
                 failure = dataclasses.replace(failure, reason=reason)
-            elif _ROW_RULE not in reply.capabilities and _NEW_ROW_RULE.search(failure.reason):
+            elif _ROW_RULE not in reply.capabilities and has_cause(failure.reason, Cause.UNKNOWN_ROW_RULE):
                 reason = "runs an older release of fedfleet, whose formulas cannot use incomplete rows; upgrade it"
                 failure = dataclasses.replace(failure, reason=reason)
             self.exclude(reply, failure, excluded)

@@ -17,6 +17,7 @@ from fl.arrays import Layout
 from fl.journal import checkpoint, events, spool
 from fl.journal.checkpoint import BlockAggregator
 from fl.journal.participation import LINGERED
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Train
 from fl.protocol.port import MixesReleases, Reply
@@ -155,7 +156,11 @@ class PlainCollector:
         if sent_at.keys() <= entry.landed.keys() and not window.has_cut_off:
             has_closed_sites = self.exchange.closed().keys() & opened.cohort
             return REASON_AVAILABLE_REPLIED if has_closed_sites else "every site had answered"
-        return LINGERED if window.has_lingered else f"the deadline of {window.length_s:g} s had passed"
+        return (
+            LINGERED
+            if window.has_lingered
+            else with_cause(f"the deadline of {window.length_s:g} s had passed", Cause.DEADLINE)
+        )
 
     def _store_late(self, reply: Reply) -> bool:
         """Count a straggler's update from an earlier round in the current or next round, discounted by staleness."""

@@ -42,6 +42,7 @@ from fl.journal.checkpoint import BlockAggregator
 from fl.metrics import pooled, undefined_in
 from fl.metrics.diagnostic import Tables
 from fl.protocol import private_sum
+from fl.protocol._causes import Cause, has_cause
 from fl.protocol.port import EVALUATION, NOT_FINITE, Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg import _flags
@@ -157,7 +158,7 @@ class SecureCollector:
         """Journal a site's failure. One that refuses only the negotiated ranges takes part in the next attempt."""
         if reply.request.stage == "advertise" and (self._ranges.wide or self._ranges.grown):
             self._negotiation.forget(reply.site)
-            is_about_ranges = "secagg.max_clip" in failure.reason or "secagg.wide" in failure.reason
+            is_about_ranges = has_cause(failure.reason, Cause.RANGES)
             if is_about_ranges and failure.code == "refused" and reply.request.attempt == 1:
                 failure = dataclasses.replace(failure, code="ranges_refused")
         self.exchange.record_failure(reply, failure, waited_s)
@@ -277,7 +278,7 @@ class SecureCollector:
         if number == self.config.run.rounds:
             counts = [*(entry.sum.clipped for entry in state.rounds.values() if entry.sum), result.side.clipped]
             # A release before 0.3.0 may have begun the run, and clipped without a warning.
-            is_reported = any("clipped updates:" in warning for warning in (*state.warnings, *warnings))
+            is_reported = any(has_cause(warning, Cause.CLIPPED) for warning in (*state.warnings, *warnings))
             if (rounds := sum(map(bool, counts))) > int(is_reported):
                 warnings.append(
                     f"secure aggregation clipped updates in {rounds} of {counted(number, 'round')}: "

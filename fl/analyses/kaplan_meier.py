@@ -27,6 +27,7 @@ from fl.config._bounds import PositiveInt, check_bounds
 from fl.data import _people, tables
 from fl.errors import ConfigError, RunError, TaskError
 from fl.privacy.noise import MAX_NORM
+from fl.protocol._causes import Cause, with_cause
 from fl.queries.noised import Noised, privacy_units
 from fl.system.text import counted
 from fl.tasks.base import Site, Task
@@ -250,9 +251,12 @@ class KaplanMeier(TimeToEvent):
         if self.entry and total["is_rounded"].any():
             notes.insert(
                 0,
-                f"Warning: survival may be overstated and the unstratified log-rank test biased. {self.entry} has "
-                f"values between multiples of {self.step:.15g}, and those rows count as at risk before they enter. "
-                "Lower task.step to the precision of the data, or until the estimates no longer change.",
+                with_cause(
+                    f"Warning: survival may be overstated and the unstratified log-rank test biased. {self.entry} has "
+                    f"values between multiples of {self.step:.15g}, and those rows count as at risk before they enter. "
+                    "Lower task.step to the precision of the data, or until the estimates no longer change.",
+                    Cause.ROUNDED_ENTRIES,
+                ),
             )
         if self.times:
             found["survival_at"] = list(self._at_named_times(curves, total["at_risk"], options.min_cell))
@@ -340,7 +344,8 @@ class KaplanMeier(TimeToEvent):
         return f"Kaplan-Meier estimate of the time to {self.event}" + (f", by {self.by}" if self.by else "")
 
     def _grid_note(self) -> str:
-        return f"Times ({self.time}) are rounded up to multiples of {self.step:.15g} and censored at {self.until:.15g}."
+        note = f"Times ({self.time}) are rounded up to multiples of {self.step:.15g} and censored at {self.until:.15g}."
+        return with_cause(note, Cause.ROUNDED_TIMES)
 
     def _group_notes(self, rows_G: I64, events_G: I64) -> list[str]:
         return [

@@ -38,6 +38,7 @@ from fl.journal.spool import UnusableError
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
 from fl.protocol._activity import State
+from fl.protocol._causes import truncate
 from fl.protocol.hours import Spans, next_s
 from fl.protocol.operations import as_sent, asks_for_update, operation_of
 from fl.protocol.port import Failure, Phase, Reply, Request
@@ -427,4 +428,6 @@ def _failed(site: str, request: Request, code: int, reason: str | None) -> Reply
     text, until_s = one_line(str(reason or failure_code)), None
     if code == REFUSED:
         text, until_s = split_retry_time(text)
-    return Reply(site=site, request=request, failure=Failure(code=failure_code, reason=text[:256], until_s=until_s))
+    return Reply(
+        site=site, request=request, failure=Failure(code=failure_code, reason=truncate(text, 256), until_s=until_s)
+    )

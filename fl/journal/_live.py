@@ -14,7 +14,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from fl.errors import StorageError
-from fl.system.files import _DISK_FULL_ERRNOS, write_atomic
+from fl.system._file_errors import lacks_space
+from fl.system.files import write_atomic
 
 STAGE, SPACE = "stage.json", "waiting-for-space"
 
@@ -85,7 +86,6 @@ def marking_full(directory: Path) -> Iterator[None]:
     try:
         yield
     except (StorageError, OSError) as err:
-        cause = err if isinstance(err, OSError) else err.__cause__
-        if getattr(cause, "errno", None) in _DISK_FULL_ERRNOS:
+        if lacks_space(err):
             mark_full(directory, full_since_s(directory))
         raise

@@ -20,6 +20,7 @@ from fl.errors import JournalError, RunError
 from fl.journal import _finite, events, spool
 from fl.journal.event_log import Journal, round_directory
 from fl.metrics import weighted_mean
+from fl.protocol._causes import Cause, with_cause
 from fl.strategies.base import Strategy, Update
 from fl.strategies.blockwise import AggregatedBlock, aggregate
 from fl.strategies.statistics import find_running_statistics
@@ -158,7 +159,7 @@ def commit(
 def _not_finite(name: str) -> str:
     """Describe the fault of a checkpoint's vector. ``fl.report.condition`` recognises the text."""
     subject = "the global model" if name == MODEL else f"the strategy's {name}"
-    return f"{subject} has non-finite values"
+    return with_cause(f"{subject} has non-finite values", Cause.NOT_FINITE)
 
 
 def _check_finite(journal: Journal) -> None:

@@ -11,11 +11,13 @@ import dataclasses
 from collections.abc import Collection
 
 from fl.journal import events
+from fl.protocol._causes import Cause, has_cause, with_cause
 
-LINGERED = "the quorum had answered"
+LINGERED = with_cause("the quorum had answered", Cause.LINGERED)
 """The reason of a round that ``round.linger_s`` closed."""
 
-NO_REPLY, OFFLINE = "did not reply before the round closed", "was offline"
+NO_REPLY = "did not reply before the round closed"
+OFFLINE = with_cause("was offline", Cause.OFFLINE)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -72,11 +74,15 @@ class Participation:
         for site in self.absent.keys() & closed.survivors:
             del self.absent[site]
         # A Flower app's rounds have a phase. Its timeouts are journaled as failures.
-        is_closed_early = opened.phase or len(closed.survivors) >= opened.wanted or closed.because == LINGERED
+        is_closed_early = (
+            opened.phase or len(closed.survivors) >= opened.wanted or has_cause(closed.because, Cause.LINGERED)
+        )
         for site in () if is_closed_early else closed.missing:
             if site not in failed and site not in unavailable:
                 self._mark_absent(site, closed.round, "silent", NO_REPLY)
-        for site in [site for site, absence in self.absent.items() if absence.reason == OFFLINE and site in cohort]:
+        for site in [
+            site for site, absence in self.absent.items() if site in cohort and has_cause(absence.reason, Cause.OFFLINE)
+        ]:
             del self.absent[site]  # it is online again, and the round did not need it
         is_full = bool(cohort) and len(cohort) >= opened.online
         self.has_full_round |= is_full

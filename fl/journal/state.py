@@ -11,7 +11,8 @@ from fl.journal import events
 from fl.journal.events import Event
 from fl.journal.participation import Participation
 from fl.metrics import last_not_finite
-from fl.protocol.approval import DECIDED, is_pending
+from fl.protocol._causes import Cause, has_cause
+from fl.protocol.approval import is_pending
 
 PROGRESS_EVENTS = (
     events.ModelInitialised,
@@ -260,7 +261,7 @@ class RunState:
                 self.round(event.round).extend(event)
             case events.SiteWaits() as event:
                 self.waits[event.site] = event
-                if event.reason == DECIDED:
+                if has_cause(event.reason, Cause.DECIDED):
                     self.never_trained.pop(event.site, None)
                     self.last_suspension = None
                 else:

@@ -1,12 +1,10 @@
-"""Classifies the texts in a site's report: what it waits for, and why it abandoned a reply.
-
-Sites of all releases send these texts, so each pattern also matches the wording of the earlier releases.
-"""
+"""Classifies the texts in a site's report: what it waits for, and why it abandoned a reply."""
 
 from __future__ import annotations
 
-import re
 from typing import Literal
+
+from fl.protocol._causes import Cause, has_cause, with_cause
 
 Wait = Literal["", "limits", "upload", "supernode", "centre", "space", "blocked"]
 """``limits``: the owner's hours or budget. ``upload``: replies in transit. ``supernode``: the SuperNode's first call.
@@ -15,27 +13,23 @@ owner must fix."""
 
 LIMITS = "the owner's limits: "
 """Prefix of the text that a link reports while its owner's policy blocks work."""
-RUN_OVER = "the run is over"
+RUN_OVER = with_cause("the run is over", Cause.RUN_OVER)
 """The reason for abandoning a reply whose run has finished, which is not the site's fault."""
-ROUTE_CLOSED = "the centre and this site no longer use the direct route"
+ROUTE_CLOSED = with_cause("the centre and this site no longer use the direct route", Cause.NOT_NEEDED)
 _SPACE = "disk space: "
 """Prefix of the text that a link reports while its state directory is full."""
-_DUPLICATE = "another machine uses this site's identity"
+_DUPLICATE = with_cause("another machine uses this site's identity", Cause.DUPLICATE)
 """The start of the gateway's messages to both machines."""
 _DUPLICATE_KEY = "fl-duplicate"
 """gRPC metadata of the ``Hello`` of a link that was last refused as a duplicate."""
 
-_WAITS: dict[Wait, re.Pattern[str]] = {
-    "limits": re.compile(LIMITS),
-    "upload": re.compile(r"\d+ KiB of replies to reach the centre"),
-    "space": re.compile(_SPACE),
-    "supernode": re.compile("the SuperNode to call"),
-    "centre": re.compile("the centre(: | to accept this site| to let it in)"),
+_WAITS: dict[Wait, Cause] = {
+    "limits": Cause.AWAITS_LIMITS,
+    "upload": Cause.AWAITS_UPLOAD,
+    "space": Cause.AWAITS_SPACE,
+    "supernode": Cause.AWAITS_SUPERNODE,
+    "centre": Cause.AWAITS_CENTRE,
 }
-_NOT_NEEDED = re.compile(
-    rf"{RUN_OVER}|{ROUTE_CLOSED}|message \w+ was not delivered to site |message \w+ (already )?has another reply"
-    r"|no reply of site \S+ has announced|site \S+ has no message of run "
-)
 
 
 def kind_of(waits_for: str) -> Wait:
@@ -45,9 +39,11 @@ def kind_of(waits_for: str) -> Wait:
         >>> kind_of("0 KiB of replies to reach the centre"), kind_of("a valid policy file"), kind_of("")
         ('upload', 'blocked', '')
     """
-    return next((kind for kind, pattern in _WAITS.items() if pattern.match(waits_for)), "blocked" if waits_for else "")
+    if not waits_for:
+        return ""
+    return next((kind for kind, cause in _WAITS.items() if has_cause(waits_for, cause)), "blocked")
 
 
 def undelivered(given_up: tuple[str, ...]) -> tuple[str, ...]:
     """Return the reasons of a report's ``given_up``, without those for replies that the centre no longer needed."""
-    return tuple(reason for reason in given_up if not _NOT_NEEDED.match(reason))
+    return tuple(reason for reason in given_up if not has_cause(reason, Cause.RUN_OVER, Cause.NOT_NEEDED))

@@ -8,6 +8,7 @@ from fl.config import time_windows
 from fl.errors import NotNowError, RefusedError
 from fl.policy.loader import Policy
 from fl.policy.site_tables import ServingPolicy
+from fl.protocol._causes import Cause, with_cause
 from fl.serving import signing
 from fl.serving.release import DEFAULT_PROJECT, Release, SignedRelease
 
@@ -89,8 +90,9 @@ def allows_work_s(policy: Policy, after: datetime.datetime) -> float | None:
 def _check_hours(policy: Policy, name: str, now: datetime.datetime) -> None:
     allowed = policy.hours.windows(name)
     if not time_windows.is_open(allowed, now):
+        reason = f"outside hours.{name} of this site's policy; the next starts {time_windows.opens_next(allowed, now)}"
         raise NotNowError(
-            f"outside hours.{name} of this site's policy; the next starts {time_windows.opens_next(allowed, now)}",
+            with_cause(reason, Cause.TRAINING_WINDOW),
             until_s=allows_work_s(policy, now),
             key=f"hours.{name}",
         )

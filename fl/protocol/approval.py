@@ -1,15 +1,15 @@
 """How a site reports that a study waits for its owner's approval.
 
-It sends a temporary refusal whose reason contains ``PENDING``, because a Flower error has only a code and a text. A
-centre of an earlier release takes it for the start of a training window, and so waits too.
+It sends a temporary refusal with ``Cause.APPROVAL``. A centre without approvals takes it for the start of a training
+window, and so waits too.
 """
 
 from __future__ import annotations
 
-import re
+from fl.protocol._causes import Cause, has_cause, study_of, with_cause
 
 PENDING = "waiting for the owner's approval"
-DECIDED = "the owner has decided on the study"
+DECIDED = with_cause("the owner has decided on the study", Cause.DECIDED)
 """The reason with which a journal records the end of such a wait."""
 
 _UNDECLARED = "undeclared selection of rows"
@@ -28,10 +28,9 @@ def probe_interval_s(waited_s: float) -> float:
 
 def is_pending(reason: str) -> bool:
     """Return whether the reason of a temporary refusal is a missing approval."""
-    return PENDING in reason
+    return has_cause(reason, Cause.APPROVAL)
 
 
 def pending_study(reason: str) -> str:
     """Return the ID of the study that such a refusal names; empty if it names none."""
-    found = re.search(rf"{PENDING} of study (\w+)", reason)
-    return found[1] if found else ""
+    return study_of(reason) if is_pending(reason) else ""

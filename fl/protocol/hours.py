@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 
+from fl.protocol._causes import Cause, has_cause
+
 Spans = tuple[tuple[float, float], ...]
 """Training windows as (start, end) in Unix time, ascending."""
 
@@ -14,7 +16,7 @@ WINDOW_CHANGED = "its training window has changed and is open now"
 
 def is_window_refusal(reason: str) -> bool:
     """Return whether a site's temporary refusal is due to its training windows, and not to a budget."""
-    return "outside hours." in reason or "training window" in reason
+    return has_cause(reason, Cause.TRAINING_WINDOW)
 
 
 def first_overlap_s(

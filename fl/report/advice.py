@@ -34,6 +34,7 @@ _PLACES = tuple(reversed(PLACES))
 ADVICE = {
     "app_invalid": "install the same versions of fedfleet and the app at the site as at the centre",
     "app_not_loaded": "install the task's dependencies at the site; the site's log names the missing module",
+    "disk_full": "free up disk space at the site",
     "dropped": "check the centre's disk; the update was requested again, so nothing was lost",
     "flower_error": "check the logs of SuperLink and of the site's SuperNode",
     "late": "raise round.deadline_s or round.deadline_factor, or lower training.epochs",
@@ -43,6 +44,7 @@ ADVICE = {
     "no_parameters": "check the task: its model has no parameters",
     "not_finite": "lower training.learning_rate, and check the site's data for missing or infinite values",
     "not_on_roster": "run fl server roster --add, then --sign, where the roster signing key is; restart the run",
+    "overdue": "check in the site's log that the task makes progress; if it does, raise round.deadline_max_s",
     "refused": "contact the site's owner: the site's policy refused the request",
     "reply_lost": "check the site's SuperNode: it was restarted or lost its connection before it replied",
     "silent": "check that the site is online and how long its training takes; then raise round.deadline_s",

@@ -7,9 +7,9 @@ a run in state ``completed`` may have lost a site. ``server.views.run.run_condit
 from __future__ import annotations
 
 import dataclasses
-import re
 from typing import TYPE_CHECKING, Literal
 
+from fl.protocol._causes import Cause, has_cause
 from fl.report.formatting import names
 
 if TYPE_CHECKING:
@@ -48,15 +48,13 @@ FIRST_STEPS = {
     "not_on_roster": "add the sites to the roster",
     "no_examples": "add data at the sites",
     "disk_full": "free up disk space at the sites",
+    "overdue": "find out why the tasks exceeded round.deadline_max_s",
     "task_crashed": "check the sites' logs and memory",
 }
 """What makes a resumed run succeed, by the sites' failure code."""
 
 RUN_FAULTS = frozenset({"task_failed", "status", "not_finite", "no_parameters"})
 """Failure codes that the run's own settings or code can cause."""
-
-_TEMPORARY = re.compile(r"online|training window|approval|needed sites|too few sites|crashed \d+ times|cannot write")
-"""Reasons for a failure that lie outside the run. The journal records a run's error only as text."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -133,11 +131,13 @@ def remedy(reason: str, rounds_done: int, summary: RunSummary | None, *, is_app:
         summary: The run's findings, if there are any.
         is_app: Whether it is a Flower app.
     """
-    if "has non-finite values" in reason:  # resuming would aggregate the same updates
+    if has_cause(reason, Cause.NOT_FINITE):  # resuming would aggregate the same updates
         return Remedy(False, "lower the learning rates, leave out a faulty site or use a robust strategy")
     code = summary.failure_codes[0] if summary and summary.failure_codes else ""
+    if code == "overdue" and not rounds_done:  # a resumed run has the same limit
+        return Remedy(False, "raise round.deadline_max_s or lower training.epochs")
     if code in FIRST_STEPS:
         return Remedy(True, FIRST_STEPS[code])
     if code == "not_finite" or (code in RUN_FAULTS and not rounds_done):
         return Remedy(False, f"fix the {'app' if is_app else 'run file, the task'} or the sites' data")
-    return Remedy(bool(rounds_done or code or _TEMPORARY.search(reason)))
+    return Remedy(bool(rounds_done or code or has_cause(reason, Cause.UNAVAILABLE, Cause.UNWRITABLE)))

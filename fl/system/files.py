@@ -96,6 +96,7 @@ def storage_error(path: Path, err: OSError) -> StorageError:
     return StorageError(
         f"cannot write {path}: {err.strerror or err}{left}",
         hint="free some disk space, then continue a run with fl run resume" if err.errno in _DISK_FULL_ERRNOS else None,
+        public="a disk is full or is not writable" if err.errno in _DISK_FULL_ERRNOS else None,
     )
 
 

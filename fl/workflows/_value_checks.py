@@ -10,6 +10,7 @@ import dataclasses
 from fl.config._task_specs import spec_of
 from fl.errors import RunError
 from fl.journal.state import RunState
+from fl.protocol._causes import Cause, has_cause
 from fl.protocol.operations import FetchBase, Initialise, Ping, operation_of
 from fl.protocol.port import _VALUE_CHECKS, Failure, Reply
 from fl.runfile import RunConfig
@@ -30,7 +31,7 @@ class ValueChecks:
     def __init__(self, config: RunConfig, state: RunState) -> None:
         from fl.data.tables import _yes_no  # imports the table readers, which only a running engine needs
 
-        self._marker, name = _yes_no.UNDECIDED, config.task["name"]
+        name = config.task["name"]
         self._is_new = not (state.created and state.created.fedfleet.startswith(("0.1.", "0.2.")))
         self._question = "" if ":" in name else _yes_no.question_of_task(config.task)
         self._has_times = spec_of(config.task).outcome == "time" and not config.privacy
@@ -49,7 +50,7 @@ class ValueChecks:
             elif self._has_times:
                 reply = dataclasses.replace(reply, warnings=(*reply.warnings, _OLDER_SITE))
         for warning in reply.warnings:
-            if self._is_new and warning.startswith(self._marker):
+            if self._is_new and has_cause(warning, Cause.UNDECIDED_VALUE):
                 self._refusals[reply.site] = warning
         if reply.site not in self._refusals or isinstance(operation_of(reply.request), Ping | Initialise | FetchBase):
             return reply

@@ -30,6 +30,7 @@ from fl.data.holdout import holdout_of
 from fl.errors import FLError, RunError, TooFewSitesError
 from fl.journal import events
 from fl.metrics import pooled, risk_scores
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol.operations import CheckData, Ping
 from fl.protocol.port import _SPLIT_CATEGORIES, EXACT_QUERIES, ROW_COUNT, Failure
 from fl.queries import Evaluation, ExactEvaluation, Moments, Query, Readiness, RowCount, Statistics, Vote, suppression
@@ -60,7 +61,9 @@ BlockingProblem = Literal["refused", "unreadable"] | None
 
 RESULT, RECEIPT = "measured.json", "vote-receipt.json"
 
-_OWN_UNITS = "each model's loss is in units of its own target_std; compare mae or rmse instead"
+_OWN_UNITS = with_cause(
+    "each model's loss is in units of its own target_std; compare mae or rmse instead", Cause.OWN_UNITS
+)
 _CLASSES_HINT = 'promote the model through a gate without [against], and train with data.classes = "listed"'
 
 
@@ -159,7 +162,7 @@ def _await_quorum(analytics: Analytics, exchange: Exchange, config: RunConfig, a
         shortfall = max(analytics.aggregator.quorum, min_sites) - len(answers.ready)
         # An interactive readiness check reports a closed training window like any other obstacle.
         if (section.question != "readiness" or section.wait_for_sites) and 0 < shortfall <= len(closed):
-            raise TooFewSitesError("too few sites are within their training windows")
+            raise TooFewSitesError(with_cause("too few sites are within their training windows", Cause.UNAVAILABLE))
 
     def is_excused(_sites: Sequence[str], max_wait: Window) -> bool:
         return exchange.await_hours("the query", closed, max_wait, needed=shortfall)

@@ -18,6 +18,7 @@ from fl.aggregation.transport import list_reasons
 from fl.config import share_or_count
 from fl.errors import TooFewSitesError
 from fl.journal import expected_sites
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol.operations import CheckData
 from fl.protocol.port import Failure, Reply
 from fl.secagg.parameters import MIN_SITES
@@ -27,7 +28,7 @@ from fl.workflows.workflow import Result, Runner, State, Step, Workflow
 
 log = logging.getLogger(__name__)
 
-OFFLINE = "is not online"
+OFFLINE = with_cause("is not online", Cause.OFFLINE)
 
 
 class FixedCohortRunner(Runner):
@@ -83,7 +84,7 @@ class FixedCohortRunner(Runner):
             if not excluded.keys().isdisjoint(sites):
                 sites = [site for site in sites if site not in excluded]
                 if len(sites) < self._needed:
-                    raise TooFewSitesError("too few sites are ready")
+                    raise TooFewSitesError(with_cause("too few sites are ready", Cause.UNAVAILABLE))
             return sites
 
         return self._policy(0, candidates, excluded).retry(exchange, check), excluded

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fl.aggregation import cohort, data_checks, private
-from fl.aggregation.aggregator import OLD_SITE, Aggregator
+from fl.aggregation.aggregator import Aggregator
 from fl.aggregation.exchange import Exchange
 from fl.aggregation.overrides import site_options, strategy_options
 from fl.aggregation.plain import Collector, PlainCollector
@@ -19,6 +19,7 @@ from fl.journal.state import RoundState
 from fl.metrics import weighted_mean
 from fl.metrics.risk_scores import TOO_NOISY
 from fl.protocol import private_sum
+from fl.protocol._causes import Cause, has_cause
 from fl.protocol.operations import Ping
 from fl.protocol.port import _TASK_METHODS, EVALUATION, HOLDOUT, PRIVATE_CLASSES, MixesReleases
 from fl.protocol.site_state import SITE_STATE
@@ -105,7 +106,7 @@ class Mode:
         without_terms = Aggregator(self.exchange, dataclasses.replace(self.config, privacy=None), None)
         replies = without_terms.ask(Ping(), sites, failures)
         outdated = [reply.site for reply in replies if capability not in reply.capabilities]
-        outdated += [site for site, reason in failures.items() if reason.startswith(OLD_SITE)]
+        outdated += [site for site, reason in failures.items() if has_cause(reason, Cause.OLD_SITE)]
         return join_names(sorted(outdated))
 
     def await_cohort(self, number: int, deadline_s: float, left_out: ExclusionFilter) -> None:

@@ -47,6 +47,7 @@ from fl.journal.state import RoundState, RunState
 from fl.metrics import _PERSONALISED, _guessed_direction, pooled, undefined_in, weighted_mean
 from fl.metrics.diagnostic import Tables
 from fl.protocol._activity import ReportsActivity
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol.operations import Evaluate, Initialise
 from fl.protocol.port import Amendable, Reply, Sites
 from fl.runfile import RunConfig
@@ -355,8 +356,11 @@ class Engine(BaseEngine):
         reasons = "".join(f"; {site}: {failed.reason}" for site, failed in sorted(entry.failed.items())[:1])
         reasons += self.exchange._explain_minimum(answered)
         raise TooFewSitesError(
-            f"round {number}: {answered} of {opened.quorum} needed sites answered "
-            f"in {counted(len(entry.opened), 'attempt')}{stage}{reasons}",
+            with_cause(
+                f"round {number}: {answered} of {opened.quorum} needed sites answered "
+                f"in {counted(len(entry.opened), 'attempt')}{stage}{reasons}",
+                Cause.UNAVAILABLE,
+            ),
             hint=self._failure_hint(entry),
         )
 

@@ -16,6 +16,7 @@ import httpx
 from pydantic import TypeAdapter
 
 from fl.errors import ConfigError, FLError, InputError, RefusedError, UnreachableError
+from fl.protocol._causes import Cause, has_cause
 from server import views
 from server.client.errors import CentreTooOldError, error_from_response, translated_errors
 
@@ -115,7 +116,7 @@ class Connection:
         try:
             yield
         except InputError as err:
-            if err.message != "not found":
+            if not has_cause(err.message, Cause.UNKNOWN_ROUTE):
                 raise
             raise CentreTooOldError(f"the centre at {self.url} is too old to {purpose}", hint="upgrade it") from err
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Unpack
 
 from fl.errors import AliasMovedError, ConfigError, InputError
+from fl.protocol._causes import Cause, has_cause
 from server import views
 from server.client._connection import Connection, segment
 from server.client._parameters import ModelQuery
@@ -56,7 +57,7 @@ class ModelMethods(Connection):
             try:
                 self._change("PUT", path, {"model": model, "expected": expected})
             except InputError as err:
-                if not err.message.startswith("body.expected: extra"):
+                if not has_cause(err.message, Cause.UNKNOWN_PRECONDITION):
                     raise
             else:
                 return
@@ -84,7 +85,7 @@ class ModelMethods(Connection):
         try:
             self._get(dict[str, Any], _artifact_path(alias, digest), **_scope(project))
         except ConfigError as err:
-            if not err.message.startswith("no artifact "):
+            if not has_cause(err.message, Cause.NO_ARTIFACT):
                 raise
             return False
         return True

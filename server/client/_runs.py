@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
 
 from fl.errors import ConfigError, InputError
+from fl.protocol._causes import Cause, has_cause
 from server import views
 from server.client._connection import Connection, segment
 from server.client._parameters import AppFields, FacetQuery, RunFields, RunQuery, TimelineQuery, UsageQuery
@@ -168,7 +169,7 @@ class RunMethods(Connection):
         try:
             return str(self._change("POST", "/apps", {"bundle": base64.b64encode(bundle).decode(), **body})["name"])
         except InputError as err:
-            if err.message != "not found":
+            if not has_cause(err.message, Cause.UNKNOWN_ROUTE):
                 raise
             hint = "upgrade it, or start the app on its host"
             raise ConfigError(f"the centre at {self.url} is too old to accept an uploaded app", hint=hint) from err

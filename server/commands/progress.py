@@ -10,6 +10,7 @@ from fl import console
 from fl.journal import events
 from fl.journal.state import Record, RoundState, RunState
 from fl.metrics import main_metric
+from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import _UNDECLARED, DECIDED, is_pending
 from fl.report import formatting
 from fl.report.summary import RunSummary
@@ -48,7 +49,7 @@ def line(record: Record) -> str | None:
             why = "".join(event.reason.partition(_UNDECLARED)[1:])
             line = f"waiting for approval by {event.site}{why and ': '}{why}"
             return line if event.until_s > record.time.timestamp() else None
-        case events.SiteWaits() as event if event.reason == DECIDED:
+        case events.SiteWaits() as event if has_cause(event.reason, Cause.DECIDED):
             return f"{event.site}: {DECIDED}"
         case events.SiteWaits() as event:
             return f"round {event.round}: {event.site} is waiting: {event.reason}"

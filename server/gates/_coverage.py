@@ -8,9 +8,10 @@ from typing import Any
 
 from fl.aggregation.transport import list_reasons
 from fl.config import share_or_count
+from fl.protocol._causes import Cause, with_cause
 from fl.report.formatting import names
 
-OFFLINE = "is not online"
+OFFLINE = with_cause("is not online", Cause.OFFLINE)
 MAX_NAMES = 20
 
 

@@ -11,11 +11,12 @@ from fl.config import share_or_count
 from fl.errors import ConfigError, RunError
 from fl.metrics import is_better_higher
 from fl.metrics.thresholds import Bound
+from fl.protocol._causes import Cause, has_cause
 from fl.report import formatting
 from fl.system.text import counted
 from fl.workflows.analytics import _OWN_UNITS
 from server.gates import _units
-from server.gates._coverage import OFFLINE, Coverage, lacking, without_value
+from server.gates._coverage import Coverage, lacking, without_value
 from server.gates._preflight import SIGMAS
 from server.gates.plan import EVALUATION, VOTE
 from server.gates.queries import SPLIT_HINT
@@ -68,8 +69,9 @@ def judge(gate: Gate, model: ModelRow, results: Mapping[str, Mapping[str, Any]])
         _check_same_examples(found)
     models, verdicts = found["models"], []
     # A centre before 0.3.0 warns of different units, but does not report them.
-    has_units = _OWN_UNITS not in found.get("warnings", ()) or any("loss_unit" in entry for entry in models)
-    warnings = [warning for warning in found.get("warnings", ()) if warning != _OWN_UNITS]
+    has_own_units = any(has_cause(warning, Cause.OWN_UNITS) for warning in found.get("warnings", ()))
+    has_units = not has_own_units or any("loss_unit" in entry for entry in models)
+    warnings = [warning for warning in found.get("warnings", ()) if not has_cause(warning, Cause.OWN_UNITS)]
     for where, name, bound in gate.bounds():
         verdict = _verdict(model, models, where, name, bound, has_units)
         if where != "centre":
@@ -132,7 +134,7 @@ def _with_coverage(verdict: Verdict, coverage: Coverage, needed: int) -> Verdict
 def _votes_verdict(votes: Votes, found: Mapping[str, Any], min_sites: float | None) -> Verdict:
     """Count the votes. A selected site that did not vote counts as a no, unless ``min_sites`` lets it be offline."""
     coverage = Coverage.of(found, {})
-    non_voters = sum(not min_sites or reason != OFFLINE for reason in coverage.missing.values())
+    non_voters = sum(not min_sites or not has_cause(reason, Cause.OFFLINE) for reason in coverage.missing.values())
     total, yes = coverage.num_present + non_voters, found["yes"]
     needed = share_or_count(votes.at_least, total)
     verdict = Verdict(

@@ -47,6 +47,7 @@ from fl.flower.wire.control import Control, FlowerRun
 from fl.journal import _live, events
 from fl.journal.app_run import AppRun, discard_replay
 from fl.journal.event_log import Journal
+from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.system._backoff import backoff_s
 from fl.workflows.analytics import RESULT
 from server.events.hub import EventHub
@@ -287,9 +288,10 @@ class Controller:
     def _end_app(self, run: Run, watched: _Watched, found: FlowerRun) -> bool:
         """End a Flower app's run if SuperLink shows that it did not crash, and return whether it does."""
         has_begun = watched.ingest.seen.started_line >= run.from_line
+        is_unwritable = has_cause(found.details, Cause.UNWRITABLE)
         if found.state == "stopped" and run.flower_run not in (watched.asked_to_end, watched.inherited):
             self.transitions.move(run, "stop", "it was stopped in SuperLink")
-        elif not has_begun and found.details.startswith(FLOWER_EXCEPTION) and "cannot write" not in found.details:
+        elif not has_begun and found.details.startswith(FLOWER_EXCEPTION) and not is_unwritable:
             self.transitions.move(run, "fail", found.details)  # the same bundle would fail in the same way again
         elif not has_begun and found.state == "completed":
             self.transitions.move(run, "fail", "its ServerApp ran without its journal, so no result was recorded")
@@ -309,7 +311,8 @@ class Controller:
         done = watched.ingest.seen.committed.round if watched.ingest.seen.committed else 0
         crashes = 1 if done > watched.rounds else watched.crashes + 1
         if crashes >= MAX_CRASHES:
-            self._abort(run, watched, "fail", f"crashed {crashes} times in round {done + 1}, last cause: {reason}")
+            reason = f"crashed {crashes} times in round {done + 1}, last cause: {reason}"
+            self._abort(run, watched, "fail", with_cause(reason, Cause.UNAVAILABLE))
             return
         log.info("run %s was interrupted: %s", run.name, reason)
         self.transitions.move(run, "died", reason)
@@ -325,7 +328,8 @@ class Controller:
             watched.full = line, now_s
         waited_s = now_s - watched.full[1]
         if waited_s >= _space.wait_s(run):
-            self._abort(run, watched, "fail", f"cannot write for {waited_s:.0f} s: {_space.DISK_FULL}")
+            reason = with_cause(f"cannot write for {waited_s:.0f} s: {_space.DISK_FULL}", Cause.UNWRITABLE)
+            self._abort(run, watched, "fail", reason)
             return
         _live.mark_full(self._journal(run), watched.full[1])
         if not _space.is_full(self.home.path):

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 
 from fl.journal.events import RunSuspended
 from fl.link.report import SiteReport
-from fl.link.waits import LIMITS
+from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import is_pending, pending_study
 from fl.protocol.hours import Spans, first_overlap_s, is_window_refusal, next_s
 from fl.system._backoff import backoff_s
@@ -92,7 +92,7 @@ class WaitCondition:
         if is_about_window and next_s(report.hours, least_s=self.event.overlap_s, now_s=now_s) > now_s:
             self._confirmed.add(site)
             return report.hours  # the owner may have moved the window
-        is_limited = report.hours is None and report.waits_for.startswith(LIMITS)
+        is_limited = report.hours is None and has_cause(report.waits_for, Cause.AWAITS_LIMITS)
         if self._accept(site, not is_limited and (is_about_window or has_new_policy), now_s):
             return report.hours
         opens_s = self.event.opens_s[site]

@@ -32,6 +32,7 @@ from fl.flower.apps.grid import SecureSum
 from fl.journal import events
 from fl.journal.event_log import Journal, read
 from fl.metrics import weighted_mean
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import is_pending
 from fl.system.files import write_atomic
 
@@ -172,7 +173,7 @@ class Rounds:
             self._land(request, batch, reply, waited_s)
         if batch:
             batch.answered[request.site] = None
-            self._settle(batch, request, "every site replied")
+            self._settle(batch, request, with_cause("every site replied", Cause.ALL_SETTLED))
 
     def expire(self, message_ids: Collection[str]) -> None:
         """Record that the app's timeout for these messages has expired."""
@@ -201,7 +202,12 @@ class Rounds:
             for warning in result.warnings:
                 self.warn(warning)
             self._land_sum(batch, result.receipt.encode(), result.clipped)
-        self._close(batch, "the sum was unmasked" if result.content is not None else "the privacy budget is spent")
+        self._close(
+            batch,
+            "the sum was unmasked"
+            if result.content is not None
+            else with_cause("the privacy budget is spent", Cause.BUDGET_SPENT),
+        )
         if self.position.strategy_round is None:
             self._commit()
 
@@ -412,7 +418,7 @@ class Rounds:
             self._close_secagg_plus(batch, is_aggregated=values is not None)
         elif batch.closed_s is None:
             is_complete = set(batch.asked) <= set(batch.answered)
-            because = "every site replied" if is_complete else "the app continued"
+            because = with_cause("every site replied", Cause.ALL_SETTLED) if is_complete else "the app continued"
             self._close(batch, because if batch.asked else "the app sent no train messages")
         found = self._aggregated("training", batch, values)
         self.emit(

@@ -40,6 +40,7 @@ from fl.flower.wire.superlink_route import grid as wire
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
 from fl.protocol._activity import State
+from fl.protocol._causes import Cause, has_cause
 from fl.system import quotas
 
 log = logging.getLogger(__name__)
@@ -589,4 +590,4 @@ class DirectGrid(Grid):
 
 def _is_lost(code: int, reason: str) -> bool:
     """Return whether an error means that a crash lost the message or its reply, through no fault of the ClientApp."""
-    return code in (UNAVAILABLE, REPLY_UNAVAILABLE) or (code == CRASHED and RESTARTED in reason)
+    return code in (UNAVAILABLE, REPLY_UNAVAILABLE) or (code == CRASHED and has_cause(reason, Cause.RESTARTED))

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import datetime
 import json
-import math
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -34,6 +32,9 @@ from flwr.supercore.inflatable.inflatable_object import (
 from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents
 from flwr.supercore.task_identity import TaskIdentity
 
+from fl.protocol._causes import split_retry_time as split_retry_time
+from fl.protocol._causes import with_retry_time as with_retry_time
+
 FAILURES: Mapping[int, str] = {
     ErrorCode.LOAD_CLIENT_APP_EXCEPTION: "app_not_loaded",
     ErrorCode.CLIENT_APP_RAISED_EXCEPTION: "task_failed",
@@ -57,28 +58,6 @@ _FILE = re.compile(r"(?s)(.*) file ([0-9a-f]{64})")
 """A ``group_id`` with an attachment's digest. Flower forwards it unchanged, in the message's metadata."""
 
 _SIZES = re.compile(r" bytes (\d{1,18}) (\d{1,18})\b")
-
-_RETRY_SUFFIX = re.compile(r" \[again from (\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ)\]$")
-"""The retry time at the end of a temporary refusal's reason, because a Flower error has only a code and a text."""
-
-
-def with_retry_time(reason: str, until_s: float | None) -> str:
-    """Append to a refusal's reason the Unix time from which a retry is allowed."""
-    if until_s is None:
-        return reason
-    return (
-        f"{reason} [again from {datetime.datetime.fromtimestamp(math.ceil(until_s), datetime.UTC):%Y-%m-%dT%H:%M:%SZ}]"
-    )
-
-
-def split_retry_time(reason: str) -> tuple[str, float | None]:
-    """Split a refusal's reason into its text and its retry time."""
-    found = _RETRY_SUFFIX.search(reason)
-    if found is None:
-        return reason, None
-    with contextlib.suppress(ValueError):  # an invalid date
-        return reason[: found.start()], datetime.datetime.fromisoformat(found[1]).timestamp()
-    return reason, None
 
 
 def identify(run_id: int, task_id: int, node_id: int) -> None:

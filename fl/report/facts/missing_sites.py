@@ -11,7 +11,8 @@ from fl.config._run_kinds import kind_of
 from fl.journal import expected_sites
 from fl.journal.participation import NO_REPLY, OFFLINE, Absence
 from fl.journal.state import RunState
-from fl.protocol.approval import DECIDED, is_pending
+from fl.protocol._causes import Cause, has_cause
+from fl.protocol.approval import is_pending
 
 _OUTAGES = frozenset({"site_lost", "session_lost", "message_lost", "reply_lost", "disk_full"})
 """The failure codes that no longer apply once a site works again, unlike those of a slow site or a failing task."""
@@ -33,14 +34,18 @@ def missing_sites(state: RunState, config: Mapping[str, Any], journal: Path) -> 
     found = state.training if state.training.selected or not state.queries.selected else state.queries
     privacy = run_file.get("privacy") or {}
     takes_turns = privacy.get("rounds_each") and privacy.get("protects") == "site"  # cohorts then omit online sites
-    missing = {site: absence for site, absence in found.absent.items() if not takes_turns or absence.reason != OFFLINE}
+    missing = {
+        site: absence
+        for site, absence in found.absent.items()
+        if not takes_turns or not has_cause(absence.reason, Cause.OFFLINE)
+    }
     for site, wait in state.waits.items():
         # While the run continues, a site can still join when its training window opens.
         is_too_late = state.ended or (is_pending(wait.reason) and found.selected)
-        if is_too_late and wait.reason != DECIDED and site not in found.contributed:
+        if is_too_late and not has_cause(wait.reason, Cause.DECIDED) and site not in found.contributed:
             missing.setdefault(site, Absence(wait.round, "refused", wait.reason))
     if found.has_full_round and not takes_turns:
-        waiting = {site for site, wait in state.waits.items() if wait.reason != DECIDED}
+        waiting = {site for site, wait in state.waits.items() if not has_cause(wait.reason, Cause.DECIDED)}
         for site in set(named or expected_sites.load(journal)).difference(found.selected, waiting):
             missing.setdefault(site, Absence(1, "site_lost", OFFLINE))
     entry = state.rounds.get(state.committed_rounds + 1)

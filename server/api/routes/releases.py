@@ -16,6 +16,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from starlette.requests import ClientDisconnect
 
 from fl.errors import InputError
+from fl.protocol._causes import Cause, with_cause
 from fl.serving import signing
 from fl.serving.release import MAX_MODEL_BYTES, MAX_NUMBER, SignedRelease
 from server.actions._artifact_parts import receive_part
@@ -82,7 +83,7 @@ def show_artifact(
     try:
         return Artifact(digest, path.stat().st_size)
     except FileNotFoundError:
-        raise NotFoundError(f"no artifact {digest}", hint="upload it") from None
+        raise NotFoundError(with_cause(f"no artifact {digest}", Cause.NO_ARTIFACT), hint="upload it") from None
 
 
 @router.put("/releases/{name}/artifacts/{digest}", status_code=204, openapi_extra={"requestBody": _BINARY_BODY})

@@ -18,6 +18,7 @@ from fl.errors import RefusedError
 from fl.flower.wire import fleet
 from fl.flower.wire.messages import CRASHED
 from fl.link import link_pb2 as link
+from fl.protocol._causes import Cause, with_cause
 from server.gateway.counters import Counters
 from server.gateway.nodes import MAX_DELIVERIES, Node, Nodes
 from server.gateway.notices import Notices
@@ -25,7 +26,7 @@ from server.gateway.superlink.fleet_client import PIECE_BYTES, FleetClient, chec
 from server.gateway.superlink.ledger import Delivery
 from server.settings.gateway import MIB, GatewayConfig
 
-RESTARTED = "the site was restarted while it was processing this message"
+RESTARTED = with_cause("the site was restarted while it was processing this message", Cause.RESTARTED)
 
 READ_AHEAD_BYTES = 1 * MIB
 """How much of an object is buffered, to estimate its upload speed, before the request to SuperLink starts."""

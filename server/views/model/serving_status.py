@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import Literal
 
 from fl.config.names import printable
-from fl.link.serving_report import _SCHEMA_WAIT
+from fl.protocol._causes import Cause, has_cause
 from fl.serving.release import DEFAULT_PROJECT
 from fl.system._formatting import join_names
 from fl.system.text import counted
@@ -250,9 +250,9 @@ def _fixes(serving: Serving) -> Iterator[str]:
             fix = "restore the connection; see fl server site list"
         elif site.is_quarantined:
             fix = "end the quarantine; see fl server site list"
-        elif site.reason.startswith(_SCHEMA_WAIT):
+        elif has_cause(site.reason, Cause.SCHEMA_UNACCEPTED):
             fix = f"the owner runs fl site model accept {serving.alias}"
-        elif "the centre has no release with the file" in site.reason:
+        elif has_cause(site.reason, Cause.NO_ARTIFACT):
             fix = f"upload the file again: {next(_convergence.new_releases(serving, [site]))}"
         waiting[fix].append(site)
     yield from (f"at {_names(sites)}, {fix}" for fix, sites in waiting.items())

@@ -9,8 +9,9 @@ from typing import Any, Literal
 
 from fl.console import human_bytes
 from fl.link import waits
-from fl.link.report import RUN_OVER, Crash, Refused, SiteReport
+from fl.link.report import Crash, Refused, SiteReport
 from fl.link.waits import LIMITS
+from fl.protocol._causes import Cause, has_cause
 from server.registry.ca import DAY_S
 from server.registry.presence import OFFLINE_AFTER_S as OFFLINE_AFTER_S
 from server.registry.presence import is_disk_low
@@ -174,7 +175,7 @@ def needs_last_success(report: SiteReport) -> bool:
 
 def is_temporary(refused: Refused) -> bool:
     """Return whether a refusal only applies the owner's hours or daily budget. The first release gave no end time."""
-    return refused.until_s is not None or str(refused.reason).startswith("outside hours.")
+    return refused.until_s is not None or has_cause(str(refused.reason), Cause.TRAINING_WINDOW)
 
 
 def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
@@ -351,7 +352,7 @@ def _notes(facts: Facts, now_s: float) -> dict[str, str]:
         notes[f"could not deliver: {reasons[-1]}"] = f"fl server site show {site.id}"
     elif site.waiting_since_s is None and site.disconnected_s is not None:
         # An offline site whose last report was stored by release 0.1.0 keeps the note that it had there.
-        for reason in [reason for reason in report.given_up if reason != RUN_OVER][-1:]:
+        for reason in [reason for reason in report.given_up if not has_cause(reason, Cause.RUN_OVER)][-1:]:
             notes[f"could not deliver: {reason}"] = f"fl server site show {site.id}"
     return notes
 
