@@ -127,20 +127,20 @@ class EventHub:
         self.watching += 1
         try:
             yield Batch(self._id(seen), (), must_reload)
+            heartbeat_at = time.monotonic() + heartbeat_s  # changes that are filtered out do not postpone it
             while not self._closed:
                 fresh, seen, must_reload = self._changes_after(seen)
                 matching = tuple(filter(wants, fresh))
-                if matching or must_reload:
+                if matching or must_reload or time.monotonic() >= heartbeat_at:
                     yield Batch(self._id(seen), matching, must_reload)
+                    heartbeat_at = time.monotonic() + heartbeat_s
                     continue
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(heartbeat_s):
+                    async with asyncio.timeout(heartbeat_at - time.monotonic()):
                         await event.wait()
                     await asyncio.sleep(max(0.0, again_at - time.monotonic()))  # no delay after an idle period
                     again_at = time.monotonic() + BATCH_WINDOW_S
                     event = self._join(asyncio.get_running_loop())
-                    continue
-                yield Batch(self._id(seen), ())
         finally:
             self.watching -= 1
 
