@@ -28,6 +28,7 @@ from fl.protocol.port import EVALUATION
 from fl.report.facts._outcomes import STORED_OUTCOME, Change
 from fl.report.facts.history import History
 from fl.report.summary import summarise
+from server.scheduler._timing import Timing
 from server.scheduler.breakdown import BreakdownWriter
 from server.store import Store, metric_summaries
 from server.store.rows import invalidate_standing
@@ -180,6 +181,7 @@ class Ingest:
         self.seen = JournalSummary()
         self._journal, self._reader, self._state = journal, Reader(journal), RunState()
         self._history = History()
+        self._timing = Timing()
         self._breakdown = BreakdownWriter(journal, self._state, history=self._history)
         self._waiting: list[Record] = []
         self._changes: list[Sequence[Change]] = []  # of the first waiting records, at most one batch
@@ -235,7 +237,7 @@ class Ingest:
             run.category = "query" if self.seen.phases == {"query"} else "training"
         elif run.run_kind.step == "sum":  # every further sum needs the sites of the first
             summary["cohort"] = next((sums[0].survivors for sums in self._state.sums.values() if sums), ())
-        run.summary = json.dumps(summary)
+        run.summary = json.dumps(summary | self._timing.for_summary())
         run.lines = records[-1].seq + 1
         session.flush()
 
@@ -261,6 +263,7 @@ class Ingest:
     def _apply(self, record: Record) -> Sequence[Change]:
         """Update the state behind the run summary, dropping old rounds' replies because they grow with the sites."""
         self._state.apply(record)
+        self._timing.apply(record)
         changes = self._history.apply(float(record.seq), record)  # rows take their times from the records
         self._breakdown.apply(record)
         if isinstance(record.event, events.RoundCommitted) and (old := self._state.rounds.get(record.event.round - 2)):
