@@ -23,6 +23,8 @@ LEVELS: dict[str, Level] = {
     "starting": "good",
     "running": "good",
     "running_without_sites": "warn",
+    "retrying": "warn",
+    "running_slowly": "warn",
     "waiting_for_sites": "warn",
     "waiting_for_space": "warn",
     "waiting_for_approval": "warn",
