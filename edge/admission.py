@@ -27,7 +27,7 @@ from fl.policy._request import is_fit_request
 from fl.policy.analyses import _BY_SITE, CUSTOM, DISCLOSES
 from fl.policy.loader import Policy
 from fl.policy.site_checks import app_gap
-from fl.protocol.operations import CheckData, operation_of
+from fl.protocol.operations import CheckData, operation_of, privacy_terms
 from fl.protocol.protection import MinimumProtection
 from fl.tasks import registry
 from fl.tasks.columns import columns_of
@@ -43,6 +43,8 @@ class Admission:
     dataset: Dataset
     access: DataAccess
     approval: Approval | None = dataclasses.field(default=None, kw_only=True, repr=False, compare=False)
+    shares_progress: bool = dataclasses.field(default=False, kw_only=True, repr=False, compare=False)
+    """Whether the task's fraction done may leave the site."""
 
     @property
     def mount(self) -> Path | None:
@@ -76,6 +78,7 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
     ledger_guard.check(home, request, version=policy.version)
     dataset = datasets.resolve(home, site, study.dataset, project=None if has_approvals else study.project)
     access = dataset.access(policy)
+    shares_progress = _shares_progress(policy, request)
     gap = code_gap(policy, request)
     if gap and policy.apps.trusted_keys and approvals.is_signed(request, policy.apps.trusted_keys):
         gap = code_gap(policy, request, is_signed=True)
@@ -83,7 +86,8 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
         if gap:
             approvals.keep_for_review(home, request, dataset.name, gap)
             raise RefusedError(gap)
-        return Admission(dataset, access)  # the pipeline refuses columns, selections and analyses that are not allowed
+        # The pipeline refuses columns, selections and analyses that are not allowed.
+        return Admission(dataset, access, shares_progress=shares_progress)
 
     gaps = [gap] if gap else []
     if not dataset.allows(study.project):
@@ -109,7 +113,7 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
         )
     if access.columns is not None and approval.columns:
         access = dataclasses.replace(access, columns=(*access.columns, *approval.columns))
-    return Admission(dataset, access, approval=approval)
+    return Admission(dataset, access, approval=approval, shares_progress=shares_progress)
 
 
 def code_gap(policy: Policy, request: SiteRequest, *, is_signed: bool = False) -> str:
@@ -121,6 +125,21 @@ def code_gap(policy: Policy, request: SiteRequest, *, is_signed: bool = False) -
         is_signed: Whether one of ``apps.trusted_keys`` has signed the app.
     """
     return app_gap(policy, request.app_digest, is_builtin=request.is_builtin, is_signed=is_signed)
+
+
+def _shares_progress(policy: Policy, request: SiteRequest) -> bool:
+    """Whether the fraction done may leave the site. It can depend on the records, and is neither masked nor noised.
+
+    A Flower app's never does, because the site cannot tell from one message how the app protects its results.
+    """
+    if request.job is None or policy.needs_noise or policy.secagg.required or policy.data.secagg_only:
+        return False
+    if request.job.request.phase == "secagg" or privacy_terms(request.job.request) is not None:
+        return False
+    try:
+        return MinimumProtection.decode(request.study.protection) == MinimumProtection()
+    except ConfigError:
+        return False
 
 
 def _has_expressions(request: SiteRequest) -> bool:

@@ -8,6 +8,7 @@ import json
 from collections.abc import Iterable
 from pathlib import Path
 
+from fl.config._fields import field_values
 from fl.errors import StorageError
 from fl.protocol._activity import State
 from fl.system.files import write_atomic
@@ -44,7 +45,7 @@ class SiteRequest:
 
 def save(root: Path, requests: Iterable[SiteRequest], now_s: float) -> None:
     """Replace the file in the centre's state directory. A full disk only leaves the status without these details."""
-    document = {"at_s": now_s, "requests": [dataclasses.asdict(request) for request in requests]}
+    document = {"at_s": now_s, "requests": [field_values(request) for request in requests]}
     with contextlib.suppress(StorageError, OSError):
         write_atomic(root / FILE, json.dumps(document), mode=0o600, sync=False)
 

@@ -273,6 +273,7 @@ class Channel:
             protocol=self._max_protocol,
             clock_s=time.time(),
             instance=self._instance,
+            reports_activity=True,
         )
         sent_s = time.time()
         try:

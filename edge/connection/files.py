@@ -91,11 +91,12 @@ class Files:
         """Check a new message's attachment and object file; see ``check_capacity``."""
         digest = messages.attachment_digest(head)
         if digest or object_digest:
+            offset_s = self._centre.channel.clock_offset_s
             self.check_capacity(
                 digest or object_digest,
                 *(messages.attachment_sizes(head) if digest else (object_file_bytes, 0)),
                 other={object_digest: object_file_bytes} if digest and object_digest else {},
-                due_s=deadlines.due_s(head) - self._centre.channel.clock_offset_s,
+                due_s=deadlines.due_s(head, received_s=self._centre.limits.clock() + offset_s) - offset_s,
             )
 
     def may_prefetch(self, digest: str, size_bytes: int) -> bool:

@@ -22,6 +22,7 @@ from edge.connection.limits import Limits
 from edge.connection.signing import NodeKey
 from edge.home import Home, split_address
 from edge.link import marks, trust
+from edge.link._activity import ActivityReporter
 from edge.link.direct.exchange import Exchange
 from edge.link.health import Health
 from edge.link.outbox import Outbox
@@ -98,9 +99,10 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     endpoint = Endpoint(
         centre, outbox, files, status, runner=home.runner_socket, direct_reply_ids=exchange.live_reply_ids
     )
+    activity = ActivityReporter(status, exchange, endpoint)
     notifications = NotificationSocket(home.link_socket)
     loop = asyncio.get_running_loop()
-    loop.add_reader(notifications.fileno(), _handle_notifications, notifications, exchange, files, status)
+    loop.add_reader(notifications.fileno(), _handle_notifications, notifications, exchange, files, status, activity)
     certificate, key = home.certificates / LOCAL[0], home.keys / LOCAL[1]
     if not (certificate.exists() and key.exists()):
         local_certificate(home)
@@ -111,6 +113,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     coroutines = [
         channel.run(),
         exchange.run(),
+        activity.run(),
         Renewal(channel, on_message=log.info).run(),
         trust.follow(home, centre, on_message=log.info),
         status.write_forever(),
@@ -186,8 +189,12 @@ def _server(app: Any, host: str, port: int, **options: Any) -> _Server:
     return _Server(config)
 
 
-def _handle_notifications(notifications: NotificationSocket, exchange: Exchange, files: Files, status: Status) -> None:
+def _handle_notifications(
+    notifications: NotificationSocket, exchange: Exchange, files: Files, status: Status, activity: ActivityReporter
+) -> None:
     for notification in notifications.receive():
+        if "heartbeat" in notification:
+            activity.note_heartbeat(notification)
         if isinstance(failed := notification.get("failed"), str):
             status.fail(failed, int(notification.get("run", 0)))
         if isinstance(refused := notification.get("refused"), str):

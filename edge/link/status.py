@@ -110,6 +110,8 @@ class Status:
         self._pending: tuple[approvals.Entry, ...] = ()
         self._pending_key: tuple[int, ...] = ()
         self._changed = asyncio.Event()
+        self.has_requests = asyncio.Event()
+        """Set when ``edge.link._activity`` may have something new to report."""
 
     @property
     def facts(self) -> dict[str, Any]:

@@ -148,6 +148,7 @@ class InboxSource:
 
     def beat(self) -> None:
         """Raise ``MessageCancelledError`` if the link has removed the task's message."""
+        self._notifications.heartbeat.send_if_due()
         if not self._inbox.has_message(self._message_id):
             raise MessageCancelledError
 

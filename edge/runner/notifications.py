@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from edge.home import Home
+from edge.runner._heartbeat import Heartbeat
 from edge.spool import datagrams
 from fl.system._file_errors import writing
 
@@ -32,6 +33,8 @@ class Notifications:
     def __init__(self, home: Home) -> None:
         self._home = home
         self._socket = datagrams.NotificationSocket(home.runner_socket)
+        self.heartbeat = Heartbeat(home)
+        """The notifications in the other direction, which both task sources send from ``beat``."""
         self.last_run: int | None = None
         """The run of the last message that the link delivered to the SuperNode."""
         self.delivered_at: float | None = None

@@ -70,6 +70,11 @@ class Oversight:
         """Identifies the admitted tasks that may share a process: built-in code, for one run and one dataset."""
         return repr((self._task.run_id, self._admission)) if self._admission and self._request.is_builtin else ""
 
+    @property
+    def shares_progress(self) -> bool:
+        """Whether the task's fraction done may leave the site."""
+        return self._admission is not None and self._admission.shares_progress
+
     def check_limits(self) -> float | None:
         """Check what can be refused before the app is unpacked, and return the remaining GPU seconds.
 

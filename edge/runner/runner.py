@@ -81,12 +81,14 @@ class TaskExecutor(Protocol):
         reuse_key: str = "",
         state: TaskState | None = None,
         step: RunStep | None = None,
+        on_progress: Callable[[float | None], None] = ...,
     ) -> Outcome:
         """Run the app on one message. An exception from ``beat`` cancels the task and propagates.
 
         A task pod mounts only ``dataset_path``, or all volumes if it is ``None``. Consecutive tasks with the same
         non-empty ``reuse_key`` may run in one process. Changes to ``state`` are on disk when this method returns.
-        Task pods are measured and sized for the run of ``step``.
+        Task pods are measured and sized for the run of ``step``. While the app's code runs, ``on_progress`` is called
+        about once a second, with the fraction that the task reports as done.
         """
 
     def check_requirements(
@@ -133,6 +135,7 @@ class Runner:
         self._sweeper = Sweeper(home)
         self._executor = executor
         self._notifications = Notifications(home)
+        self._heartbeat = self._notifications.heartbeat
         self._inbox = InboxSource(home, self._site, self._notifications)
         self._supernode = SuperNodeSource(home, runtime_api, self._notifications, self._record, self._say)
 
@@ -206,6 +209,7 @@ class Runner:
         self._has_raised = self._is_state_stored = False
         try:
             task = source.begin(task)
+            self._heartbeat.begin(task.message_id)
             self._record.write(ClaimedTask(task))
             if not self._events.is_pending(task):
                 self._events.started(task)
@@ -227,6 +231,7 @@ class Runner:
             summary = f"abandoned: {err.message}"
             source.abandon(task, UNWRITTEN)
             self._events.abandoned(task, err.message)
+        self._heartbeat.begin("")
         took_s = time.monotonic() - began
         self._say(f"run {task.run_id}, {task.kind or 'no message'}: {summary}; {took_s:.2f} s in all")
         self._record.clear()
@@ -278,6 +283,7 @@ class Runner:
                 self._notifications.await_file(task.message_id, digest, model, lambda: source.check_waiting(task))
             except DownloadError as err:
                 return self._answer_error(task, messages.UNAVAILABLE, f"the model could not be downloaded: {err}")
+        self._heartbeat.shares_progress = oversight.shares_progress
         try:
             outcome = self._executor.run(
                 app,
@@ -289,6 +295,7 @@ class Runner:
                 reuse_key=oversight.reuse_key,
                 state=site_state,
                 step=step,
+                on_progress=self._heartbeat.note_progress,
             )
         finally:
             self._count_gpu(self._executor.gpu_s)

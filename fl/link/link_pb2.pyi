@@ -32,6 +32,7 @@ class HelloRequest(_message.Message):
     PROTOCOL_FIELD_NUMBER: _builtins.int
     CLOCK_S_FIELD_NUMBER: _builtins.int
     INSTANCE_FIELD_NUMBER: _builtins.int
+    REPORTS_ACTIVITY_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """of fedfleet at the site"""
     flower: _builtins.str
@@ -42,6 +43,8 @@ class HelloRequest(_message.Message):
     """the site's wall clock, as Unix time"""
     instance: _builtins.str
     """random per link process, to distinguish a restart from a reconnect"""
+    reports_activity: _builtins.bool
+    """whether the site calls Activity"""
     def __init__(
         self,
         *,
@@ -50,10 +53,11 @@ class HelloRequest(_message.Message):
         protocol: _builtins.int = ...,
         clock_s: _builtins.float = ...,
         instance: _builtins.str = ...,
+        reports_activity: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_s", b"clock_s", "flower", b"flower", "instance", b"instance", "protocol", b"protocol", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_s", b"clock_s", "flower", b"flower", "instance", b"instance", "protocol", b"protocol", "reports_activity", b"reports_activity", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -75,6 +79,7 @@ class HelloReply(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     LEDGER_MARKS_FIELD_NUMBER: _builtins.int
     RELEASES_VERSION_FIELD_NUMBER: _builtins.int
+    ACCEPTS_ACTIVITY_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     flower: _builtins.str
     protocol: _builtins.int
@@ -96,6 +101,8 @@ class HelloReply(_message.Message):
     """JSON: the highest counters that the site has reported; see fl.link.marks"""
     releases_version: _builtins.int
     """changes whenever this site's assignments do; 0 without any, and from an older centre"""
+    accepts_activity: _builtins.bool
+    """whether the centre serves Activity"""
     def __init__(
         self,
         *,
@@ -111,10 +118,11 @@ class HelloReply(_message.Message):
         message: _builtins.str = ...,
         ledger_marks: _builtins.str = ...,
         releases_version: _builtins.int = ...,
+        accepts_activity: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_s", b"clock_s", "flower", b"flower", "hold_s", b"hold_s", "ledger_marks", b"ledger_marks", "message", b"message", "protocol", b"protocol", "releases_version", b"releases_version", "renew_after_s", b"renew_after_s", "roster_version", b"roster_version", "site", b"site", "state", b"state", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_activity", b"accepts_activity", "clock_s", b"clock_s", "flower", b"flower", "hold_s", b"hold_s", "ledger_marks", b"ledger_marks", "message", b"message", "protocol", b"protocol", "releases_version", b"releases_version", "renew_after_s", b"renew_after_s", "roster_version", b"roster_version", "site", b"site", "state", b"state", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -738,19 +746,23 @@ class Settlement(_message.Message):
     MESSAGE_ID_FIELD_NUMBER: _builtins.int
     OUTCOME_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    IS_INTERRUPTED_FIELD_NUMBER: _builtins.int
     message_id: _builtins.str
     outcome: Global___Settlement.Outcome.ValueType
     reason: _builtins.str
+    is_interrupted: _builtins.bool
+    """with CANCELLED: the ServerApp is gone, and a resumed run may repeat the request"""
     def __init__(
         self,
         *,
         message_id: _builtins.str = ...,
         outcome: Global___Settlement.Outcome.ValueType = ...,
         reason: _builtins.str = ...,
+        is_interrupted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["message_id", b"message_id", "outcome", b"outcome", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_interrupted", b"is_interrupted", "message_id", b"message_id", "outcome", b"outcome", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -789,6 +801,110 @@ class CentreFrame(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CentreFrame: _TypeAlias = CentreFrame  # noqa: Y015
+
+@_typing.final
+class RequestState(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    TENTHS_FIELD_NUMBER: _builtins.int
+    message_id: _builtins.str
+    state: _builtins.str
+    """queued, starting, working, or silent if the runner does not respond"""
+    tenths: _builtins.int
+    """the fraction done; only without secure aggregation and differential privacy"""
+    def __init__(
+        self,
+        *,
+        message_id: _builtins.str = ...,
+        state: _builtins.str = ...,
+        tenths: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_tenths", b"_tenths", "tenths", b"tenths"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tenths", b"_tenths", "message_id", b"message_id", "state", b"state", "tenths", b"tenths"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__tenths: _TypeAlias = _typing.Literal["tenths"]  # noqa: Y015
+    _WhichOneofArgType__tenths: _TypeAlias = _typing.Literal["_tenths", b"_tenths"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tenths) -> _WhichOneofReturnType__tenths | None: ...
+
+Global___RequestState: _TypeAlias = RequestState  # noqa: Y015
+
+@_typing.final
+class KeptWork(_message.Message):
+    """A run whose ServerApp is gone, and for which the site keeps a task running, or a finished reply."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUN_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    IS_RUNNING_FIELD_NUMBER: _builtins.int
+    run: _builtins.str
+    """its name, from the study"""
+    run_id: _builtins.int
+    """Flower's id of the run that asked for the work"""
+    is_running: _builtins.bool
+    def __init__(
+        self,
+        *,
+        run: _builtins.str = ...,
+        run_id: _builtins.int = ...,
+        is_running: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_running", b"is_running", "run", b"run", "run_id", b"run_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeptWork: _TypeAlias = KeptWork  # noqa: Y015
+
+@_typing.final
+class ActivityReport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___RequestState]: ...
+    @_builtins.property
+    def kept(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeptWork]: ...
+    def __init__(
+        self,
+        *,
+        requests: _abc.Iterable[Global___RequestState] | None = ...,
+        kept: _abc.Iterable[Global___KeptWork] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kept", b"kept", "requests", b"requests"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ActivityReport: _TypeAlias = ActivityReport  # noqa: Y015
+
+@_typing.final
+class ActivityReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UNWANTED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def unwanted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the run_id of the kept work that no resumed run will ask for"""
+
+    def __init__(
+        self,
+        *,
+        unwanted: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["unwanted", b"unwanted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ActivityReply: _TypeAlias = ActivityReply  # noqa: Y015
 
 @_typing.final
 class SiteReport(_message.Message):
@@ -1141,8 +1257,11 @@ class GridFrame(_message.Message):
     CANCELLED_FIELD_NUMBER: _builtins.int
     IS_SYNCED_FIELD_NUMBER: _builtins.int
     MAIL_FIELD_NUMBER: _builtins.int
+    IS_CLOSING_FIELD_NUMBER: _builtins.int
     is_synced: _builtins.bool
     """after connecting: all unanswered messages have been submitted again"""
+    is_closing: _builtins.bool
+    """the ServerApp is exiting, which is the only reason for the cancellations that follow"""
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___Envelope]:
         """to deliver; their files are in the run's directory. Repeating one has no effect"""
@@ -1167,10 +1286,11 @@ class GridFrame(_message.Message):
         cancelled: _abc.Iterable[_builtins.str] | None = ...,
         is_synced: _builtins.bool = ...,
         mail: _abc.Iterable[_builtins.int] | None = ...,
+        is_closing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "is_synced", b"is_synced", "mail", b"mail", "messages", b"messages", "received", b"received"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "is_closing", b"is_closing", "is_synced", b"is_synced", "mail", b"mail", "messages", b"messages", "received", b"received"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

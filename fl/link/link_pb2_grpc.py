@@ -95,6 +95,11 @@ class LinkStub:
                 request_serializer=fl_dot_link_dot_link__pb2.SiteFrame.SerializeToString,
                 response_deserializer=fl_dot_link_dot_link__pb2.CentreFrame.FromString,
                 _registered_method=True)
+        self.Activity = channel.unary_unary(
+                '/fedfleet.link.v1.Link/Activity',
+                request_serializer=fl_dot_link_dot_link__pb2.ActivityReport.SerializeToString,
+                response_deserializer=fl_dot_link_dot_link__pb2.ActivityReply.FromString,
+                _registered_method=True)
 
 
 class LinkServicer:
@@ -192,6 +197,14 @@ class LinkServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Activity(self, request, context):
+        """The states of the requests that the site has had for over a second, on either route. Sent after each change and
+        every 10 s, if the centre's HelloReply has accepts_activity.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_LinkServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -254,6 +267,11 @@ def add_LinkServicer_to_server(servicer, server):
                     servicer.Exchange,
                     request_deserializer=fl_dot_link_dot_link__pb2.SiteFrame.FromString,
                     response_serializer=fl_dot_link_dot_link__pb2.CentreFrame.SerializeToString,
+            ),
+            'Activity': grpc.unary_unary_rpc_method_handler(
+                    servicer.Activity,
+                    request_deserializer=fl_dot_link_dot_link__pb2.ActivityReport.FromString,
+                    response_serializer=fl_dot_link_dot_link__pb2.ActivityReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -581,6 +599,33 @@ class Link:
             '/fedfleet.link.v1.Link/Exchange',
             fl_dot_link_dot_link__pb2.SiteFrame.SerializeToString,
             fl_dot_link_dot_link__pb2.CentreFrame.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Activity(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/fedfleet.link.v1.Link/Activity',
+            fl_dot_link_dot_link__pb2.ActivityReport.SerializeToString,
+            fl_dot_link_dot_link__pb2.ActivityReply.FromString,
             options,
             channel_credentials,
             insecure,

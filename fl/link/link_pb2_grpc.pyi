@@ -71,6 +71,10 @@ class LinkStub:
     SuperNode. A link keeps one open, and a newer one replaces it. The first frame has `open`. The gateway's first
     frame, which may be empty, confirms the node's authentication.
     """
+    Activity: _grpc.UnaryUnaryMultiCallable[_link_pb2.ActivityReport, _link_pb2.ActivityReply]
+    """The states of the requests that the site has had for over a second, on either route. Sent after each change and
+    every 10 s, if the centre's HelloReply has accepts_activity.
+    """
 
 @_typing.type_check_only
 class LinkAsyncStub(LinkStub):
@@ -110,6 +114,10 @@ class LinkAsyncStub(LinkStub):
     """From protocol 3, the direct route: messages and replies use this stream instead of through SuperLink and the
     SuperNode. A link keeps one open, and a newer one replaces it. The first frame has `open`. The gateway's first
     frame, which may be empty, confirms the node's authentication.
+    """
+    Activity: _aio.UnaryUnaryMultiCallable[_link_pb2.ActivityReport, _link_pb2.ActivityReply]  # type: ignore[assignment]
+    """The states of the requests that the site has had for over a second, on either route. Sent after each change and
+    every 10 s, if the centre's HelloReply has accepts_activity.
     """
 
 class LinkServicer(metaclass=_abc_1.ABCMeta):
@@ -219,6 +227,16 @@ class LinkServicer(metaclass=_abc_1.ABCMeta):
         """From protocol 3, the direct route: messages and replies use this stream instead of through SuperLink and the
         SuperNode. A link keeps one open, and a newer one replaces it. The first frame has `open`. The gateway's first
         frame, which may be empty, confirms the node's authentication.
+        """
+
+    @_abc_1.abstractmethod
+    def Activity(
+        self,
+        request: _link_pb2.ActivityReport,
+        context: _ServicerContext,
+    ) -> _typing.Union[_link_pb2.ActivityReply, _abc.Awaitable[_link_pb2.ActivityReply]]:
+        """The states of the requests that the site has had for over a second, on either route. Sent after each change and
+        every 10 s, if the centre's HelloReply has accepts_activity.
         """
 
 def add_LinkServicer_to_server(servicer: LinkServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

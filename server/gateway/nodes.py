@@ -73,6 +73,8 @@ class Node:
     """Instance ID of the site's link."""
     protocol: int = 0
     """The link's protocol version; 0 until it has called ``Hello`` on this gateway process."""
+    reports_activity: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether the link reports the states of its requests."""
     deliveries: dict[str, Delivery] = dataclasses.field(default_factory=dict)
     landed: tuple[str, frozenset[str]] = ("", frozenset())
     """Session and object IDs of the last complete reply, so that a retried upload can be acknowledged."""
@@ -274,9 +276,11 @@ class Nodes:
         node = self._nodes.get(admitted.site)
         if node is None or node.node_id != admitted.node_id or node.public_key != admitted.node_public_key:
             protocol = 0 if node is None else node.protocol  # the link's connection has not changed
+            reports_activity = node is not None and node.reports_activity
             if node is not None:
                 self.forget(node)
             node = Node(admitted.site, admitted.node_id, admitted.node_public_key, protocol=protocol)
+            node.reports_activity = reports_activity
             for delivery in self._earlier.pop(admitted.node_id, []):
                 node.deliveries[delivery.message_id] = delivery
             node.recovery_ends_at = self._recovery_ends_at

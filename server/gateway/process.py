@@ -22,6 +22,7 @@ from fl.link.chunks import PieceInterceptor
 from fl.protocol.study import Study
 from fl.system import memory
 from fl.system.logs import log_records
+from server.gateway._request_states import RequestStates
 from server.gateway.admission import Admission
 from server.gateway.counters import Counters
 from server.gateway.health import serve_health
@@ -130,7 +131,9 @@ class Gateway:
                 raise BusyError(f"cannot listen on {address}", hint="set gateway.listen to another address") from err
         async with asyncio.TaskGroup() as tasks:
             loops = [self._calls.polls.run(), self._calls.leases.run(), self._count(), self._sweep(), self._recheck()]
-            loops += [self._calls.router.run(), Presence(self.nodes, self._admission).run(), service.duplicates.run()]
+            states = RequestStates(self.nodes, self._calls.router, self._home)
+            loops.append(self._calls.router.run(on_tick=states.publish))
+            loops += [Presence(self.nodes, self._admission).run(), service.duplicates.run()]
             loops.append(keepalive.close_silent_connections(local_ports=self.ports))
             if self._config.health:
                 loops.append(serve_health(self._config.health, self.status))

@@ -21,7 +21,7 @@ from fl.link import link_pb2 as link
 from fl.link.chunks import Piece
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.files import FORBIDDEN, UNAVAILABLE
-from server.gateway import files, store_access
+from server.gateway import _request_states, files, store_access
 from server.gateway._duplicates import Duplicates, Refusal
 from server.gateway.admission import INTERNAL_ERROR, Admission, Context, abort, certificate
 from server.gateway.counters import Counters
@@ -74,6 +74,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
 
         async with self._admission.admit(context, check=check) as (admitted, node):
             node.instance = request.instance[:64]
+            node.reports_activity = request.reports_activity
             protocol = min(self._protocol, request.protocol or 1)
             if protocol != node.protocol:
                 node.protocol = protocol
@@ -98,6 +99,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 message=message,
                 ledger_marks=await store_access.read(self._admission.registry.load_marks, admitted.number),
                 releases_version=await self._releases.version(admitted),
+                accepts_activity=True,
             )
 
     async def Call(self, request: link.FleetCall, context: Context) -> link.FleetAnswer:
@@ -196,6 +198,12 @@ class LinkService(link_pb2_grpc.LinkServicer):
         """Carry the messages and replies of the direct route."""
         async with self._admission.admit(context, renews_lease=False) as (_, node):
             await self._exchange.serve(node, context)
+
+    async def Activity(self, request: link.ActivityReport, context: Context) -> link.ActivityReply:
+        """Record the states of a site's requests."""
+        async with self._admission.admit(context, renews_lease=False) as (_, node):
+            _request_states.note_report(node, request)
+            return link.ActivityReply()
 
     async def Report(self, request: link.SiteReport, context: Context) -> link.ReportReply:
         """Store a site's status report."""

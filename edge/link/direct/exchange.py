@@ -51,6 +51,7 @@ class Exchange:
 
     def __init__(self, centre: CentreClient, files: Files, status: Status) -> None:
         self._centre, self._channel, self._home = centre, centre.channel, status.home
+        self._has_requests = status.has_requests
         inbox = Inbox(status.home)
         self.replies = DirectOutbox(inbox, centre, files, status.outbox, on_change=status.change)
         self.intake = Intake(inbox, centre, files, self.replies, status)
@@ -72,6 +73,7 @@ class Exchange:
                     if not is_loaded:
                         self.intake.load()  # before the replies, because the runner may answer a message at any moment
                         await self.replies.load()
+                        self._has_requests.set()
                         is_loaded = True
                     await self._use_connection()
                 except LostError as err:

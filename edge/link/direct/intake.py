@@ -49,6 +49,7 @@ class _FailedError(FLError):
 class _Message:
     pending: fleet.PendingMessage
     task: asyncio.Task[None]
+    is_in_inbox: bool = False
 
 
 class Intake:
@@ -71,6 +72,10 @@ class Intake:
     def message_ids(self) -> set[str]:
         """Return the ids of the messages that are being prepared, are waiting or are running."""
         return set(self._messages)
+
+    def unanswered(self) -> dict[str, bool]:
+        """Return for each of those messages whether the runner can take it."""
+        return {message_id: message.is_in_inbox for message_id, message in self._messages.items()}
 
     def load(self) -> None:
         """Resume the downloads and the supervision of the messages that an earlier link process accepted."""
@@ -130,6 +135,7 @@ class Intake:
         self._status.set_direct_run(pending.run_id, is_busy=True)
         task = asyncio.create_task(self._handle(pending, envelope, is_in_inbox=is_in_inbox))
         self._messages[pending.message_id] = _Message(pending, task)
+        self._status.has_requests.set()
 
     def _forget(self, message_id: str) -> None:
         if (message := self._messages.pop(message_id, None)) is not None:
@@ -148,6 +154,7 @@ class Intake:
             elif reason := await self._admit(pending, envelope):
                 self._answer_with_error(pending, messages.REFUSED, reason)
                 return
+            self._messages[pending.message_id].is_in_inbox = True
             await self._supervise(pending)
         except (_FailedError, InvalidStudyError, DamagedError) as err:
             self._fail(pending, err.message)

@@ -137,6 +137,12 @@ class Endpoint:
             log.warning("%s: %s", method, err.message)
             return Response(503, _error_body(err.message))
 
+    def unanswered(self) -> dict[str, bool]:
+        """Return the id of the SuperNode's unanswered message, if any, and whether the runner can take it."""
+        if self._message is None or not self._status.run_id:
+            return {}
+        return {self._message.message_id: all(fetch.done() for fetch in self._fetches.values())}
+
     def notify_reply_ready(self, message_id: str) -> None:
         """Do nothing. Deprecated: confirmations are no longer held until the reply is ready."""
 
@@ -215,6 +221,7 @@ class Endpoint:
     def _deliver(self, pending: fleet.PendingMessage) -> None:
         self._stand_in.note_message()
         self._message, self._status.run_id = pending, pending.run_id
+        self._status.has_requests.set()
         datagrams.send(self._runner, {"mail": pending.message_id, "run": pending.run_id})
         if digest := attachment_digest(pending.head):
             self._files.prefetch(pending.message_id, digest)  # download while the SuperNode and the runner prepare

@@ -143,6 +143,7 @@ class SuperNodeSource:
 
     def beat(self) -> None:
         """Send a heartbeat for the task if one is due."""
+        self._notifications.heartbeat.send_if_due()
         if time.monotonic() > self._beat_at:
             self._api.heartbeat()
             self._beat_at = time.monotonic() + HEARTBEAT_S

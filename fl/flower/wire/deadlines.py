@@ -12,7 +12,7 @@ import re
 from flwr.app import DEFAULT_TTL
 from flwr.proto.message_pb2 import Message as MessageProto
 
-_DEADLINE = re.compile(r" within (\d{1,18})\b")
+_DEADLINE = re.compile(r" within (\d{1,18})\b( flexible\b)?")
 
 
 def ttl_for(deadline_s: float) -> float:
@@ -25,8 +25,15 @@ def with_deadline(group: str, deadline_s: float) -> str:
     return f"{group} within {math.ceil(deadline_s)}"
 
 
-def due_s(head: bytes) -> float:
-    """Return the Unix time, on the centre's clock, at which a message's deadline or its TTL ends."""
+def due_s(head: bytes, *, received_s: float = 0.0) -> float:
+    """Return the Unix time, on the centre's clock, at which a message's deadline or its TTL ends.
+
+    A flexible deadline does not count time in a queue, so it runs from ``received_s``, which is on the same clock.
+    """
     metadata = MessageProto.FromString(head).metadata
     found = _DEADLINE.search(metadata.group_id)
-    return float(metadata.created_at + min(metadata.ttl, int(found[1]) if found else math.inf))
+    expires_s = float(metadata.created_at + metadata.ttl)
+    if found is None:
+        return expires_s
+    begins_s = max(metadata.created_at, received_s) if found[2] else metadata.created_at
+    return min(expires_s, float(begins_s + int(found[1])))

@@ -13,6 +13,9 @@ from typing import ClassVar
 
 from fl.flower.wire.metadata import Head
 from fl.link import link_pb2 as link
+from fl.protocol._activity import State
+from server.gateway._progress import Progress
+from server.gateway.direct._turns import Turns
 
 MAX_ENDED_RUNS = 256
 MAX_LANDED = 10_000
@@ -38,6 +41,17 @@ class DirectMessage:
     outcome_bytes: int = 0
     uploads: list[str] = dataclasses.field(default_factory=list)
     """Digests of the files that the site has uploaded or is uploading for its reply, oldest first."""
+    progress: Progress = dataclasses.field(default_factory=Progress, kw_only=True)
+
+    @property
+    def message_type(self) -> str:
+        """Flower's type of the message."""
+        return self.head.message_type
+
+    @property
+    def stage(self) -> str:
+        """The stage of secure aggregation of an unanswered message, or empty."""
+        return self.envelope.stage
 
     @property
     def message_id(self) -> str:
@@ -89,6 +103,7 @@ class Mailbox:
     """The largest file that the site accepts inside an envelope."""
     last_attachment: str = ""
     """The previous attachment on this stream. The link caches it, so it is not sent inline again."""
+    turns: Turns = dataclasses.field(default_factory=Turns, kw_only=True)
 
     def wake(self) -> None:
         """Make the stream, if there is one, look for something to send."""
@@ -117,6 +132,21 @@ class Run:
     """Messages on the SuperLink route whose replies have become complete since the last frame."""
     lost: deque[link.Undeliverable] = dataclasses.field(default_factory=lambda: deque(maxlen=MAX_LANDED))
     """Messages on the SuperLink route whose announced replies will never be complete, since the last frame."""
+    states: dict[str, State] = dataclasses.field(default_factory=dict, kw_only=True)
+    """The current states of its messages; see ``server.gateway._request_states``."""
+    sent_states: dict[str, State] = dataclasses.field(default_factory=dict, kw_only=True)
+    """``states`` as of the last frame."""
+
+    def take_changed_states(self) -> dict[str, State]:
+        """Return the states that the ServerApp does not have yet."""
+        if self.states is self.sent_states:
+            return {}
+        changed = {key: state for key, state in self.states.items() if self.sent_states.get(key) is not state}
+        for key in self.sent_states.keys() - self.states.keys():
+            if key.startswith("node:") or (key in self.messages and self.messages[key].outcome is None):
+                changed[key] = State.SILENT
+        self.sent_states = self.states
+        return changed
 
     def wake(self) -> None:
         """Make the connection, if there is one, look for something to send."""

@@ -6,7 +6,7 @@ awaits, so each one is atomic on the event loop. A message passes through these 
 ========= =========================================== =========================================================
 state     entered when                                while in this state
 ========= =========================================== =========================================================
-queued    the ServerApp submitted it                  it waits for the node's stream and for earlier messages
+queued    the ServerApp submitted it                  it waits for the node's stream and for its run's turn
 in flight it was sent, or the site lists it as held   a new stream that does not list it queues it again
 answered  a valid reply arrived, or delivery failed   the outcome is written to each connection that submits it
 removed   the ServerApp acknowledged or cancelled it  the site is sent a settlement, and deletes its reply
@@ -22,13 +22,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 
 from fl.errors import RefusedError, StorageError
 from fl.flower.wire import messages, metadata
 from fl.link import link_pb2 as link
 from fl.link.envelope import DIRECT_PROTOCOL, INLINE_FILE_BYTES
 from fl.link.files import DIGEST
+from fl.protocol._activity import State
 from server.gateway.counters import Counters
 from server.gateway.direct import replies
 from server.gateway.direct.mailboxes import Connection, DirectMessage, Mailbox, Run
@@ -82,6 +83,18 @@ class Router:
         """Return whether a run's ServerApp is connected, or is expected to reconnect."""
         return run_id in self._runs
 
+    def run_ids(self) -> Collection[int]:
+        """Return the runs for which ``has_run`` holds."""
+        return self._runs.keys()
+
+    def set_states(self, by_run: Mapping[int, dict[str, State]]) -> None:
+        """Replace the states of all runs' messages, and have the changes sent to the ServerApps."""
+        for run in self._runs.values():
+            states = by_run.get(run.run_id, {})
+            if states != run.states:
+                run.states = states
+                run.wake()
+
     def statistics(self) -> dict[str, int]:
         """Return the direct route's fields of the readiness endpoint."""
         return {
@@ -125,6 +138,7 @@ class Router:
             run.connection.closed.set()
         run.connection, run.unconfirmed = Connection(), set(run.messages)
         run.unsent.clear()
+        run.sent_states = {}
         run.wake()
         return run, run.connection
 
@@ -157,9 +171,11 @@ class Router:
 
     def for_serverapp(self, run: Run) -> link.GatewayFrame | None:
         """Return the next frame for a ServerApp, if there is anything to send."""
-        if not run.unsent and not run.nodes_changed and not run.landed and not run.lost:
+        states = run.take_changed_states()
+        if not (run.unsent or run.nodes_changed or run.landed or run.lost or states):
             return None
         frame, size_bytes, batch = link.GatewayFrame(nodes_changed=run.nodes_changed, landed=run.landed), 0, []
+        frame.states.update(states)
         run.nodes_changed = False
         run.landed.clear()
         frame.undeliverable.extend(run.lost)
@@ -262,7 +278,8 @@ class Router:
             frame.message.CopyFrom(message.envelope)
             if not message.deliveries:  # after a lost stream, files are downloaded, which can be resumed
                 self._add_inline_files(mailbox, message, frame.message)
-            message.deliveries += 1
+            else:
+                message.deliveries += 1
             self._mark_in_flight(mailbox, message)
         self._counters.add(node.site, message.run_id if message else 0, down=frame.ByteSize())
         return frame
@@ -293,7 +310,10 @@ class Router:
     def _next_message(self, mailbox: Mailbox) -> DirectMessage | None:
         while True:
             ready = (m for m in mailbox.queue.values() if self._runs[m.run_id].outcome_bytes <= MAX_OUTCOME_BYTES)
-            if (message := next(ready, None)) is None:
+            now = time.monotonic()
+            if (message := mailbox.turns.choose(ready, now)) is None:
+                if mailbox.turns.held_until_s > now:
+                    asyncio.get_running_loop().call_later(mailbox.turns.held_until_s - now, mailbox.wake)
                 return None
             self._check_message(mailbox, message)
             if message.message_id in mailbox.queue:
@@ -309,7 +329,10 @@ class Router:
         mailbox.last_attachment = message.head.attachment or mailbox.last_attachment
 
     def _mark_in_flight(self, mailbox: Mailbox, message: DirectMessage) -> None:
-        message.deliveries = message.deliveries or 1
+        if not message.deliveries:
+            message.deliveries = 1
+            message.progress.reported_at = time.monotonic()
+            mailbox.turns.start(message, time.monotonic())
         mailbox.in_flight.add(message.message_id)
         self._runs[message.run_id].mailboxes.add(mailbox)
         if digest := message.envelope.prefetch.digest:
@@ -327,6 +350,7 @@ class Router:
             self._refuse(node, message.message_id, err.message)
         else:
             self._replies += 1
+            node.mailbox.turns.finish(message, time.monotonic())
             node.mailbox.answered[message.message_id] = message
             self._set_outcome(message, accepted)
 
@@ -405,11 +429,12 @@ class Router:
 
     # ---- timeouts and changes of nodes ----
 
-    async def run(self) -> None:
-        """Apply the timeouts until cancelled."""
+    async def run(self, *, on_tick: Callable[[], None] = lambda: None) -> None:
+        """Apply the timeouts, and then call ``on_tick``, until cancelled."""
         while True:
             await asyncio.sleep(TICK_S)
             self.check()
+            on_tick()
 
     def check(self) -> None:
         """End the runs whose ServerApps are gone, and the messages that have expired or cannot be delivered."""
@@ -437,6 +462,7 @@ class Router:
             self._remove(message, CANCELLED)
         for mailbox in run.mailboxes:
             mailbox.prefetches.pop(run.run_id, None)
+            mailbox.turns.forget(run.run_id)
             mailbox.ended_runs.append(run.run_id)
             mailbox.wake()
         del self._runs[run.run_id]

@@ -17,6 +17,7 @@ from typing import ClassVar
 
 from fl.errors import StorageError
 from fl.flower.wire import fleet
+from server.gateway._progress import Progress
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS deliveries (
@@ -62,6 +63,7 @@ class Delivery:
     """Ids of the objects that the node may pull."""
     uploads: list[str] = dataclasses.field(default_factory=list)
     """Digests of the files that the site has uploaded or is uploading to this gateway process."""
+    progress: Progress = dataclasses.field(default_factory=Progress, kw_only=True, compare=False)
 
     @property
     def is_confirmed(self) -> bool:

@@ -46,7 +46,10 @@ FIELDS = {
     messages.Refusal: "error reason | site signature hint",
 }
 LINK_FIELDS = {
-    "HelloRequest": "| version flower protocol clock_s instance",
+    "HelloRequest": "| version flower protocol clock_s instance reports_activity",
+    "ActivityReport": "| requests kept",
+    "RequestState": "| message_id state tenths",  # like a reply's arrival, they show how long the work takes
+    "KeptWork": "| run run_id is_running",
     "FleetCall": "body | method signature headers hold_s",
     "Signature": "| public_key timestamp signature",
     "PushPiece": "data head |",
@@ -61,7 +64,7 @@ LINK_FIELDS = {
     "FileRef": "digest size_bytes |",
     "SiteFrame": "reply | open inline_bytes ledger_marks",
     "OpenExchange": "| signature held headers",
-    "Envelope": "head objects object_file files | prefetch",
+    "Envelope": "head objects object_file files | prefetch stage",
     "JoinRequest": "| token_id version transport_csr node_public_key identity_public_key identity_proof report clock_s"
     " node_proof",
 }

@@ -73,6 +73,7 @@ class ScriptedServerApp(contextlib.ExitStack):
     def __init__(self, home, run_id):
         super().__init__()
         self.run_id, self.directory, self._outcomes = run_id, home / "files" / str(run_id), []
+        self.states = {}
         self.socket = self.enter_context(socket.socket(socket.AF_UNIX))
         self.socket.settimeout(WAIT_S)
         with socket_name(home / "gateway.sock") as name:
@@ -90,7 +91,7 @@ class ScriptedServerApp(contextlib.ExitStack):
         (self.directory / digest_of(content)).write_bytes(content)
         return link.FileRef(digest=digest_of(content), size_bytes=len(content))
 
-    def submit(self, site, *, model=None, ttl=600.0, **fields):
+    def submit(self, site, *, model=None, ttl=600.0, message_type="train", **fields):
         """Send a new message to a site, and return its envelope."""
         metadata = message_pb2.Metadata(
             run_id=self.run_id,
@@ -100,16 +101,31 @@ class ScriptedServerApp(contextlib.ExitStack):
             group_id=with_file("1", self.publish(model).digest if model else ""),
             created_at=time.time(),
             ttl=ttl,
-            message_type="train",
+            message_type=message_type,
         )
         message = link.Envelope(head=message_pb2.Message(metadata=metadata).SerializeToString(), **fields)
         self.send(messages=[message])
         return message
 
     def frame(self):
-        """Return the next frame; ``None`` if the gateway has closed the connection."""
-        length = self._reader.read(4)
-        return link.GatewayFrame.FromString(self._reader.read(struct.unpack(">I", length)[0])) if length else None
+        """Return the next frame that has more than states; ``None`` if the gateway has closed the connection."""
+        while (frame := self._read_frame()) == link.GatewayFrame():
+            pass
+        return frame
+
+    def _read_frame(self):
+        if not (length := self._reader.read(4)):
+            return None
+        frame = link.GatewayFrame.FromString(self._reader.read(struct.unpack(">I", length)[0]))
+        self.states.update(frame.states)
+        frame.ClearField("states")
+        return frame
+
+    def await_state(self, message, state):
+        """Wait until a message, or a key of ``GatewayFrame.states``, has a state."""
+        while self.states.get(message if isinstance(message, str) else id_of(message)) != state:
+            frame = self._read_frame()
+            self._outcomes += [*frame.replies, *frame.undeliverable]
 
     def outcome(self):
         """Return the next reply or failure."""
@@ -142,12 +158,12 @@ def reply_to(message, content=b"a reply", *, update=None, head=None, **fields):
 class ScriptedLink(contextlib.ExitStack):
     """A link's connection. It says Hello and, with protocol 3, opens the stream."""
 
-    def __init__(self, address, site, *, protocol=3, opens=True, **options):
+    def __init__(self, address, site, *, protocol=3, opens=True, reports_activity=False, **options):
         super().__init__()
         self.site, self.node_id = site, site.node_id
         connection = self.enter_context(channel(address, site.authorities_file, site.key_file, site.chain_file))
         self.stub = link_pb2_grpc.LinkStub(connection)
-        hello = link.HelloRequest(protocol=protocol, clock_s=time.time())
+        hello = link.HelloRequest(protocol=protocol, clock_s=time.time(), reports_activity=reports_activity)
         self.protocol = self.stub.Hello(hello, timeout=WAIT_S).protocol
         if opens and self.protocol >= 3:
             self.open(**options)
@@ -178,6 +194,11 @@ class ScriptedLink(contextlib.ExitStack):
 
     def send(self, reply=None, **fields):
         self._outgoing.put(link.SiteFrame(reply=reply, **fields))
+
+    def report(self, message, state, *, kept=(), **fields):
+        """Report a message's state, and return the centre's answer."""
+        request = link.RequestState(message_id=id_of(message), state=state, **fields)
+        return self.stub.Activity(link.ActivityReport(requests=[request], kept=kept), timeout=WAIT_S)
 
     def download(self, message, digest, **fields):
         """Return the status and the content."""

@@ -1,0 +1,143 @@
+"""Reports the state of the site's unanswered requests to the centre, on both routes.
+
+The link vouches for a request while it transfers the request's app or reply, and while the runner is starting. At all
+other times the state comes from the runner's heartbeat, and without one the request is silent.
+
+A request is reported once it is ``FIRST_AFTER_S`` old, then after each change of its state and every ``INTERVAL_S``.
+The fraction done advances only at that interval, so that a task cannot choose when something is sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import math
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from edge.connection.channel import LostError
+from edge.link.direct.exchange import Exchange
+from edge.link.status import Status
+from edge.link.superlink.endpoint import Endpoint
+from edge.spool import datagrams
+from fl.errors import RefusedError
+from fl.link import link_pb2 as link
+from fl.protocol._activity import State
+
+log = logging.getLogger(__name__)
+
+TICK_S = 0.5
+FIRST_AFTER_S = 1.0
+INTERVAL_S = 10.0
+RUNNER_SILENT_S = 25.0
+"""The time without a heartbeat after which the runner counts as frozen."""
+RUNNER_START_S = 60.0
+"""How long a request is starting while no runner process exists, as after standby."""
+
+
+@dataclasses.dataclass(slots=True)
+class _Request:
+    """Times are monotonic."""
+
+    seen_at: float
+    vouched_at: float
+    """When the link last had its own reason to call the request starting."""
+
+
+class ActivityReporter:
+    """Collects and sends the states.
+
+    Args:
+        status: The link's status, with the connection and the SuperLink route's outbox.
+        exchange: The direct route.
+        endpoint: The SuperLink route.
+    """
+
+    def __init__(self, status: Status, exchange: Exchange, endpoint: Endpoint) -> None:
+        self._status = status
+        self._channel = status.centre.channel
+        self._exchange = exchange
+        self._endpoint = endpoint
+        self._requests: dict[str, _Request] = {}
+        self._running = link.RequestState()
+        """The runner's task, according to its last heartbeat."""
+        self._heartbeat_at = -math.inf
+        self._sampled = link.RequestState()
+        """``_running`` at the start of the current interval."""
+        self._sampled_at = -math.inf
+        self._sent: object = None
+
+    def note_heartbeat(self, notification: Mapping[str, Any]) -> None:
+        """Record a notification of ``edge.runner._heartbeat``."""
+        self._running = link.RequestState(
+            message_id=str(notification["heartbeat"]),
+            state=State.WORKING if notification.get("is_working") else State.STARTING,
+        )
+        if notification.get("tenths") in range(11):
+            self._running.tenths = int(notification["tenths"])
+        self._heartbeat_at = time.monotonic()
+        self._status.has_requests.set()
+
+    async def run(self) -> None:
+        """Report until cancelled. An idle site does nothing."""
+        while True:
+            await asyncio.sleep(TICK_S)
+            self._status.has_requests.clear()
+            try:
+                with contextlib.suppress(LostError, RefusedError):
+                    await self._report()
+            except Exception:  # if this task died, the centre would cut off every long request
+                log.exception("reporting the state of the requests failed")
+            if not self._requests:
+                await self._status.has_requests.wait()
+
+    async def _report(self) -> None:
+        now = time.monotonic()
+        states = self._states(now)
+        connection = self._channel.connection
+        if not states or connection is None or not connection.hello.accepts_activity:
+            return
+        if now >= self._sampled_at + INTERVAL_S:
+            self._sampled = self._running
+            self._sampled_at = now
+        news = connection.since_s, self._sampled_at, states
+        if news == self._sent:
+            return
+        report = link.ActivityReport()
+        for message_id, state in states.items():
+            request = report.requests.add(message_id=message_id, state=state)
+            if message_id == self._sampled.message_id and self._sampled.HasField("tenths"):
+                request.tenths = self._sampled.tenths
+        async with self._channel.calling(TICK_S) as stub:
+            await stub.Activity(report, timeout=INTERVAL_S)
+        self._sent = news
+
+    def _states(self, now: float) -> dict[str, State]:
+        """Return the states of the requests that are old enough to be reported."""
+        is_prepared = self._exchange.intake.unanswered() | self._endpoint.unanswered()
+        if now - self._heartbeat_at < FIRST_AFTER_S:  # a restarted link does not know the SuperNode's message
+            is_prepared.setdefault(self._running.message_id, True)
+        answered = {*self._exchange.replies.message_ids(), *self._status.outbox.answered_message_ids()}
+        self._requests = {
+            message_id: self._requests.get(message_id) or _Request(now, now) for message_id in (*is_prepared, *answered)
+        }
+        return {
+            message_id: State.WORKING if message_id in answered else self._state(message_id, is_prepared[message_id])
+            for message_id, request in self._requests.items()
+            if now - request.seen_at >= FIRST_AFTER_S
+        }
+
+    def _state(self, message_id: str, is_prepared: bool) -> State:
+        request = self._requests[message_id]
+        now = time.monotonic()
+        if self._heartbeat_at > max(request.seen_at - TICK_S, now - RUNNER_SILENT_S):
+            if self._running.message_id == message_id:
+                return State(self._running.state)
+            return State.QUEUED if self._running.message_id in self._requests else State.STARTING
+        may_be_waking = now - request.seen_at < RUNNER_START_S
+        if not is_prepared or (may_be_waking and not datagrams.has_receiver(self._status.home.runner_socket)):
+            request.vouched_at = now
+        return State.STARTING if now - request.vouched_at < RUNNER_SILENT_S else State.SILENT

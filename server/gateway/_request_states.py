@@ -1,0 +1,160 @@
+"""Derives the state of every unanswered message, for the ServerApps' deadlines and for the status.
+
+A message that a site has takes the state that the site reports. A message in the gateway's queue waits for one that the
+site has, and is silent if that one is. A queued request's deadline does not run, so a site's own "queued" counts only
+while the gateway knows of other work there.
+
+On the SuperLink route the queue is in SuperLink. ServerApps get the state of whatever waits there under the key
+``node:<node id>``, and the status does not list those messages.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import defaultdict
+from collections.abc import Mapping
+from pathlib import Path
+
+from fl.flower.wire import messages
+from fl.link import link_pb2 as link
+from fl.protocol._activity import State
+from server import _activity
+from server.gateway.direct.mailboxes import DirectMessage
+from server.gateway.direct.router import Router
+from server.gateway.files import Unanswered
+from server.gateway.nodes import Node, Nodes
+
+MAX_REPORTED = 64
+"""The number of requests that are read from one report."""
+LISTED_AFTER_S = 1.0
+"""The status lists a request from this age, so that fast rounds cause no writes."""
+WRITE_EVERY_S = 1.0
+ACTIVE = (State.STARTING, State.WORKING, State.DELIVERED)
+
+
+def note_report(node: Node, report: link.ActivityReport) -> None:
+    """Apply a site's report to the messages that it was sent."""
+    for request in report.requests[:MAX_REPORTED]:
+        if request.message_id in node.mailbox.in_flight:
+            node.mailbox.queue[request.message_id].progress.note_report(request)
+        elif delivery := node.deliveries.get(request.message_id):
+            delivery.progress.note_report(request)
+
+
+class RequestStates:
+    """Publishes the states.
+
+    Args:
+        nodes: The nodes, with their messages.
+        router: Sends the states to the ServerApps.
+        root: The centre's state directory.
+    """
+
+    def __init__(self, nodes: Nodes, router: Router, root: Path) -> None:
+        self._nodes = nodes
+        self._router = router
+        self._root = root
+        self._written: list[object] = []
+        self._written_at = -math.inf
+
+    def publish(self) -> None:
+        """Derive all states, and pass on what has changed."""
+        by_run: dict[int, dict[str, State]] = defaultdict(dict)
+        run_ids = self._router.run_ids()
+        listed: list[tuple[str, Unanswered]] = []
+        listed_before_s = time.time() - LISTED_AFTER_S
+        for node in self._nodes if run_ids else ():
+            if not node.mailbox.queue and not node.deliveries:
+                continue
+            # A SuperNode has one message at a time, so an earlier delivery is one that it has dropped.
+            deliveries = list(node.deliveries.values())[-1:]
+            held: list[Unanswered] = [*(node.mailbox.queue[key] for key in node.mailbox.in_flight), *deliveries]
+            busy_with = _derive(node, held)
+            unanswered: list[Unanswered] = [*node.mailbox.queue.values(), *deliveries]
+            for message in unanswered:
+                by_run[message.run_id][message.message_id] = message.progress.state or State.SILENT
+                if message.run_id in run_ids and message.progress.submitted_s <= listed_before_s:
+                    listed.append((node.site, message))
+            for run_id in run_ids if deliveries else ():
+                by_run[run_id][f"node:{node.node_id}"] = _waiting_state(run_id, busy_with)
+        self._router.set_states(by_run)
+        self._write(listed)
+
+    def _write(self, listed: list[tuple[str, Unanswered]]) -> None:
+        age_s = time.monotonic() - self._written_at
+        if age_s < WRITE_EVERY_S:
+            return
+        summary: list[object] = [
+            (message.message_id, message.progress.state, message.progress.fraction, message.progress.busy_with)
+            for _, message in listed
+        ]
+        if summary != self._written or (listed and age_s >= _activity.REFRESH_S - WRITE_EVERY_S):
+            _activity.save(self._root, [_describe(site, message) for site, message in listed], time.time())
+            self._written = summary
+            self._written_at = time.monotonic()
+
+
+def _derive(node: Node, held: list[Unanswered]) -> int | None:
+    """Set the states of a node's messages, given those that the site has. Return the run that has the site."""
+    mailbox = node.mailbox
+    claims = {message.message_id: _claimed_state(node, message) for message in held}
+    busy_with = _occupying_run(node, held, claims)
+    for message in held:
+        state = claims[message.message_id]
+        if state is State.QUEUED and busy_with is None:
+            state = State.STARTING
+            busy_with = message.run_id
+        elif state is State.QUEUED:
+            state = _waiting_state(message.run_id, busy_with)
+        message.progress.enter(state, busy_with or 0)
+    is_free = mailbox.stream is not None and not mailbox.in_flight
+    for message in mailbox.queue.values():
+        if message.message_id in mailbox.in_flight:
+            continue
+        if not is_free:
+            message.progress.enter(_waiting_state(message.run_id, busy_with), busy_with or 0)
+        elif mailbox.turns.held_until_s > time.monotonic():
+            message.progress.enter(State.QUEUED, mailbox.turns.held_for)
+        else:  # the stream is about to choose the next message
+            message.progress.enter(message.progress.state or State.STARTING, message.progress.busy_with)
+    return busy_with
+
+
+def _claimed_state(node: Node, message: Unanswered) -> State:
+    if node.is_offline:
+        return State.SILENT
+    return message.progress.claimed_state() if node.reports_activity else State.DELIVERED
+
+
+def _occupying_run(node: Node, held: list[Unanswered], claims: Mapping[str, State]) -> int | None:
+    """Return the run for which a site works: 0 if that run is unknown, and ``None`` without a sign of any work."""
+    for message in held:
+        if claims[message.message_id] in ACTIVE:
+            return message.run_id
+    return 0 if node.mailbox.unclaimed and State.QUEUED in claims.values() else None
+
+
+def _waiting_state(run_id: int, busy_with: int | None) -> State:
+    if busy_with is None:
+        return State.SILENT
+    return State.BEHIND if busy_with == run_id else State.QUEUED
+
+
+def _describe(site: str, message: Unanswered) -> _activity.SiteRequest:
+    head = message.envelope.head if isinstance(message, DirectMessage) else message.head
+    progress = message.progress
+    return _activity.SiteRequest(
+        site=site,
+        run_id=message.run_id,
+        message_type=messages.type_of(head),
+        round=messages.round_of(head),
+        stage=message.stage if isinstance(message, DirectMessage) else "",
+        state=progress.state or State.SILENT,
+        submitted_s=progress.submitted_s,
+        started_s=progress.started_s,
+        working_s=progress.working_s,
+        since_s=progress.since_s,
+        fraction=progress.fraction,
+        busy_with=progress.busy_with,
+    )
