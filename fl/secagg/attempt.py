@@ -298,6 +298,8 @@ class Attempt:
                 f"{counted(len(agreed), 'site')} agreed to these survivors, but {need} are needed",
                 code="too_few_agreed",
             )
+        # Again, because another run may have been unmasked since this site agreed.
+        self.ledger.check_differencing(config, state.survivors)
         self.ledger.reveal(config, state.survivors)
         # This site's own view selects the share, so it never reveals both of one site, whatever the server asks.
         survivors = set(state.survivors)
