@@ -151,8 +151,16 @@ def protection_rows(policy: Policy, offered: Mapping[str, Dataset] | None, spend
         *policy.privacy.describe(needs_noise=policy.needs_noise),
         *(("", line) for line in spending),
         *policy.secagg.describe(),
+        _progress_row(policy),
         *policy.serving.describe(),
     ]
+
+
+def _progress_row(policy: Policy) -> Row:
+    states = "the centre sees whether a request is queued, starting or working"
+    if policy.secagg.required or policy.data.secagg_only or policy.needs_noise:
+        return "progress", f"{states}, but not the fraction done"
+    return "progress", f"{states}; without masks or noise, also the tenths done"
 
 
 def policy_rows(policy: Policy, usage: Usage, now: datetime.datetime) -> list[Row]:
