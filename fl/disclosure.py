@@ -10,6 +10,7 @@ sent to the centre if
 
 Hints never contain data, and accompany a message that is sent unchanged. For any other exception, such as one from a
 library or a custom task, the centre receives the class name and an error code that identifies it in the site's log.
+Unless differential privacy applies, callers add the file and line in the researcher's own code (``_with_location``).
 
 Under a version 2 policy, ``_without_row_numbers`` is applied to every error and warning in a reply.
 """
@@ -19,11 +20,12 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import logging
+import os
 import re
 import traceback
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
-from pathlib import PurePath
+from pathlib import Path, PurePath
 
 from fl.errors import FLError
 
@@ -31,6 +33,8 @@ log = logging.getLogger(__name__)
 
 _simulated: ContextVar[Callable[[BaseException], str] | None] = ContextVar("simulated", default=None)
 """Replaces ``redact_error`` while a simulated site computes. Only the simulator sets it; no request or setting can."""
+
+_app_directory: ContextVar[Path | None] = ContextVar("app directory", default=None)
 
 _ROW_NUMBERS = re.compile(
     r"(?<!column )\b(row|line|record|example)(s?)(?: number| no\.| index)?[ :=#]+"
@@ -84,6 +88,33 @@ def public(err: BaseException) -> str:
     return f"{what}: see the site's log, error code {code_of(err)}"
 
 
+@contextlib.contextmanager
+def _running_app(directory: Path) -> Iterator[None]:
+    """Declare the directory with the code that the centre has sent, for ``_with_location``."""
+    token = _app_directory.set(directory.resolve())
+    try:
+        yield
+    finally:
+        _app_directory.reset(token)
+
+
+def _with_location(reason: str, err: BaseException) -> str:
+    """Add the innermost file and line of the running app to a reason that has only an error code.
+
+    Which line fails can depend on a record, as the code does, so do not call this under differential privacy.
+    """
+    directory = _app_directory.get()
+    if directory is None or not reason.endswith(code_of(err)):
+        return reason
+    frames = [frame for error in (err, err.__cause__) if error for frame in traceback.walk_tb(error.__traceback__)]
+    for frame, line in reversed(frames):
+        name = frame.f_code.co_filename
+        # Generated code, such as a template's, can be named after anything.
+        if os.path.isfile(name) and (file := Path(name).resolve()).is_relative_to(directory):
+            return _join_lines(f"{reason} (at {file.relative_to(directory)}:{line})")
+    return reason
+
+
 def _without_row_numbers(text: str) -> str:
     """Remove the positions of records, with which a run file's settings could locate a person and link their values.
 
@@ -114,7 +145,7 @@ def _join_lines(text: str) -> str:
 
 
 def code_of(err: BaseException) -> str:
-    """Return eight hex digits that depend only on the exception's class and stack, and never on data."""
+    """Return eight hex digits that depend only on the exception's class and stack, and not on its message."""
     frames = traceback.extract_tb(err.__traceback__)
     places = [f"{PurePath(frame.filename).name}:{frame.lineno}" for frame in frames]
     return hashlib.sha256("\n".join([type(err).__qualname__, *places]).encode()).hexdigest()[:8]

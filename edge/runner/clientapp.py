@@ -26,6 +26,7 @@ from fl import disclosure
 from fl.arrays import ArrayFile
 from fl.errors import TaskError
 from fl.flower import files, records
+from fl.flower._error_location import with_allowed_location
 from fl.flower.node import RELEASE, read_release
 from fl.flower.records import Job
 from fl.flower.wire import messages, moved
@@ -280,7 +281,7 @@ def answer(
     blob_store = files.SiteBlobStore(
         task_file.attachment_path(received), task_file.attachment_path(answered), folders, state
     )
-    with disclosure.capture_errors() as errors, files.use_blob_store(blob_store):
+    with disclosure.capture_errors() as errors, disclosure._running_app(directory), files.use_blob_store(blob_store):
         try:
             if folders and reference != RUN_FILE_APP:
                 _enter(folders / (folder or str(context.run_id)))
@@ -289,7 +290,11 @@ def answer(
                 raise TaskError(f"the app returned a {type(reply).__name__}, not a Message", public=True)
             _write_reply(answered, reply, context)
         except (Exception, SystemExit, KeyboardInterrupt) as err:
-            _write_reply(answered, Message(_error(err), reply_to=message), context)
+            error = _error(err)
+            # A private run's pipeline catches every Exception itself, and the other errors may have escaped from one.
+            if reference != RUN_FILE_APP and isinstance(err, Exception):
+                error = Error(error.code, with_allowed_location(error.reason or "", err, context))
+            _write_reply(answered, Message(error, reply_to=message), context)
     return "; ".join(errors)
 
 

@@ -13,8 +13,10 @@ from fl import disclosure
 from fl.config import load
 from fl.errors import ConfigError, FLError
 from fl.flower import files, records
+from fl.flower._error_location import with_allowed_location
 from fl.flower.node import fingerprint_key, run_of, secure_site_of, site_of, store_release
 from fl.flower.wire.messages import file_named, with_file
+from fl.protocol.operations import privacy_terms
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.runfile import options
@@ -58,6 +60,8 @@ def _answer(message: Message, context: Context) -> Reply:
     except FLError as err:
         # A ConfigError only quotes the run file, which the centre has. Any other error may contain site data.
         reason = err.message if isinstance(err, ConfigError) else disclosure.redact_error(err)
+        if privacy_terms(job.request) is None:
+            reason = with_allowed_location(reason, err, context)
         return Reply(site=site.id, request=job.request, failure=Failure(code="task_failed", reason=reason))
     rounder = files.rounder(records.read_rounding(message.content))
     split, shows_warnings = records.read_split(message.content), records.shows_warnings(message.content)

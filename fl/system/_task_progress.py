@@ -25,10 +25,11 @@ _receivers: list[_Receiver] = []  # not a context variable, because a task may r
 
 
 def report_progress(fraction: float) -> None:
-    """Report how much of the current request is done, from a task's ``fit`` or ``evaluate``, or from a ClientApp.
+    """Report how much of the current request is done, from a task's ``fit`` or ``evaluate``.
 
-    The run's status shows the latest value in tenths. It stays at the site with secure aggregation or differential
-    privacy. In a simulation or a plain script, the value is only checked. The call is cheap enough for every batch.
+    The run's status shows the highest value in tenths. It stays at the site with secure aggregation or differential
+    privacy, and in a Flower app. In a simulation or a plain script, the value is only checked. The call is cheap
+    enough for every batch.
 
     Args:
         fraction: From 0 to 1.

@@ -249,6 +249,7 @@ class Task(abc.ABC):
 
         The method is then responsible for honouring ``training`` and for reproducibility. Without ``evaluate``,
         evaluation uses ``loss`` and ``metrics``. So does record- or patient-level privacy, which never calls ``fit``.
+        Call ``fl.report_progress`` to show in the run's status how far a long training is.
 
         Args:
             model: The model with the global parameters, on the device, in training mode.

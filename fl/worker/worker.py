@@ -109,7 +109,7 @@ class Worker:
                     self._mask(job, rule, payload) if job.is_masked else _unmasked_reply(job, self._release(job, rule))
                 )
             except Exception as err:  # a user's task may raise anything
-                reply = Reply(site=self.site.id, request=request, failure=self._failure(request, err))
+                reply = Reply(site=self.site.id, request=request, failure=self._failure(request, err, job))
         if job and (warnings or recording):
             reply = self._with_data_checks(job, reply, warnings, recording)
         if job and job.site.access.is_lenient and not reply.failure and (job.release.columns or job.release.rows):
@@ -220,11 +220,12 @@ class Worker:
             self.site.id, job.secure, request, payload, arrays, release, subjects, terms, key, policy=job.policy.secagg
         )
 
-    def _failure(self, request: Request, err: Exception) -> Failure:
+    def _failure(self, request: Request, err: Exception, job: Job | None) -> Failure:
         code = "refused" if isinstance(err, PolicyError) else "task_failed"
-        failure = Failure(
-            code=OTHER_BASE if isinstance(err, BaseMismatchError) else code, reason=disclosure.redact_error(err)
-        )
+        reason = disclosure.redact_error(err)
+        if job and not request_checks.hides_records(job):
+            reason = disclosure._with_location(reason, err)
+        failure = Failure(code=OTHER_BASE if isinstance(err, BaseMismatchError) else code, reason=reason)
         if privacy_terms(request) is None:
             return failure
         from fl.worker.privacy import redact_failure

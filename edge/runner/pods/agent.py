@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import functools
+import itertools
 import os
 import shutil
 import signal
@@ -63,6 +64,9 @@ class Agent:
         self._work = work
         (work / "apps").mkdir(parents=True, exist_ok=True)
         self._beat_at = 0.0
+        self._sequence = itertools.count(1)
+        self._progress: dict[str, Any] = {}
+        """The current task's part of a heartbeat."""
         self._meter = Meter(os.getppid())
         self._supply: Supply | None = None
 
@@ -110,13 +114,20 @@ class Agent:
                 outcome = Outcome(str(err), "", 0.0, 0, used_gpu=False)
             else:
                 self._log.say(f"task {number}: started")
-                beat = functools.partial(self._beat, number)
+                self._progress = {"is_starting": True}
+                beat = functools.partial(self._beat, number, sends_output=bool(order.get("live_output")))
                 if order.get("check"):
                     reply_file.write_text(executor.check_requirements(app, message_file, beat=beat).encode())
                     outcome = Outcome("", "", 0.0, 0, used_gpu=False)
                 else:
                     outcome = executor.run(
-                        app, message_file, reply_file, beat=beat, gpu_left_s=order["gpu_left_s"], state=state
+                        app,
+                        message_file,
+                        reply_file,
+                        beat=beat,
+                        gpu_left_s=order["gpu_left_s"],
+                        state=state,
+                        on_progress=self._note_progress,
                     )
             self._meter.sample()
             if not outcome.failure:
@@ -160,10 +171,16 @@ class Agent:
         file.unlink()
         return keys
 
-    def _beat(self, number: int) -> None:
+    def _note_progress(self, fraction: float | None) -> None:
+        self._progress = {"fraction": fraction}
+
+    def _beat(self, number: int, *, sends_output: bool) -> None:
         self._meter.sample()
         if time.monotonic() > self._beat_at:
-            self._runner.post_status(number, "alive")
+            body = dict(self._progress)
+            if sends_output:  # a runner of an earlier release reads only the outcome's output
+                body |= {"output": self._log.take_output(), "sequence": next(self._sequence)}
+            self._runner.post_status(number, "alive", body)
             self._beat_at = time.monotonic() + HEARTBEAT_S
 
 

@@ -1,7 +1,7 @@
 """The log of a task pod. Its stdout is a cluster log, so it gets only the agent's own events.
 
 What a task prints, and the full text of its errors, can contain records. That output goes to a file in the pod, which
-the agent sends to the runner with each task's outcome, for ``runner.log``.
+the agent sends to the runner with each heartbeat and each task's outcome, for ``runner.log``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ from fl.system.logs import log_stream
 from fl.system.logs.log_events import Event
 
 MAX_OUTPUT_BYTES = 64 * 1024
-"""How much of the end of a task's output is sent. Even fully escaped, it fits in the runner's 1 MiB for an outcome."""
+"""How much of the end of the new output is sent. Even fully escaped, it fits in the runner's 1 MiB for a request."""
+_MAX_FILE_BYTES = 4 * 1024 * 1024
+"""The size at which the file is emptied. That is done rarely, because a write at the same moment is lost."""
 
 
 class AgentLog:
@@ -28,6 +30,7 @@ class AgentLog:
 
     def __init__(self, work: Path) -> None:
         self._output, self._stdout = work / "output.log", 1
+        self._taken_bytes = 0
         self._log = log_stream.CombinedLog(self._write, as_json=log_stream.requested_format() == "json")
 
     def capture_output(self) -> None:
@@ -40,13 +43,18 @@ class AgentLog:
         os.close(fd)
 
     def take_output(self) -> str:
-        """Return the end of the output since the last call, and empty the file."""
+        """Return the end of the output since the last call."""
         try:
             with self._output.open("r+b") as file:
-                omitted = max(0, file.seek(0, os.SEEK_END) - MAX_OUTPUT_BYTES)
-                file.seek(omitted)
+                size_bytes = file.seek(0, os.SEEK_END)
+                start = self._taken_bytes if self._taken_bytes <= size_bytes else 0  # "> /dev/stdout" truncates it
+                omitted = max(0, size_bytes - start - MAX_OUTPUT_BYTES)
+                file.seek(start + omitted)
                 text = file.read(MAX_OUTPUT_BYTES).decode(errors="replace")
-                file.truncate(0)
+                self._taken_bytes = file.tell()
+                if size_bytes > _MAX_FILE_BYTES:
+                    file.truncate(0)
+                    self._taken_bytes = 0
         except OSError:
             return ""
         return f"[{omitted} earlier bytes are omitted]\n{text}" if omitted else text

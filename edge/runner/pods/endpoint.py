@@ -6,7 +6,7 @@
     GET  /v1/task/N/{bundle,received,secagg}     the app, the message, the secure aggregation state
     GET  /v1/task/N/model               the model attached to the message, if the task has one
     GET  /v1/task/N/state               the run's site state, if the task uses any
-    POST /v1/task/N/alive               heartbeat, every 2 s while a task runs; 200 continue, 410 cancel
+    POST /v1/task/N/alive               heartbeat with progress and output, every 2 s; 200 continue, 410 cancel
     PUT  /v1/task/N/{answered,secagg}   the reply; the changed secure aggregation state
     PUT  /v1/task/N/file                the update or masked vector attached to the reply
     PUT  /v1/task/N/state               the changes to the site state

@@ -10,6 +10,7 @@ therefore starts next to the warm pod, and takes over at the start of a round. P
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import itertools
@@ -25,7 +26,7 @@ from edge.home import Home
 from edge.runner.clientapp import App, embed_objects
 from edge.runner.config import Limits
 from edge.runner.outcome import MessageCancelledError, Outcome
-from edge.runner.pods import _network_probe, datasets, failures, secagg_files, spec, state_files
+from edge.runner.pods import _heartbeats, _network_probe, datasets, failures, secagg_files, spec, state_files
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.devices import DeviceWatch
@@ -411,16 +412,21 @@ class PodExecutor:
             self._delete_pod()
             raise
         finally:
+            self._log_output(job._heartbeats.take_output() + str((job.outcome or {}).get("output") or ""))
             for path in (job.outputs["secagg"], job.outputs["state"], job.inputs["secagg"], self._work / "state.out"):
                 path.unlink(missing_ok=True)
         assert job.taken_at is not None
-        if output := str((job.outcome or {}).get("output") or "").rstrip():
-            self._say(output)  # the task's own output, which the pod keeps out of the cluster's logs
         start_kind = "warm" if is_warm else "new"
         self._say(f"the task started in the {start_kind} pod {pod.name} after {job.taken_at - began:.2f} s")
         pod.free_at = time.monotonic()
         pod.session.withdraw()
         return outcome
+
+    def _log_output(self, output: str) -> None:
+        """Log a task's own output, which its pod keeps out of the cluster's logs."""
+        if lines := _heartbeats.as_log_lines(output):
+            with contextlib.suppress(OSError):  # a full disk must not end the task
+                self._say(lines)
 
     def _job(self, app: App, message_file: Path, reply_file: Path, gpu_left_s: float | None, began: float) -> Job:
         bundle = self._work / "bundle.fab"
@@ -430,7 +436,7 @@ class PodExecutor:
         left_s = max(1.0, began + self._limits.time_s - time.monotonic())
         limits = dataclasses.replace(self._limits, time_s=left_s)
         order: dict[str, Any] = {"digest": app.digest, "limits": dataclasses.asdict(limits), "threads": self._threads}
-        order |= {"gpu_left_s": gpu_left_s, "secagg": str(self._home / "secagg")}
+        order |= {"gpu_left_s": gpu_left_s, "secagg": str(self._home / "secagg"), "live_output": True}
         order |= {"wheelhouse": str(self._wheelhouse or ""), "wheelhouse_mib": self._wheelhouse_mib}
         inputs = {"bundle": bundle, "received": message_file, "secagg": secagg_input}
         if (model := task_file.attachment_path(message_file)).exists():
@@ -596,6 +602,7 @@ class PodExecutor:
         while job.outcome is None:
             pod.session.wait(job, TICK_S)
             self._note_isolation(pod)
+            self._log_output(job._heartbeats.take_output())
             beat()
             if job._heartbeats.is_running:
                 report_progress()
@@ -603,7 +610,7 @@ class PodExecutor:
             if job.outcome is not None or now < poll_at:
                 continue
             poll_at = now + (POLL_STARTING_S if job.taken_at is None else POLL_RUNNING_S)
-            found = self._read_pod(pod)
+            found = self._read_pod(pod, has_task=job.taken_at is not None)
             problem = failures.diagnose(found)
             self.problem = problem
             self._check_requests(pod, workload, problem, now - offered)
@@ -660,11 +667,14 @@ class PodExecutor:
         if pod.is_sized:
             raise _RevertedError
 
-    def _read_pod(self, pod: _Pod) -> dict[str, Any] | None:
+    def _read_pod(self, pod: _Pod, *, has_task: bool = False) -> dict[str, Any] | None:
         try:
             return self._cluster.pod(pod.name)
-        except UnreachableError:
-            # An unreachable API server must not fail the task, because the pod talks only to the runner.
+        except (UnreachableError, RefusedError) as err:
+            # The pod talks only to the runner, so an unreachable API server must not fail the task. Nor may one
+            # refusal among the thousands of polls of a long task; a lost pod is still noticed by its heartbeat.
+            if isinstance(err, RefusedError) and not has_task:
+                raise
             return {"status": {"phase": "Unknown"}}
 
     def _check_heartbeat(self, pod: _Pod, now: float) -> None:

@@ -14,7 +14,7 @@ import select
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from edge.runner.clientapp import App
 from edge.runner.config import Limits
@@ -105,7 +105,7 @@ class Executor:
         if self._ending and time.monotonic() > self._ending.replied_at + REUSE_WITHIN_S:
             self._retire()
         if select.select([self._base], [], [], 0)[0] and self._base.receive() is None:
-            raise ZygoteGoneError("the fork server ended")
+            _exit_with_base(None)
 
     def check_requirements(
         self, app: App, received: Path, *, beat: Callable[[], None], dataset_path: Path | None = None
@@ -220,7 +220,7 @@ class Executor:
         except (ZygoteGoneError, OSError) as err:
             self._zygotes.drop(zygote)
             if zygote is self._base:
-                raise ZygoteGoneError("the fork server ended") from err
+                _exit_with_base(err)
             return "the app's process and its parent process were killed at the site", ""
         except BaseException:
             self._kill(zygote, pid)
@@ -305,7 +305,7 @@ class Executor:
         except (ZygoteGoneError, OSError) as err:
             self._zygotes.drop(ending.zygote)
             if ending.zygote is self._base:
-                raise ZygoteGoneError("the fork server ended") from err
+                _exit_with_base(err)
         self._zygotes.learn(ending.app, ending.modules)
 
     def _kill(self, zygote: Channel, pid: int) -> None:
@@ -324,3 +324,12 @@ class Executor:
 
         while int(expect(zygote, "ended", kill_late)["ended"]) != pid:
             pass
+
+
+def _exit_with_base(cause: Exception | None) -> NoReturn:
+    """Wait for the kernel to kill this process together with the base process, and raise if it does not.
+
+    The base's channel closes a moment before that signal. Raising at once would log an orderly stop as a failure.
+    """
+    time.sleep(EXIT_GRACE_S)
+    raise ZygoteGoneError("the fork server ended") from cause

@@ -26,10 +26,10 @@ from typing import Any, NoReturn
 
 from edge.runner import clientapp
 from edge.runner.config import Limits
-from edge.runner.warm import _process_tree, limits, seeds, threads
+from edge.runner.warm import _process_tree, _progress, limits, seeds, threads
 from edge.runner.warm.channel import Channel
 from fl.config import resolve_types
-from fl.system import random_state
+from fl.system import _task_progress, random_state
 from fl.system.fork_server import skip_torch_finalizers
 
 MAX_MODULES = 6000
@@ -249,14 +249,15 @@ def _task_main(
     known, first_mib = set(sys.modules), limits.resident_mib(os.getpid())
     for number in itertools.count(1):
         random_state.reseed(keep=seeded)
-        failure = clientapp.answer(
-            order["reference"],
-            Path(order["directory"]),
-            Path(order["received"]),
-            Path(order["answered"]),
-            folders=Path(order["folders"]) if order["folders"] else None,
-            state=Path(order["state"]) if order.get("state") else None,
-        )
+        with _task_progress.sent_to(functools.partial(_progress.write, Path(order["progress"]))):
+            failure = clientapp.answer(
+                order["reference"],
+                Path(order["directory"]),
+                Path(order["received"]),
+                Path(order["answered"]),
+                folders=Path(order["folders"]) if order["folders"] else None,
+                state=Path(order["state"]) if order.get("state") else None,
+            )
         new = [name for name in list(sys.modules) if name not in known] if len(sys.modules) != len(known) else []
         known.update(new)
         has_gpu = limits.holds_gpu(os.getpid())

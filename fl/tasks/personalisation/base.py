@@ -70,6 +70,10 @@ class Method:
         """
         return ()
 
+    def _epochs_after_update(self, work: LocalTraining) -> int:
+        """Return how many epochs ``after_update`` trains, for the request's progress."""
+        return 0
+
     def after_update(self, work: LocalTraining) -> None:
         """Do any further work of a round, after the site has computed its update."""
 

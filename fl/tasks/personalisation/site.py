@@ -15,6 +15,7 @@ import numpy as np
 from fl.arrays import F32, Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
+from fl.system import _task_progress
 from fl.tasks.base import Site, Task, overrides
 from fl.tasks.frozen import LOCAL, local_names
 from fl.tasks.personalisation.base import LocalTraining, Method
@@ -94,12 +95,16 @@ def train(
     if overrides(task, "role"):
         hooks = (_LocalCheck(task, arrays), *hooks)
     work = LocalTraining(task=task, arrays=arrays, site=site, training=training, seed=seed, effort=effort)
-    if names := local_names(arrays):
-        result, local = work.run(_local(arrays, site), names, hooks)
-        site.state.put(LOCAL_STATE, local)
-    else:
-        result = loop.train(task, arrays, site, training, seed=seed, effort=effort, hooks=hooks)
-    method_of(training.personalisation).after_update(work)
+    method = method_of(training.personalisation)
+    update_share = training.epochs / (training.epochs + method._epochs_after_update(work))
+    with _task_progress.part(0.0, update_share):
+        if names := local_names(arrays):
+            result, local = work.run(_local(arrays, site), names, hooks)
+            site.state.put(LOCAL_STATE, local)
+        else:
+            result = loop.train(task, arrays, site, training, seed=seed, effort=effort, hooks=hooks)
+    with _task_progress.part(update_share, 1.0):
+        method.after_update(work)
     return result
 
 

@@ -14,7 +14,7 @@ import dataclasses
 import functools
 import logging
 import math
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 from fl import seeding
@@ -22,6 +22,7 @@ from fl.arrays import F32, Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import pooled
+from fl.system._task_progress import report_progress
 from fl.tasks import _opt_in, fingerprints
 from fl.tasks._data import dtypes, loaders, seeds, training_set
 from fl.tasks.base import Site, Task, _uses_training_step, assigns_roles, has_fit
@@ -229,7 +230,7 @@ def evaluate(task: Task, arrays: Arrays, dataset: Any, training: TrainingConfig)
     num_examples = batches.count(dataset, "this dataset", "evaluation")
     with deterministic(0, device, training.cpu_threads), memory.explain_out_of_memory(device), torch.no_grad():
         model = parameters.load_model(task, arrays)
-        epoch = functools.partial(_epoch, dataset, training.batch_size, device)
+        epoch = functools.partial(_evaluation_epoch, dataset, training.batch_size, device)
         means, sums = Evaluation(task, model.to(device), training, device, epoch).run(dataset)
     return EvaluationResult(num_examples, means | pooled.values(training.metrics or (), sums), sums=sums)
 
@@ -445,6 +446,21 @@ def _epoch(
     return contextlib.closing(prefetch(dataset, index_batches, pin_memory=pin_memory))
 
 
+@contextlib.contextmanager
+def _evaluation_epoch(dataset: Any, batch_size: int, device: torch.device) -> Iterator[Iterator[Any]]:
+    """Open the batches of an evaluation, which report the progress as they are consumed."""
+    groups = dataset.groups if isinstance(dataset, loaders.Batched) else None
+    total = len(groups) if groups else batches.num_batches(len(dataset), batch_size)
+
+    def reporting(loader: Iterable[Any]) -> Iterator[Any]:
+        for done, batch in enumerate(loader, 1):
+            yield batch
+            report_progress(min(1.0, done / total))
+
+    with _epoch(dataset, batch_size, device) as loader:
+        yield reporting(loader)
+
+
 class _CustomFit:
     """Runs one round with a task's own ``fit``, which is assumed to follow ``training``."""
 
@@ -576,6 +592,8 @@ class _Trainer:
         if self._replica:
             self._replica.begin(self._seed, num_examples, total)
             sampling["replica"] = self._replica
+        ranks = _ranks.current()
+        is_first_rank = ranks is None or ranks.rank == 0
         with self._module.fitting(lengths) if self._module else contextlib.nullcontext():
             for epoch_data in epochs:
                 with _epoch(
@@ -585,6 +603,8 @@ class _Trainer:
                         if self.steps == total:
                             break
                         self._step(batch, measure=total - self.steps <= epoch_steps)
+                        if is_first_rank:
+                            report_progress(self.steps / total)
                         if progress:
                             progress(self.steps, total)
         self.is_warming_up = bool(self._module and self._module.is_warming_up)

@@ -58,3 +58,14 @@ def test_only_the_end_of_a_long_output_is_sent_and_only_once(tmp_path):
     log = agent_log.AgentLog(tmp_path)
     assert log.take_output() == "[3 earlier bytes are omitted]\n" + "x" * agent_log.MAX_OUTPUT_BYTES
     assert log.take_output() == ""
+
+
+def test_endless_output_does_not_fill_the_pods_disk_and_later_lines_still_arrive(tmp_path):
+    log = agent_log.AgentLog(tmp_path)
+    with (tmp_path / "output.log").open("ab", buffering=0) as file:
+        for _ in range(12):
+            file.write(b"x" * 2**20)
+            log.take_output()
+            file.write(b"a line\n")
+            assert log.take_output() == "a line\n"
+            assert os.fstat(file.fileno()).st_size <= 4 * 2**20
