@@ -28,7 +28,7 @@ ALLOWED = {
     "edge/runner/pods/executor.py: attempt + 1 times",
     "edge/serving/health.py: window.percent() errors",
     "fl/aggregation/data_checks.py: len(sites) - 3 more sites",
-    "fl/aggregation/exchange.py: needed sites",
+    "fl/aggregation/_waiting.py: needed sites",
     "fl/aggregation/plain.py: reply.num_examples examples",
     "fl/aggregation/suspension.py: len(pending) sites",
     "fl/commands/privacy.py: sites sites",

@@ -15,6 +15,7 @@ from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
 
 from fl import console
+from fl.aggregation._wait_rule import Availability, Requirement, Wait, decide
 from fl.aggregation.approvals import FIRST_REPLY_TIMEOUT_S
 from fl.aggregation.exchange import TRAINING_WINDOW_WAIT_S
 from fl.aggregation.suspension import Suspender
@@ -22,7 +23,6 @@ from fl.flower.apps.contents import one_line
 from fl.flower.gateway_client import GatewayClient
 from fl.journal.event_log import Journal
 from fl.protocol.approval import PROBE_MESSAGE_TYPE, is_pending, probe_interval_s
-from fl.protocol.hours import first_overlap_s
 from fl.system._formatting import format_utc
 
 WINDOW_POLL_S = 2.0
@@ -40,9 +40,12 @@ def await_sites(grid: Grid, journal: Journal) -> None:
         logged_s = 0.0
         while (windows := gateway.hours()) and (sites := [node.name for node in grid.get_nodes()]):
             now_s = clock.unix_time()
-            opens_s = first_overlap_s(windows, sites, 1, least_s=0.0, now_s=now_s)
-            if opens_s is None or not now_s < opens_s < ends_s:
+            availability = Availability(hours={site: windows.get(site) for site in sites})
+            requirement = Requirement(needed=1, window_left_s=ends_s - now_s, fails_early=True)
+            decision = decide(availability, requirement, now_s)
+            if not isinstance(decision, Wait):  # the app itself handles refusals
                 break
+            opens_s = decision.until_s
             if opens_s != logged_s:
                 logged_s = opens_s
                 console.say(f"waiting for the sites' training windows, until {format_utc(opens_s)}")

@@ -30,7 +30,6 @@ from fl.flower import capacity, records
 from fl.flower.direct.grid import DirectGrid
 from fl.flower.direct.replies import Reply as GridReply
 from fl.flower.files import UPDATE, VECTOR, ServerBlobStore, read_chunks, read_update
-from fl.flower.gateway_client import GatewayClient
 from fl.flower.wire import deadlines
 from fl.flower.wire.messages import FAILURES, REFUSED, file_named, split_retry_time, with_file, with_sizes
 from fl.flower.wire.superlink_route import grid as wire
@@ -146,10 +145,6 @@ class GridSites:
         """Return the sorted ids of the sites that SuperLink considers online."""
         self._nodes = {site_id(node.name, node.node_id): node.node_id for node in self.grid.get_nodes()}
         return sorted(self._nodes)
-
-    def _connected(self) -> Collection[str]:
-        """See ``fl.aggregation._reconnection.Reconnects``."""
-        return _connected_sites(self.grid, self.grid.gateway)
 
     def hours(self) -> Mapping[str, Spans | None]:
         """Return the training windows that the sites last reported."""
@@ -339,17 +334,6 @@ class GridSites:
 def site_id(name: str, node_id: int) -> str:
     """Return a node's site id: its registered name if that is a valid site name, else ``node-<id>``."""
     return name if SITE_NAME.fullmatch(name) else f"node-{node_id}"
-
-
-def _connected_sites(grid: Grid, gateway: GatewayClient) -> set[str]:
-    """Return the online sites whose link has reached the gateway.
-
-    After a short outage of the centre, SuperLink lists a node as online until its earlier lease expires. A node without
-    a name is connected to SuperLink itself.
-    """
-    _, linked = gateway.files()
-    nodes = [node for node in grid.get_nodes() if node.node_id in linked or not (gateway.has_gateway and node.name)]
-    return {site_id(node.name, node.node_id) for node in nodes}
 
 
 def _unless_outdated(reply: Reply) -> Reply:

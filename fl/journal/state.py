@@ -407,11 +407,6 @@ class RunState:
         return self.warnings
 
     @property
-    def _is_unfinished(self) -> bool:
-        """Whether the latest process has neither ended nor suspended the run: it is still running, or it crashed."""
-        return bool(self.sessions and not (self.ended or self.suspended))
-
-    @property
     def status(self) -> str:
         """``created``, ``running`` (also for a run whose process was killed), or the final status."""
         return self.ended.status if self.ended else "running" if self.sessions else "created"

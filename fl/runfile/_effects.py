@@ -16,6 +16,7 @@ from fl.config._fields import default_of, field_values
 from fl.config._task_specs import analysis_spec, spec_of
 from fl.metrics import _guess_warning, pooled
 from fl.runfile import RunConfig
+from fl.runfile._timeouts import Timeouts
 from fl.tasks import _opt_in
 from fl.tasks._outline import Outline
 
@@ -298,7 +299,7 @@ ALWAYS = {
     "run": "name rounds seed initial_model send_frozen purpose site_state",
     "training": "device metrics personalisation",
     "personalisation": "method",
-    "round": "cohort min_online quorum attempts wait_s work encoding sites",
+    "round": "cohort min_online quorum attempts wait_s owner_wait_s work encoding sites",
     "evaluation": "centre_every directions split",
     "holdout": "fraction column values since file folder folds fold",
     "secagg": "profile suite clip_grows l2_clip max_dropout_fraction",
@@ -372,6 +373,8 @@ def warnings(
         loaded["evaluation"] = dataclasses.replace(config.evaluation, metrics=None)
     found = [*ineffective(Context(loaded, task), written, rules), *task.warnings]
     found += _about_default_rate(Context(loaded, task), written)
+    if loaded.get("has_owners", True):  # a scenario may have neither approvals nor training windows
+        found += Timeouts.of(config.round).warnings()
     if config.labels and ":" not in config.task["name"]:
         found += config.labels.warnings(config.task)
     evaluation = with_task_directions(config, task).evaluation

@@ -21,6 +21,7 @@ USED_KEYS: Mapping[str, tuple[str, ...]] = {
         "min_online",
         "attempts",
         "wait_s",
+        "owner_wait_s",
         "rejoin_s",
         "deadline_s",
         "deadline_min_s",

@@ -83,10 +83,8 @@ class BaseEngine(abc.ABC):
         if self.state.status == "completed":
             return self.state
         self._recover()
-        has_crashed = self.state._is_unfinished
         self.journal.append(events.RunStarted(pid=os.getpid(), host=socket.gethostname()))
         try:
-            self.exchange._await_reconnection(has_crashed=has_crashed)
             self._execute()
         except SuspendedError:
             return self.state

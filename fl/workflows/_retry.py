@@ -36,5 +36,7 @@ class CohortPolicy:
             try:
                 return attempt(sites)
             except TooFewSitesError as err:
-                failures += not (self.is_excused(sites, max_wait) or exchange.await_space(sites, space_wait))
+                has_waited = self.is_excused(sites, max_wait) or exchange.await_space(sites, space_wait)
+                if not has_waited:
+                    failures += 1
                 self.on_failure(sites, err, exchange.config.attempts if exchange._is_retry_futile() else failures)

@@ -34,6 +34,7 @@ from fl.metrics.diagnostic import Tables
 from fl.protocol.operations import EvaluatePersonalised, Operation, Personalise
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig
+from fl.runfile._timeouts import Timeouts
 from fl.system.text import counted
 from fl.tasks.frozen import LOCAL, base_of, local_names
 from fl.workflows import analytics
@@ -230,7 +231,12 @@ class FinalStep:
         """
         exchange, table = self._exchange, self._config.round
         pending, failed, attempt = set(sites), Counter[str](), 0
-        max_wait, offline_wait = exchange.training_window_timeout(), exchange.window(min(table.wait_s, OFFLINE_WAIT_S))
+        timeouts = Timeouts.of(table)
+        max_wait = exchange.training_window_timeout()
+        # A wait_s that also covers training windows may be days, which is too long for a site that is gone.
+        offline_wait = exchange.window(
+            min(timeouts.offline_s, OFFLINE_WAIT_S) if timeouts.is_shared else timeouts.offline_s
+        )
         while pending:
             online = pending.intersection(exchange.online())
             if asked := online - exchange.closed().keys():

@@ -12,18 +12,20 @@ import contextlib
 import dataclasses
 import hashlib
 import json
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import numpy as np
 
+from fl.aggregation._wait_rule import Availability, Fail, Proceed, Requirement, decide
 from fl.aggregation.aggregator import Aggregator, Sum, digest_of
 from fl.aggregation.exchange import Window
 from fl.arrays import Arrays
 from fl.errors import RunError, TooFewSitesError
 from fl.journal import events, spool
 from fl.journal.spool import SUMS
+from fl.protocol._causes import Cause, with_cause
 from fl.queries import Query
 from fl.system.files import write_atomic
 from fl.workflows import complete_model
@@ -141,29 +143,26 @@ class Runner:
         return CohortPolicy(choose, is_excused, on_failure).retry(exchange, attempt)
 
     def await_sites(self) -> None:
-        """Wait for one site, and after a restart for the sites of the last sum.
+        """Wait for one site.
 
         Raises:
             TooFewSitesError: If no site is online for ``round.wait_s``.
         """
-        window = self._exchange.offline_timeout()
-        while not self._exchange.online():
-            if not window.left_s:
+        clock = self._journal.clock
+        timeout = self._exchange.offline_timeout()
+        while True:
+            availability = Availability(ready=len(self._exchange.online()))
+            decision = decide(availability, Requirement(needed=1, offline_left_s=timeout.left_s), clock.unix_time())
+            if isinstance(decision, Proceed):
+                return
+            if isinstance(decision, Fail):
                 hint = "fl server site list shows each site's status and when it was last seen"
-                raise TooFewSitesError("no site is online", hint=hint)
-            self._exchange.suspend_for_offline_sites(window, 0)
-            self._journal.clock.sleep(self._journal.clock.poll_s)
-        if recorded := self._journal.state.sums.get(self._name):
-            self._await_return(recorded[-1].survivors)
-
-    def _await_return(self, sites: Collection[str]) -> None:
-        """Wait up to ``round.rejoin_s`` for a cohort, because sites refuse a masked sum that lacks exactly one."""
-        window = self._exchange.window(self._exchange.config.rejoin_s)
-        while window.left_s and not set(sites) <= set(self._exchange.online()):
-            self._journal.clock.sleep(self._journal.clock.poll_s)
+                raise TooFewSitesError(with_cause("no site is online", Cause.UNAVAILABLE), hint=hint)
+            self._exchange.suspend_for_offline_sites(timeout, 0)
+            clock.sleep(clock.poll_s)
 
     def _ask(self, number: int, step: Step, sites: Sequence[str], excluded: dict[str, str]) -> Sum:
-        self._await_return(sites)
+        self._exchange.await_return(sites)  # because sites refuse a masked sum that lacks exactly one
         return self._record(number, step, sites, excluded)
 
     def _record(self, number: int, step: Step, sites: Sequence[str], excluded: dict[str, str]) -> Sum:

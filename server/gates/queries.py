@@ -90,7 +90,9 @@ def as_query(
         # With open_for_s, the sites' training windows need not overlap, so a query may never reach a quorum.
         min_online, quorum = (1, 1) if trained.open_for_s else (trained.min_online, trained.quorum)
         min_online = max(min_online, MIN_SITES) if secure else min_online
-        rounds = dataclasses.replace(rounds, wait_s=trained.wait_s, min_online=min_online, quorum=quorum)
+        rounds = dataclasses.replace(
+            rounds, wait_s=trained.wait_s, owner_wait_s=trained.owner_wait_s, min_online=min_online, quorum=quorum
+        )
         measure = dataclasses.replace(measure, wait_for_sites=True, quorum=quorum)
     return RunConfig(
         task=config.task,

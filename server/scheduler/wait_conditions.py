@@ -10,11 +10,12 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Mapping
 
+from fl.aggregation._wait_rule import Availability, Decision, Requirement, Wait, decide
 from fl.journal.events import RunSuspended
 from fl.link.report import SiteReport
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import is_pending, pending_study
-from fl.protocol.hours import Spans, first_overlap_s, is_window_refusal, next_s
+from fl.protocol.hours import Spans, is_window_refusal, next_s
 from fl.system._backoff import backoff_s
 from server.scheduler.stored_wait import MAX_STORED_SITES, StoredWait
 
@@ -62,22 +63,35 @@ class WaitCondition:
         closed = [site for site in spans if next_s(spans[site], least_s=event.overlap_s, now_s=now_s) > now_s]
         undecided = [site for site in closed if is_pending(event.reasons[site])]
         self.reopened = sorted(event.opens_s.keys() - set(closed))
-        opens_s = None
-        if spans:
-            opens_s = first_overlap_s(spans, spans, event.needed, least_s=event.overlap_s, now_s=now_s)
-            if opens_s is None and not undecided:  # the known windows do not overlap, so the run decides what to do
-                opens_s = event.until_s or now_s
-        is_over = self._has_further_site(fleet) or (opens_s is not None and opens_s <= now_s)
+        decision = self._decide(spans, len(undecided), now_s)
+        is_over = self._has_further_site(fleet) or not isinstance(decision, Wait)
         cause = "approval" if undecided else "training_window" if spans else "sites"
+        until_s = event.resume_by_s or None
+        if isinstance(decision, Wait) and cause == "training_window":
+            until_s = decision.until_s
         sites = undecided or closed or list(spans)
         return StoredWait(
             cause=cause,
             sites=tuple(sites[:MAX_STORED_SITES]),
             num_sites=len(sites),
             since_s=event.since_s,
-            until_s=None if is_over else opens_s if cause == "training_window" else event.resume_by_s or None,
+            until_s=None if is_over else until_s,
             is_over=is_over or (may_time_out and 0 < event.resume_by_s <= now_s),
         )
+
+    def _decide(self, spans: Mapping[str, Spans | None], pending: int, now_s: float) -> Decision:
+        """Decide as the run would, but without its timeouts, which only the resumed run acts on."""
+        event = self.event
+        if not spans:
+            return decide(Availability(), Requirement(needed=1, offline_left_s=FOREVER_S), now_s)
+        requirement = Requirement(
+            needed=event.needed,
+            overlap_s=event.overlap_s,
+            approval_left_s=FOREVER_S,
+            window_left_s=FOREVER_S,
+            offline_left_s=event.until_s - now_s,  # if the known windows do not overlap, the run then decides
+        )
+        return decide(Availability(hours=spans, pending=pending), requirement, now_s)
 
     def _availability(self, site: str, fleet: FleetSnapshot) -> Spans | None:
         """Return when a site is expected to accept the run's requests; ``None`` for always."""

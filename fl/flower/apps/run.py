@@ -14,7 +14,6 @@ from flwr.app import Context
 from flwr.serverapp import Grid
 
 from fl import console
-from fl.aggregation._reconnection import await_reconnection
 from fl.aggregation.suspension import SuspendedError
 from fl.errors import ProcessError, RunError, StorageError
 from fl.flower.approvals import await_sites
@@ -24,11 +23,8 @@ from fl.flower.apps.delivery import Delivery
 from fl.flower.apps.recorder import Recorder
 from fl.flower.apps.resume._files import starting_empty
 from fl.flower.apps.resume.replay import Replay
-from fl.flower.gateway_client import GatewayClient
-from fl.flower.grid import _connected_sites
-from fl.journal import _live, app_run, app_sites, events
+from fl.journal import _live, _reconnecting, app_run, app_sites, events
 from fl.journal.event_log import Journal
-from fl.runfile import RoundConfig
 
 MAX_REASON_CHARS = 2000
 
@@ -59,7 +55,7 @@ def run_with_journal(
         delivery = Delivery(grid, permitted)
         replay = Replay(delivery, journal, limit_bytes=settings.replay_limit_bytes)
         recorder = Recorder(replay, journal)
-        has_crashed = journal.state._is_unfinished
+        _reconnecting.take_absent(directory, console.say)
         # Before RunStarted, so that an app that only waited has not started, and survives a restore from a backup.
         started = events.RunStarted(pid=os.getpid(), host=socket.gethostname())
         try:
@@ -72,11 +68,6 @@ def run_with_journal(
                 raise
         journal.append(started)
         with _record_end(journal), starting_empty(directory.resolve()):
-            connected = functools.partial(_connected_sites, delivery, GatewayClient.from_environment())
-            timeout_s = RoundConfig().rejoin_s
-            await_reconnection(
-                journal, connected, timeout_s, has_crashed=has_crashed, only=permitted(), say=console.say
-            )
             recorder._report_replay(replay._is_replaying)
             _check_sites(delivery, journal)
             secret = seed.load_or_create(directory)

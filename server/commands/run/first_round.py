@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 from fl import console
 from fl.aggregation import cohort
 from fl.aggregation._limits import untimed_deadline_s
-from fl.aggregation.exchange import OFFLINE_WAIT_S
 from fl.errors import ConfigError
 from fl.protocol.hours import Spans, first_overlap_s, next_s
+from fl.runfile._timeouts import Timeouts
 from fl.system.text import counted
 
 if TYPE_CHECKING:
@@ -62,9 +62,9 @@ def announce(client: Client, config: RunConfig, labels: Mapping[str, str], *, st
             f"round 1 can begin at {_clock(opens_s, now_s)}, "
             f"when {counted(needed, 'site is in its', 'sites are in their')} training windows"
         )
-        wait_s = config.round.wait_s
-        if wait_s != OFFLINE_WAIT_S and opens_s - now_s > wait_s:
-            console.say(f"the run will time out before then: round.wait_s is {wait_s:g}")
+        timeouts = Timeouts.of(config.round)
+        if opens_s - now_s > timeouts.owner_s:
+            console.say(f"the run will time out before then: {timeouts.owner_key} is {timeouts.owner_s:g}")
         return
     open_for_s = config.round.open_for_s
     then = (

@@ -19,9 +19,10 @@ from numpy.typing import NDArray
 
 from fl.aggregation import cohort
 from fl.aggregation.encoding import encoding_of
-from fl.aggregation.exchange import OFFLINE_WAIT_S, TRAINING_WINDOW_WAIT_S
+from fl.aggregation.exchange import TRAINING_WINDOW_WAIT_S
 from fl.config import share_or_count
 from fl.runfile import RunConfig
+from fl.runfile._timeouts import Timeouts
 from fl.secagg.parameters import MIN_SITES
 from server.views.forecast.availability import Budgets, Candidate, Floats, Windows
 from server.views.forecast.history import History, is_due
@@ -189,7 +190,7 @@ class Simulation:
                 cause_S[budget_S > opens_S] = BUDGET
                 opens_S = np.maximum(opens_S, budget_S)
             if np.count_nonzero(opens_S <= now_s + ahead_s) >= needed:
-                limit_s = TRAINING_WINDOW_WAIT_S if settings.wait_s == OFFLINE_WAIT_S else settings.wait_s
+                limit_s = Timeouts.of(settings).owner_s
                 trial.has_failed |= now_s - since_s > limit_s
                 return now_s, opens_S, cause_S, stable_until_s
             enough_s = float(np.partition(opens_S, needed - 1)[needed - 1])

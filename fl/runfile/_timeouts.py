@@ -1,0 +1,45 @@
+"""Resolves ``round.wait_s`` and ``round.owner_wait_s`` into the timeouts of a run's waits."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from fl.runfile.sections import RoundConfig
+
+OFFLINE_WAIT_S = 300.0
+"""The default wait for offline sites and for disk space."""
+TRAINING_WINDOW_WAIT_S = 8 * 86_400.0
+"""The default wait for approvals and training windows."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Timeouts:
+    """How long a run waits for offline sites, and for their owners' approvals and training windows."""
+
+    offline_s: float
+    owner_s: float
+    is_shared: bool = False
+    """Whether all waits count towards one timeout, because only ``wait_s`` is set."""
+
+    @classmethod
+    def of(cls, config: RoundConfig) -> Timeouts:
+        """Return a run's timeouts. A stored run file has every key, so a ``wait_s`` of 300 counts as unset."""
+        if config.owner_wait_s is not None:
+            return cls(config.wait_s, config.owner_wait_s)
+        if config.wait_s == OFFLINE_WAIT_S:
+            return cls(OFFLINE_WAIT_S, TRAINING_WINDOW_WAIT_S)
+        return cls(config.wait_s, config.wait_s, is_shared=True)
+
+    @property
+    def owner_key(self) -> str:
+        """The key that determines ``owner_s``."""
+        return "round.wait_s" if self.is_shared else "round.owner_wait_s"
+
+    def warnings(self) -> list[str]:
+        """Warn if ``wait_s`` shortens the wait for the owners."""
+        if not self.is_shared or self.owner_s >= TRAINING_WINDOW_WAIT_S:
+            return []
+        return [
+            f"round.wait_s also shortens the wait for approvals and training windows from 8 days to {self.owner_s:g} s; "
+            f"set round.owner_wait_s ({TRAINING_WINDOW_WAIT_S:g} is 8 days)"
+        ]
