@@ -34,6 +34,7 @@ from sqlalchemy import case, func, select
 from sqlalchemy.orm import Session
 
 from fl import __version__
+from fl.protocol._activity import State
 from fl.system.files import read_secret
 from server.api import pipeline_metrics, release_metrics
 from server.api.auth import address_of, bearer_of, current_user
@@ -43,6 +44,7 @@ from server.notifications.conditions import budgets
 from server.scheduler.ingest import MAX_INTEGER
 from server.scheduler.states import DELETED, FINISHED, TRANSITIONS
 from server.store.tables import Certificate, Counter, Metric, Round, RoundReply, Run, Site
+from server.views import _requests
 from server.views.disk import DiskSpace, disk_space
 from server.views.health import current_runs
 from server.views.run.queue import CAUSES, cause_of, queue
@@ -339,7 +341,7 @@ def _active(session: Session, now_s: float, active: Any, current: Mapping[int, R
             ("survivor_sites", "Sites that contributed to the last closed round."),
             ("quorum_sites", "Sites required in the current round."),
             ("attempts", "Attempts at the current round."),
-            ("idle_seconds", "Time since the last round was opened, closed or committed; 0 outside training windows."),
+            ("idle_seconds", "Time since a round advanced or a task began; 0 while its sites are busy or closed."),
             ("waits_seconds", "How long the run has been waiting for offline sites; 0 if it is not waiting."),
             ("waits_until_seconds", "Unix time at which the run continues without the sites that it is waiting for."),
             ("fold_bytes_per_second", "Aggregation throughput in the last round."),
@@ -367,7 +369,10 @@ def _active(session: Session, now_s: float, active: Any, current: Mapping[int, R
             families["quorum_sites"].add_metric(names, newest.quorum)
             families["attempts"].add_metric(names, newest.attempts)
             since = max(newest.opened_s, newest.closed_s or 0, newest.committed_s or 0, run.changed_s)
-            is_by_design = condition == "waiting_for_hours"
+            requests = _requests.of_run(session, now_s, run).values()
+            since = max([since, *(request.started_s or 0.0 for request in requests)])
+            is_queued = any(request.state is State.QUEUED for request in requests)
+            is_by_design = is_queued or condition == "waiting_for_hours"
             families["idle_seconds"].add_metric(names, 0.0 if is_by_design else now_s - since)
         closed = next((entry for entry in last if entry.closed_s is not None), None)
         if closed is not None:

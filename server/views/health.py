@@ -50,6 +50,8 @@ RUN_PROBLEMS = {
     "waiting_for_approval": "run_waits",
     "waiting_for_hours": "run_waits",
     "waiting_for_space": "run_waits",
+    "retrying": "run_delayed",
+    "running_slowly": "run_delayed",
     "running_without_sites": "run_without_sites",
     "completed_without_sites": "run_without_sites",
     "completed_with_warnings": "run_warning",
@@ -69,7 +71,7 @@ class Problem:
 
     kind: str
     """A site's condition, such as ``away``, ``failing`` or ``expired``; ``run_failed``, ``run_interrupted``,
-    ``run_waits``, ``run_without_sites`` or ``run_warning``; ``release_halted``, ``release_failed``,
+    ``run_waits``, ``run_delayed``, ``run_without_sites`` or ``run_warning``; ``release_halted``, ``release_failed``,
     ``release_withdrawn``, ``release_stranded``, ``release_behind``, ``release_waits``, ``release_warning`` or
     ``release_drift``; ``disk_low`` or ``gateway_down``."""
     level: Level
@@ -206,7 +208,7 @@ def status(
     total = sum(levels.values())
     is_deployed = home is not None and str(home.root) == os.path.abspath(home.path)  # not part of fl up
     return Status(
-        sentence=_sentence(now_s, grouped, kinds, total, len(active), queued),
+        sentence=_sentence(now_s, grouped, kinds, total, [run.name for run in active], queued),
         troubles=tuple(found),
         more=levels.get("bad", 0) + levels.get("warn", 0) - len(rows),
         sites=total,
@@ -336,6 +338,9 @@ def _of_run(row: RunRow) -> Problem:
             f"; {wait.stage}{', ' * bool(wait.stage)}{wait.answered} of {wait.asked} answered" if wait.asked else ""
         )
         since_s, until_s = wait.since_s, wait.until_s
+    elif wait and wait.delay and row.condition == wait.delay.condition:
+        cause = f"is {row.label}: {wait.delay.words}; {wait.words}"
+        since_s = wait.delay.since_s
     return Problem(
         kind=RUN_PROBLEMS[row.condition],
         level=row.level,
@@ -372,13 +377,15 @@ def _is_in_sentence(problem: Problem) -> bool:
 
 
 def _sentence(
-    now_s: float, found: Sequence[Problem], kinds: Mapping[str, int], sites: int, active: int, queued: int
+    now_s: float, found: Sequence[Problem], kinds: Mapping[str, int], sites: int, active: Sequence[str], queued: int
 ) -> str:
     """Summarise the problems in one sentence: sites by kind of problem, then runs and models by name."""
     found = list(filter(_is_in_sentence, found))
     if not found:
         runs = (
-            f", {plural(number, noun)}" for number, noun in ((active, "active run"), (queued, "queued run")) if number
+            f", {plural(number, noun)}"
+            for number, noun in ((len(active), "active run"), (queued, "queued run"))
+            if number
         )
         return f"Healthy: {plural(sites, 'site')}{''.join(runs)}."
     parts: list[str] = []
@@ -392,7 +399,9 @@ def _sentence(
         parts.append(f"{count(number)}{noun} {one if number == 1 else many}{since}")
     for problem in [item for item in found if item.is_of_run][:3]:
         phrase = re.split("[:;] ", problem.cause)[0]
-        parts.append(f"run {problem.subject} {'is ' * phrase.startswith('running')}{phrase}")
+        if problem.kind == "run_without_sites" and problem.subject in active:
+            phrase = f"is {phrase}"
+        parts.append(f"run {problem.subject} {phrase}")
     if (more := sum(item.is_of_run for item in found) - 3) > 0:
         parts.append(f"{plural(more, 'more run needs', 'more runs need')} attention")
     of_releases = [problem for problem in found if problem.is_of_release]

@@ -26,13 +26,17 @@ from server.api import run_output
 from server.api.context import Context, context_of
 from server.api.routes import _run_files
 from server.api.routes.runs import _visible_run
+from server.scheduler._timing import Timing
 from server.store.tables import Run
+from server.views._requests import SiteActivity, newest_round, queued_s
 from server.views.page import MAX_PAGE_SIZE, Visible, find_run
 from server.views.run import run_results, stage_runs
 from server.views.run import runs as views
-from server.views.run.rounds import RoundRow, Span, Timeline, rounds, timeline
+from server.views.run._activity import Activity
+from server.views.run.rounds import RoundRow, SiteSpans, Span, Timeline, rounds, timeline
 from server.views.run.run_log import readable
 from server.views.usage import of_run
+from server.web import _timeline
 from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
 
 router = APIRouter()
@@ -42,12 +46,6 @@ ROUNDS = 50
 
 LANES = 100
 """Maximum number of sites in the timeline."""
-
-SCALE = 1000
-"""Width of the timeline in SVG units."""
-
-NARROWEST = 4.0
-"""Minimum width of a bar, so that short spans stay visible."""
 
 REBUILD_WAIT_S = 2.0
 """How long a request waits for the breakdown of a run that has none yet."""
@@ -118,6 +116,7 @@ def _round_variables(page: _PageRequest) -> dict[str, Any]:
         table = rounds(session, run.name, limit=ROUNDS, after=page.before, visible=visible)
         last = page.round or (table.items[0].number if table.items else None)
         shown = timeline(session, run.name, first=last, last=last, now_s=page.now_s, visible=visible)
+        newest = newest_round(session, run)
     by_site = run_results.breakdown(page.context.home, run, timeout_s=REBUILD_WAIT_S)
     summary = found.summary or RunSummary()
     return {
@@ -133,9 +132,24 @@ def _round_variables(page: _PageRequest) -> dict[str, Any]:
         "reported": formatting.reported,
         "rounds": table,
         "durations": _durations(table.items),
-        "timeline": shown,
-        "lanes": lanes(shown, page.now_s),
         "before": page.before,
+        **_timeline_variables(page, shown, is_current=newest is None or shown.last == newest.number),
+    }
+
+
+def _timeline_variables(page: _PageRequest, shown: Timeline, *, is_current: bool) -> dict[str, Any]:
+    activity = page.detail.activity if is_current else None
+    if activity:
+        shown = _timeline.with_requests(shown, activity, page.now_s)
+    attempts = [attempt for attempt in Timing.of(page.run.summary).attempts if attempt.round == shown.last]
+    has_stages = page.run.run_file.get("secagg") is not None
+    if not (has_stages or any(attempt.abandoned for attempt in attempts)):
+        attempts = []
+    return {
+        "timeline": shown,
+        "activity": activity,
+        "attempts": [_timeline.attempt_lane(shown, attempt, has_stages=has_stages) for attempt in attempts],
+        "lanes": lanes(shown, page.now_s, activity=activity),
     }
 
 
@@ -147,7 +161,8 @@ def _result_variables(page: _PageRequest) -> dict[str, Any]:
                 answer = run_results.query_result(session, page.context.home, page.run, page.visible)
         except FLError as err:
             error = err
-    return {"answer": answer, "error": error, "sums": (page.detail.summary or RunSummary()).sums or 0}
+    variables = _timeline_variables(page, Timeline(0, 0, page.now_s, page.now_s, ()), is_current=True)
+    return variables | {"answer": answer, "error": error, "sums": (page.detail.summary or RunSummary()).sums or 0}
 
 
 def _query_variables(page: _PageRequest) -> dict[str, Any]:
@@ -298,29 +313,34 @@ def site_grid(by_site: Breakdown) -> Grid:
     )
 
 
-def lanes(shown: Timeline, now_s: float) -> list[Lane]:
-    """Return the timeline's rows, sites with problems first."""
-    length = max(shown.to_s - shown.from_s, 1e-9)
-    found = []
-    for site in shown.sites:
-        bars = []
-        for span in site.spans:
-            at = SCALE * (span.from_s - shown.from_s) / length
-            width = SCALE * ((span.to_s or now_s) - span.from_s) / length
-            key = (
-                "evaluated"
-                if span.phase == "evaluate" and span.outcome == "landed"
-                else KEYS.get(span.outcome, "spare")
-            )
-            bars.append((key, round(min(at, SCALE - NARROWEST), 1), round(max(width, NARROWEST), 1)))
-        worst = min((span.outcome for span in site.spans), key=SEVERITY_ORDER.index, default="landed")
-        found.append(
-            Lane(
-                site.site, worst, tuple(bars), _describe_spans(site.spans, now_s), sum(s.size_bytes for s in site.spans)
-            )
-        )
-    found.sort(key=lambda lane: (SEVERITY_ORDER.index(lane.worst), lane.site))
-    return found[:LANES]
+def lanes(shown: Timeline, now_s: float, *, activity: Activity | None = None) -> list[Lane]:
+    """Return the timeline's rows, sites with problems first. ``activity`` adds the states of the open requests."""
+    current = {site.site: site for site in activity.sites} if activity else {}
+    worst = {
+        site.site: min((span.outcome for span in site.spans), key=SEVERITY_ORDER.index, default="asked")
+        for site in shown.sites
+    }
+    ordered = sorted(
+        shown.sites, key=lambda site: (SEVERITY_ORDER.index(worst[site.site]), site.site not in current, site.site)
+    )
+    return [_lane(shown, site, worst[site.site], current.get(site.site), now_s) for site in ordered[:LANES]]
+
+
+def _lane(shown: Timeline, site: SiteSpans, worst: str, current: SiteActivity | None, now_s: float) -> Lane:
+    periods: list[_timeline.Period] = []
+    for span in site.spans:
+        is_evaluated = span.phase == "evaluate" and span.outcome == "landed"
+        key = "evaluated" if is_evaluated else KEYS.get(span.outcome, "spare")
+        periods.append((key, span.from_s, span.to_s or now_s))
+        if in_queue_s := queued_s(span.report):
+            periods.append(("queued", span.from_s, span.from_s + in_queue_s))
+    ended = [span for span in site.spans if span.to_s is not None]
+    if current and (current.submitted_s or len(ended) < len(site.spans)):
+        periods += _timeline.request_periods(current, now_s)
+        words = "; ".join(filter(None, (_describe_spans(ended, now_s), current.words)))
+    else:
+        words = _describe_spans(site.spans, now_s)
+    return Lane(site.site, worst, _timeline.bars(shown, periods), words, sum(span.size_bytes for span in site.spans))
 
 
 def _describe_spans(spans: Sequence[Span], now_s: float) -> str:

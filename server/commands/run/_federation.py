@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import html
 import math
 import os
 import tempfile
@@ -13,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Self, Unpack, cast
 
 from fl import console
 from fl.config.toml import read_toml
-from fl.errors import BusyError, ConfigError, StorageError, TaskError, UnreachableError
+from fl.errors import BusyError, ConfigError, FLError, StorageError, TaskError, UnreachableError
 from fl.protocol.port import EVALUATION
 from fl.report import _history
 from fl.runfile import RunConfig, _tables, options
@@ -23,7 +24,7 @@ from server import journals
 from server.client import Client
 from server.commands import _settings, query_result
 from server.commands import connect as discovery
-from server.commands.run import run_client
+from server.commands.run import _activity, run_client
 from server.settings._submission import Submission
 
 if TYPE_CHECKING:
@@ -276,3 +277,9 @@ class DeployedRun:
 
     def __repr__(self) -> str:
         return f"<DeployedRun {self.name} at {self._client.url}>"
+
+    def _repr_html_(self) -> str:
+        try:
+            return _activity.as_html(self._client.run(self.name))
+        except (FLError, RuntimeError):  # httpx raises the latter if the client is closed
+            return f"<pre>{html.escape(repr(self))}</pre>"

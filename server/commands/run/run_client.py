@@ -27,7 +27,7 @@ from fl.report.scaling import scaling_warning
 from fl.report.summary import NewWarnings, RunSummary, summarise
 from fl.tasks._inline.naming import check_module
 from server.commands import progress, query_result
-from server.commands.run import first_round, run_tables
+from server.commands.run import _activity, first_round, run_tables
 from server.scheduler.states import FINISHED
 from server.views.run.run_log import readable
 
@@ -287,6 +287,8 @@ def show(
         return
     source = files or _download_command(client, run.row, journals)
     console.print_table(["", ""], run_tables.overview(run, summary, journals and journals / run.row.name, source))
+    if run.activity:
+        console.print_table(["site", "activity (times in UTC)"], _activity.rows(run.activity), prose=True)
     if answer:  # it includes the warnings
         query_result.show(answer)
         return
@@ -438,11 +440,13 @@ class _Progress:
         self._printed = set(printed)
         self._warnings, self._summary = NewWarnings(), RunSummary()
         self._sums_printed_at = float("-inf")
+        self._activity = _activity.Follower()
 
     def fetch(self) -> RunRow:
         """Return the run's current row, and update its summary."""
         run = self._client.run(self._name)
         self._summary = _summary(run, None)
+        self._activity.update(run.activity, time.monotonic())
         return run.row
 
     def print_new(self, row: RunRow) -> None:
@@ -473,6 +477,9 @@ class _Progress:
             yield f"warning: the run cannot be paused or resumed: {printable(row.resume_disabled)}"
         if row.waits and row.waits.is_held_up:
             yield row.waits.words
+        if row.waits and row.waits.delay:
+            yield f"warning: {printable(row.waits.delay.words)}"
+        yield from self._activity.due_lines(time.monotonic())
         if row.waits and row.waits.transfer_words:
             yield f"round {row.waits.round}: {printable(row.waits.transfer_words)}"
         if "completes" not in self._printed and (row.completes_s or 0.0) - time.time() > COMPLETION_NOTICE_AFTER_S:

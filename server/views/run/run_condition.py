@@ -52,6 +52,7 @@ def of(run: Run, now_s: float, waits: Waits | None = None) -> RunCondition:
         words += f", {waits.stage}" if waits.stage else ""
         words += f", {waits.answered} of {plural(waits.asked, 'site')} answered" if waits.asked else ""
         words += f", {waits.words}"
+        words += f"; {waits.delay.words}" if waits.delay else ""
     if run.state == "completed" and summary is None and run.lines:
         words += "; missing sites were not recorded"  # see server.scheduler.summaries
     return RunCondition(
@@ -80,7 +81,10 @@ def _condition(run: Run, now_s: float, waits: Waits | None, summary: RunSummary 
     if waits and waits.is_held_up:
         cause = "approval" if waits.is_for_approval else "hours" if waits.is_for_hours else "sites"
         cause = "space" if waits.is_for_space else cause
-    return condition_of(run.state, summary, cause)
+    condition = condition_of(run.state, summary, cause)
+    if condition.name == "running" and waits and waits.delay:
+        return Condition.named(waits.delay.condition)
+    return condition
 
 
 def _progress(run: Run, now_s: float, summary: RunSummary | None) -> str:

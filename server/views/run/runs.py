@@ -22,6 +22,8 @@ from server.views._rows import from_row
 from server.views.forecast.completion import completion_s
 from server.views.page import Visible, find_run, restrict
 from server.views.run import run_condition
+from server.views.run._activity import Activity, activity
+from server.views.run._delays import MIN_EXCESS_S
 from server.views.run.run_metrics import MetricValues
 from server.views.run.waits import Waits, waits
 from server.views.site.condition import Level
@@ -129,6 +131,8 @@ class RunDetail:
     """Its best round, sites that never trained, undefined metrics and data warnings; ``None`` if none is stored."""
     epsilon: float | None = None
     """The privacy loss so far of a Flower app whose secure rounds are private."""
+    activity: Activity | None = None
+    """What its sites are doing; ``None`` if it has no unanswered request, and from a centre of an earlier release."""
 
     @property
     def run_kind(self) -> RunKind:
@@ -157,8 +161,10 @@ def run(
     config = state_directory.expand(json.loads(found.config or "{}"))
     stage = session.scalar(select(Round.stage).where(Round.run == found.number).order_by(Round.number.desc()).limit(1))
     models = session.scalars(select(Model.number).where(Model.run == found.number).order_by(Model.number))
+    wait = waits(session, now_s, [found]).get(found.number)
     return RunDetail(
-        row=row_with_completion(session, found, now_s, waits(session, now_s, [found]).get(found.number)),
+        row=row_with_completion(session, found, now_s, wait),
+        activity=activity(session, now_s, found, wait, visible),
         reason=found.reason,
         config=config,
         sites=json.loads(found.sites or "{}"),
@@ -216,7 +222,21 @@ def counts(session: Session, *, visible: Visible = None) -> dict[str, int]:
 
 def row_with_completion(session: Session, run: Run, now_s: float, waits: Waits | None) -> RunRow:
     """Convert a stored run to its read model, with its estimated completion time."""
-    return dataclasses.replace(run_row(run, now_s, waits), completes_s=completion_s(session, now_s, run, waits))
+    completes_s = completion_s(session, now_s, run, waits)
+    if completes_s and waits and not waits.is_held_up and _contradicts(waits, run, now_s, completes_s):
+        completes_s = None
+    return dataclasses.replace(run_row(run, now_s, waits), completes_s=completes_s)
+
+
+def _contradicts(waits: Waits, run: Run, now_s: float, completes_s: float) -> bool:
+    """Return whether the current round shows that an estimated completion time is wrong."""
+    if waits.delay:
+        return True
+    began_s = max(waits.since_s, run.changed_s)
+    round_s = (completes_s - began_s) / max(1, run.rounds_wanted - run.rounds_done)
+    if waits.queued:
+        return now_s - began_s >= round_s
+    return now_s - began_s > max(2 * round_s, MIN_EXCESS_S)
 
 
 def run_row(run: Run, now_s: float, waits: Waits | None = None) -> RunRow:

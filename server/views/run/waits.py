@@ -9,18 +9,22 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from sqlalchemy import ColumnElement, false, func, select, true
+from sqlalchemy import ColumnElement, case, false, func, select, true
 from sqlalchemy.orm import Session
 
 from fl.config import load
 from fl.journal import _live
+from fl.protocol._activity import State
 from fl.protocol.approval import is_pending
 from fl.system.text import counted
+from server._activity import SiteRequest
 from server.scheduler import _space
 from server.scheduler.states import ACTIVE
 from server.scheduler.stored_wait import StoredWait, wait_of
 from server.store.tables import Round, RoundReply, Run, Site
 from server.store.tables.runs import OUTSTANDING
+from server.views import _requests
+from server.views.run._delays import Delay, delay_of
 from server.views.site.condition import OFFLINE_AFTER_S, clock, report_of
 from server.views.site.fleet import gateway_down_since
 
@@ -33,6 +37,11 @@ MAX_NAMED_SITES = 3
 MAX_SITES_IN_QUERY = 1000
 
 _LOST = "too many sites have failed for this attempt to succeed"
+
+_UNAVAILABLE_SINCE_S = case(
+    (Site.state != "active", Site.changed_s),
+    else_=func.coalesce(Site.disconnected_s, Site.waiting_since_s, Site.seen_s, 0.0),
+)
 
 MAX_ROUND_GAP_S = 30.0
 """The longest time without a round that does not count as waiting, if the run may be busy with something else."""
@@ -52,7 +61,7 @@ class Waits:
     """The sites that have not replied yet, at most 100."""
     since_s: float
     until_s: float | None
-    """When the run continues without them, or fails."""
+    """When the run continues without them, or fails; ``None`` if that is not a fixed time."""
     is_held_up: bool
     """Whether none of these sites can currently reply, or too few for the quorum."""
     is_for_hours: bool = False
@@ -65,6 +74,10 @@ class Waits:
     """The open stage of a secure round, such as ``key exchange``. ``answered`` and ``sites`` then refer to it."""
     is_for_space: bool = False
     """Whether the run waits for disk space at the centre, instead of for sites."""
+    queued: int = 0
+    """The number of awaited sites that are busy with another run."""
+    delay: Delay | None = None
+    """Set if an attempt of the round was abandoned, or the round takes far longer than usual."""
 
 
 def waits(session: Session, now_s: float, runs: Iterable[Run]) -> Mapping[int, Waits]:
@@ -76,8 +89,53 @@ def waits(session: Session, now_s: float, runs: Iterable[Run]) -> Mapping[int, W
         elif for_space := _for_space(session, now_s, run):
             found[run.number] = for_space
         elif run.state == "running":
-            found[run.number] = _app_waits(session, now_s, run) if run.is_app else _waits(session, now_s, run)
+            found[run.number] = _of_running(session, now_s, run)
     return {number: wait for number, wait in found.items() if wait is not None}
+
+
+def _of_running(session: Session, now_s: float, run: Run) -> Waits | None:
+    wait = _app_waits(session, now_s, run) if run.is_app else _waits(session, now_s, run)
+    newest = _requests.newest_round(session, run)
+    if wait is None or wait.is_for_hours:
+        closed_s = (newest.closed_s or 0.0) if newest else 0.0  # a straggler's request is not awaited
+        requests = [one for one in _requests.of_run(session, now_s, run).values() if one.submitted_s >= closed_s]
+        if wait:  # the run may have continued without the closed sites
+            requests = [one for one in requests if one.submitted_s > wait.since_s and one.state is State.WORKING]
+        wait = _for_requests(run, _requests.by_site(requests)) if requests else wait
+    delay = delay_of(session, now_s, run, newest) if newest else None
+    if delay and wait is None:
+        wait = _held_up(run, "waits for the next attempt", (), delay.since_s, None)
+        wait = dataclasses.replace(wait, is_held_up=False)
+    return wait and dataclasses.replace(wait, delay=delay)
+
+
+def _for_requests(run: Run, requests: Mapping[str, SiteRequest]) -> Waits:
+    """Return the wait for requests that no round records, such as queries and masked evaluations."""
+    sites = sorted(requests)
+    busy = _busy_sites(requests, sites)
+    words = f"waits for {format_site_names(sites)}{_busy_words(busy, sites)}"
+    since_s = min(request.submitted_s for request in requests.values())
+    return dataclasses.replace(_held_up(run, words, sites, since_s, None), is_held_up=False, queued=len(busy))
+
+
+def _busy_sites(requests: Mapping[str, SiteRequest], sites: Sequence[str]) -> list[str]:
+    return [site for site in sites if site in requests and requests[site].state is State.QUEUED]
+
+
+def _busy_words(busy: Sequence[str], sites: Sequence[str]) -> str:
+    """Say which of the awaited sites are busy. The other run is not named, because all users get the same text."""
+    if not busy:
+        return ""
+    if len(busy) == len(sites):
+        return " (busy with another run)"
+    return f" ({format_site_names(busy)} {'is' if len(busy) == 1 else 'are'} busy with another run)"
+
+
+def _has_fixed_deadline(run: Run, requests: Mapping[str, SiteRequest], sites: Sequence[str]) -> bool:
+    """Return whether the journaled deadline ends the attempt. An automatic one only cuts off silent sites."""
+    if run.is_app or run.run_file.get("round", {}).get("deadline_s", "auto") != "auto":
+        return True
+    return all(requests[site].state is State.SILENT for site in sites if site in requests)
 
 
 def _journal(session: Session, run: Run) -> Path | None:
@@ -189,7 +247,7 @@ def _waits(session: Session, now_s: float, run: Run) -> Waits | None:
 
 def _for_replies(session: Session, now_s: float, run: Run, released_s: float) -> Waits | None:
     """Return the waiting state of a run whose last wait for approval, if any, ended at ``released_s``."""
-    newest = session.scalar(select(Round).where(Round.run == run.number).order_by(Round.number.desc()).limit(1))
+    newest = _requests.newest_round(session, run)
     if newest is None:
         return _for_closed_sites(session, now_s, run, None) or _for_sites(session, now_s, run, None, released_s)
     of_round = (RoundReply.run == run.number, RoundReply.round == newest.number)
@@ -199,13 +257,15 @@ def _for_replies(session: Session, now_s: float, run: Run, released_s: float) ->
     common: dict[str, Any] = {"round": newest.number, "answered": outcomes.get("landed", 0), "since_s": newest.opened_s}
     if outcomes.get("asked"):
         asked = session.execute(
-            select(RoundReply.site, RoundReply.phase, _is_available(session, now_s))
+            select(
+                RoundReply.site, RoundReply.phase, _is_available(session, now_s), _UNAVAILABLE_SINCE_S.label("lost_s")
+            )
             .join(Site, Site.id == RoundReply.site, isouter=True)
             .where(*of_round, OUTSTANDING)
             .order_by(RoundReply.site)
         ).all()
-        phase, available = asked[0].phase, {site for site, _, is_available in asked if is_available}
-        sites, size = tuple(site for site, _, _ in asked), newest.cohort
+        phase, available = asked[0].phase, {site for site, _, is_available, _ in asked if is_available}
+        sites, size = tuple(site for site, *_ in asked), newest.cohort
         if phase == "secagg":
             common["stage"], common["answered"], sites = _open_stage(session, run, newest, sites)
             size = 0 if run.is_app else size  # an app's replies are not recorded
@@ -217,16 +277,23 @@ def _for_replies(session: Session, now_s: float, run: Run, released_s: float) ->
             if for_sites := _for_sites(session, now_s, run, newest, released_s):
                 return for_sites
             lacks_quorum = False
-        until_s = None if phase == "evaluate" else newest.until_s
+        is_held_up = lacks_quorum or available.isdisjoint(sites)
+        if is_held_up:  # the hours for which the sites trained were no wait
+            common["since_s"] = max([newest.opened_s, *(row.lost_s for row in asked if row.site not in available)])
+        requests = _requests.of_run(session, now_s, run)
+        busy = _busy_sites(requests, sites)
+        until_s = newest.until_s if phase != "evaluate" and _has_fixed_deadline(run, requests, sites) else None
         transfers = _slow_transfers(session, now_s, sites)
-        parts = f"waits for {format_site_names(sites)}{_until(until_s, now_s)}", transfers, _LOST * is_lost
+        awaited = f"waits for {format_site_names(sites)}{_busy_words(busy, sites)}{_until(until_s, now_s)}"
+        parts = awaited, transfers, _LOST * is_lost
         return Waits(
             words="; ".join(filter(None, parts)),
             transfer_words=transfers,
             asked=0 if phase == "evaluate" else size,
             sites=sites[:100],
             until_s=until_s,
-            is_held_up=lacks_quorum or available.isdisjoint(sites),
+            is_held_up=is_held_up,
+            queued=len(busy),
             **common,
         )
     if newest.state == "open" and (closed := _for_closed_sites(session, now_s, run, newest)):

@@ -12,6 +12,7 @@ from fl.link import waits
 from fl.link.report import Crash, Refused, SiteReport
 from fl.link.waits import LIMITS
 from fl.protocol._causes import Cause, has_cause
+from server._activity import REFRESH_S
 from server.registry.ca import DAY_S
 from server.registry.presence import OFFLINE_AFTER_S as OFFLINE_AFTER_S
 from server.registry.presence import is_disk_low
@@ -70,6 +71,8 @@ class Work:
     reason: str = ""
     is_open: bool = True
     """Always true. This field, ``outcome`` and ``reason`` exist only for programs that read them."""
+    words: str = dataclasses.field(default="", kw_only=True)
+    """The status text, which names the run, if the gateway reports the request's state."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -151,6 +154,8 @@ def valid_until(facts: Facts, now_s: float) -> float:
     if facts.certificate:
         ends_s, issued_s = facts.certificate
         moments += [ends_s, ends_s - OVERDUE * (ends_s - issued_s)]
+    if facts.work and facts.work.words:
+        moments.append(now_s + REFRESH_S)
     if facts.failures:
         moments.append(facts.failures.since_s + REFUSED_LATELY_S)
     moments += [refused.last_s + REFUSED_LATELY_S for refused in report.refused]
@@ -261,6 +266,8 @@ def _connected(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
 
 def _activity(report: SiteReport, work: Work | None, run: str) -> SiteCondition:
     """Return the condition of a site without a problem."""
+    if work is not None and work.words:
+        return SiteCondition("training", "good", work.words if run else "busy with another run", run=run)
     if work is not None:
         verb = {"evaluate": "evaluating", "secagg": "training, masked,"}.get(work.phase, "training")
         return SiteCondition(

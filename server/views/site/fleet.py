@@ -34,10 +34,10 @@ from server.store.tables import (
     Tally,
     Token,
 )
-from server.store.tables.runs import OUTSTANDING
 from server.views._rows import from_row
 from server.views.page import NotFoundError, Page, Visible, check_limit, restrict
 from server.views.site import condition
+from server.views.site._work import work_of
 from server.views.site.condition import Condition, Level
 from server.views.site.datasets import Offer, offers_of
 from server.views.site.site_errors import SiteError, errors_of
@@ -379,7 +379,8 @@ def facts_of(
     by_token = dict(session.execute(tokens).all())
     waiting = dict(session.execute(join_requests).all())
     by_sum = {site: (int(up or 0), int(down or 0)) for site, up, down in session.execute(sums)}
-    work, failures = _work(session, ids), _failures(session, ids)
+    work = work_of(session, now_s, ids, visible)
+    failures = _failures(session, ids)
     has_heartbeat = session.scalar(select(GatewayHeartbeat.number)) is not None
     is_store_full, is_gateway_down = _is_store_full(session), gateway_down_since(session, now_s) is not None
     for site, report in zip(sites, _reports(session, sites, visible), strict=True):
@@ -490,19 +491,6 @@ def row_of(facts: condition.Facts, now_s: float, sums: tuple[int, int] = (0, 0),
 def labels_of(site: Site) -> dict[str, str]:
     """A site's labels."""
     return dict(json.loads(getattr(site, "labels", "") or "{}"))
-
-
-def _work(session: Session, sites: Sequence[str]) -> dict[str, condition.Work]:
-    """Return the sites' current assignments in active runs."""
-    found = session.execute(
-        select(RoundReply.site, Run.name, Run.project, RoundReply.round, RoundReply.phase)
-        .join(Run, Run.number == RoundReply.run)
-        .where(
-            OUTSTANDING, RoundReply.site.in_(sites), Run.state.in_(sorted(ACTIVE)), RoundReply.round >= Run.rounds_done
-        )
-        .order_by(RoundReply.number)
-    )
-    return {site: condition.Work(run, project, number, phase) for site, run, project, number, phase in found}
 
 
 def _failures(session: Session, sites: Sequence[str]) -> dict[str, condition.Failures]:

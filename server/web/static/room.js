@@ -72,6 +72,7 @@
     watch();
     addEventListener("pagehide", () => stream.close());
     setInterval(() => { if (!document.hidden) soon(); }, 30000);  // relative times change without events
+    setInterval(() => { if (!document.hidden && main.querySelector("[data-busy]")) soon(); }, 5000);  // so does the sites' progress
   }
 
   // Load slow sections after the page.

@@ -13,7 +13,7 @@ import time
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from sqlalchemy import select
+from sqlalchemy import select, update
 
 from fl.config import load
 from fl.errors import RunError
@@ -35,7 +35,7 @@ from server.scheduler.stored_wait import StoredWait
 from server.scheduler.transitions import CONTROLLER_ACTOR
 from server.settings.notify import NotifyConfig
 from server.store import audit
-from server.store.tables import Run
+from server.store.tables import Round, RoundReply, Run
 from server.views.run import flower_cli
 from tests.support import control_planes
 
@@ -64,6 +64,8 @@ CASES = {
     "starting": Case("starting", "starting", "good"),
     "running": Case("running", "running", "good"),
     "running_without_sites": Case("running", "running without oslo", "warn", failing=("oslo",)),
+    "retrying": Case("running", "retrying", "warn", is_in_journal=False),
+    "running_slowly": Case("running", "running slowly", "warn", is_in_journal=False),
     "waiting_for_sites": Case("queued", "waiting for sites", "warn", "run.waits", wait="sites"),
     "waiting_for_space": Case("interrupted", "waiting for space", "warn", "run.waits", is_in_journal=False),
     "waiting_for_approval": Case("queued", "waiting for approval", "warn", "run.waits", wait="approval"),
@@ -86,10 +88,12 @@ def config_of(name):
     return {"run": {"name": name, "rounds": 2, "seed": 1}, "task": {"name": "digits"}, "round": {"sites": list(SITES)}}
 
 
+PLAN = {"seed": 1, "online": 3, "cohort": SITES, "wanted": 3, "quorum": 1, "deadline_s": 60.0, "model_digest": "d"}
+
+
 def write_round(journal, number, case):
     one, survivors = {"round": number, "attempt": 1}, tuple(site for site in SITES if site not in case.failing)
-    plan = {"seed": 1, "online": 3, "cohort": SITES, "wanted": 3, "quorum": 1, "deadline_s": 60.0}
-    journal.append(events.RoundOpened(**one, **plan, model_digest="d"))
+    journal.append(events.RoundOpened(**one, **PLAN))
     for site in case.failing:
         failure = {"phase": "train", "code": "task_failed", "reason": NO_COLUMN}
         journal.append(events.ReplyFailed(**one, **failure, site=site, waited_s=1.0))
@@ -132,6 +136,11 @@ def client(tmp_path_factory):
                 journal.append(events.RunStarted(pid=os.getpid(), host=socket.gethostname()))
                 for number in (1, 2) if case.state == "completed" else (1,):
                     write_round(journal, number, case)
+            if condition in ("retrying", "running_slowly"):
+                journal.append(events.RoundOpened(round=2, attempt=1, **PLAN))
+                columns["changed_s"] = now_s - 600
+            if condition == "retrying":
+                journal.append(events.RoundAbandoned(round=2, attempt=1, because="too few", landed=0, quorum=1))
             if case.state in END_ACTIONS:
                 journal.append(events.RunEnded(status=case.state, reason="a reason"))
             if case.wait:
@@ -147,6 +156,9 @@ def client(tmp_path_factory):
             add_run(
                 control_plane, NAMES[condition], journal, start_s=(now_s + 3600) * (condition == "scheduled"), **columns
             )
+        with control_plane.store.write() as session:
+            session.execute(update(Round).where(Round.state == "open").values(opened_s=now_s - 600))
+            session.execute(update(RoundReply).where(RoundReply.outcome == "asked").values(at_s=now_s - 600))
         outbox.collect()
         with control_plane.store.read() as session:
             found = list(current_conditions(session, time.time()))

@@ -142,7 +142,7 @@ def test_a_run_waits_as_soon_as_too_few_sites_remain_and_a_site_that_works_again
     assert (run.condition, run.waits.until_s - run.waits.since_s) == ("waiting_for_sites", pytest.approx(300))
     assert run.waits.since_s <= time.time()
     run = change(store, journal, attempt(2))
-    assert (run.condition, run.missing_sites) == ("running", ())
+    assert (run.condition, run.missing_sites) == ("retrying", ())
 
 
 def test_an_analysis_waits_for_any_site_of_its_first_sum(store, journal):
