@@ -279,6 +279,8 @@ def _model_concerns(facts: Facts) -> Iterator[Concern]:
 
 def _best_round_concerns(facts: Facts) -> Iterator[Concern]:
     best = facts.summary.best
+    if best and best.caveat:  # the curve may only show which sites evaluated
+        return
     name = best.metric if best else "loss"
     # Use a single source, because training loss and evaluation loss are not comparable.
     for place in sorted(_PLACES, key=lambda place: not (best and best.where == place)):

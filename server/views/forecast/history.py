@@ -215,7 +215,8 @@ class _Reader:
         for reply in replies:
             seconds = 0.0 if reply.outcome in ("landed", "failed") else math.inf
             self.history.samples[reply.site].append(Sample(seconds, reply.outcome == "landed"))
-        if entry.until_s is not None and entry.closed_s >= entry.until_s:
+        has_dropouts = any(reply.outcome not in ("landed", "failed") for reply in replies)
+        if has_dropouts and entry.until_s is not None and entry.closed_s >= entry.until_s:
             self.history.secure_recovery_s.append(entry.closed_s - entry.until_s)
         elif last_s := [reply.waited_s for reply in replies if reply.outcome == "landed"]:
             self._secure_rounds.append((_work(config, None) / _work(self._config, None), last_s[0]))

@@ -149,7 +149,7 @@ class Simulation:
         evaluation_s, interval = 0.0, evaluation_interval(config)
         if interval and len(self._evaluation.values) and len(evaluators):
             evaluators = self._draw(evaluators, share_or_count(config.evaluation.cohort, len(evaluators)))
-            evaluation_s = min(deadline_s, float(self._evaluation.draw(self._rng, evaluators).max()))
+            evaluation_s = min(self._work_limit_s, float(self._evaluation.draw(self._rng, evaluators).max()))
 
         count, gpu_s_C = float(stride), self._gpu_s_S[round_.asked]
         if stride > 1:
@@ -215,6 +215,8 @@ class Simulation:
             arrival_C = wait_C + reply_s_C
             updates_s = np.sort(arrival_C[has_update_C])
             end_s = min(float(arrival_C.max()), float(wait_C.max()) + deadline_s)
+            working_s = float(arrival_C[np.isfinite(arrival_C)].max(initial=0.0))
+            end_s = max(end_s, min(working_s, float(wait_C.max()) + self._work_limit_s))
             if not self._config.secagg and len(updates_s) >= wanted - len(landed):
                 end_s = min(end_s, updates_s[wanted - len(landed) - 1])
             if settings.linger_s is not None and len(updates_s) >= quorum - len(landed):
@@ -231,6 +233,12 @@ class Simulation:
                 landed = np.concatenate([landed, sites_C[in_time_C]])
         trial.has_failed = True
         return round_
+
+    @property
+    def _work_limit_s(self) -> float:
+        """The time after which a site is cut off although it is working."""
+        settings = self._config.round
+        return settings.deadline_max_s if settings.deadline_s == "auto" else settings.deadline_s
 
     def _gaps_s(self, done: int, num_rounds: int) -> float:
         """Return the centre's own time in some rounds. That of the last round is part of the shutdown."""
