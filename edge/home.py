@@ -19,6 +19,7 @@
     files/               downloaded models, and updates waiting to be uploaded
     runs/                output of Flower apps, one directory per run, named after its first Flower run id
     app-state/           context.state and the last replies of Flower apps (edge.runner.app_state_store)
+    kept-replies/        the last slow replies to unfinished runs (edge.spool._kept_replies)
     site-state/          what the tasks of run files keep between rounds (edge.runner.site_state)
     serving/             rollout state, counters and drift baselines of the served models (edge.serving)
     models/              the model directory, unless serving.models_dir names another
@@ -298,6 +299,7 @@ class Home:
     secagg = _Entry("secagg")
     """Directory of secure aggregation state."""
     app_state = _Entry("app-state")
+    kept_replies = _Entry("kept-replies")
     """Directory of the stored state and replies of Flower apps."""
     site_state = _Entry("site-state")
     """Directory of the state that the tasks of run files keep between rounds."""

@@ -82,6 +82,8 @@ class StoredReply:
 
     content: RecordDict
     release: Release | None
+    file: str = dataclasses.field(default="", kw_only=True)
+    """The digest of its attachment, if it has one."""
 
 
 class AppError(Exception):
@@ -319,6 +321,7 @@ def write_repeated(path: Path, task: Task, stored: StoredReply) -> None:
     """Write a stored reply again, leaving the context unchanged."""
     reply = messages.empty_reply(task.message)
     reply.content = stored.content
+    reply.metadata.group_id = messages.with_file(reply.metadata.group_id, stored.file)
     _write_reply(path, reply, None)
 
 

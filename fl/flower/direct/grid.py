@@ -309,6 +309,8 @@ class DirectGrid(Grid):
     def close(self) -> None:
         """Cancel all messages, disconnect from the gateway and delete the object files."""
         with self._changed:  # not ``_calls``, which a thread of the app may hold while SuperLink is down
+            if self._direct:  # the run may be resumed, so its sites may keep working
+                self._send(link.GridFrame(is_closing=True))
             while self._pending:
                 self._withdraw(self._pending.popitem()[1])
         if self._connection is not None:
