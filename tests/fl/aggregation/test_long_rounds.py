@@ -1,0 +1,210 @@
+"""Deadlines with default settings and real durations, at sites that several runs share."""
+
+import math
+import random
+
+import numpy as np
+import pytest
+
+from fl.journal import events
+from fl.report.summary import summarise
+from fl.runfile import RunConfig
+from tests.support.rounds.secure_simulator import secure_config
+from tests.support.rounds.shared_sites import FREEZES, HANGS, HOUR, POLL_S, RAISES, Fleet
+from tests.support.rounds.simulator import run_config
+
+ALL, OTHERS = "1234", "123"
+both_modes = pytest.mark.parametrize("config_of", [run_config, secure_config], ids=["plain", "secure"])
+
+
+@pytest.fixture
+def fleet(tmp_path):
+    return Fleet(tmp_path)
+
+
+def everywhere(seconds):
+    return lambda site, request: seconds
+
+
+def at_site_4(*by_round, others=5.0):
+    """Return durations in which the last of ``by_round`` also applies to later rounds."""
+    return lambda site, request: by_round[min(request.round, len(by_round)) - 1] if site == "site-4" else others
+
+
+def alone(fleet, config, training_s, **options):
+    run = fleet.add(config, training_s, **options)
+    fleet.finish()
+    return run
+
+
+def lengths_s(run):
+    return np.diff([0.0, *run.times_s(events.RoundClosed)])
+
+
+@both_modes
+@pytest.mark.parametrize("slow_s", [130.0, 6 * HOUR])
+def test_a_slow_site_that_failed_in_the_first_round_takes_part_from_the_second(fleet, config_of, slow_s):
+    assert alone(fleet, config_of(3), at_site_4(RAISES, slow_s)).survivors() == [OTHERS, ALL, ALL]
+
+
+@both_modes
+def test_a_slow_site_that_joins_late_takes_part(fleet, config_of):
+    fleet.sites["site-4"].offline = [(0.0, 8.0)]
+    assert alone(fleet, config_of(4), at_site_4(HOUR)).survivors() == [OTHERS, OTHERS, ALL, ALL]
+
+
+@both_modes
+def test_a_site_that_becomes_slower_is_a_straggler_until_it_has_finished_once(fleet, config_of):
+    run = alone(fleet, config_of(6), at_site_4(5.0, 5.0, 300.0))
+    assert run.survivors() == [ALL, ALL, OTHERS, OTHERS, ALL, ALL]
+    assert lengths_s(run)[2] == pytest.approx(120, abs=2)
+
+
+@both_modes
+@pytest.mark.parametrize("fault", [HANGS, FREEZES])
+def test_a_site_that_hangs_costs_each_round_only_the_common_deadline(fleet, config_of, fault):
+    run = alone(fleet, config_of(5), at_site_4(5.0, fault))
+    assert run.survivors() == [ALL, *[OTHERS] * 4]
+    assert lengths_s(run)[1:] == pytest.approx(120, abs=7)
+
+
+def test_a_silent_site_without_a_history_is_given_an_hour(fleet):
+    assert lengths_s(alone(fleet, run_config(1), at_site_4(FREEZES))) == pytest.approx(HOUR, abs=1)
+
+
+@both_modes
+def test_an_attempt_waits_for_all_sites_if_they_all_slow_down(fleet, config_of):
+    run = alone(fleet, config_of(2), lambda site, request: 5.0 if request.round == 1 else HOUR + 200 * int(site[-1]))
+    assert run.survivors() == [ALL, ALL]
+    assert not run.times_s(events.RoundAbandoned)
+
+
+@both_modes
+def test_a_site_that_works_for_ever_is_cut_off_once_and_the_reason_names_the_setting(fleet, config_of):
+    run = alone(fleet, config_of(3), at_site_4(HANGS))
+    assert lengths_s(run) == pytest.approx([12 * HOUR, 120, 120], abs=7)
+    assert run.state.never_trained == {
+        "site-4": "was still working after 12 h 00 min, the limit of round.deadline_max_s"
+    }
+
+
+@both_modes
+def test_a_slow_site_that_hung_once_returns(fleet, config_of):
+    assert alone(fleet, config_of(5), at_site_4(HANGS, 200.0)).survivors() == [OTHERS, OTHERS, ALL, ALL, ALL]
+
+
+def test_a_hanging_task_is_cancelled_when_the_quorum_needs_its_site(fleet):
+    fleet.sites["site-1"].offline = [(100.0, math.inf)]
+    run = alone(fleet, run_config(3, round={"quorum": 3}), at_site_4(5.0, HANGS, 5.0))
+    assert run.survivors() == [ALL, OTHERS, "234"]
+    assert run.ended_s < 400
+
+
+@both_modes
+def test_a_written_limit_that_no_site_meets_fails_after_one_attempt_and_is_named(fleet, config_of):
+    run = alone(fleet, config_of(round={"deadline_max_s": HOUR}), everywhere(70 * 60.0))
+    assert run.ended_s == pytest.approx(HOUR, abs=2)
+    assert "was still working after 1 h 00 min, the limit of round.deadline_max_s" in run.error.message
+    assert "a higher round.deadline_max_s" in run.error.hint
+
+
+@both_modes
+@pytest.mark.parametrize(("key", "length_s"), [("deadline_s", 200), ("deadline_max_s", 200), ("linger_s", 205)])
+def test_written_settings_close_a_round_although_a_site_is_working(fleet, config_of, key, length_s):
+    run = alone(fleet, config_of(1, round={key: 200.0}), at_site_4(HOUR))
+    assert run.survivors() == [OTHERS]
+    assert lengths_s(run) == pytest.approx(length_s, abs=2)
+
+
+@pytest.mark.parametrize("key", ["deadline_s", "deadline_max_s", "linger_s"])
+def test_written_settings_include_the_time_behind_another_run(fleet, key):
+    fleet.add(run_config(1), at_site_4(HOUR))
+    run = alone(fleet, run_config(1, round={key: 200.0}), everywhere(1.0), starts_s=10.0)
+    assert run.survivors() == [OTHERS]
+    assert run.ended_s == pytest.approx(210, abs=2)
+
+
+def test_only_a_written_limit_is_stored_or_sent_to_a_centre():
+    unwritten = run_config().to_dict()
+    assert "deadline_max_s" not in unwritten["round"]
+    assert RunConfig.from_dict(unwritten).to_dict() == unwritten
+    assert run_config(round={"deadline_max_s": 12 * HOUR}).to_dict()["round"]["deadline_max_s"] == 12 * HOUR
+
+
+@both_modes
+@pytest.mark.parametrize("is_older", [False, True])
+def test_the_long_task_of_another_run_only_delays_a_run(fleet, config_of, is_older):
+    for site in fleet.sites.values():
+        site.is_older = is_older
+    short = fleet.add(config_of(6), everywhere(15.0))
+    long = alone(fleet, run_config(3), everywhere(420.0), starts_s=20.0)
+    assert short.survivors() + long.survivors() == [ALL] * 9
+    assert {opened.deadline_s for number in range(2, 7) for opened in short.state.rounds[number].opened} == {120}
+    assert max(lengths_s(short)) < 420 + 15 + POLL_S  # not one long task for each stage
+
+
+def test_a_slow_site_that_reports_nothing_takes_part_once_it_has_replied_late(fleet):
+    fleet.sites["site-4"].is_older = True
+    assert alone(fleet, run_config(4), at_site_4(RAISES, 130.0)).survivors() == [OTHERS, OTHERS, ALL, ALL]
+
+
+def test_a_site_that_evaluates_for_longer_than_it_trains_is_in_every_evaluation(fleet):
+    run = alone(fleet, run_config(3, evaluation={}), everywhere(5.0), evaluation_s=at_site_4(HOUR))
+    assert [run.state.rounds[number].evaluated["sites"].sites for number in (1, 2, 3)] == [4, 4, 4]
+    assert summarise(run.state, run.config.to_dict(), run.directory).best.caveat is None
+
+
+def test_a_straggler_of_the_last_round_evaluates_its_model(fleet):
+    run = alone(fleet, run_config(2, evaluation={}), at_site_4(5.0, HANGS))
+    assert run.survivors() == [ALL, OTHERS]
+    assert run.state.rounds[2].evaluated["sites"].sites == 4
+
+
+def test_the_best_round_says_that_its_evaluation_lacks_a_site(fleet):
+    run = alone(fleet, run_config(2, evaluation={}), everywhere(5.0), evaluation_s=at_site_4(1.0, RAISES))
+    best = summarise(run.state, run.config.to_dict(), run.directory).best
+    assert best.round == 2
+    assert str(best).endswith("the rounds were evaluated at different sites, this one without site-4)")
+
+
+def random_run(fleet, rng, faulty):
+    """Add a run on five of the six sites. Each site has its own speed, between 1 s and 6 h, and one has faults."""
+    sites = sorted(rng.sample(sorted(fleet.sites), 5))
+    typical_s = math.exp(rng.uniform(0, math.log(6 * HOUR)))
+    usual_s = {site: min(6 * HOUR, typical_s * rng.choice([1, 1, 2, 30])) for site in sites}
+
+    def training_s(site, request):
+        if site == faulty and rng.random() < 0.3:
+            return rng.choice([RAISES, RAISES, HANGS, FREEZES, 10 * usual_s[site]])
+        return usual_s[site] * rng.uniform(0.7, 1.0)
+
+    config_of = rng.choice([run_config, secure_config])
+    evaluation = {"sites_every": int(config_of is run_config)}
+    config = config_of(4, round={"sites": sites}, evaluation=evaluation)
+    fleet.add(config, training_s, evaluation_s=lambda site, request: usual_s[site] / 10, starts_s=rng.uniform(0, 600))
+
+
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, 30))]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_concurrent_runs_complete_with_every_healthy_site_in_every_round(tmp_path, seed):
+    rng = random.Random(seed)
+    fleet = Fleet(tmp_path, 6)
+    faulty, late = rng.sample(sorted(fleet.sites), 2)
+    joins_s = rng.uniform(0, 2 * HOUR)
+    fails_s = rng.uniform(0, 12 * HOUR)
+    fleet.sites[late].offline = [(0.0, joins_s)]
+    fleet.sites[faulty].offline = [(fails_s, fails_s + rng.choice([90.0, HOUR, math.inf]))]
+    for _ in range(4):
+        random_run(fleet, rng, faulty)
+    fleet.finish()
+    for run in fleet.runs:
+        assert run.state.status == "completed", run.error
+        opened_s = {one.event.round: one.clock_s for one in run.records if isinstance(one.event, events.RoundOpened)}
+        for number in range(1, 5):
+            excused = {faulty} if opened_s[number] >= joins_s else {faulty, late}
+            healthy = set(run.config.round.sites) - excused
+            entry = run.state.rounds[number]
+            assert healthy <= set(entry.closed.survivors)
+            assert run.config.secagg or healthy <= entry.evaluation.landed.keys()
