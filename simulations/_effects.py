@@ -172,6 +172,7 @@ def warnings(scenario: Scenario, task: Task, *, is_on_ray: bool = False) -> list
     """Return all warnings about a scenario's settings and its task's class."""
     tables = {**field_values(scenario), "is_timed": scenario.is_timed, "is_on_ray": is_on_ray}
     tables |= {"task_sites": len(_inline.site_names(task)), "task_split": getattr(task, "_held_split", None)}
+    tables["has_owners"] = any(device.hours for device in scenario.devices)
     written = written_of(scenario.defaulted)
     return _effects.warnings(scenario.config, _outline.of_task(task), written, tables=tables, rules=RULES)
 

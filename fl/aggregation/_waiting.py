@@ -190,10 +190,10 @@ class Waiter(abc.ABC):
                 log.info("%s: waiting for %s", purpose, awaited)
                 logged = awaited
             if decision.obstacle in (Obstacle.APPROVAL, Obstacle.TRAINING_WINDOW):
+                if not self._timeouts.is_shared:  # a wait for the owners does not count
+                    offline_timeout = self.window(self._timeouts.offline_s)
                 left_s = requirement.approval_left_s if is_held else window_left_s
                 self._pause_for_owners(decision, survey, requirement.needed, left_s, needs_overlap=not ahead_s)
-                if not self._timeouts.is_shared:  # that time does not count
-                    offline_timeout = self.window(self._timeouts.offline_s)
                 continue
             if decision.obstacle is Obstacle.SITES:
                 self.suspend_for_offline_sites(offline_timeout, survey.num_online)

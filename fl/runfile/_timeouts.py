@@ -40,6 +40,6 @@ class Timeouts:
         if not self.is_shared or self.owner_s >= TRAINING_WINDOW_WAIT_S:
             return []
         return [
-            f"round.wait_s also shortens the wait for approvals and training windows from 8 days to {self.owner_s:g} s; "
-            f"set round.owner_wait_s ({TRAINING_WINDOW_WAIT_S:g} is 8 days)"
+            "round.wait_s also shortens the wait for approvals and training windows from 8 days to "
+            f"{self.owner_s:g} s; set round.owner_wait_s ({TRAINING_WINDOW_WAIT_S:g} is 8 days)"
         ]

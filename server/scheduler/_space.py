@@ -30,6 +30,6 @@ def is_site_full() -> ColumnElement[bool]:
 
 def wait_s(run: Run) -> float:
     """Return how long a run waits for space: ``round.wait_s``, whose default also applies to a Flower app."""
-    from fl.aggregation.exchange import OFFLINE_WAIT_S  # imported late: clients do not need the engine
+    from fl.runfile._timeouts import OFFLINE_WAIT_S  # imported late: clients do not need it
 
     return float(run.run_file.get("round", {}).get("wait_s", OFFLINE_WAIT_S))

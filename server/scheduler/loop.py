@@ -13,6 +13,7 @@ Several times a second, ``tick`` does three things:
    resumes from the end of its journal.
 
 A run that waits for training windows or approvals returns to the queue, without a ServerApp (``suspended_runs``).
+After a restart, no run starts before its sites have had the time to reconnect (``_reconnection``).
 
 Run files and Flower apps differ only in how they are submitted (``submissions``). ``flower_apps`` tracks the apps that
 have no journal. The same loop advances the rollouts of model releases (``rollouts``), and calls the pipeline
@@ -53,6 +54,7 @@ from fl.workflows.analytics import RESULT
 from server.events.hub import EventHub
 from server.home import Home
 from server.scheduler import _space, journal_lock, models, queue
+from server.scheduler._reconnection import Reconnection
 from server.scheduler.audit_watch import AuditWatch
 from server.scheduler.flower_apps import Apps
 from server.scheduler.ingest import Ingest
@@ -145,6 +147,7 @@ class Controller:
         runs = home.path.resolve() / "runs"
         self._apps = Apps(self.transitions, runs, home.run_folders, self._superlink, now=lambda: self.now())
         self._suspended = SuspendedRuns(self.transitions, runs, now=lambda: self.now())
+        self._reconnection = Reconnection(store, home, self._submissions, now=lambda: self.now())
         self._runs_at_once, self._weights = runs_at_once, weights or {}
         self._traces = traces
         self._watched: dict[int, _Watched] = {}
@@ -162,6 +165,7 @@ class Controller:
             ended: Ends the loop.
             extra_steps: Called after each tick, even a failed one; the tick of the pipeline executor.
         """
+        self._reconnection.begin()
         while not ended.is_set():
             self._sleep()
             self._poked.clear()
@@ -175,6 +179,7 @@ class Controller:
                     log.exception("unexpected error in the run controller; continuing")
                     time.sleep(1.0)
             self._warn_once(warning)
+        self._reconnection.record_stop()
         self._submissions.disconnect()
 
     def _sleep(self) -> None:
@@ -396,7 +401,8 @@ class Controller:
         to_start += [waiting[entry.run] for entry in ordered[:free]]
         for run in to_start:
             if not run.has_journal:
-                self._apps.start(run)
+                if not self._reconnection.holds(run, None):
+                    self._apps.start(run)
                 continue
             try:
                 if now_s >= (watched := self._watch(run)).restart_at_s:
@@ -427,6 +433,8 @@ class Controller:
             return
         if disabled := watched.ingest.seen.resume_disabled:
             self._abort(run, watched, "fail", f"it cannot be resumed: {disabled}")
+            return
+        if self._reconnection.holds(run, watched.app):
             return
         self._suspended.prepare(run)
         self._ingest(run, watched)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from sqlalchemy import select
 
+from fl.flower.gateway_client import GatewayClient
 from fl.journal import app_sites, expected_sites
 from fl.journal.app_run import AppRun
 from fl.link.report import SiteReport, from_json
@@ -67,7 +68,8 @@ class Submissions:
         journal = self._runs / run.name
         uploaded_tasks.prepare(self._home, journal, run.project)
         if not run.rounds_done:
-            self._expect_sites(run, app)
+            # So that the run's summary can name a site that stays offline.
+            expected_sites.save(journal, self.eligible_sites(run, app))
         if app is not None:
             self.permit_sites(run, app)
             return self.apps.submit(run), run.app_digest
@@ -76,13 +78,21 @@ class Submissions:
         started = runs.submit_run(self.superlink(), journal, bundle, secagg=secagg, root=self._home.root)
         return started, hashlib.sha256(bundle).hexdigest()
 
-    def _expect_sites(self, run: Run, app: AppRun | None) -> None:
-        """Record the active sites that may take part, so that the run's summary can name one that stays offline."""
+    def eligible_sites(self, run: Run, app: AppRun | None) -> set[str]:
+        """Return the active sites that may take part in a run."""
         selected = app.sites if app else run.run_file.get("round", {}).get("sites") or None
         with self._store.read() as session:
             reports = session.execute(select(Site.id, Site.report).where(Site.state == "active")).all()
         expected = {site for site, report in reports if _offers(report, run.dataset, run.project)}
-        expected_sites.save(self._runs / run.name, expected if selected is None else expected.intersection(selected))
+        return expected if selected is None else expected.intersection(selected)
+
+    def connected_sites(self) -> set[str]:
+        """Return the sites that SuperLink lists as online, and whose link has reached the gateway.
+
+        Both are needed, because after a short outage a node is listed until its earlier lease expires.
+        """
+        _, linked = GatewayClient(self._home.socket).files()
+        return {node.name for node in self.superlink().nodes() if node.status == "online" and node.node_id in linked}
 
     def permit_sites(self, run: Run, app: AppRun) -> None:
         """Record those of an app's sites that currently offer its dataset to its project, or accept requests for it."""

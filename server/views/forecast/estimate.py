@@ -18,6 +18,7 @@ from fl.errors import ConfigError
 from fl.report.formatting import names
 from fl.report.prices import NO_PRICES, Prices
 from fl.runfile import RunConfig
+from fl.runfile._timeouts import Timeouts
 from fl.system.text import counted
 from server.views.forecast import availability, comparable, history, simulation
 from server.views.forecast.availability import Candidate, Floats
@@ -188,7 +189,8 @@ def _assumptions(
     config: RunConfig, past: History, sites: Sequence[Candidate], simulated: Simulation, trials: Sequence[Trial]
 ) -> Iterator[str]:
     if num_failed := sum(trial.has_failed for trial in trials):
-        yield f"the run fails in {num_failed} of {len(trials)} trials: it exceeds round.attempts or round.wait_s"
+        key = Timeouts.of(config.round).owner_key
+        yield f"the run fails in {num_failed} of {len(trials)} trials: it exceeds round.attempts or {key}"
     if new := [site.site for site in sites if site.site not in past.samples]:
         yield f"without history, and assumed to be as fast as the others: {names(new)}"
     if not past.resources:

@@ -13,7 +13,7 @@ from sqlalchemy import ColumnElement, case, false, func, select, true
 from sqlalchemy.orm import Session
 
 from fl.config import load
-from fl.journal import _live
+from fl.journal import _live, _reconnecting
 from fl.protocol._activity import State
 from fl.protocol.approval import is_pending
 from fl.system.text import counted
@@ -88,6 +88,8 @@ def waits(session: Session, now_s: float, runs: Iterable[Run]) -> Mapping[int, W
             found[run.number] = _suspended(session, now_s, run, stored)
         elif for_space := _for_space(session, now_s, run):
             found[run.number] = for_space
+        elif reconnecting := _for_reconnection(session, now_s, run):
+            found[run.number] = reconnecting
         elif run.state == "running":
             found[run.number] = _of_running(session, now_s, run)
     return {number: wait for number, wait in found.items() if wait is not None}
@@ -158,6 +160,16 @@ def _for_space(session: Session, now_s: float, run: Run) -> Waits | None:
             since_s = max(since_s, journal.stat().st_mtime)
     words = f"waits for disk space at the centre{_until(until_s, now_s)}"
     return dataclasses.replace(_held_up(run, words, (), since_s, until_s), is_for_space=True)
+
+
+def _for_reconnection(session: Session, now_s: float, run: Run) -> Waits | None:
+    """Return the wait of a run whose start the scheduler holds after a restart."""
+    journal = _journal(session, run) if run.state in ("queued", "interrupted") else None
+    hold = _reconnecting.load(journal) if journal else None
+    if hold is None or hold.until_s <= now_s:
+        return None
+    words = f"waits for {format_site_names(hold.sites)} to reconnect{_until(hold.until_s, now_s)}"
+    return _held_up(run, words, hold.sites, hold.since_s, hold.until_s)
 
 
 def _suspended(session: Session, now_s: float, run: Run, wait: StoredWait) -> Waits:

@@ -108,7 +108,7 @@ def test_a_wait_beyond_its_limit_ends_the_run_and_reports_the_next_window(tmp_pa
         return
     with pytest.raises(TooFewSitesError, match=r"outside the training window until 2026-01-05 22:00 UTC") as caught:
         run(tmp_path / "run", simulator, config)
-    assert "round.wait_s" in caught.value.hint
+    assert "round.owner_wait_s" in caught.value.hint
 
 
 def test_waits_are_journaled_first_and_a_restarted_server_sends_no_early_request(
