@@ -33,6 +33,7 @@ from fl.link.report import Crash, OfferedDataset, Refused, SiteReport, within_li
 from fl.link.serving_report import ServedModel
 from fl.policy.reloading import _lost_version
 from fl.policy.site_tables import MIB
+from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.system import disk
 from fl.system.files import write_atomic
 
@@ -52,7 +53,7 @@ RUN_LINGER_S = 30.0
 STUDIES_CACHED_S = 10.0
 """How long the pending studies are cached between reports, unless the owner makes a decision."""
 REFUSALS_KEPT, FAILURES_KEPT, PENDING_REPORTED = 50, 10, 20
-_NO_SPACE = f"{waits._SPACE}the disk of the state directory is full"
+_NO_SPACE = with_cause(f"{waits._SPACE}the disk of the state directory is full", Cause.AWAITS_SPACE)
 URGENT_KEYS = (
     "state",
     "waits_for",
@@ -200,9 +201,9 @@ class Status:
         """
         channel = self.centre.channel
         if channel.refused:
-            return f"the centre to accept this site: {channel.refused}"
+            return with_cause(f"the centre to accept this site: {channel.refused}", Cause.AWAITS_CENTRE)
         if channel.wait_reason:
-            return f"the centre: {channel.wait_reason}"
+            return with_cause(f"the centre: {channel.wait_reason}", Cause.AWAITS_CENTRE)
         if disk._is_full(self.home.path):
             return _NO_SPACE
         policy = self.centre.limits.policy
@@ -211,11 +212,11 @@ class Status:
             return "a valid policy file" + (f": {policy.error}" if private else "")
         closed = self.centre.limits.closed()
         if closed:
-            return f"the owner's limits: {closed}"
+            return with_cause(f"the owner's limits: {closed}", Cause.AWAITS_LIMITS)
         if self.outbox.waiting or self.outbox.delayed:
-            return f"{self.outbox.size_bytes >> 10} KiB of replies to reach the centre"
+            return with_cause(f"{self.outbox.size_bytes >> 10} KiB of replies to reach the centre", Cause.AWAITS_UPLOAD)
         if time.time() - self.node_seen_s > 60:
-            return "the SuperNode to call"
+            return with_cause("the SuperNode to call", Cause.AWAITS_SUPERNODE)
         found = devices.read(self.home, self.site)
         return f"devices that the cluster lacks: {found.problem}" if found is not None and found.problem else ""
 
@@ -337,7 +338,7 @@ class Status:
         before, wrote_at, wrote_outbox, was_full = "", 0.0, None, False
         while True:
             status, outbox = self.as_dict(), self.outbox
-            if was_full != (status["waits_for"] == _NO_SPACE):
+            if was_full != has_cause(status["waits_for"], Cause.AWAITS_SPACE):
                 was_full = not was_full
                 log.warning(f"waiting for {_NO_SPACE}" if was_full else "the state directory has space again")
             news = [len(outbox.waiting), outbox.sent, outbox.delayed, outbox.given_up]
@@ -357,7 +358,7 @@ class Status:
         """Report to the centre after each change and every minute, until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
-                has_duplicate = self.centre.channel.message.startswith(waits._DUPLICATE)
+                has_duplicate = has_cause(self.centre.channel.message, Cause.DUPLICATE)
                 async with asyncio.timeout(_DUPLICATE_REPORT_S if has_duplicate else REPORT_EVERY_S):
                     await self._changed.wait()
             self._changed.clear()

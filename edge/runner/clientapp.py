@@ -35,10 +35,11 @@ from fl.flower.wire.messages import CRASHED
 from fl.flower.wire.task import Task, ids_of, replied_id
 from fl.link import task_file
 from fl.link.files import DIGEST
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol.port import Request
 from fl.protocol.release import Release
 from fl.protocol.requirements import REPORT_KEY, Report
-from fl.system._file_errors import writing
+from fl.system._file_errors import lacks_space, writing
 
 OBJECT = "object/"
 MAX_FAILURE_REPLY_BYTES = 1 << 20
@@ -111,7 +112,10 @@ def unpack(content: bytes, digest: str, apps: Path) -> App:
         except ValueError as err:
             raise AppError(f"the app cannot be unpacked: {err}") from err
         except OSError as err:
-            raise AppError(f"cannot write the app's files to the site's disk: {err.strerror}") from err
+            reason = f"cannot write the app's files: {err.strerror}"
+            if lacks_space(err):
+                reason = with_cause(f"cannot write the app's files to the site's disk: {err.strerror}", Cause.DISK_FULL)
+            raise AppError(reason) from err
         finally:
             shutil.rmtree(part, ignore_errors=True)
     try:

@@ -17,6 +17,7 @@ from fl.errors import RefusedError
 from fl.flower.wire import fleet, messages, node_auth
 from fl.link import link_pb2 as link
 from fl.link.envelope import DIRECT_PROTOCOL
+from fl.protocol._causes import Cause, with_cause
 from server.gateway.direct.mailboxes import DirectMessage, Mailbox
 from server.gateway.superlink.ledger import Delivery, Ledger
 from server.registry.sites import Admitted
@@ -136,7 +137,10 @@ class Node:
         delivery = self.deliveries.get(message_id)
         if delivery is None:
             raise RefusedError(
-                f"message {message_id[:16]} was not delivered to site {self.site}, or is already answered"
+                with_cause(
+                    f"message {message_id[:16]} was not delivered to site {self.site}, or is already answered",
+                    Cause.NOT_NEEDED,
+                )
             )
         return delivery
 
@@ -181,7 +185,7 @@ class Node:
             if self.has_direct_message(run_id):
                 return
             self._check_recovered()
-            raise RefusedError(f"site {self.site} has no message of run {run_id}")
+            raise RefusedError(with_cause(f"site {self.site} has no message of run {run_id}", Cause.NOT_NEEDED))
 
     def check_pull(self, run_id: int, object_id: str) -> None:
         """Refuse an object that belongs to no message of this node."""
@@ -202,7 +206,9 @@ class Node:
         if delivery.run_id != reply.run_id:
             raise RefusedError(f"the reply is for run {reply.run_id}, but the message is from run {delivery.run_id}")
         if delivery.reply_id and delivery.reply_id != reply.message_id:
-            raise RefusedError(f"message {delivery.message_id[:16]} already has another reply")
+            raise RefusedError(
+                with_cause(f"message {delivery.message_id[:16]} already has another reply", Cause.NOT_NEEDED)
+            )
         return delivery
 
     def pushing(self, run_id: int, object_id: str) -> Delivery:
@@ -214,7 +220,9 @@ class Node:
         for delivery in self.deliveries.values():
             if delivery.run_id == run_id and object_id in delivery.announced:
                 return delivery
-        raise RefusedError(f"no reply of site {self.site} has announced object {object_id[:16]}")
+        raise RefusedError(
+            with_cause(f"no reply of site {self.site} has announced object {object_id[:16]}", Cause.NOT_NEEDED)
+        )
 
 
 class Nodes:
