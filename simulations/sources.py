@@ -11,6 +11,7 @@ from pathlib import Path
 
 from fl import console
 from fl.config import plugins
+from fl.config._keys import closest
 from fl.errors import ConfigError, InputError, JournalError, UnreachableError
 from fl.journal.app_run import AppRun
 from fl.journal.event_log import EVENTS, Journal, load_config, load_state
@@ -87,7 +88,7 @@ def find(what: str) -> Source:
         except ConfigError as err:
             if path.exists():
                 raise ConfigError(f"{path} is not a TOML file", hint="a run file's name ends in .toml") from err
-            if (err.hint or "").startswith("did you mean"):
+            if closest(what, scenarios.shipped()):
                 raise
             raise ConfigError(f"{err.message}, and no such file or directory", hint=err.hint) from err
     return Source(Scenario.from_file(path), path.resolve().parent)

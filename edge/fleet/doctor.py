@@ -251,7 +251,8 @@ def _nvidia(site: Site, answers: Answers) -> Findings:
     if message := nvidia.incompatibility(driver, capabilities, min_driver=min_driver, min_capability=min_capability):
         is_ubuntu = (fact_value(answers, "OsRelease") or {}).get("id") == "ubuntu"
         install = nvidia.driver_installation(min_driver, is_ubuntu=is_ubuntu)
-        yield Finding("gpu", "problem", message, "set gpu.cuda: 12" if "capability" in message else install)
+        has_old_gpu = nvidia.incompatibility("", capabilities, min_driver=min_driver, min_capability=min_capability)
+        yield Finding("gpu", "problem", message, "set gpu.cuda: 12" if has_old_gpu else install)
     else:
         yield Finding("gpu", "ok", f"{len(devices)} × {devices[0]['name']}, driver {driver}")
 

@@ -8,6 +8,11 @@ from typing import Any
 
 from fl.config._spelling import british
 from fl.errors import ConfigError
+from fl.system._error_details import (
+    UnknownKey,
+    detail_of,
+    with_detail,
+)
 
 Keys = Mapping[str, Collection[object]]
 """By dotted key, its enumerated values and the classes of its sub-tables. Empty if the value is the user's own."""
@@ -72,7 +77,8 @@ def unknown_key(key: str, table: str, names: Mapping[str, str], *, code: str = "
     known = {it: prefix + own for name, own in names.items() for it in (name, own) if not _INTERNAL.match(prefix + own)}
     listed = ", ".join(sorted(set(known.values()))) or "none"
     hint = f"did you mean {known[close]}?" if (close := closest(key, known)) else f"known: {listed}"
-    return ConfigError(f"unknown key {prefix}{key}", hint=hint, code=code, key=prefix + key)
+    error = ConfigError(f"unknown key {prefix}{key}", hint=hint, code=code, key=prefix + key)
+    return with_detail(error, UnknownKey(is_misspelt=bool(close)))
 
 
 @contextlib.contextmanager
@@ -81,8 +87,9 @@ def suggesting(keys: Callable[[], Iterable[str]], tables: Mapping[str, Any]) -> 
     try:
         yield
     except ConfigError as err:
-        is_misspelt_table = isinstance(tables.get(err.key or ""), Mapping | list) and "did you mean" in str(err.hint)
-        if err.key and err.message == f"unknown key {err.key}" and not is_misspelt_table:
+        unknown = detail_of(err, UnknownKey)
+        is_table = isinstance(tables.get(err.key or ""), Mapping | list)
+        if err.key and unknown and not (is_table and unknown.is_misspelt):
             ends = {key: key.rpartition(".")[2] for key in keys() if key != err.key and not _INTERNAL.match(key)}
             table, _, name = british(re.sub(r"\[\d+\]", "", err.key).lower().replace("-", "_")).rpartition(".")
             usual = [it for it, names in SYNONYMS.items() if it in ends and name in (ends[it], *names.split())]

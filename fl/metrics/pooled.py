@@ -25,6 +25,7 @@ import numpy as np
 
 from fl.arrays import F64, I64
 from fl.config import unknown
+from fl.config._keys import closest
 from fl.config._task_specs import ANALYSES, spec_of
 from fl.errors import ConfigError, TaskError
 from fl.metrics import diagnostic
@@ -132,7 +133,7 @@ def check(names: Sequence[str], task: Mapping[str, Any]) -> None:
             raise ConfigError(f"the metric {name} does not apply to the task {task['name']}", hint=hint)
         if name not in known:
             error = unknown("metric", name, known)
-            is_near = "did you mean" in str(error.hint) and difflib.get_close_matches(name, known)  # not dice_f1
+            is_near = closest(name, known) and difflib.get_close_matches(name, known)  # not dice_f1
             if not is_own or is_near or not name.isidentifier():
                 raise error
         elif not is_own and (name in REGRESSION_METRICS) != _is_regression(task):

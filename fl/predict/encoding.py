@@ -35,6 +35,11 @@ from fl.errors import InputError, TaskError
 from fl.predict.manifest import Input, _fits
 from fl.predict.runtime import Arrays
 from fl.predict.schema import SCALAR_KINDS, TOKEN_INPUTS, Schema, Settings
+from fl.system._error_details import (
+    BadCell,
+    UnreadableImage,
+    detail_of,
+)
 from fl.system.extras import require
 from fl.system.text import counted
 
@@ -52,7 +57,6 @@ _NOT_A = {
     "number": "has a value that is not a number",
     "date": "has a value that is not an ISO 8601 date, such as 2024-03-01, or a date in another known format",
 }
-_TABLE_ERROR = re.compile(r"request: column (.*?) holds .* in row (\d+), which (could|is not finite|)", re.DOTALL)
 _ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d(?:[T ]\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d(?::?\d\d)?)?)?", re.ASCII)
 
 
@@ -170,11 +174,13 @@ class Encoder:
                 read[name] = _parse_each(spec, float, reader.read(batch, name, convert).tolist(), first_row)
             reader.finish()
         except TaskError as err:
-            found = _TABLE_ERROR.match(err.message)
-            spec, cause = (specs.get(found[1], spec), found[3]) if found else (spec, "")
-            what = {"could": f"has an ambiguous {spec.kind}", "is not finite": "has a number that is not finite"}
-            problem = what.get(cause, _NOT_A[spec.kind]) + (f" in row {found[2]}" if found else "")
-            hint = "send numbers as FP64, and dates as 2024-03-01" if cause == "could" else None
+            bad_cell = detail_of(err, BadCell)
+            if bad_cell is None:
+                raise InputError(f"input {spec.name} {_NOT_A[spec.kind]}") from None
+            spec = specs.get(bad_cell.column, spec)
+            what = {"ambiguous": f"has an ambiguous {spec.kind}", "not_finite": "has a number that is not finite"}
+            problem = f"{what.get(bad_cell.problem, _NOT_A[spec.kind])} in row {bad_cell.row}"
+            hint = "send numbers as FP64, and dates as 2024-03-01" if bad_cell.problem == "ambiguous" else None
             raise InputError(f"input {spec.name} {problem}", hint=hint) from None
         return read
 
@@ -380,7 +386,7 @@ def _parse_image(spec: Input, settings: Settings, value: Any) -> npt.NDArray[Any
     except _InvalidValueError:
         raise
     except Exception as err:  # decoders raise all kinds of errors on malformed files
-        reason = f" ({err.public})" if isinstance(err, TaskError) and "cannot be read" not in str(err.public) else ""
+        reason = f" ({err.public})" if isinstance(err, TaskError) and not detail_of(err, UnreadableImage) else ""
         raise _InvalidValueError(f"has an image that cannot be decoded{reason}") from None
 
 

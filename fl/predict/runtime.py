@@ -10,6 +10,10 @@ import numpy.typing as npt
 
 from fl.errors import FLError, InputError
 from fl.predict.onnx_file import EXPORT_HINT
+from fl.system._error_details import (
+    OnnxRuntimeFailure,
+    with_detail,
+)
 from fl.system._formatting import one_line
 from fl.system.extras import require
 
@@ -57,7 +61,8 @@ class Session:
             )
         except Exception as err:  # its exceptions have no common base class
             reason = one_line(str(err).rpartition(" : ")[2], 200)
-            raise InputError(f"onnxruntime cannot load the model: {reason!r}", hint=EXPORT_HINT) from None
+            error = InputError(f"onnxruntime cannot load the model: {reason!r}", hint=EXPORT_HINT)
+            raise with_detail(error, OnnxRuntimeFailure()) from None
         self._session._model_bytes = None  # a second copy of the weights, kept only to change providers
         self.inputs: list[str] = [node.name for node in self._session.get_inputs()]
         self.outputs: list[str] = [node.name for node in self._session.get_outputs()]
@@ -74,5 +79,6 @@ class Session:
         try:
             results: Sequence[npt.NDArray[Any]] = self._session.run(self.outputs, inputs)
         except Exception as err:
-            raise FLError(f"the model failed in onnxruntime ({type(err).__name__})") from None
+            error = FLError(f"the model failed in onnxruntime ({type(err).__name__})")
+            raise with_detail(error, OnnxRuntimeFailure()) from None
         return results

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.config import _keys, _keys_of, load, plugins, unknown
+from fl.config._keys import closest
 from fl.errors import ConfigError
 from fl.strategies.averaging import FedAvg, FedProx
 from fl.strategies.base import Strategy
@@ -63,7 +64,7 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | N
         error = unknown("strategy", name, STRATEGIES)
         if (method := name.lower()) in ("fedbn", "fedper", "ditto", "finetune"):
             raise ConfigError(error.message, hint=f'set personalisation.method = "{method}" instead')
-        more = "" if "did you mean" in str(error.hint) else "; a custom strategy is written as my_module:MyStrategy"
+        more = "" if closest(name, STRATEGIES) else "; a custom strategy is written as my_module:MyStrategy"
         raise ConfigError(error.message, hint=f"{error.hint}{more}")
     elsewhere = [key for key in _keys.SYNONYMS if not key.startswith("strategy.")]
     with _keys.suggesting(lambda: [*_keys_of(STRATEGIES[name], "strategy"), *elsewhere], {}):

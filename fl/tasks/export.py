@@ -24,6 +24,10 @@ from fl.errors import FLError, TaskError
 from fl.predict.encoding import Encoder
 from fl.predict.manifest import Manifest
 from fl.predict.schema import SCALAR_KINDS, TOKEN_INPUTS, Schema
+from fl.system._error_details import (
+    OnnxRuntimeFailure,
+    detail_of,
+)
 from fl.system._formatting import one_line
 from fl.tasks import export_file, onnx_graph
 from fl.tasks._data.dtypes import Converter
@@ -107,7 +111,7 @@ def _write_simplest(serving: ServingModule, manifest: Manifest, references: list
     except TaskError as err:
         if not isinstance(module := serving.module, ExampleModule):
             raise
-        if module.dtype == torch.float64 and "onnxruntime" in err.message:
+        if module.dtype == torch.float64 and detail_of(err.__cause__, OnnxRuntimeFailure):
             module.float()
             change = "computes in float32, because onnxruntime lacks one of its operators in float64"
         elif module.has_guessed_axes and len(references) > 1:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.config import _keys, _keys_of, _task_specs, load, plugins, unknown
+from fl.config._keys import closest
 from fl.errors import ConfigError, TaskError
 from fl.tasks import _adapters, _unsupported
 from fl.tasks._inline import naming
@@ -44,7 +45,7 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | N
         cls = plugins.find_class(name, base, "task", search_path=search_path, error=TaskError)
     else:
         error = unknown("task", name, BUILT_IN)
-        more = "" if "did you mean" in str(error.hint) else "; a custom task is written as my_module:MyTask"
+        more = "" if closest(name, BUILT_IN) else "; a custom task is written as my_module:MyTask"
         raise ConfigError(error.message, hint=f"{error.hint}{more}")
     if _adapters.is_built_in_text({"name": name}):
         _unsupported.check_text_columns(options)

@@ -11,6 +11,10 @@ from pydantic import ValidationError
 import fl.errors
 from fl.console import human_bytes
 from fl.errors import BusyError, ConfigError, FLError, InputError, RefusedError, StorageError, UnreachableError
+from fl.system._error_details import (
+    RetryAfter,
+    with_detail,
+)
 
 BY_STATUS: dict[int, type[FLError]] = {
     401: RefusedError,
@@ -69,4 +73,6 @@ def error_from_response(url: str, answer: httpx.Response) -> FLError:
     if not (isinstance(kind, type) and issubclass(kind, FLError)):
         kind = BY_STATUS.get(answer.status_code, FLError)
     hint, code, key = (str(facts[name]) if facts.get(name) else None for name in ("hint", "code", "key"))
-    return kind(str(facts["detail"]), hint=hint, code=code, key=key)
+    error: FLError = kind(str(facts["detail"]), hint=hint, code=code, key=key)
+    delay = answer.headers.get("retry-after", "")
+    return with_detail(error, RetryAfter(int(delay))) if delay.isdecimal() else error

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import re
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -15,6 +14,10 @@ import typer
 from fl import console
 from fl.commands._options import AsJson
 from fl.errors import ConfigError, RefusedError
+from fl.system._error_details import (
+    RetryAfter,
+    detail_of,
+)
 from server.commands import _completion
 from server.commands._options import Centre, connected
 
@@ -122,9 +125,9 @@ def _within_rate_limit(delete: Callable[[str], Deletion], name: str) -> Deletion
         try:
             return delete(name)
         except RefusedError as err:
-            if not (delay := re.fullmatch(r"retry in (\d+) s", err.hint or "")):
+            if not (retry := detail_of(err, RetryAfter)):
                 raise
-            time.sleep(max(int(delay[1]), 1))
+            time.sleep(max(retry.delay_s, 1))
 
 
 def _outcome(deletion: Deletion) -> str:

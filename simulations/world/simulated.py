@@ -14,6 +14,7 @@ from fl.arrays import Layout, VectorArrays, vector_of
 from fl.config import SITE_NAME, unknown
 from fl.data.site_naming import site_names
 from fl.errors import ConfigError, FLError
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol.hours import Spans
 from fl.protocol.operations import ANALYSIS, RunQuery, Train, operation_of
 from fl.protocol.port import Failure, Reply, Request
@@ -172,7 +173,9 @@ class SimulatedWorld:
             return RequestOutcome(facts=attack) if attack else IMMEDIATE
         opens_s = self.equipment.opens_s(name, now_s)
         if opens_s is not None:
-            reason = f"outside the site's training window: {_next_window_text(opens_s)}"
+            reason = with_cause(
+                f"outside the site's training window: {_next_window_text(opens_s)}", Cause.TRAINING_WINDOW
+            )
             cost = self.equipment.cost(name, samples=0, down_bytes=0, up_bytes=0)
             failure = Failure(code="refused", reason=reason, until_s=START_TIME_S + opens_s)
             return RequestOutcome(seconds=cost.seconds, failure=failure)

@@ -17,6 +17,10 @@ from fl.arrays import F32
 from fl.data.images import dicom, high_bit_depth
 from fl.data.images.pixels import MAX_PIXELS, Raster, Source, Window, readable, too_large_error
 from fl.errors import TaskError
+from fl.system._error_details import (
+    UnreadableImage,
+    with_detail,
+)
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -157,11 +161,12 @@ def reading(path: Source) -> Iterator[None]:
         raise too_large_error(path) from err
     except (OSError, ValueError, SyntaxError, EOFError, TypeError) as err:  # Pillow raises all of these
         is_tiff = path.suffix.lower() in (".tif", ".tiff") and isinstance(err, UnidentifiedImageError)
-        raise TaskError(
+        error = TaskError(
             f"cannot read the image {path}: {err}",
             hint="save it with 8 or 16 bits, or as 32-bit greyscale" if is_tiff else "remove it, or replace it",
             public="an image cannot be read",
-        ) from err
+        )
+        raise with_detail(error, UnreadableImage()) from err
 
 
 def _is_full_page(tiff: Any, page: int) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from fl.config import unknown
+from fl.config._keys import closest
 from fl.data.column_mapping import wanted as wanted_name
 from fl.data.tables.words import normalise
 from fl.errors import TaskError
@@ -106,7 +107,7 @@ def _no_column(path: Path, site_names: Sequence[str], header: Sequence[str], *, 
         public += f"; {hint}"
     else:
         hint = str(unknown("column", site_names[0], named).hint)
-        if not has_some and hint.startswith("known"):
+        if not has_some and not closest(site_names[0], named):
             hint += f"; if the file has no header row, {fix}"
     return TaskError(f"{path} {lacks}", hint=hint, public=public)
 

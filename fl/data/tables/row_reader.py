@@ -163,7 +163,9 @@ class _Column(Table):
         text = texts[place].as_py()
         why = f"which could be {text.replace('.', '').replace(',', '')} or {float(text.replace(',', '.'))}"
         hint = "name the decimal separator: --decimal . or --decimal ,"
-        return self.refused(column, place, f"holds {text!r}", why, "holds an ambiguous number", hint=hint)
+        return self.refused(
+            column, place, f"holds {text!r}", why, "holds an ambiguous number", hint=hint, problem="ambiguous"
+        )
 
     def _date_orders(self, column: str, texts: Sequence[str]) -> Mapping[str, days.Order | None]:
         if self._reader.date_order:
@@ -174,7 +176,9 @@ class _Column(Table):
             distinct, index = self._distinct(column)
             place, why = int(np.argmax(index == distinct.index(text))), "which could start with the day or the month"
             hint = "pass --date-order day-first or --date-order month-first"
-            error = self.refused(column, place, f"holds {text!r}", why, "holds an ambiguous date", hint=hint)
+            error = self.refused(
+                column, place, f"holds {text!r}", why, "holds an ambiguous date", hint=hint, problem="ambiguous"
+            )
             found.ambiguous_date = error
         return {text: order or "day first" for text, order in orders.items()}
 

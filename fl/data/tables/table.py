@@ -18,6 +18,11 @@ from fl.data.tables import _yes_no, checks, days, notation, words
 from fl.data.tables.days import Order
 from fl.data.tables.rules import ColumnRules, Request
 from fl.errors import TaskError
+from fl.system._error_details import (
+    BadCell,
+    CellProblem,
+    with_detail,
+)
 
 MARKS = {".": "decimal point", ",": "decimal comma"}
 
@@ -140,7 +145,11 @@ class Table:
         if np.isinf(array).any():
             place = int(np.argmax(np.isinf(array)))
             public = "holds a number that is not finite"
-            self.reject(self.refused(column, place, f"holds {array[place]}", "which is not finite", public))
+            self.reject(
+                self.refused(
+                    column, place, f"holds {array[place]}", "which is not finite", public, problem="not_finite"
+                )
+            )
             array = np.where(np.isinf(array), np.nan, array)
         if warns and rules.warns and column not in self._checked:
             self._checked.add(column)
@@ -260,14 +269,16 @@ class Table:
         *,
         hint: str | None = None,
         is_hint_public: bool = False,
+        problem: CellProblem = "invalid",
     ) -> TaskError:
         """Return the error for an invalid value; ``public`` describes the problem without the value."""
         row = self.row(place)
-        return TaskError(
+        error = TaskError(
             f"{self.path}: column {column} {holds} in row {row}, {why}",
             hint=hint,
             public=f"column {column} {public} in row {row}" + (f"; {hint}" if is_hint_public else ""),
         )
+        return with_detail(error, BadCell(column, row, problem))
 
     @functools.cached_property
     def _texts(self) -> dict[str, Any]:
@@ -328,6 +339,7 @@ class Table:
                 f"which could be {as_integer} or {split}",
                 "holds a number whose separator could mark thousands or decimals",
                 hint="save it without thousands separators, or set task.decimal to the decimal separator",
+                problem="ambiguous",
             )
             self.reject(error)
             self._ambiguous[column] = notation.are_ambiguous(texts, besides=besides)
@@ -374,7 +386,15 @@ class Table:
         hint = "write dates as 2024-03-01"
         if not has_order and days.parse(text, "day first").day != np.inf:
             why = "could start with the day or the month"
-            return self.refused(column, place, f"holds {text!r}", f"which {why}", f"holds a date that {why}", hint=hint)
+            return self.refused(
+                column,
+                place,
+                f"holds {text!r}",
+                f"which {why}",
+                f"holds a date that {why}",
+                hint=hint,
+                problem="ambiguous",
+            )
         return self.refused(
             column,
             place,
@@ -395,7 +415,8 @@ class Table:
             column, place, f"holds {text!r}", "which is not a number", "holds a non-numeric value", hint=hint
         )
         advice = "see task.categories, task.censored, task.missing_values and task.value_map"
-        return TaskError(error.message, hint=hint, public=f"{error.public}; {advice}")
+        error.public = f"{error.public}; {advice}"
+        return error
 
     def _cell(self, column: str, place: int) -> str | None:
         return words.as_text(self._columns[column][place].as_py())
@@ -453,7 +474,9 @@ class Table:
         if is_ambiguous_N.any():
             place, what = int(np.argmax(is_ambiguous_N)), "holds a rounded code"
             why, hint = "which could be either of two listed values", "export the column as text, integers or float64"
-            self.reject(self.refused(column, place, what, why, what, hint=hint, is_hint_public=True))
+            self.reject(
+                self.refused(column, place, what, why, what, hint=hint, is_hint_public=True, problem="ambiguous")
+            )
         return pa.array(wide_N, mask=is_ambiguous_N | np.isnan(wide_N))
 
     def _dates(self, column: str) -> tuple[F64, F64]:
@@ -472,7 +495,9 @@ class Table:
             if is_rounded.any():
                 place, what = int(np.argmax(is_rounded)), "holds a date as float32"
                 why, hint = "which could have been rounded to another day", "export the column as text or dates"
-                self.reject(self.refused(column, place, what, why, what, hint=hint, is_hint_public=True))
+                self.reject(
+                    self.refused(column, place, what, why, what, hint=hint, is_hint_public=True, problem="ambiguous")
+                )
                 day[is_rounded] = np.nan
         if rules.warns:
             checks.check_days(self.path, column, day)
