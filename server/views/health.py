@@ -21,6 +21,7 @@ from server.home import Home
 from server.scheduler.states import ACTIVE
 from server.store import Store
 from server.store.tables import Run
+from server.views._advice import advise
 from server.views.disk import disk_space
 from server.views.model import releases, serving_status
 from server.views.page import Visible, restrict
@@ -259,7 +260,7 @@ def _of_group(group: _groups.Group, now_s: float) -> Problem:
     level: Level = "bad" if group.kind in ("away", "failing", "expired") else "warn"
     label = group.example.label if group.example else ""
     phrase = SITE_PHRASES[label if label in _LABELLED else group.kind][group.size > 1]
-    cause, command = phrase + f": {names}" * bool(names), "fl server site list"
+    cause, command = phrase + f": {names}" * bool(names), advise("fl server site list", "open")
     if group.since_s is not None:
         cause = f"went offline at {clock(group.since_s, now_s)}: {names}"
         command = "check the gateway, and the network that these sites share"

@@ -6,12 +6,11 @@ import re
 
 from markupsafe import Markup, escape
 
+from server.views._advice import Advice
+
 _NAMES = {"r2": "R²", "epsilon": "ε", "c_index": "C-index", "iou": "IoU"}
 _ACRONYMS = ("auroc", "auprc", "auc", "ece", "f1", "mae", "mape", "mse", "rmse", "nll", "npv", "ppv", "cpu", "os")
 _COMMAND = re.compile(r"\bfl [a-z][^,;]*")
-_ON_A_PAGE = re.compile(
-    r"fl (server site (show|approve|list|invite --rejoin)|run (show|log|resume)|model (status|.*--continue))[^,;]*"
-)
 
 
 def sentence(text: str) -> str:
@@ -52,6 +51,8 @@ def advice(text: str) -> Markup:
     return html + escape(text[end:])
 
 
-def remaining_advice(text: str) -> Markup:
+def remaining_advice(text: str, *, as_sentence: bool = False) -> Markup:
     """Format advice, unless a page or a button of the dashboard does the same."""
-    return Markup() if _ON_A_PAGE.fullmatch(text) else advice(text)
+    if isinstance(text, Advice) and text.is_complete:
+        return Markup()
+    return advice(sentence(text) if as_sentence else text)

@@ -24,6 +24,7 @@ from server.api.auth import SAFE_METHODS, CurrentUser, check_csrf, current_user
 from server.api.context import context_of
 from server.api.errors import SignInError
 from server.settings.access import Role
+from server.views._advice import action_of
 from server.views.site.condition import span
 from server.web import _text
 
@@ -133,6 +134,7 @@ def _environment() -> jinja2.Environment:
         "label": _text.label,
         "caption": _text.label,
         "what_to_do": _text.advice,
+        "action_of": action_of,
         "remaining_advice": _text.remaining_advice,
         "time": human_seconds,
         "pretty": lambda value: json.dumps(value, indent=2, sort_keys=True, ensure_ascii=False),

@@ -17,6 +17,7 @@ from fl.serving.release import DEFAULT_PROJECT
 from fl.system._formatting import join_names
 from fl.system.text import counted
 from server.store.releases import CANARY_PHASE, ENDED, SITE_FAILURES
+from server.views._advice import advise
 from server.views.model import _convergence
 from server.views.model.releases import ReleaseRow, Serving, ServingSite
 from server.views.site.condition import Level, clock
@@ -165,7 +166,7 @@ def problems(serving: Serving, now_s: float) -> Iterator[ReleaseProblem]:
     if not serving.releases:
         return
     newest, project, alias = serving.releases[0], serving.project, serving.alias
-    show_status = command("status", project, alias)
+    show_status = advise(command("status", project, alias), "open")
     if newest.state in ("halted", "waiting"):
         is_halted = newest.state == "halted"
         yield ReleaseProblem(
@@ -174,7 +175,7 @@ def problems(serving: Serving, now_s: float) -> Iterator[ReleaseProblem]:
             since_s=newest.changed_s,
             count=1,
             cause=describe_rollout(newest, now_s),
-            command=show_status if is_halted else command("release", project, alias, "--continue"),
+            command=show_status if is_halted else advise(command("release", project, alias, "--continue"), "open"),
         )
     affected: dict[SiteProblem, list[ServingSite]] = defaultdict(list)
     for site in serving.sites:

@@ -15,6 +15,7 @@ from fl.report.formatting import plural, progress
 from fl.report.summary import RunSummary
 from server.scheduler.summaries import is_current
 from server.store.tables import Run
+from server.views._advice import advise
 from server.views.run.waits import Waits
 from server.views.site.condition import ago, span
 
@@ -123,13 +124,16 @@ def _progress(run: Run, now_s: float, summary: RunSummary | None) -> str:
 
 
 def _advice(run: Run, condition: Condition, summary: RunSummary | None) -> str:
-    log, resume = f"fl run log {run.name}", f"fl run resume {run.name}"
+    log = advise(f"fl run log {run.name}", "log")
+    resume = advise(f"fl run resume {run.name}", "resume")
     if run.state in ("failed", "paused", "stopped") and run.has_journal and run.resume_disabled:
         return log
     if run.state == "failed" and run.has_journal:
         fix = remedy(run.reason, run.rounds_done, summary, is_app=run.is_app)
+        if fix.first_step and fix.resumes:
+            return advise(f"{fix.first_step}, then: {resume}", "resume", is_complete=False)
         if fix.first_step:
-            return f"{fix.first_step}, then: {resume if fix.resumes else 'fl run start'}"
+            return f"{fix.first_step}, then: fl run start"
         return resume if fix.resumes else log
     if run.state in ("failed", "paused", "stopped"):
         return resume
@@ -139,4 +143,4 @@ def _advice(run: Run, condition: Condition, summary: RunSummary | None) -> str:
         return "enlarge the volume, or delete finished runs: fl run delete RUN"
     if condition.name == "interrupted":
         return log
-    return f"fl run show {run.name}" if condition.level == "warn" else ""
+    return advise(f"fl run show {run.name}", "open") if condition.level == "warn" else ""

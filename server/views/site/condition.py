@@ -18,6 +18,7 @@ from server.registry.presence import OFFLINE_AFTER_S as OFFLINE_AFTER_S
 from server.registry.presence import is_disk_low
 from server.registry.presence import report_of as report_of
 from server.store.tables import Site
+from server.views._advice import advise
 
 Level = Literal["good", "idle", "warn", "bad"]
 Condition = Literal[
@@ -191,28 +192,41 @@ def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
         # The fingerprint that the centre received would also approve an impostor.
         description = "pending approval; ask its owner for the fingerprint"
         return SiteCondition(
-            "approve", "warn", description, f"fl server site approve {site.id} --fingerprint FINGERPRINT"
+            "approve",
+            "warn",
+            description,
+            advise(f"fl server site approve {site.id} --fingerprint FINGERPRINT", "open"),
         )
     if site.state == "revoked":
         description = f"revoked since {clock(site.changed_s, now_s)}{reason_suffix}"
-        return SiteCondition("revoked", "idle", description, f"fl server site invite --rejoin {site.id}")
+        return SiteCondition(
+            "revoked", "idle", description, advise(f"fl server site invite --rejoin {site.id}", "reinvite")
+        )
     if site.state == "invited":
         ends_s = facts.token_expires_s
         if ends_s is not None and ends_s < now_s:
             description = f"its join token expired at {clock(ends_s, now_s)}"
             return SiteCondition(
-                "invited", "warn", description, f"fl server site invite --rejoin {site.id}", since_s=ends_s
+                "invited",
+                "warn",
+                description,
+                advise(f"fl server site invite --rejoin {site.id}", "reinvite"),
+                since_s=ends_s,
             )
         return SiteCondition("invited", "idle", "invited, has not joined yet")
     if site.state == "quarantined":
         description = f"in quarantine since {clock(site.changed_s, now_s)}{reason_suffix}"
         return SiteCondition(
-            "quarantined", "warn", description, f"fl server site show {site.id}", since_s=site.changed_s
+            "quarantined", "warn", description, advise(f"fl server site show {site.id}", "open"), since_s=site.changed_s
         )
     if facts.certificate and facts.certificate[0] < now_s:
         description = f"its certificate expired at {clock(facts.certificate[0], now_s)}"
         return SiteCondition(
-            "expired", "bad", description, f"fl server site invite --rejoin {site.id}", since_s=facts.certificate[0]
+            "expired",
+            "bad",
+            description,
+            advise(f"fl server site invite --rejoin {site.id}", "reinvite"),
+            since_s=facts.certificate[0],
         )
     if site.seen_s is None:
         description = "approved, but has not connected yet"
@@ -356,11 +370,11 @@ def _notes(facts: Facts, now_s: float) -> dict[str, str]:
         notes[_describe_refusal(refused)] = f"fl server site show {site.id}, and ask its owner"
     at_s = site.undelivered_s or site.seen_s or 0.0
     if (reasons := waits.undelivered(report.given_up)) and max(facts.succeeded_s, now_s - REFUSED_LATELY_S) < at_s:
-        notes[f"could not deliver: {reasons[-1]}"] = f"fl server site show {site.id}"
+        notes[f"could not deliver: {reasons[-1]}"] = advise(f"fl server site show {site.id}", "open")
     elif site.waiting_since_s is None and site.disconnected_s is not None:
         # An offline site whose last report was stored by release 0.1.0 keeps the note that it had there.
         for reason in [reason for reason in report.given_up if not has_cause(reason, Cause.RUN_OVER)][-1:]:
-            notes[f"could not deliver: {reason}"] = f"fl server site show {site.id}"
+            notes[f"could not deliver: {reason}"] = advise(f"fl server site show {site.id}", "open")
     return notes
 
 

@@ -21,7 +21,7 @@ from server.registry import presence
 from server.registry.sites import Registry
 from server.store.tables import Event, Failure, Request, Site, Token
 from server.views.site import condition, fleet, site_status
-from server.web._text import remaining_advice, sentence
+from server.web._text import sentence
 from tests.support import control_planes, members
 
 GIB = 2**30
@@ -209,7 +209,7 @@ def test_the_cli_api_dashboard_notifications_and_metrics_agree_on_each_condition
         reasons = [error["reason"] for error in detail["errors"]]
         for part in (row["words"], *row["notes"], row["advice"], *reasons):
             assert part in shown, name
-            is_button = part == row["advice"] and not remaining_advice(part)
+            is_button = part == row["advice"] and re.fullmatch(r"fl server site (show|approve|invite)[^,;]*", part)
             assert is_button or part in page or sentence(part) in page, name
         assert f"{name} {row['label']}" in page
 
