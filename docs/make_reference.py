@@ -131,7 +131,7 @@ FIELDS: Mapping[str, str] = {
     "step": "position of a sum in its workflow, from 1",
     "sums": "the sums behind the metrics of `[evaluation]`, by name; only if the run file requests such metrics",
     "survivors": "sites whose updates are aggregated, or that have a personalised model, sorted",
-    "timeout_s": "when `round.wait_s` is used up; Unix time, or 0 if the wait does not count",
+    "timeout_s": "when `round.owner_wait_s` is used up; Unix time, or 0 if the wait does not count",
     "tables": "the confusion matrix and the calibration curve, if `evaluation.metrics` asks for them",
     "undefined": "the cause of each metric that the evaluation set cannot define",
     "until_s": "Unix time at which the site's policy allows work again",

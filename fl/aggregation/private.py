@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any
 from fl import seeding
 from fl.config import load, to_dict
 from fl.config._run_kinds import kind_of
-from fl.data.data_warnings import _NO_ACCURACY
 from fl.errors import ConfigError
 from fl.journal import events
 from fl.metrics.risk_scores import NOISED_BINS
 from fl.privacy.section import PrivacySection
 from fl.privacy.terms import Terms
+from fl.protocol._causes import Cause, has_cause
 from fl.secagg.parameters import thresholds
 
 if TYPE_CHECKING:
@@ -49,7 +49,8 @@ def terms_of(config: RunConfig) -> Terms | None:
 
 def _lacks_accuracy(state: RunState) -> bool:
     """Whether a site has reported that the task has no accuracy, so that its place in the sums holds only noise."""
-    return any(_NO_ACCURACY in warnings for warnings in (state.warnings, *state.data_warnings.values()))
+    groups = (state.warnings, *state.data_warnings.values())
+    return any(has_cause(warning, Cause.NO_ACCURACY) for warnings in groups for warning in warnings)
 
 
 def guaranteed_noisy_sites(config: RunConfig, sites: int) -> int:

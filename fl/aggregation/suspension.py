@@ -95,7 +95,7 @@ class Suspender:
             needed: How many of them must be available.
             until_s: The expected end of the wait; 0 if unknown.
             left_s: The seconds after which the run stops waiting; 0 for no limit.
-            is_counted: Whether ``left_s`` is the rest of ``round.wait_s``, which also limits later waits.
+            is_counted: Whether ``left_s`` is the rest of ``round.owner_wait_s``, which also limits later waits.
             start_left_s: The rest of the wait for approvals before the first round, if there was one.
             overlap_s: For how long the sites' training windows must overlap.
             online: The number of online sites, if a further site may end the wait too; otherwise -1.

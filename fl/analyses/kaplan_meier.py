@@ -428,8 +428,8 @@ def _as_lenient(site: Site, group: str | None) -> Site:
 def _output_control_notes(min_cell: int) -> list[str]:
     return [
         with_cause(
-            f"Times are merged into periods with at least {min_cell} events (analysis.min_cell). Survival and its band are "
-            "exact at the end of each period. A median's interval is widened to whole periods.",
+            f"Times are merged into periods with at least {min_cell} events (analysis.min_cell). Survival and its "
+            "band are exact at the end of each period. A median's interval is widened to whole periods.",
             Cause.MERGED_TIMES,
         ),
         "The number at risk is that at the start of a period. A curve's last period includes all later censoring.",

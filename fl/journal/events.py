@@ -85,7 +85,7 @@ class RunSuspended(Event):
     resume_by_s: float = 0.0
     """When the run must be resumed at the latest; 0 for no limit."""
     timeout_s: float = 0.0
-    """When ``round.wait_s`` is used up; 0 if the wait does not count towards it."""
+    """When ``round.owner_wait_s`` is used up; 0 if the wait does not count towards it."""
     start_timeout_s: float = 0.0
     """When the wait for all owners' decisions before the first round ends; 0 if there was none."""
     repeats: int = 0

@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.errors import FLError, InputError
+from fl.system._error_details import OnnxRuntimeFailure, detail_of, with_detail
 
 KEY = "fedfleet.selftest"
 """The self-test's key in the ONNX file's ``metadata_props``."""
@@ -54,7 +55,8 @@ def check(metadata: Mapping[str, str], run: Callable[[_Arrays], npt.NDArray[Any]
         try:
             found = run(batch)
         except FLError as err:
-            raise InputError(f"the model fails its self-test: {err.message}", hint=hint) from None
+            error = InputError(f"the model fails its self-test: {err.message}", hint=hint)
+            raise with_detail(error, detail_of(err, OnnxRuntimeFailure)) from None
         named = found if isinstance(found, Mapping) else dict.fromkeys(expected, found)
         if named.keys() != expected.keys() or not all(
             _agrees(named[name], expected[name][:rows], limit) for name, limit in limits.items()

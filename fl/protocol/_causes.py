@@ -75,6 +75,7 @@ class Cause(enum.StrEnum):
     # Warnings, and the notes of a result
     CLIPPED = enum.auto()
     UNDECIDED_VALUE = enum.auto()
+    NO_ACCURACY = enum.auto()
     OWN_UNITS = enum.auto()
     ROUNDED_TIMES = enum.auto()
     ROUNDED_ENTRIES = enum.auto()
@@ -118,6 +119,7 @@ _RELEASED = {
     Cause.UNKNOWN_PRECONDITION: r"^body\.expected: extra",
     Cause.CLIPPED: r"clipped updates:",
     Cause.UNDECIDED_VALUE: r"^task\.value_map does not say what ",
+    Cause.NO_ACCURACY: r"^the model's outputs have no accuracy",
     Cause.OWN_UNITS: r"^each model's loss is in units of its own target_std",
     Cause.ROUNDED_TIMES: r"are rounded up to multiples of",
     Cause.ROUNDED_ENTRIES: r"survival may be overstated",

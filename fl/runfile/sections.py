@@ -106,8 +106,8 @@ class RoundConfig:
     value also limits the wait for approvals and training windows."""
 
     rejoin_s: NonNegative = 60.0
-    """Seconds to wait, when a round opens, for sites that replied in the previous round and are now offline. A resumed
-    run waits as long for the sites that were online before its interruption."""
+    """Seconds to wait, when a round opens, for sites that replied in the previous round and are now offline. After a
+    restart of the centre or of the run, its start waits as long for the sites that were online before."""
 
     open_for_s: Annotated[float | None, Range(above=0, at_most=8 * 86_400)] = None
     """Seconds for which a round stays open for sites whose training window starts later; each is asked when its window

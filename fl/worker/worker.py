@@ -25,10 +25,12 @@ from fl.arrays import Arrays, Layout, vector_of
 from fl.config import to_dict
 from fl.data import data_warnings
 from fl.data.access import BLANK_ROWS_WARNING
+from fl.errors import StorageError
 from fl.policy import analysis_checks, request_checks
 from fl.policy.owner_policy import OwnerPolicy
 from fl.policy.request_checks import Rule
 from fl.privacy.ledger import note_unprotected
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol._texts import redacted
 from fl.protocol.operations import CheckData, Operation, computes, operation_of, privacy_terms
 from fl.protocol.port import Failure, Reply, Request
@@ -37,6 +39,7 @@ from fl.protocol.site_state import StateRef
 from fl.queries.base import HEAD
 from fl.secagg.errors import PolicyError
 from fl.system import _assigned_gpu
+from fl.system._file_errors import lacks_space
 from fl.tasks import fingerprints
 from fl.tasks.base import Site, Task
 from fl.tasks.frozen import OTHER_BASE, BaseMismatchError
@@ -225,6 +228,10 @@ class Worker:
         reason = disclosure.redact_error(err)
         if job and not request_checks.hides_records(job):
             reason = disclosure._with_location(reason, err)
+        if isinstance(err, StorageError) and lacks_space(err):
+            reason = with_cause(reason, Cause.DISK_FULL)
+        elif isinstance(err, PolicyError) and err.key == "secagg.max_clip":
+            reason = with_cause(reason, Cause.RANGES)
         failure = Failure(code=OTHER_BASE if isinstance(err, BaseMismatchError) else code, reason=reason)
         if privacy_terms(request) is None:
             return failure

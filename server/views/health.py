@@ -21,7 +21,7 @@ from server.home import Home
 from server.scheduler.states import ACTIVE
 from server.store import Store
 from server.store.tables import Run
-from server.views._advice import advise
+from server.views._advice import action_of, advise
 from server.views.disk import disk_space
 from server.views.model import releases, serving_status
 from server.views.page import Visible, restrict
@@ -267,7 +267,9 @@ def _of_group(group: _groups.Group, now_s: float) -> Problem:
     elif group.example:
         example = _of_site(group.example)
         level, cause = example.level, f"{cause}; {example.subject}: {example.cause}"
-        command = re.sub(rf"(fl site \w+) {re.escape(example.subject)}\b", r"\1 ID", example.command)
+        command = example.command
+        if not action_of(command):
+            command = re.sub(rf"(fl site \w+) {re.escape(example.subject)}\b", r"\1 ID", command)
     return Problem(
         kind=group.kind,
         level=level,

@@ -116,6 +116,14 @@ class Fleet:
 
         self.centre.wait(has_logged, text)
 
+    def await_status(self, text):
+        def is_shown():
+            assert load_state(self.journal).status != "completed", "the run did not wait"
+            return text in client.run(self.journal.name).row.words
+
+        with self.centre.client() as client:
+            self.centre.wait(is_shown, text)
+
     def replies(self):
         return list(self.home.outbox.glob("*.reply"))
 
@@ -230,7 +238,7 @@ def test_a_site_that_reconnects_late_after_a_power_cut_is_in_the_interrupted_rou
         fleet.centre.crash()
         (fleet.centre.home.path / "control.json").unlink(missing_ok=True)
         fleet.centre.start()
-        fleet.await_log("to reconnect")
+        fleet.await_status(f"waits for {SITE} to reconnect")
     assert fleet.finish().round(2).closed.survivors == SITES
     assert model_of(fleet.journal, 2) == undisturbed(fleet.centre, config, tmp_path)
 
@@ -242,7 +250,7 @@ def test_a_run_that_crashed_before_its_first_round_waits_for_the_enrolled_sites(
         fleet.journal = gates.start(fleet.centre.home.path, tmp_path, run_file(1))
         fleet.await_log("waiting for 1 more site")
         assert fleet.centre.kill_part("flwr-serverapp")
-        fleet.await_log(f"waiting up to 60 s for {SITE} to reconnect")
+        fleet.await_status(f"waits for {SITE} to reconnect")
     assert fleet.finish().round(1).closed.survivors == SITES
 
 
@@ -260,7 +268,7 @@ def test_a_resumed_flower_app_samples_a_site_that_reconnects_late(fleet, tmp_pat
     with fleet.site_stopped():
         assert fleet.centre.kill_part("flwr-serverapp")
         gate.unlink()
-        fleet.await_log(f"waiting up to 60 s for {SITE} to reconnect")
+        fleet.await_status(f"waits for {SITE} to reconnect")
     state = fleet.finish()
     assert [state.round(number).closed.survivors for number in (1, 2)] == [SITES, SITES]
 

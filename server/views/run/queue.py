@@ -65,6 +65,11 @@ def queue(
     runs = [run for run in (*map(queued.__getitem__, ordered), *later) if visible is None or run.project in visible]
     waiting, for_slot = waits(session, now_s, runs[:limit]), _slot_reason(session, visible)
 
+    def cause(run: Run) -> str:
+        stored = cause_of(run, now_s)
+        is_reconnecting = stored == "slot" and run.number in waiting and waiting[run.number].sites
+        return "sites" if is_reconnecting else stored
+
     def reason(run: Run) -> str:
         if wait := waiting.get(run.number):
             return wait.words
@@ -75,7 +80,7 @@ def queue(
             positions.get(run.name, 0),
             run_row(run, now_s, waiting.get(run.number)),
             used.get(run.project, 0.0),
-            cause_of(run, now_s),
+            cause(run),
             reason(run),
         )
         for run in runs[:limit]
