@@ -36,7 +36,5 @@ class SiteRequest:
     """The job's split method, with its holdout."""
     min_cell: int | None = None
     """The run file's ``analysis.min_cell``, if the centre states it."""
-    is_secure_stage: bool = False
-    """Whether the message is a stage of secure aggregation."""
     job: Job | None = None
     """The request and the run file's ``[task]`` and ``[training]`` tables, if the app is a run file's."""

@@ -49,6 +49,7 @@ def record(
     study_id: str = "",
     approval: str = "",
     selections: Iterable[str] = (),
+    is_repeated: bool = False,
 ) -> None:
     """Log a reply. Call this before the reply is sent; the entry is on disk when it returns.
 
@@ -66,6 +67,7 @@ def record(
         study_id: The study's ID, if the request has one.
         approval: What admitted the request: the ``owner`` or the ``policy``.
         selections: How the request selects and recodes rows.
+        is_repeated: Whether it is a stored reply, which was computed and charged for an earlier message.
 
     Raises:
         StorageError: If the entry cannot be written. The reply must then not be sent.
@@ -93,6 +95,7 @@ def record(
     optional = {
         "study": study_id or None,
         "approval": approval or None,
+        "repeated": is_repeated or None,
         "round": _number(request.job and request.job.request.round),
         "claimed_protection": _text(protection) if release and not is_verified else None,
         "epsilon": _number(release and release.epsilon),

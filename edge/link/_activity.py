@@ -5,6 +5,8 @@ other times the state comes from the runner's heartbeat, and without one the req
 
 A request is reported once it is ``FIRST_AFTER_S`` old, then after each change of its state and every ``INTERVAL_S``.
 The fraction done advances only at that interval, so that a task cannot choose when something is sent.
+
+A report also asks whether the work that the site keeps for interrupted runs is still wanted.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from edge.connection.channel import LostError
 from edge.link.direct.exchange import Exchange
 from edge.link.status import Status
 from edge.link.superlink.endpoint import Endpoint
-from edge.spool import datagrams
+from edge.spool import _kept_replies, datagrams
 from fl.errors import RefusedError
 from fl.link import link_pb2 as link
 from fl.protocol._activity import State
@@ -36,6 +38,8 @@ RUNNER_SILENT_S = 25.0
 """The time without a heartbeat after which the runner counts as frozen."""
 RUNNER_START_S = 60.0
 """How long a request is starting while no runner process exists, as after standby."""
+REVIEW_EVERY_S = 3600.0
+"""How often the kept replies are reviewed, because a site can miss the end of a run."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -59,7 +63,9 @@ class ActivityReporter:
     def __init__(self, status: Status, exchange: Exchange, endpoint: Endpoint) -> None:
         self._status = status
         self._channel = status.centre.channel
-        self._exchange = exchange
+        self._home = status.home
+        self._intake = exchange.intake
+        self._replies = exchange.replies
         self._endpoint = endpoint
         self._requests: dict[str, _Request] = {}
         self._running = link.RequestState()
@@ -69,6 +75,7 @@ class ActivityReporter:
         """``_running`` at the start of the current interval."""
         self._sampled_at = -math.inf
         self._sent: object = None
+        self._reviewed: object = None
 
     def note_heartbeat(self, notification: Mapping[str, Any]) -> None:
         """Record a notification of ``edge.runner._heartbeat``."""
@@ -82,7 +89,7 @@ class ActivityReporter:
         self._status.has_requests.set()
 
     async def run(self) -> None:
-        """Report until cancelled. An idle site does nothing."""
+        """Report until cancelled. An idle site sends nothing."""
         while True:
             await asyncio.sleep(TICK_S)
             self._status.has_requests.clear()
@@ -92,35 +99,58 @@ class ActivityReporter:
             except Exception:  # if this task died, the centre would cut off every long request
                 log.exception("reporting the state of the requests failed")
             if not self._requests:
-                await self._status.has_requests.wait()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(REVIEW_EVERY_S):
+                        await self._status.has_requests.wait()
 
     async def _report(self) -> None:
         now = time.monotonic()
         states = self._states(now)
+        kept = self._replies_to_review(now)
         connection = self._channel.connection
-        if not states or connection is None or not connection.hello.accepts_activity:
+        if not (states or kept) or connection is None or not connection.hello.accepts_activity:
             return
         if now >= self._sampled_at + INTERVAL_S:
             self._sampled = self._running
             self._sampled_at = now
-        news = connection.since_s, self._sampled_at, states
+        news = connection.since_s, self._sampled_at, self._reviewed, states
         if news == self._sent:
             return
+        async with self._channel.calling(TICK_S) as stub:
+            answer = await stub.Activity(self._encode(states, kept), timeout=INTERVAL_S)
+        self._sent = news
+        for run_id in answer.unwanted:
+            self._intake.cancel_orphans(run_id)
+        for entry in kept:
+            if entry.run_id in answer.unwanted:
+                await asyncio.to_thread(entry.delete)
+
+    def _replies_to_review(self, now: float) -> list[_kept_replies.Entry]:
+        occasion = self._intake.interruptions, now // REVIEW_EVERY_S
+        if occasion == self._reviewed:
+            return []
+        self._reviewed = occasion
+        _kept_replies.sweep(self._home)
+        return _kept_replies.entries(self._home)
+
+    def _encode(self, states: Mapping[str, State], kept: list[_kept_replies.Entry]) -> link.ActivityReport:
         report = link.ActivityReport()
         for message_id, state in states.items():
             request = report.requests.add(message_id=message_id, state=state)
-            if message_id == self._sampled.message_id and self._sampled.HasField("tenths"):
+            if self._intake.task_of(message_id) == self._sampled.message_id and self._sampled.HasField("tenths"):
                 request.tenths = self._sampled.tenths
-        async with self._channel.calling(TICK_S) as stub:
-            await stub.Activity(report, timeout=INTERVAL_S)
-        self._sent = news
+        for run_id in self._intake.orphaned_runs():
+            report.kept.add(run=_kept_replies.run_name(self._home, run_id), run_id=run_id, is_running=True)
+        for entry in kept:
+            report.kept.add(run=entry.run, run_id=entry.run_id)
+        return report
 
     def _states(self, now: float) -> dict[str, State]:
         """Return the states of the requests that are old enough to be reported."""
-        is_prepared = self._exchange.intake.unanswered() | self._endpoint.unanswered()
+        is_prepared = self._intake.unanswered() | self._endpoint.unanswered()
         if now - self._heartbeat_at < FIRST_AFTER_S:  # a restarted link does not know the SuperNode's message
             is_prepared.setdefault(self._running.message_id, True)
-        answered = {*self._exchange.replies.message_ids(), *self._status.outbox.answered_message_ids()}
+        answered = {*self._replies.message_ids(), *self._status.outbox.answered_message_ids()}
         self._requests = {
             message_id: self._requests.get(message_id) or _Request(now, now) for message_id in (*is_prepared, *answered)
         }
@@ -134,10 +164,10 @@ class ActivityReporter:
         request = self._requests[message_id]
         now = time.monotonic()
         if self._heartbeat_at > max(request.seen_at - TICK_S, now - RUNNER_SILENT_S):
-            if self._running.message_id == message_id:
+            if self._running.message_id == self._intake.task_of(message_id):
                 return State(self._running.state)
             return State.QUEUED if self._running.message_id in self._requests else State.STARTING
         may_be_waking = now - request.seen_at < RUNNER_START_S
-        if not is_prepared or (may_be_waking and not datagrams.has_receiver(self._status.home.runner_socket)):
+        if not is_prepared or (may_be_waking and not datagrams.has_receiver(self._home.runner_socket)):
             request.vouched_at = now
         return State.STARTING if now - request.vouched_at < RUNNER_SILENT_S else State.SILENT

@@ -5,11 +5,14 @@ Only the runner's own loop sends it, so a heartbeat proves that the runner still
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 
 from edge.home import Home
 from edge.spool import datagrams
+from edge.spool.inbox import Inbox
+from fl.errors import StorageError
 
 INTERVAL_S = 0.5
 """A task that ends within the first interval causes no heartbeat."""
@@ -34,6 +37,10 @@ class Heartbeat:
         self._tenths: int | None = None
         self.shares_progress = False
         """Whether admission allows the fraction done to leave the site."""
+        self.is_resumable = False
+        """Whether a resumed run could use the task's reply."""
+        self.is_worth_keeping = False
+        """Whether such a task has lasted until a heartbeat. A faster one is simply repeated."""
 
     def note_progress(self, fraction: float | None) -> None:
         """Record that the app's code is running. The fraction comes from that code, so it may be anything."""
@@ -46,5 +53,9 @@ class Heartbeat:
         if not self._message_id or time.monotonic() < self._due_at:
             return
         self._due_at = time.monotonic() + INTERVAL_S
+        if self.is_resumable and not self.is_worth_keeping:
+            self.is_worth_keeping = True
+            with contextlib.suppress(StorageError):
+                Inbox(self._home).mark_resumable(self._message_id)
         notification = {"heartbeat": self._message_id, "is_working": self._is_working, "tenths": self._tenths}
         datagrams.send(self._home.link_socket, notification)

@@ -15,20 +15,17 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
-import itertools
 import json
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from edge.request import SiteRequest
-from edge.runner import clientapp
+from edge.runner import _stored_reply, clientapp
 from edge.runner.app_state_store import KEPT_S, REPLY, REPLY_SHARE, STATE, Content, Head, Store
-from fl.config import load, to_dict
 from fl.errors import RefusedError
 from fl.flower import node
 from fl.flower.wire import messages, node_state
 from fl.flower.wire.task import Task
-from fl.link import task_file
 from fl.protocol.release import Release
 from fl.protocol.study import DEFAULT_DATASET
 
@@ -90,7 +87,7 @@ class AppState:
         if self._is_secure:
             return None
         is_listed = any(request == self._request for request, _, _ in self._head.replies)
-        if is_listed and (stored := _read_reply(self._directory / (REPLY + self._request))):
+        if is_listed and (stored := _stored_reply.read(self._directory / (REPLY + self._request))):
             return stored
         if self._head.state and (is_listed or self._created_s <= self._head.forgotten_s):
             raise RefusedError(
@@ -141,7 +138,7 @@ class AppState:
                 previous = before.previous if self._is_redo else before.state
                 head = dataclasses.replace(head, step=self._step, attempt=self._attempt, previous=previous)
         if is_final:
-            content = _encode_reply(answered, reply, release)
+            content = _stored_reply.encode(answered, reply, release)
             # The link takes over an attachment. A reply that cannot fit is only listed, like one that was evicted.
             if reply.file or content.size_bytes + len(state) + HEAD_BYTES > self._store.limit_bytes:
                 content = Content(0, [])
@@ -164,28 +161,6 @@ def without_stored_state(context: bytes) -> bytes:
 def _is_transient(name: str, keys: Collection[str]) -> bool:
     """Whether a record is one that fedfleet's mods keep in ``context.state``, and that must not outlive the run."""
     return name == node.RELEASE or (name == node.RECORD and SESSION_KEYS.issuperset(keys))
-
-
-def _encode_reply(answered: Path, reply: clientapp.SerialisedReply, release: Release | None) -> Content:
-    """Return a task file with a reply's objects. A repetition costs no privacy budget, so its ε is left out."""
-    described = to_dict(dataclasses.replace(release, epsilon=None, epsilon_total=None)) if release else None
-    about = json.dumps({"id": messages.id_of(reply.tree), "release": described}).encode()
-    entries = itertools.chain([("about", about)], reply.pieces)  # read as they are written: they may hold a model
-    size_bytes = sum(map(len, task_file.encode("about", about))) + clientapp.objects_size(answered)
-    return Content(size_bytes, (piece for name, data in entries for piece in task_file.encode(name, data)))
-
-
-def _read_reply(path: Path) -> clientapp.StoredReply | None:
-    """Read what ``_encode_reply`` returned; ``None`` if the file is missing or damaged."""
-    try:
-        objects = dict(task_file.read(path))
-        about = json.loads(objects.pop("about"))
-        if any(hashlib.sha256(data).hexdigest() != object_id for object_id, data in objects.items()):
-            return None
-        release = load(Release, about["release"]) if about["release"] else None
-        return clientapp.StoredReply(messages.assemble_message(about["id"], objects).content, release)
-    except Exception:  # the task wrote these objects, and Flower's parsers raise various errors
-        return None
 
 
 def _digest(value: object) -> str:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+import hashlib
+import json
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -12,6 +14,7 @@ from edge.admission import Admission, admit
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
 from edge.runner import _logged_study, _reply_texts, clientapp, site_state
+from edge.runner._kept_reply import MESSAGE_TYPES, KeptReply
 from edge.runner.app_state import AppState
 from edge.runner.app_state_store import Store
 from edge.runner.clientapp import App
@@ -23,6 +26,7 @@ from fl import disclosure
 from fl.errors import InputError, NotNowError, RefusedError
 from fl.flower.records import Job, _read_min_cell, read_split, request_content
 from fl.flower.wire import messages
+from fl.flower.wire._work import work_of
 from fl.flower.wire.task import Task
 from fl.policy import reloading, site_checks
 from fl.privacy.ledger import note_unprotected
@@ -54,6 +58,9 @@ class Oversight:
         """Whether the app wrote the reply. The runner sets it, because the output file is under the app's control."""
         self.release: Release | None = None
         """The app's description of its reply, which the runner sets together with ``is_from_app``."""
+        self.is_repeated = False
+        """Whether the reply is a stored one."""
+        self._node_config: Mapping[str, object] = {}
         self._study_error: RefusedError | None = None
         try:
             self._request = dataclasses.replace(self._request, study=studies.load(home, task.run_id))
@@ -118,6 +125,7 @@ class Oversight:
         node_config = self._admission.node_config(current)
         if self._request.study.run:
             node_config["run-name"] = self._request.study.run
+        self._node_config = node_config
         if node_config != current:
             context = messages.with_node_config(context, node_config)
         return context, self._admission.mount
@@ -132,6 +140,25 @@ class Oversight:
         if self._request.is_run_file or not self._request.study.state_id:
             return None
         return AppState(store, self._request, self._admission.dataset.name, self._task, configs)
+
+    def kept_reply(self, configs: Mapping[str, bytes]) -> KeptReply | None:
+        """Return the place for an admitted task's reply; ``None`` unless a resumed run file could use it."""
+        assert self._admission
+        request = self._request
+        if request.job is None or not request.study.run or request.message_type not in MESSAGE_TYPES:
+            return None
+        if request.job.request.phase != request.message_type:  # a stage of secure aggregation
+            return None
+        inputs = {
+            "work": work_of(self._task.message, self._task.message_id, configs),
+            "app": request.app_digest,
+            "study": request.study.to_json(),
+            "dataset": self._admission.dataset.name,
+            "node_config": self._node_config,  # has the dataset's path, its column names and its restrictions
+            "policy": [_digest_of(path) for path in (self._home.policy, self._home.secagg / self._home.policy.name)],
+        }
+        key = hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()
+        return KeptReply(self._home, request, key)
 
     def site_state(self, configs: Mapping[str, bytes]) -> TaskState | None:
         """Return the site state that an admitted task may use; ``None`` unless it belongs to a run file."""
@@ -192,4 +219,12 @@ class Oversight:
             study_id=_logged_study.study_id(request, admission, self._refusal),
             approval="" if admission is None else "owner" if is_approved else "policy",
             selections=_logged_study.selections(request),
+            is_repeated=self.is_repeated,
         )
+
+
+def _digest_of(path: Path) -> str:
+    try:
+        return hashlib.sha256(path.read_bytes()).hexdigest()
+    except OSError as err:
+        return str(err.errno)

@@ -10,7 +10,8 @@ The loop is single-threaded, and the task's state is recorded in ``task.json``::
   (``edge.admission``), and the executor runs the app. Every failure produces an error reply with a reason. If the
   message is cancelled, the task is killed, and nothing is stored or logged.
 * *replied*: a resumable Flower app's state and reply are also committed to disk (``edge.runner.app_state``).
-* *logged*: the egress log has the reply. If it cannot be written, the task is abandoned.
+* *logged*: the egress log has the reply. If it cannot be written, the task is abandoned. A run file's slow reply is
+  then kept for a resumed run (``edge.runner._kept_reply``).
 * *delivered*: the source has the reply and the context.
 
 After a crash, the restarted runner first reads ``task.json``. It delivers the reply of a *logged* task, and an error
@@ -31,6 +32,7 @@ from typing import NoReturn, Protocol
 from edge.home import PRIVATE_LOG, TASKS_LOG, Home
 from edge.runner import clientapp
 from edge.runner._idleness import Idleness
+from edge.runner._kept_reply import KeptReply
 from edge.runner.app_state import AppState, without_stored_state
 from edge.runner.app_state_store import MIB, Store
 from edge.runner.clientapp import App, AppError
@@ -125,6 +127,8 @@ class Runner:
         """Whether the current task has logged an error."""
         self._is_state_stored = False
         """Whether the app state store has the current task's state, so that the source need not keep it."""
+        self._kept: KeptReply | None = None
+        """Where the current task's reply may be kept."""
         self._apps = self._work / "apps"
         self._app: App | None = None
         """The app of the last task."""
@@ -207,6 +211,7 @@ class Runner:
         """Take a task from its claim to its reply."""
         began = time.monotonic()
         self._has_raised = self._is_state_stored = False
+        self._kept = None
         try:
             task = source.begin(task)
             self._heartbeat.begin(task.message_id)
@@ -216,7 +221,9 @@ class Runner:
             oversight = Oversight(self._home, self._site, task)
             summary = self._answer(source, task, oversight)
             source.beat()  # the reply to a cancelled message never leaves, so it is not logged
-            self._deliver(source, self._log_reply(ClaimedTask(task), oversight))
+            claimed = self._log_reply(ClaimedTask(task), oversight)
+            self._keep_reply(oversight)
+            self._deliver(source, claimed)
             if oversight.is_pending:
                 self._events.pending(task)
             else:
@@ -255,9 +262,8 @@ class Runner:
                 is_for_app = task.kind not in (PROBE_MESSAGE_TYPE, REQUIREMENTS_MESSAGE_TYPE)
                 state = oversight.app_state(self._states, configs) if is_for_app else None
                 site_state, step = oversight.site_state(configs), oversight.run_step(configs)
-                if state and (stored := state.stored_reply()):
-                    clientapp.write_repeated(self._answered, task, stored)
-                    oversight.is_from_app, oversight.release = True, stored.release
+                self._kept = oversight.kept_reply(configs)
+                if self._repeat_reply(task, oversight, state):
                     return "answered a repeated request with the stored reply"
                 if state:
                     context = state.restore(context)
@@ -284,6 +290,7 @@ class Runner:
             except DownloadError as err:
                 return self._answer_error(task, messages.UNAVAILABLE, f"the model could not be downloaded: {err}")
         self._heartbeat.shares_progress = oversight.shares_progress
+        self._heartbeat.is_resumable = bool(self._kept or state) and not step.is_secure
         try:
             outcome = self._executor.run(
                 app,
@@ -300,6 +307,24 @@ class Runner:
         finally:
             self._count_gpu(self._executor.gpu_s)
         return self._accept(source, task, outcome, oversight, state)
+
+    def _repeat_reply(self, task: Task, oversight: Oversight, state: AppState | None) -> bool:
+        """Write the stored reply to the output file if the request was answered before, and return whether it was."""
+        stored = None
+        if state:
+            stored = state.stored_reply()
+        elif self._kept:
+            stored = self._kept.reuse(self._answered)
+        if stored is None:
+            return False
+        clientapp.write_repeated(self._answered, task, stored)
+        oversight.is_from_app = oversight.is_repeated = True
+        oversight.release = stored.release
+        return True
+
+    def _keep_reply(self, oversight: Oversight) -> None:
+        if self._kept and self._heartbeat.is_worth_keeping:
+            self._kept.keep(self._answered, oversight.release)
 
     def _accept(
         self, source: TaskSource, task: Task, outcome: Outcome, oversight: Oversight, state: AppState | None

@@ -6,6 +6,7 @@
     inbox/runs/<run id>           SuperLink's ``get-run`` response
     inbox/apps/<digest>           a Flower App Bundle (FAB)
     inbox/contexts/<run id>       the run's ``context.state``, which only the runner reads and writes
+    inbox/resumable               the id of the running message, if a resumed run could use its reply
     outbox/<message id>.reply     the reply to that message, until the centre settles it
 
 The two processes share no lock. Every file appears atomically, and only the link removes a message, when it is settled
@@ -22,6 +23,7 @@ import contextlib
 import hashlib
 import os
 import time
+from collections.abc import Collection
 from pathlib import Path
 
 from edge.home import Home
@@ -57,12 +59,26 @@ class Inbox:
 
     # ---- messages ----
 
-    def put(self, envelope: link.Envelope) -> None:
-        """Store a message whose run and app are stored. Repeating a message that is held has no effect."""
+    def put(self, envelope: link.Envelope, *, is_next: bool = False) -> None:
+        """Store a message whose run and app are stored. Repeating a message that is held has no effect.
+
+        With ``is_next``, it goes before the waiting messages.
+        """
         message_id, _ = ids_of(envelope.head)
         path = self._messages / f"{_checked(message_id)}{MESSAGE}"
         if not path.exists() and not self.is_answered(message_id):
             _write_envelope(path, envelope)
+            if is_next:
+                with contextlib.suppress(OSError):
+                    os.utime(path, ns=(0, 0))
+
+    def mark_resumable(self, message_id: str) -> None:
+        """Record that the runner's current task should continue if its ServerApp is interrupted."""
+        _write(self._messages / "resumable", message_id.encode())
+
+    def is_resumable(self, message_id: str) -> bool:
+        """Return whether an unanswered message has that mark."""
+        return _read(self._messages / "resumable") == message_id.encode() and self.has_message(message_id)
 
     def messages(self) -> list[link.Envelope]:
         """Return the unanswered messages, oldest first."""
@@ -163,11 +179,11 @@ class Inbox:
         if not self.has_run(run_id):  # checked afterwards, because the link may end the run at any moment
             (self._contexts / str(run_id)).unlink(missing_ok=True)
 
-    def end_run(self, run_id: int) -> None:
-        """Remove a run with its context, and cancel its unanswered messages."""
+    def end_run(self, run_id: int, *, keep: Collection[str] = ()) -> None:
+        """Remove a run with its context, and cancel its unanswered messages except those in ``keep``."""
         for envelope in self.messages():
             message_id, message_run_id = ids_of(envelope.head)
-            if message_run_id == run_id:
+            if message_run_id == run_id and message_id not in keep:
                 self.cancel(message_id)
         for directory in (self._runs, self._contexts):
             (directory / str(run_id)).unlink(missing_ok=True)

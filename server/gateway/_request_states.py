@@ -77,7 +77,7 @@ class RequestStates:
                 if message.run_id in run_ids and message.progress.submitted_s <= listed_before_s:
                     listed.append((node.site, message))
             for run_id in run_ids if deliveries else ():
-                by_run[run_id][f"node:{node.node_id}"] = _waiting_state(run_id, busy_with)
+                by_run[run_id][f"node:{node.node_id}"] = _waiting_state(node, run_id, busy_with)
         self._router.set_states(by_run)
         self._write(listed)
 
@@ -106,14 +106,14 @@ def _derive(node: Node, held: list[Unanswered]) -> int | None:
             state = State.STARTING
             busy_with = message.run_id
         elif state is State.QUEUED:
-            state = _waiting_state(message.run_id, busy_with)
+            state = _waiting_state(node, message.run_id, busy_with)
         message.progress.enter(state, busy_with or 0)
     is_free = mailbox.stream is not None and not mailbox.in_flight
     for message in mailbox.queue.values():
         if message.message_id in mailbox.in_flight:
             continue
         if not is_free:
-            message.progress.enter(_waiting_state(message.run_id, busy_with), busy_with or 0)
+            message.progress.enter(_waiting_state(node, message.run_id, busy_with), busy_with or 0)
         elif mailbox.turns.held_until_s > time.monotonic():
             message.progress.enter(State.QUEUED, mailbox.turns.held_for)
         else:  # the stream is about to choose the next message
@@ -132,12 +132,18 @@ def _occupying_run(node: Node, held: list[Unanswered], claims: Mapping[str, Stat
     for message in held:
         if claims[message.message_id] in ACTIVE:
             return message.run_id
-    return 0 if node.mailbox.unclaimed and State.QUEUED in claims.values() else None
+    if State.QUEUED not in claims.values():
+        return None
+    if node.mailbox.continues_for is not None:
+        return node.mailbox.continues_for
+    return 0 if node.mailbox.unclaimed else None
 
 
-def _waiting_state(run_id: int, busy_with: int | None) -> State:
+def _waiting_state(node: Node, run_id: int, busy_with: int | None) -> State:
     if busy_with is None:
         return State.SILENT
+    if run_id == busy_with == node.mailbox.continues_for:
+        return State.WORKING
     return State.BEHIND if busy_with == run_id else State.QUEUED
 
 

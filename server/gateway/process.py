@@ -89,6 +89,7 @@ class Gateway:
         self._superlink = FleetClient(superlink, superlink_ca)
         self._undelivered = Undelivered(Home(home).superlink / DATABASE)
         store = registry.registry.store if isinstance(registry, Registrar) else None
+        self._store = store
         remote_store = store if store and isinstance(store.place, Postgres) else None
         self._admission = Admission(config, registry, self.nodes, self.counters, remote_store=remote_store)
         self._calls = Calls(
@@ -119,7 +120,13 @@ class Gateway:
         server = aio.server(interceptors=[PieceInterceptor()], options=_options(self._config))
         versions = [importlib.metadata.version(name) for name in ("fedfleet", "flwr")]
         service = LinkService(
-            self._config, self._admission, self._calls, self.counters, *versions, releases=self._releases
+            self._config,
+            self._admission,
+            self._calls,
+            self.counters,
+            *versions,
+            releases=self._releases,
+            store=self._store,
         )
         link_pb2_grpc.add_LinkServicer_to_server(service, server)
         link_pb2_grpc.add_EnrolmentServicer_to_server(EnrolmentService(self._registry, self.counters), server)

@@ -23,6 +23,7 @@ from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.files import FORBIDDEN, UNAVAILABLE
 from server.gateway import _request_states, files, store_access
 from server.gateway._duplicates import Duplicates, Refusal
+from server.gateway._kept_work import KeptWork
 from server.gateway.admission import INTERNAL_ERROR, Admission, Context, abort, certificate
 from server.gateway.counters import Counters
 from server.gateway.direct.exchange import Exchange
@@ -32,6 +33,7 @@ from server.gateway.site_registry import SiteRegistry
 from server.gateway.superlink.calls import Calls
 from server.registry.sites import Admitted
 from server.settings.gateway import GatewayConfig
+from server.store import Store
 
 log = logging.getLogger(__name__)
 
@@ -56,11 +58,13 @@ class LinkService(link_pb2_grpc.LinkServicer):
         flower: str,
         *,
         releases: ReleaseDelivery | None = None,
+        store: Store | None = None,
     ) -> None:
         self._config, self._admission, self._calls, self._counters = config, admission, calls, counters
         self._version, self._flower = version, flower
         self._releases = releases or ReleaseDelivery()
         self._exchange = Exchange(config, admission, calls.router, counters)
+        self._kept_work = KeptWork(store, calls.router)
         self._uploads = _stripes.Uploads()
         self.duplicates = Duplicates(admission._nodes, admission.registry)
         self._protocol = PROTOCOL if config.route == "direct" else DIRECT_PROTOCOL - 1
@@ -200,10 +204,10 @@ class LinkService(link_pb2_grpc.LinkServicer):
             await self._exchange.serve(node, context)
 
     async def Activity(self, request: link.ActivityReport, context: Context) -> link.ActivityReply:
-        """Record the states of a site's requests."""
+        """Record the states of a site's requests, and return which of its kept work is unwanted."""
         async with self._admission.admit(context, renews_lease=False) as (_, node):
             _request_states.note_report(node, request)
-            return link.ActivityReply()
+            return link.ActivityReply(unwanted=await self._kept_work.unwanted(node, request))
 
     async def Report(self, request: link.SiteReport, context: Context) -> link.ReportReply:
         """Store a site's status report."""

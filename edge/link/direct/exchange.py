@@ -167,7 +167,12 @@ class Exchange:
         self.replies.settle(settlement)
         if settlement.outcome == link.Settlement.RETRY:
             return
-        self.intake.cancel(settlement.message_id)
+        if settlement.is_interrupted:
+            self.intake.interrupt(settlement.message_id)
+        elif settlement.outcome == link.Settlement.CANCELLED:
+            self.intake.withdraw(settlement.message_id)
+        else:
+            self.intake.cancel(settlement.message_id)
         sent = self._sent_marks.pop(settlement.message_id, None)
         if sent and settlement.outcome == link.Settlement.RECEIVED and self._channel.kept_marks:
             self._channel.kept_marks = json.dumps(marks.highest(marks.parse(self._channel.kept_marks), sent))

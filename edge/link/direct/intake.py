@@ -9,6 +9,10 @@
 Only a run's first message costs round trips: ``get-run``, and ``get-fab`` unless the app is cached. Files are
 downloaded meanwhile. A message that is still being prepared exists only in memory; after a restart of the link it is
 not listed as held, so the gateway sends it again.
+
+A message whose ServerApp is interrupted is cancelled, unless its task is running and a resumed run could use the reply.
+It is then an *orphan*: its task ends as usual, the runner stores the reply, and the link does not send it. An orphan is
+cancelled when the centre says that its run will not resume, or when the resumed run asks for other work.
 """
 
 from __future__ import annotations
@@ -25,10 +29,11 @@ from edge.connection.files import Files
 from edge.link.direct.direct_outbox import DirectOutbox
 from edge.link.policy_check import InvalidStudyError, PolicyCheck, study_of
 from edge.link.status import Status
-from edge.spool import _standby, datagrams, studies
+from edge.spool import _kept_replies, _standby, datagrams, studies
 from edge.spool.inbox import Inbox
 from fl.errors import FLError, RefusedError, StorageError
 from fl.flower.wire import fleet, heads, messages
+from fl.flower.wire._work import work_of
 from fl.link import link_pb2 as link
 from fl.link.files import DIGEST, DamagedError
 
@@ -49,7 +54,11 @@ class _FailedError(FLError):
 class _Message:
     pending: fleet.PendingMessage
     task: asyncio.Task[None]
+    work: tuple[str, ...]
     is_in_inbox: bool = False
+    is_orphan: bool = False
+    continues: str = ""
+    """The orphan that does this message's work."""
 
 
 class Intake:
@@ -68,6 +77,8 @@ class Intake:
         self._policy = PolicyCheck(centre, files, status)
         self._runner = status.home.runner_socket
         self._messages: dict[str, _Message] = {}
+        self.interruptions = 0
+        """Increases whenever the work that the site keeps may have become unwanted."""
 
     def message_ids(self) -> set[str]:
         """Return the ids of the messages that are being prepared, are waiting or are running."""
@@ -76,6 +87,15 @@ class Intake:
     def unanswered(self) -> dict[str, bool]:
         """Return for each of those messages whether the runner can take it."""
         return {message_id: message.is_in_inbox for message_id, message in self._messages.items()}
+
+    def orphaned_runs(self) -> list[int]:
+        """Return the Flower runs of the orphans."""
+        return [message.pending.run_id for message in self._messages.values() if message.is_orphan]
+
+    def task_of(self, message_id: str) -> str:
+        """Return the message whose task does a message's work: an orphan, or the message itself."""
+        message = self._messages.get(message_id)
+        return message.continues if message and message.continues in self._messages else message_id
 
     def load(self) -> None:
         """Resume the downloads and the supervision of the messages that an earlier link process accepted."""
@@ -90,12 +110,18 @@ class Intake:
         except RefusedError as err:
             log.warning("ignored a message: %s", err.message)
             return
+        if known := self._messages.get(pending.message_id):
+            known.is_orphan = False  # its ServerApp was only slow to reconnect
         self._replies.collect(pending.message_id)
         if pending.message_id not in self._messages and pending.message_id not in self._replies.message_ids():
             self._start(pending, envelope, is_in_inbox=False)
 
     def collect(self, message_id: str) -> None:
         """Send the runner's reply to a message, if it is ready."""
+        if (message := self._messages.get(message_id)) and message.is_orphan:
+            if self._inbox.is_answered(message_id):
+                self.cancel(message_id)
+            return
         self._replies.collect(message_id)
         if message_id in self._replies.message_ids():
             self._forget(message_id)
@@ -105,6 +131,29 @@ class Intake:
         self.collect(message_id)
         if (message := self._messages.get(message_id)) is not None:
             self._fail(message.pending, reason)
+
+    def withdraw(self, message_id: str) -> None:
+        """Cancel a message that its ServerApp no longer needs, and the orphan that does its work."""
+        for withdrawn in {message_id, self.task_of(message_id)}:
+            self.cancel(withdrawn)
+
+    def interrupt(self, message_id: str) -> None:
+        """Cancel a message whose ServerApp is gone, or make it an orphan."""
+        if message_id in self._messages and self._inbox.is_resumable(message_id):
+            self._messages[message_id].is_orphan = True
+        else:
+            self.cancel(message_id)
+        self._note_interruption()
+
+    def cancel_orphans(self, run_id: int) -> None:
+        """Cancel the orphans of a Flower run."""
+        for message_id, message in list(self._messages.items()):
+            if message.is_orphan and message.pending.run_id == run_id:
+                self.cancel(message_id)
+
+    def _note_interruption(self) -> None:
+        self.interruptions += 1
+        self._status.has_requests.set()
 
     def cancel(self, message_id: str) -> None:
         """Remove a message that needs no reply, which makes the runner stop its task."""
@@ -117,11 +166,12 @@ class Intake:
             datagrams.send(self._runner, {"inbox": message_id})
 
     def end_run(self, run_id: int) -> None:
-        """Cancel a run's unanswered messages, and delete its context."""
+        """Cancel a run's unanswered messages except its orphans, and delete its context."""
         for message_id, message in list(self._messages.items()):
-            if message.pending.run_id == run_id:
+            if message.pending.run_id == run_id and not message.is_orphan:
                 self.cancel(message_id)
-        self._inbox.end_run(run_id)
+        self._inbox.end_run(run_id, keep=self._messages.keys())
+        self._note_interruption()
         self._status.end_direct_run(run_id)
         if not self._messages:
             self._files.protect(())
@@ -134,7 +184,8 @@ class Intake:
     def _start(self, pending: fleet.PendingMessage, envelope: link.Envelope, *, is_in_inbox: bool) -> None:
         self._status.set_direct_run(pending.run_id, is_busy=True)
         task = asyncio.create_task(self._handle(pending, envelope, is_in_inbox=is_in_inbox))
-        self._messages[pending.message_id] = _Message(pending, task)
+        work = work_of(envelope.head, pending.message_id, envelope.objects)
+        self._messages[pending.message_id] = _Message(pending, task, work)
         self._status.has_requests.set()
 
     def _forget(self, message_id: str) -> None:
@@ -192,10 +243,32 @@ class Intake:
         digest = await self._store_run(pending)
         if not self._inbox.has_app(digest):
             self._inbox.store_app(digest, await self._download_app(pending, digest))
-        self._inbox.put(envelope)
+        is_resumed = self._take_over(self._messages[pending.message_id])
+        self._inbox.put(envelope, is_next=is_resumed)
         datagrams.send(self._runner, {"inbox": pending.message_id})
         if _standby.marker(self._status.home, _standby.RUNNER).exists():
             _standby.notify(self._status.home)
+
+    def _take_over(self, message: _Message) -> bool:
+        """Interrupt the messages that a resumed run has sent under an earlier id. Return whether a task continues.
+
+        This only decides what keeps running. The runner decides whether a stored reply answers the new message.
+        """
+        home = self._status.home
+        run_id = message.pending.run_id
+        others = {key: other for key, other in self._messages.items() if other.pending.run_id != run_id}
+        name = _kept_replies.run_name(home, run_id) if others else ""
+        is_continuing = False
+        for earlier_id, earlier in others.items():
+            if not name or _kept_replies.run_name(home, earlier.pending.run_id) != name:
+                continue
+            self.interrupt(earlier_id)
+            if earlier.work == message.work and earlier.is_orphan:
+                message.continues = earlier_id
+            elif not messages.type_of(message.pending.head).startswith("query"):  # a probe precedes the repetition
+                self.cancel(earlier_id)
+            is_continuing = is_continuing or earlier_id in self._messages
+        return is_continuing
 
     def _protect(self, envelope: link.Envelope) -> None:
         self._files.protect(filter(None, [*_required_digests(envelope), envelope.prefetch.digest]))

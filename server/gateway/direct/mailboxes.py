@@ -104,6 +104,10 @@ class Mailbox:
     last_attachment: str = ""
     """The previous attachment on this stream. The link caches it, so it is not sent inline again."""
     turns: Turns = dataclasses.field(default_factory=Turns, kw_only=True)
+    continues_for: int | None = dataclasses.field(default=None, kw_only=True)
+    """While the site continues the task of an interrupted run: that run's current Flower ID, or 0 without one."""
+    interrupted_at: float = dataclasses.field(default=float("-inf"), kw_only=True)
+    """When a ServerApp last left a message at the site."""
 
     def wake(self) -> None:
         """Make the stream, if there is one, look for something to send."""
@@ -132,6 +136,8 @@ class Run:
     """Messages on the SuperLink route whose replies have become complete since the last frame."""
     lost: deque[link.Undeliverable] = dataclasses.field(default_factory=lambda: deque(maxlen=MAX_LANDED))
     """Messages on the SuperLink route whose announced replies will never be complete, since the last frame."""
+    is_closing: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether the ServerApp is exiting or gone, so that its messages are interrupted and not withdrawn."""
     states: dict[str, State] = dataclasses.field(default_factory=dict, kw_only=True)
     """The current states of its messages; see ``server.gateway._request_states``."""
     sent_states: dict[str, State] = dataclasses.field(default_factory=dict, kw_only=True)

@@ -83,6 +83,11 @@ class Router:
         """Return whether a run's ServerApp is connected, or is expected to reconnect."""
         return run_id in self._runs
 
+    def is_alive(self, run_id: int) -> bool:
+        """Return whether a run's ServerApp is connected and is not exiting."""
+        run = self._runs.get(run_id)
+        return run is not None and run.connection is not None and not run.is_closing
+
     def run_ids(self) -> Collection[int]:
         """Return the runs for which ``has_run`` holds."""
         return self._runs.keys()
@@ -139,6 +144,7 @@ class Router:
         run.connection, run.unconfirmed = Connection(), set(run.messages)
         run.unsent.clear()
         run.sent_states = {}
+        run.is_closing = False
         run.wake()
         return run, run.connection
 
@@ -153,6 +159,7 @@ class Router:
         Raises:
             RefusedError: If a message is malformed, or belongs to another run.
         """
+        run.is_closing = run.is_closing or frame.is_closing
         for message_id in frame.received:
             if message := run.messages.get(message_id):
                 self._remove(message, RECEIVED)
@@ -268,7 +275,7 @@ class Router:
     def for_site(self, node: Node) -> link.CentreFrame | None:
         """Return the next frame for a site, if there is anything to send."""
         mailbox = node.mailbox
-        message = None if mailbox.in_flight else self._next_message(mailbox)
+        message = _resumed_message(mailbox) if mailbox.in_flight else self._next_message(mailbox)
         if message is None and not mailbox.settlements and not mailbox.ended_runs:
             return None
         frame = link.CentreFrame(settlements=mailbox.settlements.values(), ended_runs=mailbox.ended_runs)
@@ -350,6 +357,7 @@ class Router:
             self._refuse(node, message.message_id, err.message)
         else:
             self._replies += 1
+            node.mailbox.continues_for = None  # the next report corrects this if the link itself has replied
             node.mailbox.turns.finish(message, time.monotonic())
             node.mailbox.answered[message.message_id] = message
             self._set_outcome(message, accepted)
@@ -403,7 +411,11 @@ class Router:
         """Cancel a message at its site, and delete the files of its reply."""
         self._files.discard(message)
         if message.deliveries and not isinstance(message.outcome, link.Undeliverable):
-            self._settle(self._nodes.mailbox(message.head.dst_node_id), message.message_id, CANCELLED)
+            mailbox = self._nodes.mailbox(message.head.dst_node_id)
+            self._settle(mailbox, message.message_id, CANCELLED)
+            if self._runs[message.run_id].is_closing:
+                mailbox.settlements[message.message_id].is_interrupted = True
+                mailbox.interrupted_at = time.monotonic()
 
     def _dequeue(self, message: DirectMessage) -> None:
         mailbox = self._nodes.mailbox(message.head.dst_node_id)
@@ -458,6 +470,7 @@ class Router:
             mailbox.wake()
 
     def _end_run(self, run: Run) -> None:
+        run.is_closing = True
         for message in list(run.messages.values()):
             self._remove(message, CANCELLED)
         for mailbox in run.mailboxes:
@@ -476,7 +489,9 @@ class Router:
             self._check_message(mailbox, message)
         if not self._nodes.is_recovering:
             while mailbox.unclaimed:
-                self._settle(mailbox, mailbox.unclaimed.pop(), CANCELLED)
+                message_id = mailbox.unclaimed.pop()
+                self._settle(mailbox, message_id, CANCELLED)
+                mailbox.settlements[message_id].is_interrupted = True
 
     def _check_message(self, mailbox: Mailbox, message: DirectMessage) -> None:
         """End a queued message if it has expired, or if its node is unavailable or uses the SuperLink route."""
@@ -508,3 +523,9 @@ class Router:
             # ``Leases`` takes a lost node offline first. A run would otherwise select it for each further attempt.
             return False
         return node.mailbox.stream is None and not node.calls and now - node.contact_at >= lost_after_s
+
+
+def _resumed_message(mailbox: Mailbox) -> DirectMessage | None:
+    """Return the message of a resumed run whose task the site is continuing. It must not wait for another run's."""
+    oldest = next((message for message in mailbox.queue.values() if message.run_id == mailbox.continues_for), None)
+    return None if oldest is None or oldest.message_id in mailbox.in_flight else oldest

@@ -1,9 +1,6 @@
 """The link's side of the direct route, against a scripted centre."""
 
-import asyncio
 import contextlib
-import functools
-import inspect
 
 import pytest
 
@@ -20,9 +17,9 @@ from fl.flower.wire import heads, messages
 from fl.link import link_pb2 as wire
 from fl.link.envelope import INLINE_FILE_BYTES
 from fl.protocol.study import Study
-from tests.support.link.direct_centre import RUN, DirectCentre, answer, arrived, id_of
+from tests.support.link.direct_centre import RUN, answer, arrived, id_of, scenario
 from tests.support.link.fleet_centre import object_id
-from tests.support.link.world import SuperNode, link, until, world
+from tests.support.link.world import SuperNode, link, until
 
 RETRY, RECEIVED, CANCELLED, REFUSED = wire.Settlement.Outcome.values()
 LARGE = b"u" * (INLINE_FILE_BYTES + 1)
@@ -33,25 +30,6 @@ def short_polls(monkeypatch):
     monkeypatch.setattr(intake, "POLL_S", 0.05)
     monkeypatch.setattr(exchange, "POLL_S", 0.05)
     monkeypatch.setattr(direct_outbox, "RETRY_S", 0.05)
-
-
-def scenario(**keys):
-    """Run an asynchronous test, whose first argument is a world with a ``DirectCentre``."""
-
-    def decorate(test):
-        @functools.wraps(test)
-        def run(tmp_path, **arguments):
-            async def main():
-                async with world(tmp_path, centre=DirectCentre(), **keys) as it:
-                    await test(it, **arguments)
-
-            asyncio.run(main())
-
-        first, *rest = inspect.signature(test).parameters.values()
-        run.__signature__ = inspect.Signature([first.replace(name="tmp_path"), *rest])
-        return run
-
-    return decorate
 
 
 def is_empty(home):

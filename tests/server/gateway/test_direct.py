@@ -107,7 +107,7 @@ def test_an_expired_message_is_never_delivered(app, site):
 def test_a_new_stream_gets_the_messages_that_the_site_does_not_hold_and_cancels_unwanted_ones(app, site):
     message = delivered(app, site)
     site.open(held=[id_of(message), "0" * 64])
-    assert site.next() == link.Settlement(message_id="0" * 64, outcome=CANCELLED)
+    assert site.next() == link.Settlement(message_id="0" * 64, outcome=CANCELLED, is_interrupted=True)
     for _ in range(nodes.MAX_DELIVERIES - 1):
         site.open()
         assert site.next() == message
@@ -132,7 +132,7 @@ def test_a_run_ends_when_its_serverapp_stays_away_and_cannot_continue_without_it
     monkeypatch.setattr(router, "RECONNECT_S", 0.0)
     message = delivered(app, site, prefetch=app.publish(MODEL))
     app.close()
-    assert [site.next(), site.next()] == [settled(message, CANCELLED), app.run_id]
+    assert [site.next(), site.next()] == [settled(message, CANCELLED, is_interrupted=True), app.run_id]
     assert site.download(message, digest_of(MODEL)) == (403, b"")
     late = centre.serverapp(app.run_id)
     late.submit(site)
@@ -286,7 +286,7 @@ def test_held_messages_that_no_serverapp_claims_are_cancelled_after_the_recovery
         site = centre.link(held=["0" * 64])
         delivered(centre.serverapp(), site)
         centre.gateway.gateway.nodes._recovery_ends_at = 0.0
-        assert site.next() == link.Settlement(message_id="0" * 64, outcome=CANCELLED)
+        assert site.next() == link.Settlement(message_id="0" * 64, outcome=CANCELLED, is_interrupted=True)
 
 
 def test_an_activation_outlives_its_call_and_the_retry_collects_the_result(centre, app, site, monkeypatch):

@@ -107,7 +107,8 @@ def test_runs_take_turns_and_a_message_that_does_not_train_goes_first(centre, ap
     third.await_state(query := third.submit(site, message_type="query"), "queued")
     for expected in (query, training, second):
         site.send(reply_to(running))
-        assert (running := site.next()) == expected
+        running = site.next()
+        assert running == expected
 
 
 def test_training_waits_briefly_for_the_next_stage_of_a_secure_round(centre, app, other, site, monkeypatch):
@@ -135,3 +136,16 @@ def test_on_the_superlink_route_the_state_of_the_queue_is_given_for_the_node(cen
     other.await_state(f"node:{site.node_id}", "queued")
     node.deliveries = {}
     other.await_state(f"node:{site.node_id}", "silent")
+
+
+def test_a_site_cannot_stop_its_clock_with_work_for_a_run_that_does_not_continue(centre, app, other, site):
+    kept = link.KeptWork(run="no such run", run_id=5, is_running=True)
+    assert site.report(delivered(app, site), "queued", kept=[kept]).unwanted == [5]
+    other.await_state(other.submit(site), "queued")
+    assert listed(centre, app)[0].state == "starting"
+
+
+def test_the_messages_of_an_exiting_serverapp_are_interrupted_and_not_withdrawn(app, site):
+    for is_closing in (False, True):
+        app.send(cancelled=[id_of(delivered(app, site))], is_closing=is_closing)
+        assert site.next().is_interrupted is is_closing

@@ -212,8 +212,8 @@ class ScriptedLink(contextlib.ExitStack):
         return self.stub.PutFile(iter([link.FilePiece(ask=ask, data=content[:sent_bytes])]), timeout=WAIT_S)
 
 
-def settled(message, outcome):
-    return link.Settlement(message_id=id_of(message), outcome=outcome)
+def settled(message, outcome, **fields):
+    return link.Settlement(message_id=id_of(message), outcome=outcome, **fields)
 
 
 def delivered(app, site, **fields):

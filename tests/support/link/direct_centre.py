@@ -1,6 +1,8 @@
 """An in-memory centre with the direct route, whose frames a test scripts, and a stand-in for the runner."""
 
 import asyncio
+import functools
+import inspect
 import time
 
 from flwr.proto import message_pb2
@@ -11,7 +13,7 @@ from fl.flower.wire import heads
 from fl.flower.wire.messages import with_file, with_sizes
 from fl.link import link_pb2 as link
 from tests.support.link.fleet_centre import NODE_ID, FleetCentre, object_id
-from tests.support.link.world import until
+from tests.support.link.world import until, world
 
 RUN = 7
 
@@ -25,6 +27,7 @@ class DirectCentre(FleetCentre):
         self.frames, self.stream = [], None
         self.files, self.uploads, self.file_calls = {}, {}, []
         self.upload_refusal = ""
+        self.accepts_activity, self.activity, self.unwanted, self.study = True, [], [], ""
 
     @property
     def opened(self):
@@ -38,30 +41,34 @@ class DirectCentre(FleetCentre):
         await until(lambda: self.stream is not None)
         self.stream.put_nowait(link.CentreFrame(**fields))
 
-    async def deliver(self, *, model=b"", is_inline=False, **fields):
+    async def deliver(self, *, model=b"", is_inline=False, run_id=RUN, kind="train", content=b"", **fields):
         """Send a new message, and return it."""
         created_at, group = time.time(), "1"
         if model:
             self.files[object_id(model)] = model
             group = with_file(with_sizes(group, len(model), len(model)), object_id(model))
         metadata = message_pb2.Metadata(
-            run_id=RUN,
+            run_id=run_id,
             message_id=object_id(repr(created_at).encode()),
             src_node_id=1,
             dst_node_id=NODE_ID,
             ttl=3600,
             created_at=created_at,
-            message_type="train",
+            message_type=kind,
             group_id=group,
         )
+        if content:
+            fields["objects"] = {metadata.message_id: f"Message {object_id(content)} 0\0".encode()}
         files = {object_id(model): model} if is_inline else {}
         head = message_pb2.Message(metadata=metadata).SerializeToString()
         message = link.Envelope(head=head, **{"files": files, **fields})
         await self.send(message=message)
         return message
 
-    async def settle(self, message, outcome, reason=""):
-        await self.send(settlements=[link.Settlement(message_id=id_of(message), outcome=outcome, reason=reason)])
+    async def settle(self, message, outcome, reason="", **fields):
+        await self.send(
+            settlements=[link.Settlement(message_id=id_of(message), outcome=outcome, reason=reason, **fields)]
+        )
 
     def end_stream(self):
         stream, self.stream = self.stream, None
@@ -75,7 +82,17 @@ class DirectCentre(FleetCentre):
     async def Hello(self, request, context):
         reply = await super().Hello(request, context)
         reply.protocol, reply.ledger_marks = min(request.protocol, self.protocol), "{}"
+        reply.accepts_activity = self.accepts_activity
         return reply
+
+    async def Call(self, request, context):
+        answer = await super().Call(request, context)
+        answer.study = answer.study or self.study
+        return answer
+
+    async def Activity(self, request, context):
+        self.activity.append(request)
+        return link.ActivityReply(unwanted=[work.run_id for work in request.kept if work.run_id in self.unwanted])
 
     async def Exchange(self, request_iterator, context):
         async def read():
@@ -111,6 +128,25 @@ class DirectCentre(FleetCentre):
             return link.FileState(status=403, refusal=self.upload_refusal)
         self.uploads[pieces[0].ask.digest] = b"".join(piece.data for piece in pieces)
         return link.FileState(status=200, is_whole=True)
+
+
+def scenario(**keys):
+    """Run an asynchronous test, whose first argument is a world with a ``DirectCentre``."""
+
+    def decorate(test):
+        @functools.wraps(test)
+        def run(tmp_path, **arguments):
+            async def main():
+                async with world(tmp_path, centre=DirectCentre(), **keys) as it:
+                    await test(it, **arguments)
+
+            asyncio.run(main())
+
+        first, *rest = inspect.signature(test).parameters.values()
+        run.__signature__ = inspect.Signature([first.replace(name="tmp_path"), *rest])
+        return run
+
+    return decorate
 
 
 def id_of(message):

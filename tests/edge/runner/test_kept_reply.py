@@ -1,0 +1,137 @@
+"""What a real runner does with a slow request: it sends heartbeats, and keeps the reply for a resumed run."""
+
+import contextlib
+import dataclasses
+import itertools
+
+import numpy as np
+import pytest
+
+from edge.admission import admit
+from edge.home import Home
+from edge.spool import _kept_replies, studies
+from edge.spool.datagrams import NotificationSocket
+from fl.flower import records
+from fl.policy.loader import Policy
+from fl.protocol.port import Request
+from fl.protocol.study import Study
+from server.flower import fab
+from tests.support import egress
+from tests.support.runner import on_both_routes
+from tests.support.supernode import PROJECT
+
+TASK = b"""
+import os, time
+import fl
+from fl.tasks.builtin.digits import Digits
+
+class Slow(Digits):
+    def fit(self, model, data, training, seed):
+        fl.report_progress(0.55)
+        time.sleep(training.learning_rate)
+        if training.batch_size == 13:
+            raise OSError
+        return {"loss": float(os.getpid())}
+"""
+FILES = {"pyproject.toml": PROJECT.replace("probe_app:app", "fl.flower.client_app:app").encode(), "slow.py": TASK}
+REQUEST = Request(phase="train", round=1, attempt=1, seed=1)
+_run_ids = itertools.count(100)
+
+
+def train(site, run, *, request=REQUEST, bias=0.0, files=FILES, sleep_s=0.8, batch_size=8, **study):
+    """Train in a new Flower run. Return the process that computed the reply, or the failure."""
+    run_id = next(_run_ids)
+    studies.store(Home(site.home), run_id, Study(run=run, **study))
+    training = {"learning_rate": sleep_s, "batch_size": batch_size}
+    job = records.Job(request=request, task={"name": "slow:Slow", "network": "linear"}, training=training)
+    model = records.pack({"1.weight": np.zeros((10, 64), np.float32), "1.bias": np.full(10, bias, np.float32)})
+    message = site.ask(fab.from_files(files), records.encode_job(job, model), run_id=run_id)
+    if message.has_error():
+        return message.error.reason
+    reply = records.decode_reply("", request, message.content)
+    return reply.failure or reply.metrics["loss"]
+
+
+@pytest.mark.extended
+@on_both_routes
+def test_a_resumed_run_gets_the_kept_reply_and_the_log_marks_it(site, route):
+    assert len({train(site, route) for _ in range(3)}) == 1
+    logged = egress.entries(Home(site.home))[-3:]
+    assert [entry.get("repeated") for entry in logged] == [None, True, True]
+    assert len({(entry["request"], entry["rows"], entry["claimed_protection"]) for entry in logged}) == 1
+    assert not egress.findings(Home(site.home))
+
+
+@pytest.mark.extended
+def test_any_other_work_is_computed_again_and_replaces_the_kept_reply(site):
+    changes = {
+        "request": dataclasses.replace(REQUEST, attempt=2),
+        "bias": 1.0,
+        "batch_size": 4,
+        "project": "other",
+        "files": FILES | {"slow.py": TASK + b"\n"},
+    }
+    computed = [train(site, "changed", **dict([*changes.items()][:count])) for count in range(len(changes) + 1)]
+    computed += [train(site, "changed"), train(site, "another run")]
+    assert len(set(computed)) == len(computed)
+    assert [entry.run for entry in _kept_replies.entries(Home(site.home))].count("changed") == 1
+
+
+@pytest.mark.extended
+def test_a_changed_policy_or_dataset_a_damaged_file_and_a_failure_are_never_answered_from_the_store(make_site):
+    site = make_site()
+    home = Home(site.home)
+    computed = [train(site, "run")]
+    site.policy.write_text("[apps]\nallow = []\n")
+    assert "apps.allow" in train(site, "run")
+    site.policy.write_text("[data]\nmin_rows = 2\n")
+    computed.append(train(site, "run"))
+    (file,) = home.kept_replies.glob("*/*")
+    file.write_bytes(file.read_bytes()[:-1])
+    computed.append(train(site, "run"))
+    (elsewhere := site.home.parent / "elsewhere").mkdir()
+    home.datasets.write_text(f'[datasets.default]\npath = "{elsewhere}"\n')
+    computed.append(train(site, "run"))
+    assert len(set(computed)) == 4
+    home.datasets.unlink()
+    assert train(site, "run", batch_size=13).code == "task_failed"
+    assert not _kept_replies.entries(home)
+
+
+@pytest.mark.extended
+@on_both_routes
+@pytest.mark.parametrize(("protection", "tenths"), [("", {5}), ('{"masked": true}', set())])
+def test_the_heartbeat_has_the_fraction_only_in_a_plain_run(site, protection, tenths):
+    train(site, "", sleep_s=0.01)  # the heartbeats during the import could fill the socket
+    with contextlib.closing(NotificationSocket(Home(site.home).link_socket)) as link:
+        train(site, "", sleep_s=2.5, protection=protection)
+        heartbeats = [found for found in link.receive() if found.get("is_working")]
+    assert heartbeats
+    assert {found["tenths"] for found in heartbeats} - {None} == tenths
+
+
+@pytest.mark.guarantee
+@pytest.mark.parametrize(
+    ("policy", "fields", "protection", "is_shared"),
+    [
+        ("", {}, "", True),
+        ("version = 2", {}, '{"masked": false}', True),
+        ("", None, "", False),
+        ("", {"phase": "secagg", "stage": "mask"}, "", False),
+        ("", {"options": {"privacy": {}}}, "", False),
+        ("", {"phase": "measure"}, '{"masked": true}', False),
+        ("", {"phase": "measure"}, '{"epsilon": 1.0}', False),
+        ("", {}, "not JSON", False),
+        ("secagg.required = true", {}, "", False),
+        ("secagg.privacy_required = true", {}, "", False),
+        ("privacy.required = true", {}, "", False),
+        ("data.secagg_only = true", {}, "", False),
+    ],
+)
+def test_admission_lets_the_fraction_leave_only_without_any_protection(tmp_path, policy, fields, protection, is_shared):
+    home = egress.make_home(tmp_path, policy or None)
+    request = egress.request(protection=protection)
+    if fields is not None:
+        job = records.Job(request=dataclasses.replace(REQUEST, **fields), task={"name": "digits"}, training={})
+        request = dataclasses.replace(request, job=job, is_run_file=True)
+    assert admit(home, home.site(), Policy.from_file(home.policy), request).shares_progress is is_shared
