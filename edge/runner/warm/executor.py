@@ -248,13 +248,18 @@ class Executor:
                 if time.monotonic() > began + IMPORT_GRACE_S:
                     raise
 
+        def beat_until_forked() -> None:
+            # The base may still be importing. A cancellation recurs once there is a process id to kill.
+            with contextlib.suppress(Exception):
+                beat()
+
         for attempt in itertools.count(1):
             zygote = self._zygotes.zygote(app, tick)
             beat()
             parent_end, child_end = Channel.pair()
             try:
                 zygote.send(order | {"may_stay": may_stay and zygote is not self._base}, [child_end])
-                return zygote, int(expect(zygote, "started", lambda: None)["started"]), parent_end
+                return zygote, int(expect(zygote, "started", beat_until_forked)["started"]), parent_end
             except (ZygoteGoneError, OSError):
                 # The zygote has exited since its last task. This task has not started, so retry with a new zygote.
                 parent_end.close()
