@@ -68,7 +68,7 @@ FIELDS: Mapping[str, str] = {
     "cohort": "the sampled sites, sorted",
     "config_digest": "SHA-256 of `config.json`",
     "counts": "examples of each class, in the order of the model's outputs",
-    "deadline_s": "maximum duration of the attempt",
+    "deadline_s": "deadline of the attempt; an automatic one is extended for sites that are working or busy",
     "digest": "the file's SHA-256, or CRC-32 (`crc32:…`) for a single site's update",
     "dropped": "sites that dropped out before the sum was complete",
     "each_s": "with `round.work`: seconds from the request to each site's masked update",

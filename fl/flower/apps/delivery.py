@@ -29,7 +29,7 @@ from fl.link import link_pb2 as link
 
 UNKNOWN_NODE_TIMEOUT_S = 45.0
 """How long a message waits for a node that has not been online since this process started."""
-FLOWER_TIMEOUT_S = 3600.0
+_FLOWER_TIMEOUT_S = 3600.0
 """The default timeout of Flower's ``Strategy.start``. Time behind other runs does not count towards it."""
 MAX_KEPT_PER_NODE = 4
 """Number of a node's latest messages that stay in memory for resending while they are unanswered."""
@@ -120,7 +120,7 @@ class Delivery(AppGrid):
         self, message_ids: Collection[str], timeout: float | None, *, excuses_queue: bool = False
     ) -> Iterator[Message]:
         """See ``AppGrid`` and ``DirectGrid``. It polls only while the node of a message is unknown."""
-        excuses_queue |= timeout == FLOWER_TIMEOUT_S
+        excuses_queue |= timeout == _FLOWER_TIMEOUT_S
         waiting = set(message_ids)
         deadline = float("inf") if timeout is None else time.monotonic() + timeout
         while not waiting.isdisjoint(self._unsent):

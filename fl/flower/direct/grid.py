@@ -53,7 +53,7 @@ POLL_S = 0.1
 """The interval between polls of SuperLink while no gateway reports replies."""
 NOTIFIED_POLL_S = 2.0
 """The interval otherwise."""
-STATES_POLL_S = 1.0
+_STATES_POLL_S = 1.0
 MESSAGES_PER_FRAME = 16
 
 Resend = Callable[[str, Error], Message | None]
@@ -213,7 +213,7 @@ class DirectGrid(Grid):
             if is_last := time.monotonic() >= deadline:  # the replies that have arrived by now still count
                 self._poll_now(waiting)
             left_s = deadline - time.monotonic()
-            for reply in self.receive_messages(waiting, min(left_s, STATES_POLL_S) if excuses_queue else left_s):
+            for reply in self.receive_messages(waiting, min(left_s, _STATES_POLL_S) if excuses_queue else left_s):
                 waiting.discard(reply.metadata.reply_to_message_id)
                 yield reply
 
