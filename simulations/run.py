@@ -293,7 +293,8 @@ def simulate(
             result = SimulatedRun.in_directory(engine.run(), directory)
         except TooFewSitesError as err:
             err.hint = err.hint and err.hint.replace("fl run resume", "fl sim run JOURNAL")
-            port._errors.explain(err, config.round.sites or world.population.names)
+            is_in_round = bool(engine.state.round(engine.state.committed_rounds + 1).opened)
+            port._errors.explain(err, config.round.sites or world.population.names, is_in_round=is_in_round)
             raise
         # Only a task that cannot be created again is kept, because a task may hold caches and open files.
         if config.task["name"].startswith(MEMORY):

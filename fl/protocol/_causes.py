@@ -139,7 +139,8 @@ def has_cause(text: str, *causes: Cause) -> bool:
         >>> has_cause("a disk is full or is not writable", Cause.DISK_FULL), has_cause("", Cause.DISK_FULL)
         (True, False)
     """
-    return any(_tag(cause) in text or (cause in _RELEASED and re.search(_RELEASED[cause], text)) for cause in causes)
+    wording = _TAG.sub("", text)
+    return any(_tag(cause) in text or (cause in _RELEASED and re.search(_RELEASED[cause], wording)) for cause in causes)
 
 
 def with_cause(text: str, cause: Cause) -> str:

@@ -126,12 +126,12 @@ class SiteErrors:
         """Whether each of these sites raised. A site with an injected fault has not run its task."""
         return bool(self._errors and sites) and all(site in self._errors for site in sites)
 
-    def explain(self, err: TooFewSitesError, sites: Sequence[str]) -> None:
+    def explain(self, err: TooFewSitesError, sites: Sequence[str], *, is_in_round: bool) -> None:
         """Put the first site's exception into the error that ends the run."""
         if not (self._errors and self._request):
             return
         site, error = min(self._errors.items())
-        if self._request.round and self.all_raised(sites) and err.message.startswith("round "):
+        if self._request.round and self.all_raised(sites) and is_in_round:
             err.message = f"round {self._request.round}: the task failed at every site"
         if error.message not in err.message:
             err.message += f"; {site}: {error.message}"

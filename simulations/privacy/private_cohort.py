@@ -31,6 +31,7 @@ from fl.journal import checkpoint, events, spool
 from fl.journal.checkpoint import BlockAggregator
 from fl.metrics import weighted_mean
 from fl.protocol import private_sum
+from fl.protocol._causes import Cause, has_cause
 from fl.protocol.operations import Train
 from fl.protocol.port import Failure, Reply, Request
 from fl.runfile import RunConfig
@@ -145,7 +146,7 @@ class BatchedCohort:
         if errors and not any(warning.endswith(COUNTS_AS_ZERO) for warning in engine.state.warnings):
             engine.exchange.warn(f"{errors[0].public}; {COUNTS_AS_ZERO}")
         for warning in warnings:
-            is_sent = warning.public == data_warnings._NO_ACCURACY
+            is_sent = has_cause(warning.public or "", Cause.NO_ACCURACY)
             (engine.exchange.warn if is_sent else data_warnings.log_once)(warning.message)
         std = grid.sigma / grid.scale * (1 if self._terms.mode == "central" else math.sqrt(len(survivors)))
         total = seeding.generator(opened.seed, "noise", opened.attempt).normal(summed.vector_P, std * self._noise)

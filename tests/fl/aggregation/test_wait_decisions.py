@@ -17,7 +17,8 @@ from fl.errors import TooFewSitesError
 from fl.journal import events
 from fl.journal.event_log import Clock, Journal
 from fl.protocol.port import Failure, Reply, Request
-from fl.runfile import RoundConfig
+from fl.runfile import RoundConfig, RunConfig, _effects
+from fl.tasks._outline import Outline
 from fl.workflows.workflow import Runner
 
 TABLE = Path(__file__).with_name("wait_decisions.txt")
@@ -142,3 +143,32 @@ def rows(outcome, call):
 @pytest.mark.parametrize("call", CALLS)
 def test_the_decisions_are_the_recorded_ones(outcome, call):
     assert list(rows(outcome, call)) == [row for row in TABLE.read_text().splitlines() if row.startswith(f"{call} |")]
+
+
+@pytest.mark.parametrize(
+    ("call", "state", "wait_s", "owner_wait_s", "expected"),
+    [
+        ("all needed", "offline", 600.0, 5000.0, "fails at 600"),
+        ("all needed", "closed", 600.0, 5000.0, "abc at 2000"),
+        ("all needed", "closed", 0.0, 5000.0, "abc at 2000"),
+        ("all needed", "pending", 600.0, 5000.0, "abc at 1032"),
+        ("first round, one needed", "pending", 600.0, 5000.0, "abc at 1032"),
+        ("hours of b or c", "closed", 600.0, 5000.0, "True at 2000"),
+        ("all needed", "offline", 600.0, 90.0, "fails at 600"),
+        ("all needed", "closed", 600.0, 90.0, "fails at 90"),
+        ("first round, one needed", "pending", 600.0, 90.0, "ab at 90"),
+        ("first round, one needed", "pending", 300.0, 0.0, "ab at 0"),
+        ("overlap", "closed", 9000.0, 90.0, "fails at 0"),
+    ],
+)
+def test_owners_and_offline_sites_have_separate_timeouts(outcome, call, state, wait_s, owner_wait_s, expected):
+    assert outcome(call, "ready", state, wait_s=wait_s, owner_wait_s=owner_wait_s) == expected
+
+
+@pytest.mark.parametrize(
+    ("table", "warns"),
+    [({}, False), ({"wait_s": 600}, True), ({"wait_s": 600, "owner_wait_s": 600}, False), ({"wait_s": 1e6}, False)],
+)
+def test_a_wait_s_that_shortens_the_wait_for_owners_gets_a_warning(table, warns):
+    config = RunConfig.from_dict({"task": {"name": "digits"}, "round": table})
+    assert ["round.owner_wait_s" in warning for warning in _effects.warnings(config, Outline())] == [True] * warns
