@@ -55,11 +55,14 @@ from fl.flower.wire import messages
 from fl.flower.wire.superlink_route.runtime import SuperNodeUnreachableError, Task, TaskGoneError
 from fl.link import task_file
 from fl.policy import reloading
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import PROBE_MESSAGE_TYPE
 from fl.protocol.requirements import REQUIREMENTS_MESSAGE_TYPE, Report
+from fl.system._file_errors import lacks_space
 
-RESTARTED = "the site's runner was restarted while it was handling this message"
-UNWRITTEN = "the site cannot write the reply or its egress log entry; see the site's log"
+RESTARTED = with_cause("the site's runner was restarted while it was handling this message", Cause.RESTARTED)
+UNWRITTEN = with_cause("the site cannot write the reply or its egress log entry; see the site's log", Cause.DISK_FULL)
+_UNSTORED = "the site cannot store the reply or its egress log entry; see the site's log"
 
 
 class TaskExecutor(Protocol):
@@ -236,7 +239,7 @@ class Runner:
             self._events.abandoned(task, str(err))
         except StorageError as err:
             summary = f"abandoned: {err.message}"
-            source.abandon(task, UNWRITTEN)
+            source.abandon(task, UNWRITTEN if lacks_space(err) else _UNSTORED)
             self._events.abandoned(task, err.message)
         self._heartbeat.begin("")
         took_s = time.monotonic() - began

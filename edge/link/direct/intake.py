@@ -36,6 +36,8 @@ from fl.flower.wire import fleet, heads, messages
 from fl.flower.wire._work import work_of
 from fl.link import link_pb2 as link
 from fl.link.files import DIGEST, DamagedError
+from fl.protocol._causes import Cause, with_cause
+from fl.system._file_errors import lacks_space
 
 log = logging.getLogger(__name__)
 
@@ -210,7 +212,10 @@ class Intake:
         except (_FailedError, InvalidStudyError, DamagedError) as err:
             self._fail(pending, err.message)
         except (StorageError, OSError) as err:  # the details have local paths, so only the owner gets them
-            self._fail(pending, "the message cannot be written to the site's disk", detail=str(err))
+            reason = "the site cannot store the message; see the site's log"
+            if lacks_space(err):
+                reason = with_cause("the message cannot be written to the site's disk", Cause.DISK_FULL)
+            self._fail(pending, reason, detail=str(err))
         except Exception as err:  # if this task died, the message would wait for its deadline
             log.exception("preparing a message failed")
             self._fail(pending, "an internal error in the site's link", detail=repr(err))

@@ -30,6 +30,7 @@ from fl.link import link_pb2 as link
 from fl.link.envelope import DIRECT_PROTOCOL, INLINE_FILE_BYTES
 from fl.link.files import DIGEST
 from fl.protocol._activity import State
+from fl.protocol._causes import Cause, with_cause
 from server.gateway.counters import Counters
 from server.gateway.direct import replies
 from server.gateway.direct.mailboxes import Connection, DirectMessage, Mailbox, Run
@@ -372,11 +373,19 @@ class Router:
                 mailbox.unclaimed.discard(head.reply_to)
             self._settle(mailbox, head.reply_to, RETRY if is_early else CANCELLED)
         elif message.head.dst_node_id != node.node_id:
-            self._refuse(node, head.reply_to, f"message {head.reply_to[:16]} was not delivered to site {node.site}")
+            self._refuse(
+                node,
+                head.reply_to,
+                with_cause(f"message {head.reply_to[:16]} was not delivered to site {node.site}", Cause.NOT_NEEDED),
+            )
         elif not isinstance(message.outcome, link.Envelope):
             self._settle(mailbox, head.reply_to, CANCELLED)
         elif metadata.parse(message.outcome.head).message_id != head.message_id:
-            self._refuse(node, head.reply_to, f"message {head.reply_to[:16]} already has another reply")
+            self._refuse(
+                node,
+                head.reply_to,
+                with_cause(f"message {head.reply_to[:16]} already has another reply", Cause.NOT_NEEDED),
+            )
         # Otherwise the site has resent its reply on a new stream, and the settlement follows the acknowledgement.
 
     def _refuse(self, node: Node, message_id: str, reason: str) -> None:
