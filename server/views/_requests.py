@@ -60,6 +60,12 @@ class SiteActivity:
     """When its task began."""
 
 
+def is_reported(session: Session) -> bool:
+    """Return whether this centre's gateway has ever listed a request."""
+    directory: Path | None = session.info.get("directory")
+    return directory is not None and (directory / _activity.FILE).exists()
+
+
 def load(session: Session, now_s: float) -> Sequence[SiteRequest]:
     """Return the requests of all runs; none if the gateway does not report them."""
     directory: Path | None = session.info.get("directory")
@@ -199,8 +205,7 @@ def _progress(request: SiteRequest, now_s: float, usual_s: float | None) -> tupl
 
 def _usual_times_s(session: Session, run: Run, phase: str, sites: Sequence[str]) -> Mapping[str, float]:
     """Return how long a phase usually takes at each of these sites, without the time in its queue."""
-    if phase == "secagg" and not run.is_app:
-        masked_s = Timing.of(run.summary).masked_s
+    if phase == "secagg" and (masked_s := Timing.of(run.summary).masked_s):
         return {site: masked_s[site] for site in sites if site in masked_s}
     replies = session.execute(
         select(RoundReply.site, RoundReply.waited_s, RoundReply.report)

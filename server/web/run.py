@@ -67,6 +67,8 @@ class Lane:
     bars: tuple[tuple[str, float, float], ...]
     words: str
     size_bytes: int
+    activity: str = dataclasses.field(default="", kw_only=True)
+    """What the site is doing now."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -337,10 +339,13 @@ def _lane(shown: Timeline, site: SiteSpans, worst: str, current: SiteActivity | 
     ended = [span for span in site.spans if span.to_s is not None]
     if current and (current.submitted_s or len(ended) < len(site.spans)):
         periods += _timeline.request_periods(current, now_s)
-        words = "; ".join(filter(None, (_describe_spans(ended, now_s), current.words)))
+        words = _describe_spans(ended, now_s)
+        activity = current.words
     else:
         words = _describe_spans(site.spans, now_s)
-    return Lane(site.site, worst, _timeline.bars(shown, periods), words, sum(span.size_bytes for span in site.spans))
+        activity = ""
+    size_bytes = sum(span.size_bytes for span in site.spans)
+    return Lane(site.site, worst, _timeline.bars(shown, periods), words, size_bytes, activity=activity)
 
 
 def _describe_spans(spans: Sequence[Span], now_s: float) -> str:

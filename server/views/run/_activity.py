@@ -73,4 +73,4 @@ def _outcomes(session: Session, run: Run, waits: Waits) -> Iterator[tuple[str, s
 def _outcome_words(state: str, at_s: float | None, now_s: float) -> str:
     if at_s is not None:
         return f"{state} at {clock(at_s, now_s)}"
-    return "waiting for the other sites" if state == "answered" else "no answer recorded yet"
+    return "answered, waiting for the other sites" if state == "answered" else "no answer recorded yet"

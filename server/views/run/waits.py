@@ -38,6 +38,9 @@ MAX_SITES_IN_QUERY = 1000
 
 _LOST = "too many sites have failed for this attempt to succeed"
 
+_MAX_HANDOVER_S = 30.0
+"""A shorter time in a queue hardly moves a deadline that is shown in minutes."""
+
 _UNAVAILABLE_SINCE_S = case(
     (Site.state != "active", Site.changed_s),
     else_=func.coalesce(Site.disconnected_s, Site.waiting_since_s, Site.seen_s, 0.0),
@@ -133,11 +136,18 @@ def _busy_words(busy: Sequence[str], sites: Sequence[str]) -> str:
     return f" ({format_site_names(busy)} {'is' if len(busy) == 1 else 'are'} busy with another run)"
 
 
-def _has_fixed_deadline(run: Run, requests: Mapping[str, SiteRequest], sites: Sequence[str]) -> bool:
-    """Return whether the journaled deadline ends the attempt. An automatic one only cuts off silent sites."""
-    if run.is_app or run.run_file.get("round", {}).get("deadline_s", "auto") != "auto":
+def _has_fixed_deadline(session: Session, run: Run, requests: Mapping[str, SiteRequest], online: set[str]) -> bool:
+    """Return whether the journaled deadline ends the attempt, given the awaited sites that are online."""
+    if not _requests.is_reported(session):
         return True
-    return all(requests[site].state is State.SILENT for site in sites if site in requests)
+    if run.is_app:  # time in a queue extends Flower's default timeout
+        started = (one.started_s and one.started_s - one.submitted_s < _MAX_HANDOVER_S for one in requests.values())
+        return all(started)
+    run_file = run.run_file
+    if run_file.get("round", {}).get("deadline_s", "auto") != "auto" and run_file.get("secagg") is None:
+        return True
+    # An automatic deadline only cuts off silent sites, and each secure stage has its own.
+    return all(site in requests and requests[site].state is State.SILENT for site in online)
 
 
 def _journal(session: Session, run: Run) -> Path | None:
@@ -294,7 +304,8 @@ def _for_replies(session: Session, now_s: float, run: Run, released_s: float) ->
             common["since_s"] = max([newest.opened_s, *(row.lost_s for row in asked if row.site not in available)])
         requests = _requests.of_run(session, now_s, run)
         busy = _busy_sites(requests, sites)
-        until_s = newest.until_s if phase != "evaluate" and _has_fixed_deadline(run, requests, sites) else None
+        is_fixed = phase != "evaluate" and _has_fixed_deadline(session, run, requests, available.intersection(sites))
+        until_s = newest.until_s if is_fixed else None
         transfers = _slow_transfers(session, now_s, sites)
         awaited = f"waits for {format_site_names(sites)}{_busy_words(busy, sites)}{_until(until_s, now_s)}"
         parts = awaited, transfers, _LOST * is_lost

@@ -285,6 +285,13 @@ def test_only_a_deadline_that_applies_is_shown(make, deadline_s, state, is_shown
     assert (" until " in centre.run().row.words) == is_shown
 
 
+def test_an_automatic_deadline_does_not_appear_in_the_second_before_the_gateway_lists_the_requests(make):
+    centre = make()
+    centre.record(0, opened(1))
+    centre.report()
+    assert centre.run().row.waits.until_s is None
+
+
 def test_a_query_to_a_thousand_sites_lists_a_hundred_and_counts_all(make):
     centre = make(measure={"question": "statistics"})
     working = [centre.request(f"clinic-{number}", "working", 60, message_type="query") for number in range(999)]
