@@ -93,6 +93,7 @@ def run(home: Home) -> None:
         certificate = Certificate(home, services.centre, config)
         actions = Actions(services.centre, services.live, poke=controller.poke)
         server = services.server(certificate, actions=actions, local_token=users.digest(token))
+        server.on_shutdown = controller.record_stop
         facts = _facts(config, listening.getsockname()[1], certificate.authorities)
         # Programs open ``ca`` as it is, so it is absolute. The file is rewritten at each start.
         write_atomic(home.path / CONTROL, json.dumps({**facts, "token": token}), mode=0o600)
@@ -306,11 +307,14 @@ class _Server(uvicorn.Server):
         if options.ssl is not None:
             certificate.contexts.append(options.ssl)
         self._live = live
+        self.on_shutdown: Callable[[], None] = lambda: None
+        """For what must precede the exit: uvicorn raises SIGTERM again, so ``run`` does not return."""
         super().__init__(options)
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         """Close the event streams first, because a graceful shutdown would wait for them."""
         self._live.close()
+        self.on_shutdown()
         await super().shutdown(sockets)
 
 

@@ -58,7 +58,7 @@ class Reconnection:
             stopped_s = float(self._stop_file.read_bytes())
             self._stop_file.unlink()
         with store.read() as session:
-            self._online_before = {
+            self._not_back = {
                 site.id
                 for site in session.execute(_KNOWN_SITES)
                 if site.disconnected_s is None or site.disconnected_s > stopped_s - RECENT_S
@@ -105,7 +105,7 @@ class Reconnection:
         since_s = {}
         for site in sites:
             has_left_again = (site.disconnected_s or 0.0) > self._restart_s
-            if site.id in self._online_before and not has_left_again:
+            if site.id in self._not_back and not has_left_again:
                 since_s[site.id] = self._restart_s
                 if site.seen_s < self._restart_s:
                     continue
@@ -119,4 +119,5 @@ class Reconnection:
         if sites and abs(self._now() - self._polled_s) >= POLL_S:
             self._connected = self._submissions.connected_sites()
             self._polled_s = self._now()
+            self._not_back.difference_update(self._connected)  # a later absence is not due to the restart
         return sites.difference(self._connected)

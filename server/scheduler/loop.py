@@ -158,6 +158,10 @@ class Controller:
         """Wake the loop immediately, because something has changed. Thread-safe."""
         self._poked.set()
 
+    def record_stop(self) -> None:
+        """Record an orderly stop, so that the next start expects the sites that were stopped with it. Thread-safe."""
+        self._reconnection.record_stop()
+
     def run(self, ended: threading.Event, *extra_steps: Callable[[], object]) -> None:
         """Reconcile until ``ended`` is set. Errors are logged, and the next tick retries.
 
@@ -179,7 +183,6 @@ class Controller:
                     log.exception("unexpected error in the run controller; continuing")
                     time.sleep(1.0)
             self._warn_once(warning)
-        self._reconnection.record_stop()
         self._submissions.disconnect()
 
     def _sleep(self) -> None:

@@ -1,6 +1,7 @@
 """The link's side of the direct route, against a scripted centre."""
 
 import contextlib
+import errno
 
 import pytest
 
@@ -315,7 +316,7 @@ async def test_a_message_that_the_runner_abandons_gets_an_error_reply(it):
 @scenario()
 async def test_a_full_disk_causes_an_error_reply_without_local_paths(it, monkeypatch):
     def fail(path, *_, **__):
-        raise StorageError(f"cannot write {path}: no space left")
+        raise StorageError(f"cannot write {path}: no space left") from OSError(errno.ENOSPC, "no space left")
 
     monkeypatch.setattr("edge.spool.inbox.write_atomic", fail)
     await it.centre.deliver()

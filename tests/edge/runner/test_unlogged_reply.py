@@ -6,7 +6,7 @@ import pytest
 
 from edge import egress
 from edge.home import Home
-from edge.runner.runner import UNWRITTEN
+from edge.runner.runner import _UNSTORED
 from edge.spool.datagrams import NotificationSocket
 from tests.support.egress import entries, findings
 from tests.support.runner import on_both_routes
@@ -41,7 +41,7 @@ def test_a_reply_that_cannot_be_logged_is_not_sent_and_work_continues_afterwards
         site.wait_said("abandoned: cannot write the log in")
         assert not site.node.has_reply()
         if site.route == "direct":  # the link then sends an error reply; the message is not executed again
-            assert {"abandoned": message_id, "reason": UNWRITTEN} in link.receive()
+            assert {"abandoned": message_id, "reason": _UNSTORED} in link.receive()
 
     home.egress.unlink()
     (site.home / "unmounted").rename(home.egress)

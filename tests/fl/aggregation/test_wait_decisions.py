@@ -66,10 +66,11 @@ class World:
 
 def count_pauses_for_space(exchange):
     patience = exchange.window(exchange.config.wait_s)
-    for pauses in itertools.count():
-        if not exchange.await_space("bc", patience):
-            return pauses
+    pauses = 0
+    while exchange.await_space("bc", patience):
+        pauses += 1
         ask_all(exchange)
+    return pauses
 
 
 CALLS = {

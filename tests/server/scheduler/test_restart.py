@@ -2,7 +2,6 @@
 
 import itertools
 import logging
-import threading
 import types
 
 import pytest
@@ -48,9 +47,7 @@ class Centre(Fleet):
 
     def stop(self):
         self.centre.home.control.mkdir(exist_ok=True)
-        ended = threading.Event()
-        ended.set()
-        self.controller.run(ended)
+        self.controller.record_stop()
 
     def restart(self):
         """Start again a day later. All sites but oslo reconnect at once."""
