@@ -260,7 +260,8 @@ def _of_group(group: _groups.Group, now_s: float) -> Problem:
     level: Level = "bad" if group.kind in ("away", "failing", "expired") else "warn"
     label = group.example.label if group.example else ""
     phrase = SITE_PHRASES[label if label in _LABELLED else group.kind][group.size > 1]
-    cause, command = phrase + f": {names}" * bool(names), advise("fl server site list", "open")
+    cause = phrase + f": {names}" * bool(names)
+    command: str = advise("fl server site list", "open")
     if group.since_s is not None:
         cause = f"went offline at {clock(group.since_s, now_s)}: {names}"
         command = "check the gateway, and the network that these sites share"
