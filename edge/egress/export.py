@@ -173,6 +173,8 @@ def _describe_reply(entry: Entry) -> str:
         parts.append(", ".join(map(str, columns[:4])) + (f" and {counted(more, 'more column')}" if more > 0 else ""))
     if study := entry.get("study"):
         parts.append(f"{'approved ' if entry.get('approval') == 'owner' else ''}study {study}")
+    if entry.get("repeated"):
+        parts.append("repeats a stored reply")
     return "; ".join([*parts, *_texts(entry, "selections")])
 
 
