@@ -562,10 +562,13 @@ class Envelope(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     PREFETCH_FIELD_NUMBER: _builtins.int
     STAGE_FIELD_NUMBER: _builtins.int
+    IS_QUERY_FIELD_NUMBER: _builtins.int
     head: _builtins.bytes
     """Flower's Message without its content, with its id"""
     stage: _builtins.str
     """the stage of secure aggregation, if any, by which the gateway orders a site's queue"""
+    is_query: _builtins.bool
+    """whether that stage belongs to a query, although its message type is train"""
     @_builtins.property
     def objects(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """Flower's objects by id, as far as they are small"""
@@ -591,10 +594,11 @@ class Envelope(_message.Message):
         files: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         prefetch: Global___FileRef | None = ...,
         stage: _builtins.str = ...,
+        is_query: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["object_file", b"object_file", "prefetch", b"prefetch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "head", b"head", "object_file", b"object_file", "objects", b"objects", "prefetch", b"prefetch", "stage", b"stage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "head", b"head", "is_query", b"is_query", "object_file", b"object_file", "objects", b"objects", "prefetch", b"prefetch", "stage", b"stage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -153,7 +153,7 @@ def _describe(site: str, message: Unanswered) -> _activity.SiteRequest:
     return _activity.SiteRequest(
         site=site,
         run_id=message.run_id,
-        message_type=messages.type_of(head),
+        message_type=message.message_type if isinstance(message, DirectMessage) else messages.type_of(head),
         round=messages.round_of(head),
         stage=message.stage if isinstance(message, DirectMessage) else "",
         state=progress.state or State.SILENT,

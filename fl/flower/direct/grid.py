@@ -380,7 +380,7 @@ class DirectGrid(Grid):
         envelope, sent.file = self._files.pack(message, self.directory, sizes)
         if prefetch is not None:
             envelope.prefetch.CopyFrom(prefetch)
-        envelope.stage, _ = stage_of(message)
+        envelope.stage, envelope.is_query = stage_of(message)
         sent.envelope = envelope
         self._routes.pin(sent.metadata.dst_node_id, is_direct=True)
         with self._changed:

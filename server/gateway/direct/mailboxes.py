@@ -45,8 +45,8 @@ class DirectMessage:
 
     @property
     def message_type(self) -> str:
-        """Flower's type of the message."""
-        return self.head.message_type
+        """Flower's type of the message, or ``query`` for a stage of a masked query."""
+        return "query" if self.envelope.is_query else self.head.message_type
 
     @property
     def stage(self) -> str:
