@@ -111,7 +111,7 @@ def _write_simplest(serving: ServingModule, manifest: Manifest, references: list
     except TaskError as err:
         if not isinstance(module := serving.module, ExampleModule):
             raise
-        if module.dtype == torch.float64 and detail_of(err.__cause__, OnnxRuntimeFailure):
+        if module.dtype == torch.float64 and detail_of(err.__cause__, OnnxRuntimeFailure) is not None:
             module.float()
             change = "computes in float32, because onnxruntime lacks one of its operators in float64"
         elif module.has_guessed_axes and len(references) > 1:
