@@ -205,6 +205,7 @@ def _replay_config(config: RunConfig, state: RunState) -> RunConfig:
         deadline_s=NO_DEADLINE_S,
         linger_s=None,
         wait_s=0.0,
+        owner_wait_s=0.0,
         rejoin_s=0.0,
         min_online=1,
         open_for_s=None,
