@@ -47,7 +47,7 @@ site:
   header: []
   # Compute threads per task; unset: the node's cores, within the container's CPU limit.
   threads: null
-  # Time limit of one task, in seconds; unset: 12 hours.
+  # Time limit of one task, in seconds; unset: 12 hours, as long as Flower keeps a message.
   taskSeconds: null
   # Memory limit of one task, in MiB; unset ends a task only near its container's limit.
   taskMemoryMiB: null

@@ -19,10 +19,10 @@ _STAGES = (*STAGE_NAMES, "forget")
 def stage_of(message: Message) -> tuple[str, bool]:
     """Return a message's stage, or an empty string, and whether the stage belongs to a query instead of training."""
     configs = message.content.config_records
-    stage = (configs.get(STAGE_RECORD) or {}).get("stage")
+    stage = configs[STAGE_RECORD].get("stage") if STAGE_RECORD in configs else None
     if stage in _STAGES:
         return str(stage), False
-    job = (configs.get("request") or {}).get("job")
+    job = configs["request"].get("job") if "request" in configs else None
     return _of_job(job) if isinstance(job, str) else ("", False)
 
 
