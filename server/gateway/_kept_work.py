@@ -11,18 +11,15 @@ import contextlib
 import math
 import time
 
-from sqlalchemy import select
-
 from fl.errors import StorageError
 from fl.link import link_pb2 as link
 from server.gateway import store_access
 from server.gateway._request_states import MAX_REPORTED
 from server.gateway.direct.router import Router
 from server.gateway.nodes import Node
+from server.scheduler import _continuing
 from server.store import Store
-from server.store.tables import Run
 
-CONTINUING = ("queued", "starting", "running", "interrupted")
 CACHED_S = 1.0
 """All sites of a run ask at about the same time."""
 MAX_RUNNING_S = 12 * 3600.0
@@ -69,17 +66,12 @@ class KeptWork:
 
     async def _continuing_runs(self) -> dict[str, int] | None:
         """Return the Flower run id, or 0, of each run that continues, by name; ``None`` if the store is unavailable."""
+        if self._store is None:
+            return {}
         async with self._lock:
             if time.monotonic() - self._read_at >= CACHED_S:
                 self._run_ids = None
                 with contextlib.suppress(StorageError):
-                    self._run_ids = await store_access.read(self._read)
+                    self._run_ids = await store_access.read(_continuing.flower_run_ids, self._store)
                 self._read_at = time.monotonic()
             return self._run_ids
-
-    def _read(self) -> dict[str, int]:
-        if self._store is None:
-            return {}
-        with self._store.read() as session:
-            rows = session.execute(select(Run.name, Run.flower_run).where(Run.state.in_(CONTINUING)))
-            return {name: int(flower_run or 0) for name, flower_run in rows}

@@ -64,7 +64,7 @@ LINK_FIELDS = {
     "FileRef": "digest size_bytes |",
     "SiteFrame": "reply | open inline_bytes ledger_marks",
     "OpenExchange": "| signature held headers",
-    "Envelope": "head objects object_file files | prefetch stage",
+    "Envelope": "head objects object_file files | prefetch stage is_query",
     "JoinRequest": "| token_id version transport_csr node_public_key identity_public_key identity_proof report clock_s"
     " node_proof",
 }

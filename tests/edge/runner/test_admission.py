@@ -1,16 +1,21 @@
 """A real runner decides which code runs and on which dataset, whatever the centre states."""
 
+import dataclasses
+
 import pytest
 
+from edge.admission import admit
 from edge.home import Home
 from edge.spool import studies
 from fl.flower import records
 from fl.flower.wire import messages
+from fl.policy.loader import Policy
 from fl.policy.templates import SAFE_POLICY
 from fl.protocol.port import Request
 from fl.protocol.study import Study
 from server.flower import fab
 from server.flower.runs import PYPROJECT
+from tests.support import egress
 from tests.support.egress import entries
 from tests.support.supernode import app_of
 
@@ -64,3 +69,30 @@ def test_the_safe_policy_runs_only_a_bundle_without_code_that_names_a_built_in_t
     assert ask("digits", files).content.array_records
     assert "is not in apps.allow" in ask("fl.tasks.builtin.digits:Digits", files).error.reason
     assert "is not in apps.allow" in ask("digits", {**files, "torch.py": b"raise SystemExit"}).error.reason
+
+
+@pytest.mark.parametrize(
+    ("policy", "fields", "protection", "is_shared"),
+    [
+        ("", {}, "", True),
+        ("version = 2", {}, '{"masked": false}', True),
+        ("", None, "", False),
+        ("", {"phase": "secagg", "stage": "mask"}, "", False),
+        ("", {"options": {"privacy": {}}}, "", False),
+        ("", {"phase": "measure"}, '{"masked": true}', False),
+        ("", {"phase": "measure"}, '{"epsilon": 1.0}', False),
+        ("", {}, "not JSON", False),
+        ("secagg.required = true", {}, "", False),
+        ("secagg.privacy_required = true", {}, "", False),
+        ("privacy.required = true", {}, "", False),
+        ("data.secagg_only = true", {}, "", False),
+    ],
+)
+def test_admission_lets_the_fraction_leave_only_without_any_protection(tmp_path, policy, fields, protection, is_shared):
+    home = egress.make_home(tmp_path, policy or None)
+    request = egress.request(protection=protection)
+    if fields is not None:
+        training = Request(phase="train", round=1, attempt=1, seed=1)
+        job = records.Job(request=dataclasses.replace(training, **fields), task={"name": "digits"}, training={})
+        request = dataclasses.replace(request, job=job, is_run_file=True)
+    assert admit(home, home.site(), Policy.from_file(home.policy), request).shares_progress is is_shared

@@ -7,18 +7,18 @@ import itertools
 import numpy as np
 import pytest
 
-from edge.admission import admit
 from edge.home import Home
 from edge.spool import _kept_replies, studies
 from edge.spool.datagrams import NotificationSocket
 from fl.flower import records
-from fl.policy.loader import Policy
 from fl.protocol.port import Request
 from fl.protocol.study import Study
 from server.flower import fab
 from tests.support import egress
 from tests.support.runner import on_both_routes
 from tests.support.supernode import PROJECT
+
+pytestmark = pytest.mark.extended
 
 TASK = b"""
 import os, time
@@ -52,7 +52,6 @@ def train(site, run, *, request=REQUEST, bias=0.0, files=FILES, sleep_s=0.8, bat
     return reply.failure or reply.metrics["loss"]
 
 
-@pytest.mark.extended
 @on_both_routes
 def test_a_resumed_run_gets_the_kept_reply_and_the_log_marks_it(site, route):
     assert len({train(site, route) for _ in range(3)}) == 1
@@ -62,7 +61,6 @@ def test_a_resumed_run_gets_the_kept_reply_and_the_log_marks_it(site, route):
     assert not egress.findings(Home(site.home))
 
 
-@pytest.mark.extended
 def test_any_other_work_is_computed_again_and_replaces_the_kept_reply(site):
     changes = {
         "request": dataclasses.replace(REQUEST, attempt=2),
@@ -77,7 +75,6 @@ def test_any_other_work_is_computed_again_and_replaces_the_kept_reply(site):
     assert [entry.run for entry in _kept_replies.entries(Home(site.home))].count("changed") == 1
 
 
-@pytest.mark.extended
 def test_a_changed_policy_or_dataset_a_damaged_file_and_a_failure_are_never_answered_from_the_store(make_site):
     site = make_site()
     home = Home(site.home)
@@ -98,7 +95,6 @@ def test_a_changed_policy_or_dataset_a_damaged_file_and_a_failure_are_never_answ
     assert not _kept_replies.entries(home)
 
 
-@pytest.mark.extended
 @on_both_routes
 @pytest.mark.parametrize(("protection", "tenths"), [("", {5}), ('{"masked": true}', set())])
 def test_the_heartbeat_has_the_fraction_only_in_a_plain_run(site, protection, tenths):
@@ -108,30 +104,3 @@ def test_the_heartbeat_has_the_fraction_only_in_a_plain_run(site, protection, te
         heartbeats = [found for found in link.receive() if found.get("is_working")]
     assert heartbeats
     assert {found["tenths"] for found in heartbeats} - {None} == tenths
-
-
-@pytest.mark.guarantee
-@pytest.mark.parametrize(
-    ("policy", "fields", "protection", "is_shared"),
-    [
-        ("", {}, "", True),
-        ("version = 2", {}, '{"masked": false}', True),
-        ("", None, "", False),
-        ("", {"phase": "secagg", "stage": "mask"}, "", False),
-        ("", {"options": {"privacy": {}}}, "", False),
-        ("", {"phase": "measure"}, '{"masked": true}', False),
-        ("", {"phase": "measure"}, '{"epsilon": 1.0}', False),
-        ("", {}, "not JSON", False),
-        ("secagg.required = true", {}, "", False),
-        ("secagg.privacy_required = true", {}, "", False),
-        ("privacy.required = true", {}, "", False),
-        ("data.secagg_only = true", {}, "", False),
-    ],
-)
-def test_admission_lets_the_fraction_leave_only_without_any_protection(tmp_path, policy, fields, protection, is_shared):
-    home = egress.make_home(tmp_path, policy or None)
-    request = egress.request(protection=protection)
-    if fields is not None:
-        job = records.Job(request=dataclasses.replace(REQUEST, **fields), task={"name": "digits"}, training={})
-        request = dataclasses.replace(request, job=job, is_run_file=True)
-    assert admit(home, home.site(), Policy.from_file(home.policy), request).shares_progress is is_shared

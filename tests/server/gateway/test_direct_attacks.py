@@ -72,7 +72,7 @@ def test_a_site_cannot_use_the_message_of_another_node(centre, app, site):
     attacker.send(reply_to(message, b"forged"))
     assert "was not delivered to site" in refusal_of(attacker, message)
     attacker.open(held=[id_of(message)])
-    assert attacker.next() == settled(message, link.Settlement.CANCELLED)
+    assert attacker.next() == settled(message, link.Settlement.CANCELLED, is_interrupted=True)
     site.send(reply_to(message))
     assert app.outcome() == reply_to(message)
 

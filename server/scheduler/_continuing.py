@@ -1,0 +1,17 @@
+"""The runs that continue without an operator's action, for which sites keep their work across an interruption."""
+
+from __future__ import annotations
+
+from sqlalchemy import select
+
+from server.store import Store
+from server.store.tables import Run
+
+STATES = ("queued", "starting", "running", "interrupted")
+
+
+def flower_run_ids(store: Store) -> dict[str, int]:
+    """Return the current Flower run id, or 0, of each such run by name; raises ``StorageError``."""
+    with store.read() as session:
+        rows = session.execute(select(Run.name, Run.flower_run).where(Run.state.in_(STATES)))
+        return {name: int(flower_run or 0) for name, flower_run in rows}
