@@ -136,7 +136,7 @@ class Intake:
 
     def withdraw(self, message_id: str) -> None:
         """Cancel a message that its ServerApp no longer needs, and the orphan that does its work."""
-        for withdrawn in {message_id, self.task_of(message_id)}:
+        for withdrawn in (message_id, self.task_of(message_id)):  # in this order, or the runner could start it
             self.cancel(withdrawn)
 
     def interrupt(self, message_id: str) -> None:
@@ -148,9 +148,10 @@ class Intake:
         self._note_interruption()
 
     def cancel_orphans(self, run_id: int) -> None:
-        """Cancel the orphans of a Flower run."""
+        """Cancel the orphans of a Flower run, except one whose repetition would then start the work again."""
+        awaited = {message.continues for message in self._messages.values()}
         for message_id, message in list(self._messages.items()):
-            if message.is_orphan and message.pending.run_id == run_id:
+            if message.is_orphan and message.pending.run_id == run_id and message_id not in awaited:
                 self.cancel(message_id)
 
     def _note_interruption(self) -> None:

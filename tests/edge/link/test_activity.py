@@ -137,6 +137,18 @@ async def test_a_task_that_no_run_will_use_is_cancelled(it, cause):
 
 
 @scenario()
+async def test_a_stop_does_not_make_the_repeated_request_start_the_work_again(it):
+    orphan, heartbeat = await started(it)
+    await arrived(it.home, repeated := await it.centre.deliver(run_id=21, content=b"round 1"))
+    it.centre.unwanted = [RUN]
+    for _ in range(2):
+        await reported(it, repeated, "working", heartbeat, tenths=3)
+    assert Inbox(it.home).has_message(id_of(orphan))
+    await it.centre.settle(repeated, CANCELLED, is_interrupted=True)
+    await until(lambda: not Inbox(it.home).held())
+
+
+@scenario()
 async def test_kept_replies_are_deleted_when_their_run_has_ended_or_they_are_old(it):
     for run_id in (1, 2, 3):
         studies.store(it.home, run_id, Study(run=f"run-{run_id}"))
