@@ -128,6 +128,7 @@ class ReplyWindow(Window):
         self._progress: dict[str, Progress] = {}
         self._waiting: Collection[str] = ()
         self._shortfall = needed
+        self._is_stage = False
         self._due_s = common_s
         self._observed_s = 0.0
         self._longest_s = 0.0
@@ -163,6 +164,11 @@ class ReplyWindow(Window):
         """Whether ``end_after`` has closed the window."""
         return self._linger_ends_s < min(self._due_s, self._closes - self._opened)
 
+    @property
+    def _is_in_vain(self) -> bool:
+        """Whether too few sites are left for a stage of secure aggregation, which then discards all replies."""
+        return self._is_stage and self._shortfall > len(self._waiting)
+
     def end_after(self, seconds: float) -> None:
         """Close the window at the latest ``seconds`` after the first call, whatever the sites are doing."""
         self._linger_ends_s = min(self._linger_ends_s, self._elapsed_s + seconds)
@@ -178,9 +184,12 @@ class ReplyWindow(Window):
 
     def replies(self, request: Request, asked: Collection[str], **options: Any) -> Iterator[tuple[Reply, float]]:
         """Like ``Exchange.replies``, followed by a failure for each site that a limit has cut off."""
+        self._is_stage = bool(request.stage)
         yield from self._exchange.replies(request, asked, self, **options)
         if self._transport is None or not self._is_automatic:
             return
+        if self._is_in_vain:
+            self._transport._withdraw(self._waiting)
         failures = {site: failure for site in sorted(self._waiting) if (failure := self._cut_off(site))}
         self.has_cut_off = bool(failures)
         if failures and not self._exchange.config.count_late:
@@ -189,9 +198,9 @@ class ReplyWindow(Window):
             yield Reply(site=site, request=request, failure=failure), self.passed_s
 
     def _cut_off(self, site: str) -> Failure | None:
-        progress = self._progress.get(site, Progress())
-        if self._elapsed_s - progress.reported_s >= GRACE_S:
+        if not self._is_reporting(site):
             return None
+        progress = self._progress[site]
         is_at_written_limit = self._clock.monotonic() >= self._closes
         limit = f"{human_seconds(self._rules.limit_s)}, the limit of round.deadline_max_s"
         if progress.state is State.QUEUED and (is_at_written_limit or self._elapsed_s >= MAX_QUEUE_S):
@@ -214,7 +223,7 @@ class ReplyWindow(Window):
         is_near_deadline = elapsed_s >= self._rules.common_s - OBSERVE_S
         if is_near_deadline or elapsed_s >= self._observed_s + OBSERVE_S:
             self._read_states(self._transport, elapsed_s)
-        if is_near_deadline:
+        if is_near_deadline and not self._is_in_vain:
             self._due_s = max(self._site_due_s(site, is_needed=self._shortfall > 0) for site in waiting)
             self._free_sites_that_are_behind(self._transport)
 
@@ -235,8 +244,12 @@ class ReplyWindow(Window):
         """Cancel an earlier request that has reached the limit, or whose useless result delays the quorum."""
         behind = [site for site in self._waiting if self._progress.get(site, Progress()).state is State.BEHIND]
         if behind and self._is_automatic:
-            is_in_the_way = self._shortfall > 0 and not self._exchange.config.count_late
+            num_promising = sum(map(self._is_reporting, self._waiting)) - sum(map(self._is_reporting, behind))
+            is_in_the_way = self._shortfall > num_promising and not self._exchange.config.count_late
             transport._withdraw(behind, superseded_for_s=0.0 if is_in_the_way else self._rules.limit_s)
+
+    def _is_reporting(self, site: str) -> bool:
+        return site in self._progress and self._elapsed_s - self._progress[site].reported_s < GRACE_S
 
     def _site_due_s(self, site: str, *, is_needed: bool) -> float:
         if site not in self._progress:
@@ -264,3 +277,6 @@ class ReplyWindow(Window):
         if is_slow and elapsed_s > self._site_due_s(reply.site, is_needed=False):
             self._rules.slow_quorum_s = max(self._rules.slow_quorum_s, own_s)
         self._shortfall -= 1
+        linger_s = self._exchange.config.linger_s
+        if linger_s is not None and self._shortfall <= 0:  # requests that do not train keep their common deadline
+            self.end_after(max(linger_s, self._rules.common_s - elapsed_s))

@@ -342,7 +342,8 @@ class Engine(BaseEngine):
                 )
             )
             overdue = {site for site, failure in entry.failed.items() if failure.code == _history.OVERDUE}
-            if overdue.issuperset(opened.cohort) or self.exchange._is_retry_futile():
+            needs_overdue_sites = bool(overdue) and opened.online - len(overdue) < opened.quorum
+            if needs_overdue_sites or overdue.issuperset(opened.cohort) or self.exchange._is_retry_futile():
                 break
             log.warning("round %d attempt %d abandoned: %s", number, opened.attempt, reason)
             closed = self.exchange.closed()
@@ -368,7 +369,7 @@ class Engine(BaseEngine):
         """Name the setting that ended a round's last attempt, if it ran out of time. A resumed run would keep it."""
         key = "round.deadline_max_s" if self.config.round.deadline_s == "auto" else "round.deadline_s"
         if any(failure.code in (_history.OVERDUE, BUSY) for failure in entry.failed.values()):
-            return f"start a new run with a higher {key}, or with less work in each round"
+            return f"start a new run with a higher {key}, or with less work in each round; after a hang, fl run resume"
         hint = "fl run report shows each site's reason; fix it, then fl run resume"
         return hint if entry.failed else f"{hint}; if the sites need more time, start a new run with a higher {key}"
 

@@ -167,6 +167,43 @@ def test_the_best_round_says_that_its_evaluation_lacks_a_site(fleet):
     assert str(best).endswith("the rounds were evaluated at different sites, this one without site-4)")
 
 
+def test_a_straggler_keeps_working_while_the_others_work_beyond_the_common_deadline(fleet):
+    run = alone(fleet, run_config(6, evaluation={}), at_site_4(1200.0, 5 * HOUR, others=4200.0))
+    assert run.survivors() == [ALL, OTHERS, OTHERS, ALL, ALL, ALL]  # two rounds with evaluations take 4 h 20 min
+
+
+@both_modes
+def test_a_straggler_keeps_working_while_the_others_are_queued(fleet, config_of):
+    fleet.add(run_config(20, round={"sites": ["site-1", "site-2", "site-3"]}), everywhere(420.0))
+    survivors = alone(fleet, config_of(12), at_site_4(60.0, 3000.0, others=60.0)).survivors()
+    assert (survivors[1], survivors[-1]) == (OTHERS, ALL)
+
+
+@both_modes
+def test_a_written_linger_also_limits_evaluations_and_stages_at_a_busy_site(fleet, config_of):
+    fleet.add(run_config(1), at_site_4(2 * HOUR))
+    config = config_of(3, round={"linger_s": 10.0}, evaluation={"sites_every": int(config_of is run_config)})
+    run = alone(fleet, config, everywhere(5.0), starts_s=10.0)
+    assert run.survivors() == [OTHERS] * 3
+    assert run.ended_s < 10 + 3 * (120 + 20)
+
+
+def test_a_secure_attempt_that_cannot_succeed_does_not_wait_for_the_training(fleet):
+    def training_s(site, request):
+        return RAISES if (site, request.attempt) == ("site-1", 1) else 6 * HOUR
+
+    run = alone(fleet, secure_config(1, round={"quorum": 4}), training_s)
+    assert run.survivors() == [ALL]
+    assert run.ended_s == pytest.approx(7 * HOUR, abs=5)
+
+
+@both_modes
+def test_an_attempt_is_not_repeated_if_it_needs_a_site_that_has_reached_the_limit(fleet, config_of):
+    run = alone(fleet, config_of(round={"quorum": 4}), at_site_4(13 * HOUR))
+    assert run.ended_s == pytest.approx(12 * HOUR, abs=2)
+    assert "round.deadline_max_s" in run.error.message
+
+
 def random_run(fleet, rng, faulty):
     """Add a run on five of the six sites. Each site has its own speed, between 1 s and 6 h, and one has faults."""
     sites = sorted(rng.sample(sorted(fleet.sites), 5))
