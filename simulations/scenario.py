@@ -22,7 +22,7 @@ from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS, load_config
 from fl.metrics.thresholds import Interval
 from fl.runfile import RunConfig, _tables, options, privacy_defaults
-from fl.runfile._defaults import is_written
+from fl.runfile._defaults import is_written, without_unwritten_deadline
 from fl.runfile._effects import with_task_directions
 from fl.runfile._written import Written, dotted_keys, keys_in, written_of
 from fl.system.text import counted
@@ -305,7 +305,7 @@ class Scenario:
         Raises:
             ConfigError: If a key is unknown or a value is invalid.
         """
-        tables = copy.deepcopy(self.to_dict())
+        tables = copy.deepcopy(without_unwritten_deadline(self.to_dict()))
         settings = _keys.respelled(settings, _tables.own_keys(RunConfig, tables, settings))
         keeps_strategy = "strategy.name" not in settings and any(key.startswith("strategy.") for key in settings)
         for key, value in () if keeps_strategy else self.defaulted.items():

@@ -50,7 +50,16 @@ def _run() -> Schema:
         "task": _by_name("task", tasks, definitions),
         "strategy": _by_name("strategy", strategies, definitions),
         "personalisation.method": {"enum": [*methods, "none"]},
-        **dict.fromkeys(("measure", "simulation", "training.metrics", "training.personalisation", "secagg.clip_grows")),
+        **dict.fromkeys(
+            (
+                "measure",
+                "simulation",
+                "training.metrics",
+                "training.personalisation",
+                "secagg.clip_grows",
+                "round.deadline_grows",
+            )
+        ),
     }
     sweep = _table("simulations.sweep_axes:Sweep", {"axes": None}) | mapping_schema({"type": ["array", "object"]})
     expect = mapping_schema(_table("fl.metrics.thresholds:Interval"))

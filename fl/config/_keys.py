@@ -42,7 +42,7 @@ SYNONYMS = {
 }
 """By key of a run file, its names in Flower, PyTorch and other libraries. They are suggested, never accepted."""
 
-_INTERNAL = re.compile(r"(training\.(metrics|pers\w+)|\w+\.(clip_grows|axes)|simulation|measure|config|defaulted)\b")
+_INTERNAL = re.compile(r"(training\.(metrics|pers\w+)|\w+\.(\w+_grows|axes)|simulation|measure|config|defaulted)\b")
 
 
 def respelled(value: Any, keys: Keys, key: str = "") -> Any:

@@ -10,7 +10,7 @@ from typing import Any
 from fl.config import to_dict
 from fl.errors import FLError
 from fl.privacy.section import PrivacySection
-from fl.runfile import DataSection, RoundConfig, RunConfig, SecAggSection, options
+from fl.runfile import DataSection, RunConfig, SecAggSection, options
 from fl.strategies import registry as strategies
 from fl.tasks import registry as tasks
 
@@ -25,7 +25,7 @@ UNSET: Mapping[str, Mapping[str, Any]] = {
         "work": "epochs",
         "count_late": False,
         "encoding": "float32",
-        "deadline_max_s": float(RoundConfig().deadline_max_s),
+        "deadline_grows": False,
     },
 }
 """The effective values of keys that a stored configuration omits when they are unset."""
@@ -72,7 +72,7 @@ def default_settings(config: Mapping[str, Any]) -> dict[str, Any]:
     defaults |= {"secagg": to_dict(SecAggSection()), "privacy": to_dict(PrivacySection(epsilon=1.0))}
     del defaults["privacy"]["epsilon"]  # it has no default
     for table, unset in UNSET.items():
-        defaults[table] = {**defaults.get(table, {}), **unset}
+        defaults[table] = {**unset, **defaults.get(table, {})}
     defaults["strategy"] |= _default_options("strategy", {"name": config.get("strategy", {}).get("name")})
     del defaults["task"]  # it has no default, and a stored configuration has only the options that were set
     return defaults

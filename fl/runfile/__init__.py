@@ -334,8 +334,8 @@ class RunConfig(_written.RemembersKeys):
         """Convert to plain data; the inverse of ``from_dict``."""
         tables = to_dict(self)
         tables["training"].pop("personalisation", None)  # the sites' copy of its own table
-        if not _defaults.is_written(self.round.deadline_max_s):  # a stored value counts as written
-            del tables["round"]["deadline_max_s"]
+        if not _defaults.is_written(self.round.deadline_max_s):
+            tables["round"] |= _defaults.UNWRITTEN_DEADLINE
         return tables
 
 

@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
+UNWRITTEN_DEADLINE: Mapping[str, Any] = {"deadline_max_s": 3600.0, "deadline_grows": True}
+"""How a stored configuration records the default limit. Programs for releases up to 0.3.0 expect that number."""
+
 
 class Default(float):
     """The value of a key that the run file does not have."""
@@ -10,3 +16,13 @@ class Default(float):
 def is_written(value: float) -> bool:
     """Return whether a value comes from a run file, a stored run or a program."""
     return not isinstance(value, Default)
+
+
+def without_unwritten_deadline(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a stored configuration with the limit as its run file had it, which a centre of any release accepts."""
+    table = tables.get("round")
+    if not isinstance(table, Mapping):
+        return dict(tables)
+    is_unwritten = all(table.get(key) == value for key, value in UNWRITTEN_DEADLINE.items())
+    omitted = tuple(UNWRITTEN_DEADLINE) if is_unwritten else ("deadline_grows",)
+    return {**tables, "round": {key: value for key, value in table.items() if key not in omitted}}

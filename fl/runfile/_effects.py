@@ -299,7 +299,7 @@ ALWAYS = {
     "run": "name rounds seed initial_model send_frozen purpose site_state",
     "training": "device metrics personalisation",
     "personalisation": "method",
-    "round": "cohort min_online quorum attempts wait_s owner_wait_s work encoding sites",
+    "round": "deadline_grows cohort min_online quorum attempts wait_s owner_wait_s work encoding sites",
     "evaluation": "centre_every directions split",
     "holdout": "fraction column values since file folder folds fold",
     "secagg": "profile suite clip_grows l2_clip max_dropout_fraction",

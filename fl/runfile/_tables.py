@@ -14,6 +14,7 @@ from fl.config import DOCUMENTED_KEYS, _keys, _keys_of
 from fl.config.toml import parse_toml
 from fl.errors import ConfigError
 from fl.runfile import privacy_defaults
+from fl.runfile._defaults import without_unwritten_deadline
 from fl.tasks import registry
 
 SIMULATION_TABLES = ("population", "split", "devices", "links", "faults", "hostile", "engine", "scenario", "sweep")
@@ -70,7 +71,7 @@ def overridden(cls: type, tables: Mapping[str, Any], overrides: Mapping[str, Any
     tables, overrides = _keys.respelled(tables, keys), _keys.respelled(overrides, keys)
     if "strategy.name" not in overrides and any(key.startswith("strategy.") for key in overrides):
         tables = {"strategy": {"name": "fedavg"}, **privacy_defaults.resolve(tables)}
-    changed = copy.deepcopy(dict(tables))
+    changed = copy.deepcopy(without_unwritten_deadline(tables))
     for key, value in overrides.items():
         is_off = key == "personalisation" and value in ({}, "none")
         put(changed, key, {"method": "none"} if is_off else copy.deepcopy(value))

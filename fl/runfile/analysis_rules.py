@@ -26,6 +26,7 @@ USED_KEYS: Mapping[str, tuple[str, ...]] = {
         "deadline_s",
         "deadline_min_s",
         "deadline_max_s",
+        "deadline_grows",
     ),
     "evaluation": ("metrics",),
     "secagg": ("suite", "stage_deadline_s", "clip_grows"),

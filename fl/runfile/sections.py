@@ -18,7 +18,7 @@ from fl.config._bounds import (
 )
 from fl.errors import ConfigError
 from fl.protocol.study import check_study
-from fl.runfile._defaults import Default
+from fl.runfile._defaults import UNWRITTEN_DEADLINE, Default
 from fl.secagg.profiles import AES_SUITE, SUITES, profile_named
 
 ModelPath: TypeAlias = Annotated[str, "path of a model file"]
@@ -116,6 +116,10 @@ class RoundConfig:
 
     # The following keys are omitted when unset, so that the stored configuration of an older run stays the same.
 
+    deadline_grows: bool | None = None
+    """Set by fedfleet in a stored configuration, to record that the run file did not write ``deadline_max_s``. That key
+    is then stored as 3600, which limits only silent sites."""
+
     owner_wait_s: NonNegative | None = None
     """Seconds to wait for the owners' approvals and the sites' training windows. Unset: 8 days, or ``wait_s`` if that
     is not the default."""
@@ -137,6 +141,9 @@ class RoundConfig:
     """Ids of the sites that may take part. Empty: all online sites."""
 
     def __post_init__(self) -> None:
+        if self.deadline_grows and self.deadline_max_s == UNWRITTEN_DEADLINE["deadline_max_s"]:
+            object.__setattr__(self, "deadline_max_s", RoundConfig().deadline_max_s)
+        object.__setattr__(self, "deadline_grows", None)
         check_bounds(self, "round.")
         if self.deadline_s != "auto":
             check_range("round.deadline_s", self.deadline_s, above=0)

@@ -13,6 +13,7 @@ from fl.protocol._causes import Cause, has_cause
 from server import views
 from server.client._connection import Connection, segment
 from server.client._parameters import AppFields, FacetQuery, RunFields, RunQuery, TimelineQuery, UsageQuery
+from server.client._submission import portable
 from server.client.errors import CentreTooOldError
 
 if TYPE_CHECKING:
@@ -137,7 +138,7 @@ class RunMethods(Connection):
 
         With ``idempotency_key``, repeating the call returns the same run.
         """
-        return str(self._change("POST", "/runs", wanted)["name"])
+        return str(self._change("POST", "/runs", portable(wanted))["name"])
 
     def start_app(
         self,

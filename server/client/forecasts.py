@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Unpack
 
 from server.client._connection import OptionalConnection, _adapter
 from server.client._parameters import ForecastFields
+from server.client._submission import portable
 from server.client.errors import translated_errors
 
 if TYPE_CHECKING:
@@ -20,7 +21,7 @@ class ForecastMethods(OptionalConnection):
         from server.views.forecast.result import Forecast
 
         with self._needs_route("forecast runs"):
-            body = self._change("POST", "/forecasts", wanted)
+            body = self._change("POST", "/forecasts", portable(wanted))
         with translated_errors(getattr(self, "url", "the centre")):
             forecast: Forecast = _adapter(Forecast).validate_python(body)
         return forecast

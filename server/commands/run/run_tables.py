@@ -43,7 +43,7 @@ def overview(
         *(usage_rows(run.usage) if run.run_kind.has_rounds else []),
         ("model", _kept_model(run)),
         ("files", str(files or "")),
-        ("next", run.row.advice),
+        ("next", "" if run.row.condition in ("retrying", "running_slowly") else run.row.advice),
     ]
     return [(name, value) for name, value in facts if value]
 

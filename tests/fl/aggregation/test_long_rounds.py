@@ -1,14 +1,17 @@
 """Deadlines with default settings and real durations, at sites that several runs share."""
 
+import json
 import math
 import random
 
 import numpy as np
 import pytest
 
+from fl.aggregation._limits import written_limit_s
 from fl.journal import events
 from fl.report.summary import summarise
 from fl.runfile import RunConfig
+from fl.runfile._defaults import without_unwritten_deadline
 from tests.support.rounds.secure_simulator import secure_config
 from tests.support.rounds.shared_sites import FREEZES, HANGS, HOUR, POLL_S, RAISES, Fleet
 from tests.support.rounds.simulator import run_config
@@ -124,11 +127,15 @@ def test_written_settings_include_the_time_behind_another_run(fleet, key):
     assert run.ended_s == pytest.approx(210, abs=2)
 
 
-def test_only_a_written_limit_is_stored_or_sent_to_a_centre():
-    unwritten = run_config().to_dict()
-    assert "deadline_max_s" not in unwritten["round"]
-    assert RunConfig.from_dict(unwritten).to_dict() == unwritten
-    assert run_config(round={"deadline_max_s": 12 * HOUR}).to_dict()["round"]["deadline_max_s"] == 12 * HOUR
+@pytest.mark.parametrize("table", [{}, {"deadline_max_s": HOUR}, {"deadline_max_s": 12 * HOUR}])
+def test_a_stored_or_submitted_run_remembers_whether_its_limit_was_written(table):
+    stored = json.loads(json.dumps(run_config(round=table).to_dict()))
+    submitted = without_unwritten_deadline(stored)
+    assert "deadline_grows" not in submitted["round"]
+    for tables in (stored, submitted):
+        assert written_limit_s(RunConfig.from_dict(tables).round) == table.get("deadline_max_s", math.inf)
+    stored["round"]["deadline_max_s"] = 500.0
+    assert written_limit_s(RunConfig.from_dict(stored).round) == 500
 
 
 @both_modes
