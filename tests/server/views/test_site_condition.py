@@ -20,6 +20,7 @@ from server.notifications.conditions import current_conditions
 from server.registry import presence
 from server.registry.sites import Registry
 from server.store.tables import Event, Failure, Request, Site, Token
+from server.store.tables.sites import GatewayHeartbeat
 from server.views.site import condition, fleet, site_status
 from server.web._text import sentence
 from tests.support import control_planes, members
@@ -147,6 +148,8 @@ def control_plane(tmp_path_factory):
     control_plane = control_planes.create(tmp_path_factory.mktemp("conditions"))
     web.install(control_plane.app)
     fill(control_plane.store, time.time())
+    with control_plane.store.write() as session:  # otherwise the gateway counts as down after 30 s of tests
+        session.get(GatewayHeartbeat, 1).at_s += 3600
     while site_status.refresh_stale(control_plane.store, time.time()) is not None:
         pass
     yield control_plane
