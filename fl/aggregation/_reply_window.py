@@ -88,7 +88,9 @@ def due_s(rules: Rules, progress: Progress, history: History, *, is_needed: bool
         allowed_s = _allowance_s(rules, history, is_active=progress.state in _ACTIVE, is_needed=is_needed)
         own_s = progress.started_s + min(rules.limit_s, allowed_s)
     believed_s = progress.reported_s + min(GRACE_S, rules.common_s)
-    return max(min(common_s, MAX_QUEUE_S + rules.common_s), min(own_s, believed_s))
+    earliest_s = min(common_s, MAX_QUEUE_S + rules.common_s)
+    extended_s = min(own_s, believed_s)
+    return max(earliest_s, extended_s)
 
 
 def _allowance_s(rules: Rules, history: History, *, is_active: bool, is_needed: bool) -> float:

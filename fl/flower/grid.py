@@ -78,13 +78,9 @@ class _Outstanding:
     superseded_at: float = math.inf
     """When its site was sent the run's next request, on the monotonic clock."""
 
-    @property
-    def is_awaited(self) -> bool:
-        """Whether it is part of a round or a query, unlike a probe or a request to erase keys."""
-        return _is_awaited(self.request)
-
 
 def _is_awaited(request: Request) -> bool:
+    """Return whether a request is part of a round or a query, unlike a probe or a request to erase keys."""
     return request.stage != "forget" and request != PROBE
 
 
@@ -238,7 +234,9 @@ class GridSites:
 
     def _awaited(self, sites: Collection[str]) -> dict[str, _Outstanding]:
         """Return the messages of these sites' rounds and queries, oldest first."""
-        return {key: sent for key, sent in self._outstanding.items() if sent.site in sites and sent.is_awaited}
+        return {
+            key: sent for key, sent in self._outstanding.items() if sent.site in sites and _is_awaited(sent.request)
+        }
 
     def _cancel(self, message_ids: Sequence[str]) -> None:
         """Cancel messages on the direct route. SuperLink would still deliver its own, which then need their files."""

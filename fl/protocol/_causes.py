@@ -1,7 +1,7 @@
 """The causes of failures and waits, for texts that cross a process or are stored. No other code reads their wording.
 
 A Flower error, a site's report and a journal's event have a text, but no field for its cause, and earlier releases
-refuse new fields. The cause therefore travels in the text::
+refuse new fields. The cause is therefore sent in the text::
 
     REASON [cause: NAME] [again from TIME]
 
