@@ -28,6 +28,8 @@ class RunStep:
     trains: bool = False
     is_secure: bool = False
     """Whether it is a stage of secure aggregation."""
+    needs_data: bool = True
+    """False for a stage of secure aggregation that only handles keys, and so needs neither a GPU nor kept data."""
 
     @classmethod
     def of(cls, request: SiteRequest, message_id: str, configs: Mapping[str, bytes]) -> RunStep:
@@ -44,4 +46,5 @@ class RunStep:
             starts_round=is_training_round and stage in _FIRST_STAGES,
             trains=is_training_round and stage in _TRAINING_STAGES,
             is_secure=bool(stage),
+            needs_data=stage in _TRAINING_STAGES,
         )

@@ -97,6 +97,7 @@ class GridSites:
         state_of: Returns the version of its state that a site must use; ``None`` for a run without site state.
         min_cell: The output control of an analysis, sent with each request.
         num_rounds: The run's number of rounds, sent with each request.
+        keep_loaded: The run file's ``run.keep_loaded``, sent with each request.
         await_space: Calls the check of the centre's disk space, and may repeat it while it fails.
     """
 
@@ -114,12 +115,14 @@ class GridSites:
         state_of: Callable[[str, Request], StateRef | None] | None = None,
         min_cell: int | None = None,
         num_rounds: int = 0,
+        keep_loaded: bool | None = None,
         await_space: Callable[[Callable[[], None]], None] = lambda check: check(),
     ) -> None:
         self._state_of, self._min_cell, self._await_space = state_of, min_cell, await_space
         self._rounding, self._digest_of, self._deadline_of = rounding, digest_of, deadline_of
         self.grid, self._task, self._training = DirectGrid.of(grid), task, training
         self._num_rounds = num_rounds
+        self._keep_loaded = keep_loaded
         self._owns_grid = self.grid is not grid
         self._table, self._split = task, "hash"
         self._nodes: dict[str, int] = {}
@@ -298,6 +301,7 @@ class GridSites:
                     split=self._split,
                     min_cell=self._min_cell,
                     num_rounds=self._num_rounds,
+                    keep_loaded=self._keep_loaded,
                     state=state,
                 )
             group_id = file_group if uses_files else group

@@ -44,6 +44,7 @@ _SPLIT_CATEGORIES = "split_categories"
 """In a request: this option of ``tabular``. It is outside the job, where sites before 0.3.0 would refuse it."""
 _MIN_CELL = "min_cell"
 _NUM_ROUNDS = "num_rounds"
+_KEEP_LOADED = "keep_loaded"
 MAX_WARNING_LENGTH = 500
 PACK_BYTES = 4 << 20
 """Maximum size of a pack of several arrays, which is Flower's chunk size."""
@@ -82,6 +83,7 @@ def encode_job(
     state: StateRef | None = None,
     min_cell: int | None = None,
     num_rounds: int = 0,
+    keep_loaded: bool | None = None,
 ) -> RecordDict:
     """Encode a job as the content of a message.
 
@@ -95,6 +97,7 @@ def encode_job(
         state: The version of its state that the site must use, if the run has site state.
         min_cell: The output control of an analysis, for approvals. Sites before 0.3.0 ignore it.
         num_rounds: The run's number of rounds. Sites before 0.4.0 ignore it.
+        keep_loaded: The run file's ``run.keep_loaded``. Sites before 0.4.0 ignore it.
     """
     fields = dataclasses.asdict(job)
     split_categories = fields["task"].pop(_SPLIT_CATEGORIES, None) if spec_of(job.task).has_split_categories else None
@@ -105,6 +108,8 @@ def encode_job(
         request[_MIN_CELL] = min_cell
     if num_rounds:
         request[_NUM_ROUNDS] = num_rounds
+    if keep_loaded is not None:
+        request[_KEEP_LOADED] = keep_loaded
     if files:
         request[FILES] = request[BRIEF] = True
     if rounding:
@@ -156,6 +161,12 @@ def _read_min_cell(content: RecordDict) -> int | None:
     """The run's ``analysis.min_cell``; ``None`` for other kinds of run, and from a centre before 0.3.0."""
     min_cell = content.config_records["request"].get(_MIN_CELL)
     return min_cell if isinstance(min_cell, int) else None
+
+
+def _read_keep_loaded(content: RecordDict) -> bool | None:
+    """Return the run file's ``run.keep_loaded``."""
+    keep_loaded = content.config_records["request"].get(_KEEP_LOADED)
+    return keep_loaded if isinstance(keep_loaded, bool) else None
 
 
 def _read_num_rounds(content: RecordDict) -> int:

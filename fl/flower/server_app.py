@@ -76,6 +76,7 @@ def main(grid: Grid, context: Context) -> None:
             deadline_of=partial(deadline_for, config, journal),
             min_cell=config.analysis.min_cell if config.analysis else None,
             num_rounds=config.run.rounds if config.kind.has_rounds else 0,
+            keep_loaded=config.run.keep_loaded,
             await_space=partial(capacity._await_space, directory, config.round.wait_s),
         )
         journal.recycle = sites.recycle

@@ -56,6 +56,10 @@ class RunSection:
     """Whether the task keeps state at each site, through ``current_site().state`` or local parameters. Unset: only if
     the strategy or the personalisation method needs it. It cannot be combined with ``[privacy]``."""
 
+    keep_loaded: bool | None = None
+    """Whether each site keeps one process for the run, with its imports, data and frozen base. Unset: only for a
+    built-in task, within a memory bound. With ``[privacy]``, custom code gets a new process for each request."""
+
     def __post_init__(self) -> None:
         check_bounds(self, "run.")
         names.RUN.check(self.name, key="run.name")

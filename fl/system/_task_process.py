@@ -1,0 +1,39 @@
+"""What a site's runner tells the code in a task's process about that process."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Iterator
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class TaskProcess:
+    """The process of the current request. The defaults describe a simulation, a script or a plain SuperNode."""
+
+    may_stay: bool = False
+    """Whether the process may serve the next request of the same run and dataset, so that keeping data pays."""
+    cpus: int | None = None
+    """The number of CPUs, if the owner has set one. The container's quota and the affinity apply as well."""
+    memory_mib: int | None = None
+    """The owner's limit for the process and its children. The container's limit applies as well."""
+    cpu_s: int | None = None
+    """The owner's limit on the processor time of a request."""
+
+
+_current = [TaskProcess()]  # not a context variable, because a task may load data in any thread
+
+
+def current() -> TaskProcess:
+    """Return the description of this process."""
+    return _current[-1]
+
+
+@contextlib.contextmanager
+def described_as(process: TaskProcess) -> Iterator[None]:
+    """Make ``current`` return ``process`` during the block."""
+    _current.append(process)
+    try:
+        yield
+    finally:
+        _current.pop()
