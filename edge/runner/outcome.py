@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Mapping
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -20,6 +21,10 @@ class Outcome:
     """Details of a failure for the site's owner only, such as the message from Kubernetes."""
     is_out_of_memory: bool = dataclasses.field(default=False, kw_only=True)
     """Whether the task was ended because its container was nearly full."""
+    times: Mapping[str, float] = dataclasses.field(default_factory=dict, kw_only=True, hash=False)
+    """The seconds of ``starting`` and of each part in ``fl.system._task_times``, as the task reports them."""
+    not_kept: str = dataclasses.field(default="", kw_only=True)
+    """Why the process of a task with a ``reuse_key`` does not stay; empty if it does. For the site's owner only."""
 
 
 class MessageCancelledError(Exception):

@@ -88,6 +88,16 @@ class Executor:
         self.gpu_s = 0.0
         """How long the last task held a GPU, also if it was cancelled."""
 
+    @property
+    def holds_gpu(self) -> bool:
+        """Whether a kept process holds a GPU."""
+        return False
+
+    def release(self, *, run: str | None = None) -> None:
+        """End the process that is kept for a run, if any; by default, those of all runs."""
+        if self._ending:
+            self._retire()
+
     def prepare(self) -> None:
         """Start preloading the tasks' imports in the background."""
         self._zygotes.preload()
@@ -123,9 +133,13 @@ class Executor:
         gpu_left_s: float | None = None,
         dataset_path: Path | None = None,
         reuse_key: str = "",
+        keep_loaded: bool = False,
         state: TaskState | None = None,
         step: RunStep | None = None,
         on_progress: Callable[[float | None], None] = _progress.ignore,
+        limits: Limits | None = None,
+        threads: int | None = None,
+        may_keep_gpu: bool = False,
     ) -> Outcome:
         """Execute a task, and return when the reply is ready or the task has failed.
 
@@ -138,14 +152,20 @@ class Executor:
             dataset_path: Unused, because a process has the runner's file system. Only a task's process reads data,
                 so a zygote never holds a dataset's rows.
             reuse_key: If not empty, the task may share its process with other tasks that have this key.
+            keep_loaded: Whether the run has asked for that, so that the default memory bound does not apply.
             state: The site state that the task may use.
-            step: Unused, because a process has no resource requests.
+            step: The task's place in its run. Each run has at most one kept process; without it, all are one run.
             on_progress: Called about once a second while the app's code runs, with its latest fraction done, if any.
+            limits: Replaces the executor's limits for this task.
+            threads: Replaces the executor's number of threads for this task.
+            may_keep_gpu: Whether the process may stay with a GPU for any time, as in a pod, which holds it anyway.
 
         Raises:
             ZygoteGoneError: If the base process has exited.
         """
         self.gpu_s = 0.0
+        self._limits = limits or self._limits
+        self._threads = threads or self._threads
         packages = str(self._supply.directory(app, beat) or "")
         if self._limits.memory_mib is not None or self._limits.cpu_s is not None:
             reuse_key = ""
