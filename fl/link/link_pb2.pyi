@@ -779,6 +779,9 @@ class CentreFrame(_message.Message):
     SETTLEMENTS_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     ENDED_RUNS_FIELD_NUMBER: _builtins.int
+    EXPECTS_RUN_FIELD_NUMBER: _builtins.int
+    expects_run: _builtins.bool
+    """a run that may use the site is starting, so the site should leave standby"""
     @_builtins.property
     def settlements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Settlement]:
         """to be applied before the message"""
@@ -797,10 +800,11 @@ class CentreFrame(_message.Message):
         settlements: _abc.Iterable[Global___Settlement] | None = ...,
         message: Global___Envelope | None = ...,
         ended_runs: _abc.Iterable[_builtins.int] | None = ...,
+        expects_run: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended_runs", b"ended_runs", "message", b"message", "settlements", b"settlements"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended_runs", b"ended_runs", "expects_run", b"expects_run", "message", b"message", "settlements", b"settlements"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
