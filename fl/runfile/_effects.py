@@ -99,6 +99,11 @@ RULES = (
         lambda c: not c["personalisation"],
         'personalisation.method is "none"',
     ),
+    Rule(
+        "run.keep_loaded",
+        lambda c: c["privacy"] and not c.is_built_in,
+        "with [privacy], custom code gets a new process for each request",
+    ),
     # [training]
     Rule(
         "training.momentum training.batch_size",

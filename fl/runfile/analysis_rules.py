@@ -15,7 +15,7 @@ from fl.system.text import counted
 from fl.tasks import registry
 
 USED_KEYS: Mapping[str, tuple[str, ...]] = {
-    "run": ("name", "seed", "dataset", "purpose"),
+    "run": ("name", "seed", "dataset", "purpose", "keep_loaded"),
     "round": (
         "sites",
         "min_online",

@@ -61,6 +61,7 @@ OTHERS = [
     ("engine.mode=sequential", "engine.width=4"),
     ("population={data='sites'}", "population.sites=10"),
     (f"{PRIVATE} privacy.protects=site", "privacy.query_epsilon=2"),
+    (f"{PRIVATE} task.name=mine:Task", "run.keep_loaded=true"),
 ]
 
 

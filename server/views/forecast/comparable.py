@@ -58,6 +58,8 @@ def find(session: Session, config: RunConfig, project: str, visible: Visible, be
 def changed_settings(config: RunConfig, past: RunConfig) -> list[str]:
     """Return the settings that differ between two runs, and whose effect on time is unknown."""
     keys = [f"training.{key}" for key in SPEED_SETTINGS if getattr(config.training, key) != getattr(past.training, key)]
+    if config.run.keep_loaded != past.run.keep_loaded:
+        keys.append("run.keep_loaded")
     return keys + ["round.encoding"] * ((config.round.encoding or "float32") != (past.round.encoding or "float32"))
 
 
