@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from edge.status._round_times import SiteRound
 from edge.status.pod_usage import RunUsage
 from fl.link.report import Crash, OfferedDataset, Refused
 
@@ -80,6 +81,7 @@ class SiteStatus(LinkStatus):
     """The link's last status, with the fields that ``status_now`` adds."""
 
     pod_usage: Sequence[RunUsage] = ()
+    round_times: Sequence[SiteRound] = ()
     gpus: Sequence[Mapping[str, Any]]
     gpu_problem: str
     warnings: Sequence[str] = ()

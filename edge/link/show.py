@@ -12,7 +12,7 @@ from edge.link._site_status import SiteStatus
 from edge.link.status import _NO_SPACE, read
 from edge.reports import policy_report
 from edge.spool import _standby
-from edge.status import _isolation, crashes, devices, pod_usage, probe
+from edge.status import _isolation, _round_times, crashes, devices, pod_usage, probe
 from fl.config import to_dict
 from fl.config._records import as_record
 from fl.console import human_bytes, human_seconds
@@ -52,6 +52,8 @@ def status_now(home: Home, now_s: float | None = None) -> dict[str, Any]:
         status = {**status, "standby": stopped}
     if site.pods is not None:
         status = {**status, "pod_usage": [to_dict(run) for run in pod_usage.read(home)]}
+    if rounds := _round_times.read(home):
+        status = {**status, "round_times": [to_dict(saved) for saved in rounds]}
     warnings = policy_report.warnings(home)
     if _isolation.is_unenforced(home, site):
         warnings.append(f"{_isolation.UNENFORCED}; {_isolation.FIX}")
@@ -107,6 +109,7 @@ def rows(status: SiteStatus | Mapping[str, Any], now_s: float) -> list[tuple[str
         times = f" ({crash.count} times)" if crash.count > 1 else ""
         log = f"; see {crashes.LOGS[crash.process]}" if crash.process in crashes.LOGS else ""
         found.append(("crashed", f"{ago} ago, the {crash.process} {crash.reason}{times}{log}"))
+    found += [("round time", _round_times.describe(saved)) for saved in status.round_times]
     found += [("pod requests", pod_usage.describe(run)) for run in status.pod_usage[: pod_usage.RUNS_SHOWN]]
     found += [("GPU", _gpu(gpu)) for gpu in status.gpus] or [("GPU", f"none: {status.gpu_problem}")]
     return found + [("warning", text) for text in status.warnings]

@@ -1,4 +1,4 @@
-"""Reads and redacts the errors and warnings in a task's output file, and reads its figures.
+"""Reads and redacts the errors and warnings in a task's output file, reads its figures, and adds its times.
 
 This works on the serialised reply, so that it covers run files, Flower apps and task images of earlier releases alike.
 """
@@ -6,6 +6,7 @@ This works on the serialised reply, so that it covers run files, Flower apps and
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 import os
 from collections.abc import Mapping, MutableMapping
@@ -19,6 +20,7 @@ from fl.flower.node import STAGE_RECORD
 from fl.flower.wire import messages
 from fl.flower.wire.task import Task
 from fl.link import task_file
+from fl.protocol import _time_parts
 from fl.protocol._texts import _PROBLEMS, redacted, texts_of
 from fl.protocol.port import Failure, Reply, Request
 
@@ -35,8 +37,12 @@ _LABELS = {
     "people": "number of people",
     "missing": "numbers of missing values",
     "samples_per_s": "examples per second",
+    _time_parts.TIMES: "seconds",
+    _time_parts.IS_KEPT: "process is kept",
+    _time_parts.RELEASES_GPU: "GPU is released",
 }
 _MAX_RECORD_BYTES = 64 << 20
+_MAX_EXTENDED_BYTES = 4 << 20
 _ANY_REQUEST = Request(phase="evaluate", round=0, attempt=0, seed=0)
 
 
@@ -73,6 +79,26 @@ def redact(path: Path, task: Task) -> None:
     texts = [stored.failure, *(text for reply in replies.values() for text in texts_of(reply))]
     if all(text == _without_row_numbers(text) for text in texts):
         return
+    _rewrite(path, task, {name: redacted(reply) for name, reply in replies.items()})
+
+
+def extend_report(path: Path, task: Task, keys: Mapping[str, Any]) -> None:
+    """Add keys to a reply's report, unless the task has withheld its report, or a large update is inside the message.
+
+    Raises:
+        ValueError: If the reply cannot be deserialised. The text may leave the site.
+        StorageError: If the write fails.
+    """
+    if not keys or path.stat().st_size > _MAX_EXTENDED_BYTES:
+        return
+    reply = _replies(path).get("reply")
+    if reply and isinstance(reply.report, dict) and "wall_s" in reply.report:
+        _rewrite(path, task, {"reply": dataclasses.replace(reply, report={**reply.report, **keys})})
+
+
+def _rewrite(path: Path, task: Task, replies: Mapping[str, Reply]) -> None:
+    """Replace the texts and the report in each of a reply's records, or redact an error reply."""
+    stored = clientapp.read_reply(path)
     try:
         original = messages.assemble_message(messages.id_of(stored.tree), dict(stored.pieces))
         context = messages.context_from_bytes(stored.context) if stored.context else None
@@ -84,7 +110,7 @@ def redact(path: Path, task: Task) -> None:
         message = messages.empty_reply(task.message)
         message.content, message.metadata.group_id = original.content, original.metadata.group_id
         for name, reply in replies.items():
-            _encode(message.content.config_records[name], _FAILURE_KEYS[name], redacted(reply))
+            _encode(message.content.config_records[name], _FAILURE_KEYS[name], reply)
     clientapp._write_reply(path, message, context)
 
 

@@ -2,18 +2,20 @@
 
 ``runner.log`` has everything that tasks print and the full text of their errors, so it can contain records and is never
 copied to stdout. These events go to ``tasks.log`` instead, which no task has open. They contain only text that the
-centre also receives, and the path of ``runner.log``.
+centre also receives, the task's times, and the path of ``runner.log``.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from pathlib import Path
 
 from edge.runner import clientapp
 from fl import disclosure
 from fl.flower.wire import messages
 from fl.flower.wire.task import Task
+from fl.protocol import _time_parts
 from fl.system.logs.log_records import file_handler
 
 
@@ -45,11 +47,21 @@ class TaskEvents:
         """Return whether the previous task of the same run waited for approval."""
         return task.run_id in self._pending_runs
 
-    def ended(self, task: Task, reply_file: Path, took_s: float, *, has_raised: bool) -> None:
+    def ended(
+        self,
+        task: Task,
+        reply_file: Path,
+        took_s: float,
+        *,
+        has_raised: bool,
+        parts_s: Mapping[str, float] | None = None,
+    ) -> None:
         """Log the end of a task. A failure is quoted from the reply, where it is already redacted."""
         self._pending_runs.discard(task.run_id)
         if reason := clientapp.failure_of(reply_file, reads_content=has_raised):
             self._write(logging.ERROR, task, f"failed after {took_s:.2f} s: {reason} (details: {self._private_log})")
+        elif parts := _time_parts.describe(parts_s or {}):
+            self._write(logging.INFO, task, f"finished in {took_s:.2f} s ({parts})")
         else:
             self._write(logging.INFO, task, f"finished in {took_s:.2f} s")
 

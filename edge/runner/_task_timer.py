@@ -1,0 +1,63 @@
+"""Divides one task's time, from the runner's clock and from what the task's process reports."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from typing import Any
+
+from edge.runner.outcome import Outcome
+from edge.runner.run_step import RunStep
+from edge.status._round_times import Recorder, SiteRound
+from fl.protocol import _time_parts
+
+
+class TaskTimer:
+    """Starts when it is created.
+
+    Attributes:
+        parts_s: The seconds of each part so far. ``transfer`` is the wait for downloads.
+    """
+
+    def __init__(self) -> None:
+        self.parts_s: dict[str, float] = defaultdict(float)
+        self._since = time.monotonic()
+        self._step: RunStep | None = None
+        self._not_kept = ""
+        self._releases_gpu = False
+
+    def lap(self, part: str) -> None:
+        """Count the time since the previous call as ``part``."""
+        now = time.monotonic()
+        self.parts_s[part] += now - self._since
+        self._since = now
+
+    def note_execution(self, outcome: Outcome, step: RunStep, *, not_kept: str, releases_gpu: bool) -> None:
+        """Divide the time since the previous call. The outcome's times come from the app's process, so check them."""
+        measured_s = time.monotonic() - self._since
+        for part, seconds in _time_parts.checked(outcome.times, _time_parts.TASK_PARTS, measured_s).items():
+            self.parts_s[part] += seconds
+            self._since += seconds
+        self.lap("other")
+        self._step = None if outcome.failure or outcome.raised else step
+        self._not_kept = not_kept
+        self._releases_gpu = releases_gpu
+
+    def report(self) -> dict[str, Any]:
+        """Return the keys for an update's report; none for another reply, or from an earlier release's task image."""
+        if not (self._step and self._step.trains and "training" in self.parts_s):
+            return {}
+        times = {part: round(self.parts_s[part], 3) for part in _time_parts.TASK_PARTS if part in self.parts_s}
+        report = {_time_parts.TIMES: times, _time_parts.IS_KEPT: not self._not_kept}
+        if self._releases_gpu:
+            report[_time_parts.RELEASES_GPU] = True
+        return report
+
+    def finish(self, recorder: Recorder) -> dict[str, float]:
+        """Add a successful task to its round in the site's status, and return its parts; none for any other task."""
+        if (step := self._step) is None:
+            return {}
+        self.lap("other")
+        task = SiteRound(run=step.run, round=step.round, parts_s=self.parts_s, not_kept=self._not_kept)
+        recorder.add(task, starts_round=step.starts_round, trains=step.trains)
+        return self.parts_s
