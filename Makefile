@@ -81,6 +81,7 @@ headline: $(INSTALLED)  ## measure the headline figures in 15 minutes, as root, 
 	$(BIN)/python -m benchmarks.headline --write
 
 benchmarks: $(INSTALLED)  ## measure the figures of docs/reference/performance.md
+	$(BIN)/python -m benchmarks.training
 	$(BIN)/python -m benchmarks.rounds
 	$(BIN)/python -m benchmarks.data
 	$(BIN)/python -m benchmarks.measure

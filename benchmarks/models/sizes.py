@@ -7,7 +7,6 @@ import dataclasses
 import shutil
 import socket
 import ssl
-import subprocess
 import sys
 import tempfile
 import time
@@ -15,6 +14,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from benchmarks.support import flare
 from benchmarks.support.processes import PARTS, Watch
 from benchmarks.support.report import Row
 from fl.journal import events
@@ -24,7 +24,6 @@ from fl.link.files import PartialFile
 from fl.runfile import RunConfig
 from server.flower import certificates, fab
 from server.local import FederationConfig, LocalFederation
-from tests.support import peers
 
 APP = Path(__file__).parents[1] / "apps" / "sizes"
 MB, GB, TINY = 10**6, 10**9, 1000
@@ -79,25 +78,32 @@ def line_share(quick: bool) -> list[Row]:
 
 
 def flare_ratio(quick: bool) -> list[Row]:
-    """Time three rounds with a 1 GB model at two sites, compared with FLARE's simulator, which does not use TLS."""
-    python = peers.python("flare")
-    size, theirs = 10 * MB if quick else GB, Watch()
+    """Time three rounds with a 1 GB model at two sites, against FLARE deployed with TLS and its simulator without."""
+    size = 10 * MB if quick else GB
+    deployed_s, _ = _on_flare("deployed", size)
     with _federation(2) as (running, _):
         ours = _run(running, size, rounds=3)
-    with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name:
-        argv = [python, str(APP.parent / "flare" / "exchange.py"), "job", name, str(size)]
-        with subprocess.Popen(argv, cwd=name, stdout=sys.stderr) as process:
-            while process.poll() is None:
-                theirs.look()
-                time.sleep(0.2)
-        first_s, *_, last_s = map(float, (Path(name) / "site-1.times").read_text().split())
-    round_s = (last_s - first_s) / 3
-    ratio = ours.seconds(events.ModelInitialised, events.RoundCommitted) / 3 / round_s
+    simulated_s, theirs = _on_flare("simulated", size)
+    round_s = ours.seconds(events.ModelInitialised, events.RoundCommitted) / 3
+    rows = []
+    for name, their_s in (("flare_deployed_ratio", deployed_s), ("flare_ratio", simulated_s)):
+        ratio = round_s / their_s
+        rows.append(Row(name, ratio, f"of the time, {size // MB} MB", f"{their_s:.1f} s", "–", "≤ 1", ratio <= 1))
     memory = ours.memory.all_mib / theirs.all_mib
-    return [
-        Row("flare_ratio", ratio, f"of the time, {size // MB} MB", f"{round_s:.1f} s", "–", "≤ 1", ratio <= 1),
-        Row("flare_memory_ratio", memory, "of all processes' memory", f"{theirs.all_mib} MiB", "–", "< 1", memory < 1),
-    ]
+    unit = "of all processes' memory"
+    return [*rows, Row("flare_memory_ratio", memory, unit, f"{theirs.all_mib} MiB", "–", "< 1", memory < 1)]
+
+
+def _on_flare(mode: str, size_bytes: int) -> tuple[float, Watch]:
+    """Return the seconds of a round, and the memory."""
+    memory = Watch()
+    with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name:
+        with flare.running("exchange.py", "job", name, size_bytes, mode, folder=Path(name)) as process:
+            while process.poll() is None:
+                memory.look()
+                time.sleep(0.2)
+        first_s, _, _, last_s = map(float, (Path(name) / "site-1.times").read_text().split())
+    return (last_s - first_s) / 3, memory
 
 
 @contextlib.contextmanager

@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import tomli_w
@@ -82,15 +83,20 @@ class Deployment:
         self.group.start("centre", argv, env=os.environ, log=self.directory / "centre.log")
         self.wait((self.home.path / "control.json").exists, "the start of the centre")
 
-    def start_with_sites(self, sites: int) -> None:
-        """Start the centre and complete sites (link, SuperNode and runner), and wait until they are online."""
+    def start_with_sites(
+        self, sites: int, settings_of: Callable[[Path], dict[str, Any]] = lambda _: {"threads": 1}
+    ) -> None:
+        """Start the centre and complete sites (link, SuperNode and runner), and wait until they are online.
+
+        ``settings_of`` returns further keys of ``site.toml``, given a site's state directory.
+        """
         with contextlib.closing(Registrar(self.home)) as registrar:
             tokens = [join_tokens.invite(registrar.enrolment, f"site-{number + 1}") for number in range(sites)]
         for number, token in enumerate(tokens):
             home = self.directory / token.site
             home.mkdir(mode=0o700)
             settings = {"id": token.site, "gateways": [self.address], "partition_id": number, "num_partitions": sites}
-            (home / "site.toml").write_text(tomli_w.dumps({**settings, "threads": 1}))
+            (home / "site.toml").write_text(tomli_w.dumps(settings | settings_of(home)))
             (home / "join.token").touch(mode=0o600)
             (home / "join.token").write_text(token.encode())
             argv = python("fl.cli", "site", "run", "--home", str(home), "--token", f"@{home}/join.token")

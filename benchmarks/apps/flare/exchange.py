@@ -1,4 +1,4 @@
-"""The exchange of ``../sizes`` in the simulator of NVIDIA FLARE 2.9: ``exchange.py job DIRECTORY BYTES``.
+"""The exchange of ``../sizes`` in NVIDIA FLARE 2.9: ``exchange.py job DIRECTORY BYTES simulated|deployed``.
 
 The sites' first reply sets the model's size. Each site records when it receives each further model.
 """
@@ -12,7 +12,8 @@ import numpy as np
 TENSORS, ROUNDS = 50, 3
 
 
-def job(directory: str, size_bytes: str) -> None:
+def job(directory: str, size_bytes: str, mode: str) -> None:
+    import deployed
     from nvflare.app_common.np.recipes.fedavg import NumpyFedAvgRecipe
     from nvflare.recipe import SimEnv
 
@@ -23,7 +24,10 @@ def job(directory: str, size_bytes: str) -> None:
         train_script=__file__,
         train_args=f"site {directory} {size_bytes}",
     )
-    recipe.execute(SimEnv(num_clients=2, num_threads=2, workspace_root=f"{directory}/workspace"))
+    if mode == "deployed":
+        deployed.execute(recipe, 2)
+    else:
+        recipe.execute(SimEnv(num_clients=2, num_threads=2, workspace_root=f"{directory}/workspace"))
 
 
 def site(directory: str, size_bytes: str) -> None:

@@ -1,0 +1,110 @@
+"""A round of a realistic custom task at three sites, against its local epochs and against two peers.
+
+python -m benchmarks.training [--quick] [--json] [NAME …]
+
+The task is ``apps/training/workload.py``, with one epoch of about 30 s and one evaluation in each round. The limit is
+the same work in one plain PyTorch process per site, all at once and with one thread each. NVIDIA FLARE and Flower are
+deployed with TLS. The first round does not count. Pods are local processes that run the real agent, behind a local API
+server, so they start sooner than a cluster's. Each variant takes about half an hour, and needs ``unshare`` and ``ip``.
+"""
+
+from __future__ import annotations
+
+import statistics
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+
+from benchmarks.support.report import Row, main
+from benchmarks.training import baselines
+from benchmarks.training.federation import DEDICATED_GPU, SHARED_GPU, federation
+from benchmarks.training.photos import Workload, workload
+
+ROUNDS = 3
+EPOCH_S = 30.0
+TARGETS = {"plain": 1.05, "secure": 1.10}
+
+
+def waiting(quick: bool) -> Iterator[Row]:
+    """Measure the variant whose steps wait, as they would for a GPU. Decoding and augmentation are real."""
+    batches = 2 if quick else 30
+    with workload(batches, ROUNDS, epoch_wait_s=2.0 if quick else EPOCH_S) as work:
+        yield from _compare("waiting", work)
+
+
+def computing(quick: bool) -> Iterator[Row]:
+    """Measure the variant that trains on the CPU, with as many images as take 30 s on this machine."""
+    batches = 2 if quick else _batches_in_an_epoch()
+    with workload(batches, ROUNDS) as work:
+        yield from _compare("computing", work)
+
+
+def defaults(quick: bool) -> Iterator[Row]:
+    """Measure the waiting variant without ``run.keep_loaded`` and without ``idle_s``, in its second round."""
+    batches = 2 if quick else 30
+    with workload(batches, 2, epoch_wait_s=2.0 if quick else EPOCH_S) as work:
+        limit = baselines.limit(work)
+        for place, pod_settings in (("host", None), ("pods", SHARED_GPU)):
+            with federation(work, pod_settings) as running:
+                for kind in TARGETS:
+                    round_s = running.round_s(is_secure=kind == "secure", is_kept=False)
+                    yield _ratio(f"defaults_{kind}_{place}", round_s, limit)
+
+
+def memory(quick: bool) -> Iterator[Row]:
+    """Compare a site's median memory in the five rounds up to the 100th with that up to the 10th, with short epochs."""
+    rounds = 15 if quick else 100
+    samples = defaultdict[int, list[float]](list)
+    with workload(1, rounds, epoch_wait_s=0.1) as work, federation(work) as running:
+        running.round_s(is_secure=False, is_kept=True, on_sample=lambda done: samples[done].append(running.site_mib()))
+
+    def median_before(number: int) -> float:
+        return statistics.median(mib for done in range(number - 5, number) for mib in samples[done])
+
+    early_mib = median_before(10)
+    late_mib = median_before(rounds)
+    ratio = late_mib / early_mib
+    yield Row("memory", ratio, f"×: {late_mib:.0f} MiB", f"{early_mib:.0f} MiB", "1", "≤ 1.05", ratio <= 1.05)
+
+
+def _batches_in_an_epoch() -> int:
+    batches = 6
+    with workload(batches, 2) as work:
+        return round(batches * EPOCH_S / baselines.limit(work).epoch_s)
+
+
+def _compare(variant: str, work: Workload) -> Iterator[Row]:
+    flower_s = baselines.on_flower(work).round_s
+    flare_s = baselines.on_flare(work).round_s
+    limit = baselines.limit(work)
+    yield _ratio(f"{variant}_flower", flower_s, limit)
+    yield _ratio(f"{variant}_flare", flare_s, limit)
+    for place, pod_settings in (("host", None), ("pods", DEDICATED_GPU)):
+        with federation(work, pod_settings) as running:
+            for kind, target in TARGETS.items():
+                round_s = running.round_s(is_secure=kind == "secure", is_kept=True)
+                peer_s = min(flare_s, flower_s) if kind == "plain" else None
+                yield _ratio(f"{variant}_{kind}_{place}", round_s, limit, target, peer_s)
+                if pod_settings:
+                    pods = running.gpu_pods()
+                    yield Row(f"{variant}_{kind}_gpu_pods", pods, "per site and run", "–", "1", "1", pods == 1)
+
+
+def _ratio(
+    name: str, round_s: float, limit: baselines.Times, target: float | None = None, peer_s: float | None = None
+) -> Row:
+    ratio = round_s / limit.round_s
+    is_met = target is None or ratio <= target
+    wanted = "–" if target is None else f"≤ {target:.2f}"
+    baseline = "–"
+    if peer_s is not None:
+        is_met = is_met and round_s < peer_s
+        wanted += ", and faster than both peers"
+        baseline = f"{round_s / peer_s:.3f} of the faster peer's time"
+    bound = f"{limit.round_s:.2f} s, with an epoch of {limit.epoch_s:.1f} s"
+    print(f"{name}: {round_s:.2f} s against {bound}", file=sys.stderr, flush=True)
+    return Row(name, ratio, f"×: {round_s:.2f} s", baseline, bound, wanted, is_met)
+
+
+if __name__ == "__main__":
+    main(str(__doc__), [waiting, computing, defaults, memory])
