@@ -6,8 +6,10 @@ import dataclasses
 from collections.abc import Mapping
 
 from edge.request import SiteRequest
+from fl.errors import ConfigError
 from fl.flower.node import STAGE_RECORD
 from fl.flower.wire import messages
+from fl.protocol import operations
 
 _STAGE_RECORDS = (STAGE_RECORD, "secaggplus_configs")
 """The records that name the stage in a Flower app's messages: of fedfleet's protocol, and of Flower's SecAgg+."""
@@ -30,6 +32,10 @@ class RunStep:
     """Whether it is a stage of secure aggregation."""
     needs_data: bool = True
     """False for a stage of secure aggregation that only handles keys, and so needs neither a GPU nor kept data."""
+    is_ping: bool = False
+    """Whether it only asks for the site's capabilities."""
+    is_cpu_only: bool = False
+    """Whether it runs built-in code that never uses a GPU, such as a data check or a query without a model."""
 
     @classmethod
     def of(cls, request: SiteRequest, message_id: str, configs: Mapping[str, bytes]) -> RunStep:
@@ -40,11 +46,30 @@ class RunStep:
             records = (messages.config_record(message_id, configs, name) for name in _STAGE_RECORDS)
             stage, number = next((str(record.get("stage", "")) for record in records if record), ""), None
         is_training_round = request.message_type.partition(".")[0] == "train" and number != 0
+        operation = _operation(request)
         return cls(
             run=request.study.run or str(request.run_id),
             round=number,
             starts_round=is_training_round and stage in _FIRST_STAGES,
             trains=is_training_round and stage in _TRAINING_STAGES,
             is_secure=bool(stage),
+            is_ping=isinstance(operation, operations.Ping),
+            is_cpu_only=request.is_builtin and _runs_no_model(operation),
             needs_data=stage in _TRAINING_STAGES,
         )
+
+
+def _operation(request: SiteRequest) -> operations.Operation | None:
+    try:
+        return operations.operation_of(request.job.request) if request.job else None
+    except (ConfigError, TypeError, ValueError):  # the task reports an invalid request
+        return None
+
+
+def _runs_no_model(operation: operations.Operation | None) -> bool:
+    match operation:
+        case operations.RunQuery(query=query):
+            return isinstance(query, Mapping) and "model" not in query
+        case operations.CheckData() | operations.CountClasses() | operations.Initialise() | operations.FetchBase():
+            return True
+    return False
