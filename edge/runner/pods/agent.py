@@ -1,13 +1,14 @@
 """The agent inside a task pod: polls the runner for tasks, executes them and uploads the replies.
 
 It is started as ``python -m edge.runner.pod_agent``. It uses the same processes as a runner without pods
-(``edge.runner.warm``): a base process with torch, a zygote with the app imported, and one process per task. Tasks
-arrive over HTTPS instead of from a SuperNode. The pod's only token is for the runner's endpoint.
+(``edge.runner.warm``): a base process with torch, a zygote with the app imported, and a process per task or run.
+Tasks arrive over HTTPS instead of from a SuperNode. The pod's only token is for the runner's endpoint.
 """
 
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import functools
 import itertools
 import os
@@ -24,13 +25,14 @@ given = threads.limit_to_one()
 os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 
 from edge.runner import clientapp  # noqa: E402
-from edge.runner.clientapp import AppError  # noqa: E402
+from edge.runner.clientapp import App, AppError  # noqa: E402
 from edge.runner.config import PRELOAD, Limits  # noqa: E402
 from edge.runner.outcome import Outcome  # noqa: E402
 from edge.runner.pods import secagg_files, state_files  # noqa: E402
 from edge.runner.pods.agent_log import AgentLog  # noqa: E402
 from edge.runner.pods.client import OrphanedError, RunnerClient, TaskCancelledError  # noqa: E402
 from edge.runner.pods.meter import Meter  # noqa: E402
+from edge.runner.run_step import RunStep  # noqa: E402
 from edge.runner.task_state import TaskState  # noqa: E402
 from edge.runner.warm.channel import Channel  # noqa: E402
 from edge.runner.warm.executor import Executor  # noqa: E402
@@ -68,7 +70,8 @@ class Agent:
         self._progress: dict[str, Any] = {}
         """The current task's part of a heartbeat."""
         self._meter = Meter(os.getppid())
-        self._supply: Supply | None = None
+        self._executor: Executor | None = None
+        self._app: App | None = None
 
     def serve(self) -> None:
         """Execute tasks until the runner dismisses this pod or becomes unreachable."""
@@ -76,12 +79,29 @@ class Agent:
         self._runner.probe_isolation()
         while True:
             order = self._runner.ask()
-            if order is None:
+            if order is None or "release" in order:
+                self._idle(order["release"] if order else [])
                 continue
             try:
                 self._handle(order)
             except TaskCancelledError:
                 self._log.say(f"task {order['number']}: cancelled")
+
+    def _idle(self, released_runs: list[str]) -> None:
+        if self._executor is not None:
+            for run in released_runs:
+                self._executor.release(run=run)
+            self._executor.idle()
+
+    def _executor_for(self, order: dict[str, Any]) -> Executor:
+        """Return the pod's only executor. Its threads and wheelhouse are the same in all orders."""
+        if self._executor is None:
+            supply = None
+            if order.get("wheelhouse"):
+                supply = Supply(Path(order["wheelhouse"]), self._work / "packages", order["wheelhouse_mib"])
+            thread_count = threads.thread_count(given, order["threads"])
+            self._executor = Executor(self._zygotes, self._base, Limits(**order["limits"]), thread_count, supply=supply)
+        return self._executor
 
     def _handle(self, order: dict[str, Any]) -> None:
         number = int(order["number"])
@@ -92,27 +112,28 @@ class Agent:
         state_directory = self._work / "site-state"
         state = TaskState(DirectoryStore(state_directory)) if order.get("state") else None
         secagg = Path(order["secagg"])
-        limits_ = Limits(**order["limits"])
-        if self._supply is None and order.get("wheelhouse"):
-            self._supply = Supply(Path(order["wheelhouse"]), self._work / "packages", order["wheelhouse_mib"])
-        thread_count = order["threads"] or threads.thread_count(given, None)
-        executor = Executor(self._zygotes, self._base, limits_, thread_count, supply=self._supply)
+        executor = self._executor_for(order)
+        if self._app and not (self._app.digest == order["digest"] and self._app.directory.is_dir()):
+            self._app = None
         self._meter.start()
         try:
             if order.get("model"):  # first, because fetching the message starts the task's clock
                 self._runner.fetch(number, "model", model)
             state_keys = self._fetch_state(number, state_file, state_directory) if state else []
-            for name, path in (("bundle", bundle), ("secagg", secagg_input), ("received", message_file)):
+            if self._app is None:
+                self._runner.fetch(number, "bundle", bundle)
+            for name, path in (("secagg", secagg_input), ("received", message_file)):
                 self._runner.fetch(number, name, path)
             before = secagg_files.unpack(secagg_input, secagg)
             if state is None:  # a ledger then stores its answer itself, and the in-memory volume is too small for it
                 state_directory.mkdir(mode=0o700, exist_ok=True)
                 (secagg / ANSWERS).symlink_to(state_directory.absolute())
             try:
-                app = clientapp.unpack(bundle.read_bytes(), order["digest"], self._work / "apps")
+                app = self._app or clientapp.unpack(bundle.read_bytes(), order["digest"], self._work / "apps")
             except AppError as err:
                 outcome = Outcome(str(err), "", 0.0, 0, used_gpu=False)
             else:
+                self._app = app
                 self._log.say(f"task {number}: started")
                 self._progress = {"is_starting": True}
                 beat = functools.partial(self._beat, number, sends_output=bool(order.get("live_output")))
@@ -126,10 +147,15 @@ class Agent:
                         reply_file,
                         beat=beat,
                         gpu_left_s=order["gpu_left_s"],
+                        reuse_key=order.get("reuse_key", ""),
+                        keep_loaded=bool(order.get("keep_loaded")),
                         state=state,
+                        step=_step_of(order),
                         on_progress=self._note_progress,
+                        limits=Limits(**order["limits"]),
+                        may_keep_gpu=True,
                     )
-            self._meter.sample()
+            usage = self._meter.report()
             if not outcome.failure:
                 if state and state_files.changed(state_directory, state_keys, state_file):
                     self._runner.upload(number, "state", state_file)
@@ -138,13 +164,14 @@ class Agent:
                 if file.exists():
                     self._runner.upload(number, "file", file)
                 self._runner.upload(number, "answered", reply_file)
-            usage = self._meter.report()
             if outcome.is_out_of_memory:
                 usage["oom_kills"] += 1
             report = {"failure": outcome.failure, "raised": outcome.raised, "passed_s": outcome.passed_s}
             report |= {
                 "peak_mib": outcome.peak_mib,
                 "used_gpu": outcome.used_gpu,
+                "times": dict(outcome.times),
+                "not_kept": outcome.not_kept,
                 "output": self._log.take_output(),
                 **usage,
             }
@@ -175,13 +202,21 @@ class Agent:
         self._progress = {"fraction": fraction}
 
     def _beat(self, number: int, *, sends_output: bool) -> None:
-        self._meter.sample()
+        self._meter.sample_if_due()
         if time.monotonic() > self._beat_at:
             body = dict(self._progress)
             if sends_output:  # a runner of an earlier release reads only the outcome's output
                 body |= {"output": self._log.take_output(), "sequence": next(self._sequence)}
             self._runner.post_status(number, "alive", body)
             self._beat_at = time.monotonic() + HEARTBEAT_S
+
+
+def _step_of(order: dict[str, Any]) -> RunStep | None:
+    """Return the task's place in its run. An earlier runner sends none, and a later one may send more fields."""
+    if not order.get("step"):
+        return None
+    known = {field.name for field in dataclasses.fields(RunStep)}
+    return RunStep(**{name: value for name, value in order["step"].items() if name in known})
 
 
 def main() -> int:

@@ -25,6 +25,8 @@ OWNER_CONTROLS = "owner-controls"
 """The capability of an image that enforces a dataset's restrictions and a version 2 policy."""
 REQUIREMENTS = "requirements"
 """The capability of an image that reports on an app's requirements, and installs them from a wheelhouse."""
+_KEEPS_PROCESSES = "keeps-processes"
+"""The capability of an image that keeps a run's process, and understands the order to release it."""
 
 _Body = Path | dict[str, Any] | None
 
@@ -53,7 +55,7 @@ class RunnerClient:
         self._tls.minimum_version = ssl.TLSVersion.TLSv1_3
         self._connection: http.client.HTTPConnection | None = None
         self._secrets = secrets
-        self._capabilities = [OWNER_CONTROLS, REQUIREMENTS]
+        self._capabilities = [OWNER_CONTROLS, REQUIREMENTS, _KEEPS_PROCESSES]
 
     def probe_isolation(self) -> None:
         """Test the pod's NetworkPolicy. Call it before ``ask``, because the runner trusts only the first request."""
@@ -141,7 +143,7 @@ class _PinnedConnection(http.client.HTTPSConnection):
     """A TLS connection that is verified against the pinned CA, because the certificate does not name the address."""
 
     def __init__(self, host: str, port: int, context: ssl.SSLContext) -> None:
-        super().__init__(host.strip("[]"), port, timeout=CALL_S, context=context)
+        super().__init__(host.strip("[]"), port, timeout=CALL_S, context=context, blocksize=1 << 20)
         self._pinned = context
 
     def connect(self) -> None:

@@ -52,8 +52,9 @@ class PodConfig:
     """Refuse a task unless its pod has found `probe_port` blocked. Otherwise an unenforced policy is a warning."""
 
     idle_s: NonNegative | None = None
-    """How long a pod waits for the next task of the same app and dataset. Defaults to 60 without a GPU, and to 0
-    with one, so that the GPU is held only while a task runs."""
+    """How long a pod waits for the next task of the same app and dataset. With a GPU it defaults to 0, which
+    frees the GPU after each task; a positive value dedicates the GPU to a run. Without a GPU it defaults to 60, or to
+    the run's end if the pod keeps the run's process."""
 
     start_within_s: Positive = 600.0
     """Maximum wait for a pod to start, including scheduling, a free GPU and the image pull."""
@@ -109,7 +110,8 @@ class PodConfig:
     """Scratch space on the node's disk, including the downloaded model and the update."""
 
     shared_memory_mib: PositiveInt = 256
-    """Size of `/dev/shm`, which data loaders with workers need; counts towards the pod's memory."""
+    """Size of `/dev/shm`, through which loader workers pass their batches. Its used part counts towards the pod's
+    memory."""
 
     user: PositiveInt = 10001
     """User id of the pod; must not be root."""

@@ -15,7 +15,8 @@
 Each pod has its own bearer token and can access only its own current task. The runner generates a new certificate at
 each start, and pods receive its CA with their token. A pod lists its capabilities in a header, and never receives a
 task with restrictions that its image would ignore. For a task with ``check``, the pod does not run the app: it uploads
-its report on the app's requirements as ``answered``.
+its report on the app's requirements as ``answered``. A pod that keeps processes may get ``{"release": [RUN, …]}`` in
+place of a task, and then ends the processes of those runs.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from typing import Any, BinaryIO
 from edge.runner import clientapp
 from edge.runner.pods import _network_probe
 from edge.runner.pods._heartbeats import Heartbeats
-from edge.runner.pods.client import CAPABILITIES_HEADER, OWNER_CONTROLS, REQUIREMENTS
+from edge.runner.pods.client import _KEEPS_PROCESSES, CAPABILITIES_HEADER, OWNER_CONTROLS, REQUIREMENTS
 from edge.status import _isolation
 from fl.errors import BusyError
 from fl.link.certificates import for_loopback
@@ -91,6 +92,9 @@ class PodSession:
         """Monotonic time of its last request; ``None`` before the first."""
         self.is_isolated: bool | None = None
         """The result of ``_network_probe``; ``None`` if the pod has reported none."""
+        self.keeps_processes = False
+        """Whether its image can keep a run's process."""
+        self._released: list[str] = []
         self._job: Job | None = None
         self._is_dismissed = False
         self._changed = endpoint.changed
@@ -114,6 +118,20 @@ class PodSession:
             self._job = None
             self._changed.notify_all()
 
+    def release(self, run: str) -> None:
+        """Make the pod end the process that it keeps for a run."""
+        with self._changed:
+            if self.keeps_processes:
+                self._released.append(run)
+                self._changed.notify_all()
+
+    def take_released(self) -> list[str]:
+        """Return the runs that were released since the last call."""
+        with self._changed:
+            released = self._released
+            self._released = []
+        return released
+
     def dismiss(self) -> None:
         """Make the pod exit at its next request."""
         with self._changed:
@@ -128,12 +146,13 @@ class PodSession:
     def next_job(self) -> tuple[int, Job | None]:
         """Wait up to ``POLL_S`` for a task, and return the HTTP status and the task."""
         with self._changed:
-            self._changed.wait_for(lambda: self._job is not None or self._is_dismissed, POLL_S)
+            self._changed.wait_for(lambda: self._has_open_job() or self._released or self._is_dismissed, POLL_S)
             if self._is_dismissed:
                 return GONE, None
-            if self._job is None or self._job.outcome is not None:
-                return NO_TASK, None
-            return HAS_TASK, self._job
+            return (HAS_TASK, self._job) if self._has_open_job() else (NO_TASK, None)
+
+    def _has_open_job(self) -> bool:
+        return self._job is not None and self._job.outcome is None
 
     def close_job(self, job: Job, outcome: dict[str, Any]) -> None:
         """Record the outcome that the pod reported."""
@@ -228,6 +247,7 @@ def _content(job: Job, name: str) -> BinaryIO:
 
 class _Handler(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True  # otherwise each body waits 40 ms for the acknowledgement of its headers
     server: _Server
 
     def do_GET(self) -> None:
@@ -236,6 +256,9 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             return
         if self.path == "/v1/task":
             status, job = session.next_job()
+            if released := session.take_released():  # the next poll returns the task, if there is one
+                self._json(HAS_TASK, {"release": released})
+                return
             if job and (failure := self._unsupported(session, job)):
                 session.close_job(job, {"failure": failure})
                 status, job = GONE, None
@@ -310,6 +333,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             return None
         if session.last_request_at is None:  # a later request could come from an app
             capabilities = self._capabilities()
+            session.keeps_processes = _KEEPS_PROCESSES in capabilities
             if _network_probe.ISOLATED in capabilities or _network_probe.NOT_ISOLATED in capabilities:
                 session.is_isolated = _network_probe.ISOLATED in capabilities
         session.last_request_at = time.monotonic()

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from pathlib import Path
 
 from edge.runner.warm.limits import MIB, descendants
@@ -19,6 +20,8 @@ from fl.system._cgroup import oom_kills, read_counters
 
 CGROUPS = Path("/sys/fs/cgroup")
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108
+_MAX_CPU_SHARE = 0.01
+"""The share of a core for periodic samples. Without a cgroup, a sample walks the page tables of all processes."""
 
 
 class Meter:
@@ -35,10 +38,18 @@ class Meter:
         self._owns_shared_memory = not _shared_memory_bytes()
         """Whether ``/dev/shm`` is the pod's own volume, which starts empty."""
         self._peak_bytes, self._start_cpu_s, self._start_oom_kills = 0, 0.0, 0
+        self._sample_at = 0.0
 
     def start(self) -> None:
         """Start measuring a task."""
         self._peak_bytes, self._start_cpu_s, self._start_oom_kills = 0, self._cpu_s(), self._oom_kills()
+
+    def sample_if_due(self) -> None:
+        """Update the peak memory, unless that would take too much time from the task."""
+        if time.monotonic() >= self._sample_at:
+            began_cpu_s = time.thread_time()
+            self.sample()
+            self._sample_at = time.monotonic() + (time.thread_time() - began_cpu_s) / _MAX_CPU_SHARE
 
     def sample(self) -> None:
         """Update the peak memory."""

@@ -28,6 +28,7 @@ CPU_STEP_MILLI, MIN_CPU_MILLI = 50, 100
 TOLERANCE = 0.1
 """A warm pod is replaced only if one of its requests is off by more than this fraction."""
 RESOURCES = ("cpu", "memory")
+_SMALL = {"cpu": "100m", "memory": "512Mi"}
 
 Requests = Mapping[str, str]
 
@@ -54,6 +55,12 @@ class Sizer:
         if usage is None or self._obstacle(usage):
             return self._config.requests
         return {**self._config.requests, **self._recommend(usage)}
+
+    def small_requests(self) -> Requests:
+        """Return the requests of a pod that reads no data, which never exceed the configured ones."""
+        configured = self._config.requests
+        lower = {name: amount for name, amount in _SMALL.items() if _parse(amount) < self._amount(configured, name)}
+        return {**configured, **lower}
 
     def record(self, step: RunStep, requests: Requests, *, memory_mib: float, cpu_s: float, busy_s: float) -> None:
         """Add the usage of a task that ran in a pod with these requests."""

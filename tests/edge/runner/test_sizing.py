@@ -1,7 +1,6 @@
 """Right-sizing: the recommendation, and how the pod executor applies and reverts it."""
 
 import contextlib
-import dataclasses
 import queue
 import threading
 from base64 import b64decode
@@ -14,7 +13,7 @@ from edge.home import Home
 from edge.link import show
 from edge.request import SiteRequest
 from edge.runner.config import Limits
-from edge.runner.pods import executor
+from edge.runner.pods import _timing, executor
 from edge.runner.pods.client import OrphanedError, RunnerClient, TaskCancelledError
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.sizing import Sizer
@@ -140,7 +139,8 @@ def test_a_message_is_placed_in_its_round(kind, job, records, expected):
     message = message_for(5, RecordDict({name: ConfigRecord({"stage": stage}) for name, stage in records.items()}))
     objects = {key: piece.deflate() for key, piece in messages.split_message(message).objects.items()}
     request = SiteRequest(study=Study(run="heart"), run_id=5, message_type=kind, app_digest="", job=job)
-    assert dataclasses.astuple(RunStep.of(request, message.object_id, objects)) == ("heart", *expected)
+    step = RunStep.of(request, message.object_id, objects)
+    assert (step.run, step.round, step.starts_round, step.trains, step.is_secure) == ("heart", *expected)
 
 
 class ScriptedCluster:
@@ -151,6 +151,7 @@ class ScriptedCluster:
     def __init__(self, folder):
         self.folder, self.requests, self.statuses = folder, {}, {}
         self.served, self.threads = [], []
+        self.orders, self.manifests = queue.SimpleQueue(), {}
         self.usage = {"memory_mib": 300, "cpu_s": 0}
         self.events = queue.SimpleQueue()
         """For each of the next tasks: more keys of its outcome, or the ``status`` with which its pod ends."""
@@ -180,6 +181,7 @@ class ScriptedCluster:
         assert task["resources"]["limits"]["memory"] == "4Gi"
         self.admit(task["resources"]["requests"])
         self.requests[name], self.address = task["resources"]["requests"], task["args"][1]
+        self.manifests[name] = manifest
         return {"metadata": {"uid": "uid"}}
 
     def create_secret(self, manifest):
@@ -201,6 +203,9 @@ class ScriptedCluster:
             stack.callback(client._close)
             while True:
                 if (order := client.ask()) is None:
+                    continue
+                self.orders.put(order)
+                if "release" in order:
                     continue
                 client.fetch(order["number"], "received", self.folder / "fetched")
                 self.served.append(name)
@@ -227,11 +232,11 @@ class Site:
         )
         write_message(folder / "received", "a" * 64)
 
-    def attempt(self, step):
+    def attempt(self, step, **options):
         app, folder = SimpleNamespace(digest="a" * 64, bundle=b""), self.home.path
-        outcome = self.executor.run(app, folder / "received", folder / "answered", beat=lambda: None, step=step)
+        outcome = self.executor.run(app, folder / "received", folder / "answered", beat=list, step=step, **options)
         self.executor.settle()
-        if (pod := self.executor._replacement) and self.cluster.statuses[pod.name].get("phase"):
+        if (pod := self.executor._pool.replacement) and self.cluster.statuses[pod.name].get("phase"):
             wait_until(lambda: pod.session.last_request_at, 60, "the replacement did not start")
         return outcome
 
@@ -256,8 +261,8 @@ def cluster(tmp_path):
 @pytest.fixture
 def make_site(tmp_path, cluster, monkeypatch):
     for name in ("TICK_S", "POLL_STARTING_S", "POLL_RUNNING_S", "QUOTA_RETRY_S"):
-        monkeypatch.setattr(executor, name, 0.01)
-    monkeypatch.setattr(executor, "RESIZE_WITHIN_S", 0.0)
+        monkeypatch.setattr(_timing, name, 0.01)
+    monkeypatch.setattr(_timing, "RESIZE_WITHIN_S", 0.0)
     with contextlib.ExitStack() as stack:
 
         def make(**keys):

@@ -1,0 +1,129 @@
+"""Prepares a task's order and files for its pod, and reads the pod's report, which is untrusted."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+import typing
+from collections.abc import Iterator
+from pathlib import Path
+
+from edge.runner import clientapp
+from edge.runner.config import Limits
+from edge.runner.outcome import Outcome
+from edge.runner.pods import secagg_files, state_files
+from edge.runner.pods._pod import PodTask
+from edge.runner.pods.endpoint import Job
+from fl.data.access import DataAccess
+from fl.flower import records
+from fl.flower.wire import messages
+from fl.link import task_file
+from fl.protocol.port import Request
+from fl.system import _task_times
+
+MAX_REPORTED = 1e9
+"""Upper bound of the numbers that a pod reports, in seconds or MiB."""
+MAX_TEXT_CHARS = 4000
+_PARTS = ("starting", *typing.get_args(_task_times.Part))
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Jobs:
+    """Creates the jobs of one executor, and stores their results."""
+
+    work: Path
+    secagg: Path
+    """The directory whose keys, policy and ledgers a pod receives."""
+    limits: Limits
+    settings: dict[str, object]
+    """The part of an order that is the same for all tasks."""
+    numbers: Iterator[int]
+
+    def create(self, task: PodTask) -> Job:
+        """Write a task's input files, and return its job."""
+        workload = task.workload
+        inputs = {"bundle": self.work / "bundle.fab", "received": task.received, "secagg": self.work / "secagg.out"}
+        inputs["bundle"].write_bytes(workload.app.bundle)
+        secagg_files.pack(self.secagg, inputs["secagg"])
+        if (model := task_file.attachment_path(task.received)).exists():
+            inputs["model"] = model
+        if task.state:
+            inputs["state"] = self.work / "state.out"
+            state_files.pack(task.state, inputs["state"])
+        outputs = {
+            "answered": task.answered,
+            "file": task_file.attachment_path(task.answered),
+            "secagg": self.work / "secagg.in",
+            "state": self.work / "state.in",
+        }
+        for path in outputs.values():  # an earlier attempt, or a crash of the runner, may have left it
+            path.unlink(missing_ok=True)
+        left_s = max(1.0, task.began + self.limits.time_s - time.monotonic())
+        order = self.settings | {
+            "digest": workload.app.digest,
+            "limits": dataclasses.asdict(dataclasses.replace(self.limits, time_s=left_s)),
+            "gpu_left_s": task.gpu_left_s,
+            "check": task.is_check,
+            "model": "model" in inputs,
+            "state": "state" in inputs,
+            "reuse_key": task.reuse_key,
+            "keep_loaded": task.keep_loaded,
+            "step": dataclasses.asdict(task.step) if task.step else None,
+        }
+        is_restricted = workload.dataset_path is not None or workload.access != DataAccess()
+        return Job(
+            number=next(self.numbers), order=order, inputs=inputs, outputs=outputs, needs_owner_controls=is_restricted
+        )
+
+    def store(self, job: Job, task: PodTask) -> None:
+        """Durably store the site state and the ledgers that the pod has uploaded."""
+        # The state comes first, so that a private answer is on disk before the ledger charges for it.
+        if task.state and job.outputs["state"].exists():
+            state_files.keep(job.outputs["state"], task.state)
+        if job.outputs["secagg"].exists():
+            secagg_files.keep(job.outputs["secagg"], self.secagg)
+
+    def clear(self) -> None:
+        """Delete the copies of the site's keys and state."""
+        for name in ("secagg.out", "secagg.in", "state.out", "state.in"):
+            (self.work / name).unlink(missing_ok=True)
+
+
+def outcome_of(job: Job, task: PodTask) -> Outcome:
+    """Convert the pod's report. The wait for the pod counts as ``starting``."""
+    report = job.outcome or {}
+    failure, raised, not_kept = (
+        str(report.get(key) or "")[:MAX_TEXT_CHARS] for key in ("failure", "raised", "not_kept")
+    )
+    if not failure and not job.outputs["answered"].exists():
+        failure = "the task's pod uploaded no reply"
+    times = {}
+    if isinstance(report.get("times"), dict) and job.taken_at is not None:
+        times = {part: number(report["times"][part]) for part in _PARTS if part in report["times"]}
+        times["starting"] = times.get("starting", 0.0) + job.taken_at - task.began
+    passed_s = number(report.get("passed_s"))
+    peak_mib = int(number(report.get("peak_mib")))
+    return Outcome(failure, raised, passed_s, peak_mib, bool(report.get("used_gpu")), times=times, not_kept=not_kept)
+
+
+def number(value: object) -> float:
+    """Return a number from the pod's report, or 0 if it is missing or out of range."""
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
+        return 0.0
+    return float(value) if 0 <= value <= MAX_REPORTED else 0.0
+
+
+def has_app_failed(outcome: Outcome, answered: Path) -> bool:
+    """Return whether the app crashed or raised an error. A refusal by the owner's policy is neither."""
+    if outcome.failure or outcome.raised:
+        return True
+    if answered.stat().st_size > clientapp.MAX_FAILURE_REPLY_BYTES:
+        return False
+    request = Request(phase="evaluate", round=0, attempt=0, seed=0)
+    try:
+        reply = clientapp.read_reply(answered)
+        message = messages.assemble_message(messages.id_of(reply.tree), dict(reply.pieces))
+        failure = records.decode_reply("", request, message.content).failure
+    except Exception:  # the task wrote the file, so it may be anything
+        return False
+    return failure is not None and failure.code == "task_failed"

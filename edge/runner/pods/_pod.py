@@ -1,0 +1,129 @@
+"""What the pod executor records about a task and its pod, and how an attempt at a task can fail."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from edge.runner.clientapp import App
+from edge.runner.pods import _timing
+from edge.runner.pods.endpoint import PodSession
+from edge.runner.pods.sizing import Requests
+from edge.runner.run_step import RunStep
+from edge.runner.task_state import TaskState
+from edge.runner.warm import _progress
+from fl.data.access import DataAccess
+
+
+class PodError(Exception):
+    """A pod failure, with a message for the centre and details for the site's owner."""
+
+    def __init__(self, message: str, detail: str = "") -> None:
+        super().__init__(message)
+        self.detail = detail
+
+
+class LostError(PodError):
+    """The pod was lost, so the task can be retried."""
+
+
+class FailedError(PodError):
+    """The task failed, and a retry in another pod would fail too."""
+
+
+class RevertedError(Exception):
+    """The task may have failed because of its pod's recommended requests, and is retried with the configured ones."""
+
+
+class NeedsGpuError(PodError):
+    """A GPU site's CPU pod cannot run the task, which is retried in a GPU pod."""
+
+
+class Kind(enum.IntEnum):
+    """The resources of a pod, which can also run the tasks of a lower kind. A site without a GPU has only ``FULL``."""
+
+    SMALL = enum.auto()
+    """No GPU and small requests, for tasks that read no data."""
+    CPU = enum.auto()
+    """The configured resources, except the GPU."""
+    FULL = enum.auto()
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Workload:
+    """The app and data of a task. Tasks share a pod only if these are equal, because files outlast a task there."""
+
+    app: App
+    dataset_path: Path | None
+    access: DataAccess = dataclasses.field(default_factory=DataAccess)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class PodTask:
+    """One task, with the arguments of ``PodExecutor.run``."""
+
+    workload: Workload
+    received: Path
+    answered: Path
+    beat: Callable[[], None]
+    began: float
+    """Monotonic time at which the executor received it."""
+    is_check: bool = False
+    """Whether it only checks the app's requirements."""
+    gpu_left_s: float | None = None
+    reuse_key: str = ""
+    keep_loaded: bool = False
+    state: TaskState | None = None
+    step: RunStep | None = None
+    on_progress: Callable[[float | None], None] = _progress.ignore
+
+    @property
+    def run(self) -> str:
+        return self.step.run if self.step else ""
+
+    @property
+    def kind(self) -> Kind:
+        """The least that it needs at a site with a GPU."""
+        if self.is_check:
+            return Kind.CPU
+        if self.step is None:
+            return Kind.FULL
+        if self.step.is_ping or not self.step.needs_data:
+            return Kind.SMALL
+        return Kind.CPU if self.step.is_cpu_only else Kind.FULL
+
+
+@dataclasses.dataclass(slots=True, kw_only=True, eq=False)
+class Pod:
+    """A task pod created by this runner."""
+
+    name: str
+    workload: Workload
+    session: PodSession
+    dies_at: float
+    """Monotonic time at which Kubernetes stops the pod."""
+    requests: Requests
+    kind: Kind
+    has_gpu: bool
+    sized_for: str
+    """The run whose recommended requests it has, if any."""
+    kept_for: set[str] = dataclasses.field(default_factory=set)
+    """The runs for which it keeps a process or its GPU, or awaits the stages of secure aggregation."""
+    created_at: float = dataclasses.field(default_factory=time.monotonic)
+    free_at: float | None = None
+    """Monotonic time at which its last task was done."""
+    used_at: dict[str, float] = dataclasses.field(default_factory=dict)
+    """Monotonic time of the last task of each run that has used the pod recently."""
+    outdated_at: float | None = None
+    """Monotonic time since which other requests are wanted."""
+    has_called: bool = False
+    """Whether the executor has seen its first request."""
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether it has stopped calling the runner, which even an idle pod does every 20 s."""
+        last_request_at = self.session.last_request_at
+        return last_request_at is not None and time.monotonic() - last_request_at > _timing.HEARTBEAT_TIMEOUT_S
