@@ -8,11 +8,10 @@ from collections.abc import Iterator
 
 from fl.journal import events
 from fl.journal.state import RoundState, RunState
+from fl.protocol._time_parts import QUEUED_S
 
 REPLIES = 5
 """How many of a site's latest replies count."""
-QUEUED_S = "queued_s"
-"""In an update's report: the part of ``waited_s`` before the site was free for the request."""
 IS_RESUMED = "is_resumed"
 """In an update's report: the site may have begun before the centre restarted, so ``waited_s`` may be too short."""
 OVERDUE = "overdue"

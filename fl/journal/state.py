@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from fl.journal import events
+from fl.journal._critical_path import CriticalPath
 from fl.journal.events import Event
 from fl.journal.participation import Participation
 from fl.metrics import last_not_finite
@@ -184,6 +185,7 @@ class RunState:
     queries: Participation = dataclasses.field(default_factory=Participation)
     failures: int = 0
     _opened_at: datetime.datetime | None = dataclasses.field(default=None, compare=False, repr=False)
+    _critical_path: CriticalPath = dataclasses.field(default_factory=CriticalPath, compare=False, repr=False)
 
     @classmethod
     def of(cls, records: Iterable[Record]) -> RunState:
@@ -196,6 +198,7 @@ class RunState:
     def apply(self, record: Record) -> None:
         """Update the state with one record."""
         self.updated = record.time
+        self._critical_path.apply(record.clock_s, record.event)
         if isinstance(record.event, PROGRESS_EVENTS):
             self.last_suspension = None
         match record.event:

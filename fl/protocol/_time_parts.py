@@ -41,7 +41,7 @@ _ROUNDING_S = 0.01
 
 
 def checked(reported: object, names: Iterable[str], within_s: float) -> dict[str, float]:
-    """Return untrusted seconds by name; empty unless all are numbers that fit into the time that the caller measured."""
+    """Return untrusted seconds by name; empty unless all are numbers that fit into a measured time."""
     if not isinstance(reported, Mapping):
         return {}
     limit_s = _CLOCK_FACTOR * within_s + _ROUNDING_S

@@ -145,6 +145,13 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
         yield Concern(level="warning", what=plural(more, "more data warning"), why="fl run show --json lists all")
     if summary.scaling_warning:
         yield Concern(level="warning", what="Sites use different feature scales", why=summary.scaling_warning)
+    if summary.round_time and (overheads := summary.round_time.overheads):
+        yield Concern(
+            level="note",
+            what=summary.round_time.headline,
+            why="; ".join(overhead.why for overhead in overheads),
+            do="; ".join(dict.fromkeys(overhead.fix for overhead in overheads)),
+        )
 
 
 def _some(groups: Sequence[SiteMessage | str]) -> str:

@@ -107,7 +107,7 @@ def rounds_csv(facts: Facts) -> str:
     """Return CSV with one row per round. Metric columns are named ``<place>_<metric>``, e.g. ``centre_loss``."""
     metrics = [(place, name) for place in formatting.PLACES for name in view.metric_names(facts.rounds)]
     metrics = [key for key in metrics if any(entry.metric(*key) is not None for entry in facts.rounds)]
-    omitted = ("attempts", "measured", "answers", *(() if facts.run.app else ("phase",)))
+    omitted = ("attempts", "measured", "answers", "parts_s", *(() if facts.run.app else ("phase",)))
     plain = [field.name for field in dataclasses.fields(Round) if field.name not in omitted]
     last = ("online", "wanted", "quorum", "deadline_s", "because")
     header = [*plain, "attempts", *last, *(f"{place}_{name}" for place, name in metrics)]

@@ -19,6 +19,7 @@ from fl.errors import RunError
 from fl.metrics import _guessed_direction
 from fl.metrics.diagnostic import Tables
 from fl.report import formatting
+from fl.report._round_time import RoundTime, round_time
 from fl.report.personalisation import Personalisation, personalisation
 
 if TYPE_CHECKING:
@@ -105,6 +106,8 @@ class RunSummary:
     """Set if the sites have personalised models."""
     sums: int | None = None
     """The number of sums that an analysis has completed; ``None`` for other runs."""
+    round_time: RoundTime | None = dataclasses.field(default=None, compare=False)
+    """Where the time of a mean round went; ``None`` until a round has finished."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the summary as a dictionary."""
@@ -137,6 +140,8 @@ class RunSummary:
             rows.append(("missing sites", formatting.names(sorted(others), 20)))
         if sites := sorted({site for group in self.data_warnings for site in group.sites}):
             rows.append(("data warnings", f"{len(self.data_warnings)}, from {formatting.names(sites)}"))
+        if self.round_time:
+            rows += self.round_time.rows()
         return rows
 
     def failure_lines(self) -> list[str]:
@@ -257,6 +262,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
         personalisation=personalisation(state, config),
         tables={place: event.tables for place, event in last.items() if event.tables},
         sums=sums_done(state) if kind_of(config).step == "sum" and not state.is_app else None,
+        round_time=round_time(state, config),
     )
 
 

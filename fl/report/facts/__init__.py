@@ -257,6 +257,7 @@ class Round:
         received_bytes: Bytes received from all sites.
         answers: All requests, sorted by site and then by time.
         phase: ``train``; for a Flower app also ``secagg``, ``query``, or ``evaluate`` without training.
+        parts_s: The time from the end of the previous round to the end of this one, by part of its critical path.
     """
 
     number: int
@@ -281,6 +282,7 @@ class Round:
     received_bytes: int
     answers: tuple[Answer, ...]
     phase: str = "train"
+    parts_s: dict[str, float] = dataclasses.field(default_factory=dict)
 
     def metric(self, place: Place, name: str) -> float | None:
         """Return a metric's mean from one source, or ``None`` if it was not computed there."""

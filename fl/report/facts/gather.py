@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import itertools
 import json
@@ -17,6 +18,7 @@ from fl.aggregation import suspension
 from fl.config._run_kinds import kind_of
 from fl.errors import JournalError
 from fl.journal import events, stored_paths
+from fl.journal._critical_path import parts_of
 from fl.journal.app_run import AppRun
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import read
@@ -51,7 +53,8 @@ def gather(directory: Path, records: Sequence[Record] | None = None, *, prices: 
         state.apply(record)
         history.apply(at_s, record)
     rounds = tuple(
-        history.round(state.rounds[number]) for number in sorted(state.rounds) if state.rounds[number].opened
+        dataclasses.replace(history.round(state.rounds[number]), parts_s=parts_of(path.steps_s))
+        for number, path in sorted(state._critical_path.rounds.items())
     )
     answers = [answer for entry in rounds for answer in entry.answers]
     sites = _sites(rounds)

@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
+from fl.protocol import _time_parts
 from fl.report import formatting
 from fl.report.facts import SEVERITY, Answer, Facts, Place, Round
 
@@ -69,6 +70,7 @@ class Timeline:
         attempts: A description of each attempt.
         lanes: The sites by name. If there are too many, sites with problems come first.
         hidden: Number of sites omitted from ``lanes``.
+        parts: The parts of the round's critical path, as text.
     """
 
     number: int
@@ -79,6 +81,7 @@ class Timeline:
     attempts: tuple[str, ...]
     lanes: tuple[Lane, ...]
     hidden: int
+    parts: str = dataclasses.field(default="", kw_only=True)
 
 
 def timelines(facts: Facts) -> list[Timeline]:
@@ -115,6 +118,7 @@ def timeline(entry: Round) -> Timeline:
         attempts=tuple(_attempts(entry)),
         lanes=tuple(shown),
         hidden=len(lanes) - len(shown),
+        parts=_time_parts.describe(entry.parts_s),
     )
 
 

@@ -19,6 +19,7 @@ from fl.config import field_docs
 from fl.console import Table
 from fl.journal.event_log import APP_TABLE
 from fl.metrics import main_metric
+from fl.protocol import _time_parts
 from fl.report import formatting
 from fl.report.breakdown import LETTERS as LETTERS
 from fl.report.breakdown import NOT_SELECTED, SiteRow
@@ -277,9 +278,9 @@ def round_charts(facts: Facts) -> list[Chart]:
         Series("waiting", "in progress", [entry.waiting for entry in rounds]),
     ]
     durations = [
-        Series("training", "waiting for updates", [entry.training_s for entry in rounds]),
-        Series("folding", "aggregation", [entry.folding_s for entry in rounds]),
-        Series("sites", "evaluation", [entry.evaluation_s for entry in rounds]),
+        Series(part, label, [entry.parts_s.get(part) for entry in rounds])
+        for part, label in _time_parts.LABELS.items()
+        if part == "aggregation" or any(part in entry.parts_s for entry in rounds)  # a chart needs one series
     ]
     traffic = [
         Series("sent", "sent to sites", [entry.sent_bytes for entry in rounds]),

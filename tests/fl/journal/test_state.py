@@ -62,6 +62,7 @@ def test_a_field_that_an_earlier_release_did_not_write_is_empty():
 
 def test_an_empty_journal_has_counted_nothing():
     state = dataclasses.asdict(RunState.of([]))
+    assert not state.pop("_critical_path").rounds
     assert not any([*state.pop("training").values(), *state.pop("queries").values(), *state.values()])
 
 
