@@ -14,7 +14,7 @@ from fl.config import read_toml
 
 
 class Idleness:
-    """Measures how long the site has had neither a task nor an active run.
+    """Measures how long the site has had neither a task nor an active or announced run.
 
     Args:
         home: The state directory.
@@ -38,6 +38,8 @@ class Idleness:
         """Ask to be stopped if the runner has been idle for long enough, and then wait for that. Call between tasks."""
         if not self._after_s:
             return
+        if _standby.take_announcement(self._home):
+            self.note_task()
         if self._inbox.has_active_run(MESSAGE_LIFE_S):  # the limit is for a site that has missed the run's end
             self.note_task()
         is_due = time.monotonic() - self._busy_at >= self._after_s and not _standby.is_runner_needed(self._home)

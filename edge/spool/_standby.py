@@ -1,11 +1,12 @@
 """The files through which a site's processes agree on standby, in which only ``fl site run`` and the link are left.
 
-===================== ================================================== ==========================================
+===================== ================================================== ===========================================
 file                  created by                                         removed by
-===================== ================================================== ==========================================
+===================== ================================================== ===========================================
 ``supernode.standby`` the link, which then keeps the node online itself  the link, when the SuperLink route needs it
-``runner.standby``    the runner, between tasks, once the other exists   ``fl site run``, when there is a message
-===================== ================================================== ==========================================
+``runner.standby``    the runner, between tasks, once the other exists   ``fl site run``, when the runner is needed
+``inbox/expected``    the link, when the centre announces a run          the runner, which restarts its idle time
+===================== ================================================== ===========================================
 
 ``fl site run`` keeps a process stopped while its file exists. A datagram only makes it look sooner.
 """
@@ -19,6 +20,7 @@ from edge.home import Home
 from edge.spool import datagrams
 
 SUPERNODE, RUNNER = "supernode", "runner"
+EXPECTED = "expected"
 TICK_S = 5.0
 """The interval of the periodic checks of a site in standby."""
 
@@ -48,8 +50,27 @@ def request(home: Home, process: str) -> bool:
     return False
 
 
+def announce_run(home: Home) -> None:
+    """Have the runner started, or kept for another ``standby_after_s``, because a run's first message will follow."""
+    with contextlib.suppress(OSError):  # that message then starts the runner
+        home.inbox.mkdir(mode=0o700, exist_ok=True)
+        (home.inbox / EXPECTED).touch(0o600)
+        notify(home)
+
+
+def take_announcement(home: Home) -> bool:
+    """Return whether a run was announced since the last call."""
+    try:
+        (home.inbox / EXPECTED).unlink()
+    except OSError:
+        return False
+    return True
+
+
 def is_runner_needed(home: Home) -> bool:
-    """Return whether the inbox has a message, or the SuperNode may have one."""
+    """Return whether a run is announced, the inbox has a message, or the SuperNode may have one."""
+    if (home.inbox / EXPECTED).exists():
+        return True
     return not marker(home, SUPERNODE).exists() or any(home.inbox.glob("*.message"))
 
 

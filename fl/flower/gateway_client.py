@@ -12,7 +12,7 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -82,6 +82,11 @@ class GatewayClient:
         nodes = list(node_ids)
         for start in range(0, len(nodes), NODES_PER_MESSAGE):
             self._send({"mail": nodes[start : start + NODES_PER_MESSAGE]})
+
+    def announce_run(self, sites: Sequence[str]) -> None:
+        """Have the gateway wake these sites from standby, because a run is starting."""
+        for start in range(0, len(sites), NODES_PER_MESSAGE):
+            self._send({"expected": sites[start : start + NODES_PER_MESSAGE]})
 
     def wait(self, timeout_s: float) -> bool:
         """Wait for a notification that a reply is complete; return ``False`` on timeout."""

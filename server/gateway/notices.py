@@ -6,6 +6,7 @@ The protocol is JSON lines, and only processes of the gateway's user can connect
 * ``{"run": id}``: this ServerApp will report each message that it sends. The gateway then sends it
   ``{"landed": message}`` for each complete reply.
 * ``{"mail": [nodes]}``: these nodes have pending messages.
+* ``{"expected": [sites]}``: a run that may use these sites is starting, so they should leave standby.
 * ``{"changed": true}``: the site registry has changed.
 * ``{"hours": true}``: requests the sites' training windows, ``{"hours": {site: [[from, to], …]}}``.
 * ``{"approvals": true}``: requests the sites that have study approval enabled, ``{"approvals": {site: true}}``.
@@ -128,6 +129,8 @@ class Notices:
                 self._runs[run] += 1
             case {"mail": [*nodes]}:
                 self._mail([node for node in nodes if isinstance(node, int)])
+            case {"expected": [*sites]} if self._router:
+                self._router.announce_run([site for site in sites if isinstance(site, str)])
             case {"hours": True}:
                 writer.write(json.dumps({"hours": self._hours}).encode() + b"\n")
             case {"approvals": True}:

@@ -55,6 +55,7 @@ from server.events.hub import EventHub
 from server.home import Home
 from server.scheduler import _space, journal_lock, models, queue
 from server.scheduler._reconnection import Reconnection
+from server.scheduler._wake_up import WakeUp
 from server.scheduler.audit_watch import AuditWatch
 from server.scheduler.flower_apps import Apps
 from server.scheduler.ingest import Ingest
@@ -148,6 +149,7 @@ class Controller:
         self._apps = Apps(self.transitions, runs, home.run_folders, self._superlink, now=lambda: self.now())
         self._suspended = SuspendedRuns(self.transitions, runs, now=lambda: self.now())
         self._reconnection = Reconnection(store, home, self._submissions, now=lambda: self.now())
+        self._wake_up = WakeUp(home, self._submissions)
         self._runs_at_once, self._weights = runs_at_once, weights or {}
         self._traces = traces
         self._watched: dict[int, _Watched] = {}
@@ -402,6 +404,7 @@ class Controller:
         ordered = queue.order(entries, used, now_s, weights=self._weights)
         to_start = [run for run in active if run.state == "interrupted"]
         to_start += [waiting[entry.run] for entry in ordered[:free]]
+        self._wake_up.retain(to_start)
         for run in to_start:
             if not run.has_journal:
                 if not self._reconnection.holds(run, None):
@@ -425,6 +428,7 @@ class Controller:
                 self._await_space(run, watched)
             return
         _live.unmark_full(journal)
+        self._wake_up.announce(run, watched.app)  # before the first call of SuperLink, which waits for its start
         control = self._superlink()
         for flower_run in self._submissions.unfinished(run):  # Flower may still list the run as running or pending
             with contextlib.suppress(InputError):

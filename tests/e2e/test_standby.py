@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import signal
 import time
 
 import httpx
@@ -149,6 +150,23 @@ def test_a_secure_run_starts_what_it_needs_and_data_parallel_training_changes_no
     for name, values in alone.items():
         np.testing.assert_allclose(parallel[name], values, atol=1e-4)
     site_file.write_text(with_ranks)
+
+
+def test_a_submission_wakes_its_sites_before_superlink_and_they_return_to_standby_without_a_message(it):
+    def starts(site):
+        return (it.centre.folder / site / "site.log").read_text().count("starting the runner")
+
+    it.wait_for_standby()
+    before = {site: starts(site) for site in ("site-1", "site-3")}
+    it.centre.up.send_signal(signal.SIGSTOP)  # the supervisor, which would start SuperLink
+    try:
+        name = it.client.start_run(config={**RUN, "round": {"sites": ["site-2", "site-3"]}})
+        it.wait(lambda: starts("site-3") > before["site-3"], "the runner's start")
+        it.wait_for_standby()
+    finally:
+        it.centre.up.send_signal(signal.SIGCONT)
+    it.finish(it.centre.home.runs / name)
+    assert starts("site-1") == before["site-1"]
 
 
 def test_a_private_run_uses_one_device_and_says_so(it):

@@ -157,6 +157,10 @@ class Exchange:
                 self._settle(settlement)
             for run_id in frame.ended_runs:
                 self.intake.end_run(run_id)
+            if frame.expects_run:
+                with contextlib.suppress(RefusedError):  # a site that would refuse the run's messages stays in standby
+                    limits.check_new_work()
+                    _standby.announce_run(self._home)
             if frame.HasField("message"):
                 size_bytes = frame.message.ByteSize()
                 limits.count(down=size_bytes - sum(map(len, frame.message.files.values())))  # Files counts those

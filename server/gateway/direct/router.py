@@ -49,6 +49,8 @@ RECONNECT_S = 5.0
 """A run ends if its ServerApp stays disconnected for this long."""
 HELLO_WAIT_S = 3.0
 """How long a message waits for the ``Hello`` of a node that already makes Flower's calls."""
+_ANNOUNCE_FOR_S = 60.0
+"""How long the notice of a starting run waits for a site's stream, as after a restart of the centre."""
 
 MAX_MESSAGE_BYTES = 512 * MIB
 """Limit on the memory for one run's messages. Further messages fail."""
@@ -75,6 +77,7 @@ class Router:
         self._runs: dict[int, Run] = {}
         self._synced: set[int] = set()
         self._ended: dict[int, None] = {}
+        self._announced_until: dict[str, float] = {}
         self._started_at = time.monotonic()
         self._replies = 0
         self.is_closed = False
@@ -273,13 +276,23 @@ class Router:
         if node.mailbox.stream is stream:
             node.mailbox.stream = None
 
+    def announce_run(self, sites: Collection[str]) -> None:
+        """Notify sites that a run is starting, so that they leave standby."""
+        for site in sites:
+            self._announced_until[site] = time.monotonic() + _ANNOUNCE_FOR_S
+            if node := self._nodes.by_site(site):
+                node.mailbox.wake()
+
     def for_site(self, node: Node) -> link.CentreFrame | None:
         """Return the next frame for a site, if there is anything to send."""
         mailbox = node.mailbox
         message = _resumed_message(mailbox) if mailbox.in_flight else self._next_message(mailbox)
-        if message is None and not mailbox.settlements and not mailbox.ended_runs:
+        announced_until = self._announced_until.pop(node.site, 0.0)
+        expects_run = announced_until > time.monotonic()
+        if message is None and not (mailbox.settlements or mailbox.ended_runs or expects_run):
             return None
         frame = link.CentreFrame(settlements=mailbox.settlements.values(), ended_runs=mailbox.ended_runs)
+        frame.expects_run = expects_run
         mailbox.settlements.clear()
         mailbox.ended_runs.clear()
         if message is not None:

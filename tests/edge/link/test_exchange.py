@@ -10,7 +10,7 @@ from edge.egress.log import read_head
 from edge.link import show, status
 from edge.link.direct import direct_outbox, exchange, intake
 from edge.request import SiteRequest
-from edge.spool import datagrams, studies
+from edge.spool import _standby, datagrams, studies
 from edge.spool.datagrams import NotificationSocket
 from edge.spool.inbox import Inbox
 from fl.errors import StorageError
@@ -357,3 +357,17 @@ async def test_a_reply_carries_the_marks_of_the_egress_log(it):
     await answer(it.home, message)
     await until(lambda: it.centre.answers)
     assert it.centre.frames[-1].ledger_marks["replies"] == f"1:{read_head(it.home.egress)[0].summary.reply_digest}"
+
+
+@pytest.mark.parametrize(("policy", "is_woken"), [("# no limit", True), ("[limits]\nmib_per_day = 0", False)])
+@scenario()
+async def test_an_announced_run_needs_the_runner_unless_the_site_takes_no_work(it, policy, is_woken):
+    it.home.policy.write_text(policy)
+    Inbox(it.home).store_run(RUN, b"")
+    await it.centre.send(expects_run=True, ended_runs=[RUN])
+    await until(lambda: not Inbox(it.home).has_run(RUN))
+    _standby.marker(it.home, _standby.SUPERNODE).touch()
+    assert _standby.is_runner_needed(it.home) == is_woken
+    assert _standby.take_announcement(it.home) == is_woken
+    assert not _standby.is_runner_needed(it.home)
+    assert not it.centre.calls

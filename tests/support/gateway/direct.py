@@ -25,6 +25,7 @@ from tests.support.centre import Authority, Registry, RunningGateway, channel, m
 
 WAIT_S = 120
 _numbers = itertools.count(100)
+EXPECTS_RUN = "expects a run"
 
 
 def digest_of(content):
@@ -185,6 +186,8 @@ class ScriptedLink(contextlib.ExitStack):
         events.put(stream.code())
 
     def _split(self, frame, events):
+        if frame.expects_run:
+            events.put(EXPECTS_RUN)
         for event in (*frame.settlements, *frame.ended_runs, *([frame.message] if frame.HasField("message") else [])):
             events.put(event)
 
