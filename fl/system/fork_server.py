@@ -1,4 +1,4 @@
-"""A fork server that starts Python programs with their libraries preloaded: ServerApps, and all of ``fl demo``.
+"""A fork server that starts Python programs with their libraries preloaded: ServerApps, and a local federation.
 
 Importing Flower and torch takes longer than a federated query, and is most of the demo's CPU time. The caller therefore
 starts a small *proxy* process, which sends its arguments, environment, directory, process group and standard streams to
@@ -26,6 +26,10 @@ from collections.abc import Iterator, Mapping, Sequence
 
 SOCKET_ENV_VAR = "FEDFLEET_FORK_SOCKET"
 MAX_REQUEST_BYTES = 1 << 20
+_MODULES_ENV_VAR = "FEDFLEET_FORK_MODULES"
+"""More modules to preload. As arguments they are in every fork's command line, where ``pkill -f`` matches them."""
+_GROUP_SIGNAL_S = 0.1
+"""The time within which a SIGTERM for all processes of a group has reached each of them."""
 
 
 def forked_command(argv: Sequence[str], env: Mapping[str, str] = os.environ) -> list[str]:
@@ -75,6 +79,8 @@ def _run_proxy(argv: list[str]) -> None:
     with contextlib.suppress(OSError):
         select.select([connection], [], [])
         status = int(connection.recv(16) or 1)
+        if status == -signal.SIGKILL:  # as when memory runs out, which the caller should be able to report
+            signal.raise_signal(signal.SIGKILL)
         sys.exit(status if status >= 0 else 128 - status)
     sys.exit(1)
 
@@ -90,7 +96,7 @@ def _serve(modules: list[str]) -> socket.socket:
         listening.listen(socket.SOMAXCONN)
         gc.disable()
         for name in modules:
-            with contextlib.suppress(ImportError):  # a program that needs the module reports the error
+            with contextlib.suppress(Exception):  # a program that needs the module reports the error
                 importlib.import_module(name)
         skip_torch_finalizers()
         gc.freeze()
@@ -115,10 +121,11 @@ def _supervise(connection: socket.socket) -> list[str]:
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     if (pid := os.fork()) == 0:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
         connection.close()
         return list(argv)
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     threading.Thread(target=_pass_signals, args=(connection, pid)).start()
     status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     with contextlib.suppress(OSError):
@@ -129,7 +136,9 @@ def _supervise(connection: socket.socket) -> list[str]:
 def _pass_signals(connection: socket.socket, pid: int) -> None:
     with contextlib.suppress(OSError):
         while connection.recv(1):
-            os.kill(pid, signal.SIGTERM)
+            # If the whole group got the signal, so did the program, and a second one would interrupt its cleanup.
+            if signal.sigtimedwait([signal.SIGTERM], _GROUP_SIGNAL_S) is None:
+                os.kill(pid, signal.SIGTERM)
     with contextlib.suppress(OSError):
         os.kill(pid, signal.SIGKILL)
 
@@ -149,8 +158,18 @@ def _run(argv: list[str]) -> None:
         runpy.run_path(sys.argv[0], run_name="__main__")
 
 
+def _run_server(modules: list[str]) -> None:
+    inherited = set(os.environ)
+    connection = _serve(modules)
+    set_by_imports = {name: value for name, value in os.environ.items() if name not in inherited}
+    argv = _supervise(connection)
+    for name, value in set_by_imports.items():  # such as Flower's GRPC_VERBOSITY
+        os.environ.setdefault(name, value)
+    _run(argv)
+
+
 if __name__ == "__main__":
     if sys.argv[1] == "serve":
-        _run(_supervise(_serve(sys.argv[2:])))
+        _run_server([*sys.argv[2:], *os.environ.get(_MODULES_ENV_VAR, "").split()])
     else:
         _run_proxy(sys.argv[2:])

@@ -131,7 +131,15 @@ def up(
             )
     entries = parse_overrides([node_config]) if node_config else {}
     config = FederationConfig(
-        home=home, sites=sites, names=names, port=port, data=shards, node_config=entries, **opt_ins
+        home=home,
+        sites=sites,
+        names=names,
+        port=port,
+        data=shards,
+        node_config=entries,
+        shares_imports=True,
+        serverapps_share_imports=False,  # so that a user's ServerApp has all cores
+        **opt_ins,
     )
     with interrupt_on_signals(), contextlib.ExitStack() as stack:
         with console.busy("starting the federation") as progress:

@@ -97,6 +97,10 @@ class FederationConfig:
     shares_imports: bool = False
     """Whether processes are started by the fork server (``fl.system.fork_server``), whose name ``ps`` then shows."""
 
+    serverapps_share_imports: bool = True
+    """Whether ``shares_imports`` includes ServerApps, which then compute with one thread. Otherwise they start as at
+    any centre."""
+
     serve_keys: tuple[str, ...] = ()
     """Public keys, in hexadecimal, whose releases every site serves. Without any, the sites do not opt in."""
 
@@ -270,7 +274,9 @@ class LocalFederation:
             self._examples = shards.write(self.config.data, directories)
             step("the data is partitioned among the sites")
         self._progress("starting SuperLink and the gateway", 1, 4)
-        self.control = stack.enter_context(supervisor.start(self._group, self.server, say=self._say))
+        own_fork_server = not self.config.serverapps_share_imports
+        control = supervisor.start(self._group, self.server, say=self._say, own_fork_server=own_fork_server)
+        self.control = stack.enter_context(control)
         step("SuperLink and gateway are ready")
         with contextlib.closing(Registrar(self.server)) as registrar:
             self._wait(lambda: self._remove_earlier_sites(registrar), "the removal of earlier sites")
@@ -296,7 +302,11 @@ class LocalFederation:
 
     def _start_forks(self, stack: contextlib.ExitStack) -> None:
         env = environment(home=self.server.superlink / "flower", extra=ONE_THREAD)
-        path = superlink.start_forks(self._group, PRELOADED_MODULES, home=self.home, env=env)
+        env[fork_server._MODULES_ENV_VAR] = " ".join(PRELOADED_MODULES)
+        if os.path.isdir("/sys/kernel/mm/transparent_hugepage"):  # as a runner does, before torch first allocates
+            env.setdefault("THP_MEM_ALLOC_ENABLE", "1")
+        portable.raise_open_file_limit()  # forks have the server's limits
+        path = superlink.start_forks(self._group, (), home=self.home, env=env, name="shared fork server")
         os.environ[fork_server.SOCKET_ENV_VAR] = str(path)
         stack.callback(os.environ.pop, fork_server.SOCKET_ENV_VAR)
         self._wait(path.exists, "the start of the fork server", tick_s=0.01)

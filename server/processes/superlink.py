@@ -93,13 +93,13 @@ def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str
     group.start(SUPERLINK, argv, env=env, log=home / "superlink.log", restart=RESTART)
 
 
-def start_forks(group: Group, modules: Sequence[str], *, home: Path, env: Mapping[str, str]) -> Path:
+def start_forks(group: Group, modules: Sequence[str], *, home: Path, env: Mapping[str, str], name: str = FORKS) -> Path:
     """Start a fork server that preloads these modules, and return the path of its socket."""
     path = home.resolve() / "forks.sock"
     path.unlink(missing_ok=True)
     group.erase(path)
     env = {**env, **FIXED_HASHES, fork_server.SOCKET_ENV_VAR: str(path)}
-    group.start(FORKS, fork_server.server(modules), env=env, log=home / "forks.log", restart=RESTART)
+    group.start(name, fork_server.server(modules), env=env, log=home / "forks.log", restart=RESTART)
     return path
 
 

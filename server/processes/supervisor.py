@@ -44,13 +44,14 @@ STUCK_AFTER_S = 30.0
 """If a run has been pending for this long, the executor is considered hung."""
 
 
-def start(group: Group, home: Home, *, say: Callable[[str], None]) -> Control:
+def start(group: Group, home: Home, *, say: Callable[[str], None], own_fork_server: bool = False) -> Control:
     """Start the centre's processes and wait until sites can reach it.
 
     Args:
         group: The process group. SuperLink's temporary keys are erased when the group ends.
         home: The centre's state directory, created by ``server.registry.registrar.init_home``.
         say: Called with each progress message.
+        own_fork_server: Whether ServerApps get a fork server of their own even if the environment names one.
 
     Returns:
         A Control API client for SuperLink, which the caller must close.
@@ -59,11 +60,18 @@ def start(group: Group, home: Home, *, say: Callable[[str], None]) -> Control:
         ConfigError: If the state directory is not initialised.
         ProcessError: If a process keeps crashing, or is not ready in time.
     """
-    _start(group, home, say=say)
+    _start(group, home, say=say, own_fork_server=own_fork_server)
     return home.connect()
 
 
-def _start(group: Group, home: Home, *, say: Callable[[str], None], with_control_plane: bool = False) -> None:
+def _start(
+    group: Group,
+    home: Home,
+    *,
+    say: Callable[[str], None],
+    with_control_plane: bool = False,
+    own_fork_server: bool = False,
+) -> None:
     """As ``start``, without importing Flower into the supervisor unless runs were interrupted."""
     home.config()
     run_log.rotation()  # an invalid setting would otherwise crash each ServerApp
@@ -98,7 +106,7 @@ def _start(group: Group, home: Home, *, say: Callable[[str], None], with_control
             _wait(group, lambda: _stop_unfinished(control), "the list of earlier runs", say)
         if with_control_plane:
             start_control_plane(group, home)
-    if fork_server.SOCKET_ENV_VAR not in env:
+    if own_fork_server or fork_server.SOCKET_ENV_VAR not in env:
         env[fork_server.SOCKET_ENV_VAR] = str(
             superlink.start_forks(group, superlink.SERVERAPP, home=home.superlink, env=env)
         )

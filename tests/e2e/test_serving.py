@@ -9,6 +9,7 @@ import ssl
 import subprocess
 import threading
 import tomllib
+from pathlib import Path
 
 import httpx
 import pytest
@@ -31,7 +32,7 @@ NO_AUTHORITIES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 VICTIMS = {
     "server": lambda argv: "fl.serving" in argv and "site-1" in argv,
     "link": lambda argv: "edge.link" in argv and "site-1" in argv,
-    "centre": lambda argv: " server gateway " in argv or "server.control_plane" in argv,
+    "centre": lambda argv: " server gateway " in argv or "server.control_" in argv,
 }
 
 
@@ -101,7 +102,13 @@ class Federation:
         return (models[0]["latest"], models[0]["state"]) if models else (0, "")
 
     def pids(self, victim):
-        return [pid for pid, argv in processes_of(self.home).items() if VICTIMS[victim](argv)]
+        pids = []
+        for pid, argv in processes_of(self.home).items():
+            with contextlib.suppress(OSError):
+                name = Path(f"/proc/{pid}/comm").read_text()  # a fork has the fork server's command line
+                if VICTIMS[victim](f"{argv} {name}"):
+                    pids.append(pid)
+        return pids
 
     def signal(self, victim, number):
         wait_until(lambda: self.pids(victim), timeout_s=60)

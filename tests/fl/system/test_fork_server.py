@@ -1,5 +1,6 @@
 """A program forked from the fork server behaves like one that was started normally."""
 
+import os
 import signal
 import subprocess
 import sys
@@ -66,3 +67,50 @@ def test_forks_have_their_own_name_and_random_numbers_in_a_long_path_after_a_cra
             assert [one == other for one, other in zip(first, second, strict=True)] == [False] * 3
         finally:
             server.kill()
+
+
+@pytest.fixture
+def served(tmp_path, monkeypatch):
+    """A fork server that preloads a broken library, and one that sets a variable as Flower does for gRPC."""
+    (tmp_path / "broken.py").write_text("raise OSError('cannot open shared object file')")
+    (tmp_path / "library.py").write_text("import os; os.environ.setdefault('WORD', 'default')")
+    monkeypatch.setenv(fork_server.SOCKET_ENV_VAR, str(tmp_path / "socket"))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with subprocess.Popen(fork_server.server(["broken", "library"])) as server:
+        try:
+            wait_until(lambda: answer("import sys; print('library' in sys.modules)", tmp_path) == "True", 30)
+            yield tmp_path
+        finally:
+            server.kill()
+
+
+def test_a_fork_has_the_variables_that_its_preloaded_modules_have_set(served, monkeypatch):
+    code = "import library, os; print(os.environ['WORD'])"
+    assert answer(code, served) == "default"
+    monkeypatch.setenv("WORD", "own")
+    assert answer(code, served) == "own"
+
+
+def test_the_caller_learns_that_a_fork_was_killed(served):
+    with pytest.raises(subprocess.CalledProcessError) as caught:
+        answer("import signal; signal.raise_signal(signal.SIGKILL)", served)
+    assert caught.value.returncode == -signal.SIGKILL
+
+
+COUNTS_SIGNALS = """
+import signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+print(flush=True)
+signal.sigwait([signal.SIGTERM])
+print("twice" if signal.sigtimedwait([signal.SIGTERM], 0.5) else "once")
+"""
+
+
+def test_a_signal_for_the_process_group_reaches_a_fork_once(served):
+    (served / "program.py").write_text(COUNTS_SIGNALS)
+    argv = fork_server.forked_command([sys.executable, "-P", "program.py"])
+    with subprocess.Popen(argv, cwd=served, process_group=0, stdout=subprocess.PIPE, text=True) as program:
+        program.stdout.readline()
+        os.killpg(program.pid, signal.SIGTERM)
+        assert program.stdout.read() == "once\n"
+    assert program.returncode == 0

@@ -54,6 +54,7 @@ PROGRAMS = {
     r"flower-supernode|flwr-clientapp": f"flwr.supernode.cli flwr.supercore.routers.runtime {_UVICORN}",
     r"flower-superexec|fl\.flower\.wire\._retries": "flwr.supercore.cli httpcore",
     r"flwr ": "flwr.cli.app",
+    r"fork_server\.py serve$": f"{_RUNNER} {_TORCH} {_SUPERLINK} {_UVICORN} edge.commands.* edge.link.process alembic",
     r"fork_server\.py serve fl": f"fl.flower.serverapp_process fl.flower.server_app httpcore {_ENGINE} {_TORCH}",
 }
 """The modules to preload, by the start of the command. ``package.*`` includes its modules; ``.*.*``, theirs too."""
