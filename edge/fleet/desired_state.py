@@ -231,6 +231,8 @@ def chart_values(fleet: Fleet, site: Site, images: tuple[Image, ...]) -> dict[st
         values["tasks"] = {"appImages": dict(site.app_images)}
     if site.auto_size:
         values.setdefault("tasks", {})["autoSize"] = True
+    if site.gpu.idle_s is not None and _task_gpus.are_used(site):
+        values.setdefault("tasks", {})["idleSeconds"] = site.gpu.idle_s
     if site.is_serving:
         values["serving"] = site.serving.chart_values() | {"enabled": True}
     for image in images:

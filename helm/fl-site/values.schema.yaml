@@ -98,7 +98,7 @@ properties:
       appImages: {type: object, additionalProperties: {type: string}, default: {}, description: "Images for particular Flower apps, instead of `image`: an app's `publisher/name` or SHA-256, mapped to a reference with a tag or digest. They are not pulled in advance."}
       imagePullSecrets: {common: imagePullSecrets, description: "Names of image pull Secrets in the task namespace."}
       prePull: {type: boolean, default: false, description: "Pull the image in advance on every eligible node, with a DaemonSet. Its pods count towards `tasks.quota`: raise `pods` by the number of nodes."}
-      idleSeconds: {type: [number, "null"], minimum: 0, default: null, description: "How long a pod waits for the next task of the same app and dataset; unset: 60 without a GPU, 0 with one."}
+      idleSeconds: {type: [number, "null"], minimum: 0, default: null, description: "How long a pod waits for the next task of the same app and dataset. With a GPU, a positive value dedicates it to a run, also in mode `warm`; unset: 0. Without a GPU, unset: 60, or until the run ends if the pod keeps its process."}
       startSeconds: {type: number, exclusiveMinimum: 0, default: 600, description: "Maximum time that a task waits for its pod to start, including scheduling and the image pull."}
       pullSeconds: {type: number, exclusiveMinimum: 0, default: 120, description: "Maximum time for which the image pull may keep failing."}
       retries: {type: integer, minimum: 0, default: 2, description: "Number of retries after a task's pod is evicted or deleted."}
@@ -106,7 +106,7 @@ properties:
       resources: {common: resources, defaults: {requests: {cpu: "1", memory: 1Gi}, limits: {memory: 4Gi}}}
       autoSize: {type: boolean, default: false, description: "After three rounds of a run, give its pods the CPU and memory requests that `fl site status` recommends. A request never exceeds its limit or, without a limit, its value in `resources.requests`."}
       scratchMiB: {type: integer, minimum: 16, default: 2048, description: "Ephemeral storage for a task's files, in MiB."}
-      sharedMemoryMiB: {type: integer, minimum: 1, default: 256, description: "Memory for `/dev/shm`, in MiB; it counts towards the pod's memory."}
+      sharedMemoryMiB: {type: integer, minimum: 1, default: 1024, description: "Size of `/dev/shm` for loader workers, in MiB, also in mode `warm`. Its used part counts towards the pod's memory."}
       labels: {type: object, additionalProperties: {type: string}, default: {}, description: "Extra labels of task pods."}
       annotations: {type: object, additionalProperties: {type: string}, default: {}, description: "Annotations of task pods."}
       env: {common: env}

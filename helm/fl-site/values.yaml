@@ -160,7 +160,8 @@ tasks:
   # Pull the image in advance on every eligible node, with a DaemonSet. Its pods count towards `tasks.quota`: raise
   # `pods` by the number of nodes.
   prePull: false
-  # How long a pod waits for the next task of the same app and dataset; unset: 60 without a GPU, 0 with one.
+  # How long a pod waits for the next task of the same app and dataset. With a GPU, a positive value dedicates it to a
+  # run, also in mode `warm`; unset: 0. Without a GPU, unset: 60, or until the run ends if the pod keeps its process.
   idleSeconds: null
   # Maximum time that a task waits for its pod to start, including scheduling and the image pull.
   startSeconds: 600
@@ -181,8 +182,8 @@ tasks:
   autoSize: false
   # Ephemeral storage for a task's files, in MiB.
   scratchMiB: 2048
-  # Memory for `/dev/shm`, in MiB; it counts towards the pod's memory.
-  sharedMemoryMiB: 256
+  # Size of `/dev/shm` for loader workers, in MiB, also in mode `warm`. Its used part counts towards the pod's memory.
+  sharedMemoryMiB: 1024
   # Extra labels of task pods.
   labels: {}
   # Annotations of task pods.

@@ -306,6 +306,12 @@ def test_a_gpu_is_a_limit_of_the_task_and_of_the_quota():
         assert quota["spec"]["hard"][f"requests.{name}"] == "1"
 
 
+@pytest.mark.parametrize(("preset", "file"), [("minimal", "pods.toml"), ("warm", "site.toml")])
+def test_one_value_dedicates_the_gpu_in_both_modes(preset, file):
+    files = settings("fl-site", preset, NEWEST, "--set", "gpu.count=1,tasks.idleSeconds=600")
+    assert {name: keys["idle_s"] for name, keys in files.items() if "idle_s" in keys} == {file: 600}
+
+
 def test_a_resource_claim_replaces_the_gpu_limit():
     documents = manifests("fl-site", "dra")
     template = only(documents, "ResourceClaimTemplate")

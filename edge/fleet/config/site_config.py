@@ -206,6 +206,10 @@ class GpuConfig:
     per_task: PositiveInt | None = None
     """GPUs per task pod. Unset: one. A run file's task uses more only with the chart's ``gpu.dataParallel``."""
 
+    idle_s: NonNegative | None = None
+    """A positive value dedicates the GPU: a run keeps it between tasks, for at most this long without a request.
+    Unset: the GPU is freed after each training or evaluation."""
+
     def __post_init__(self) -> None:
         check_bounds(self, "gpu.")
         if (self.sharing == "time-slicing") != (self.replicas > 1):

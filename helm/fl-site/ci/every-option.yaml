@@ -27,7 +27,7 @@ tasks:
   resources: {requests: {cpu: 2, memory: 8Gi}, limits: {cpu: 4, memory: 16Gi}}
   autoSize: true
   scratchMiB: 4096
-  sharedMemoryMiB: 1024
+  sharedMemoryMiB: 2048
   labels: {kind: training}
   annotations: {example.org/note: task}
   env: {OMP_NUM_THREADS: "2"}

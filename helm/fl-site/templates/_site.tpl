@@ -151,6 +151,7 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- with include "site.columnMapping" $v.site | fromJson }}{{ $_ := set $toml "task" . }}{{ end -}}
 {{- with $v.site.route }}{{ $_ := set $toml "route" . }}{{ end -}}
 {{- with $v.gpu.dataParallel }}{{ $_ := set $toml "data_parallel" true }}{{ end -}}
+{{- if and $v.tasks.idleSeconds (include "site.hasGpu" .) (not (include "site.isPod" .)) }}{{ $_ := set $toml "idle_s" (float64 $v.tasks.idleSeconds) }}{{ end -}}
 {{- if not (kindIs "invalid" $v.site.standbyAfterSeconds) }}{{ $_ := set $toml "standby_after_s" (float64 $v.site.standbyAfterSeconds) }}{{ end -}}
 {{- if $v.site.threads }}{{ $_ := set $toml "threads" (int $v.site.threads) }}{{ end -}}
 {{- if $v.site.appStateMiB }}{{ $_ := set $toml "app_state_mib" (int $v.site.appStateMiB) }}{{ end -}}

@@ -93,6 +93,13 @@ def test_a_task_pod_requests_one_gpu_by_default(folder, gpu, count):
 
 
 @pytest.mark.parametrize(
+    ("gpu", "idle_s"), [({"count": 1, "idle_s": 600}, 600), ({"count": 1}, None), ({"idle_s": 0}, None)]
+)
+def test_idle_s_dedicates_a_gpu_and_does_not_affect_a_site_without_one(folder, gpu, idle_s):
+    assert desired(folder, {"gpu": gpu}).parsed_values["tasks"].get("idleSeconds") == idle_s
+
+
+@pytest.mark.parametrize(
     ("names", "site", "on_host", "words"),
     [
         ([], {}, [], "no image for its task pods"),
