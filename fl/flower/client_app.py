@@ -10,18 +10,23 @@ from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
 from fl import disclosure
+from fl.analyses import Analysis
 from fl.config import load
 from fl.errors import ConfigError, FLError
 from fl.flower import files, records
 from fl.flower._error_location import with_allowed_location
 from fl.flower.node import fingerprint_key, run_of, secure_site_of, site_of, store_release
 from fl.flower.wire.messages import file_named, with_file
-from fl.protocol.operations import privacy_terms
+from fl.protocol.operations import computes, privacy_terms
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.runfile import options
-from fl.tasks import registry
+from fl.system._task_times import timed
+from fl.tasks import _kept, registry
 from fl.tasks._inline import check_deployable
+from fl.tasks._kept.run import KeptRun, for_request
+from fl.tasks._unloaded import UnloadedTask
+from fl.tasks.base import Site, Task
 from fl.tasks.trainer import _ranks
 from fl.tasks.training import TrainingConfig
 from fl.worker.worker import Worker
@@ -53,9 +58,15 @@ def _answer(message: Message, context: Context) -> Reply:
             arrays = files.attached_model()
     except records.MalformedRecordError as err:
         return Reply(site=site.id, request=placeholder, failure=Failure(code="malformed", reason=err.message))
+    site = dataclasses.replace(
+        site,
+        split=records.read_split(message.content),
+        shows_warnings=records.shows_warnings(message.content),
+        num_rounds=records._read_num_rounds(message.content),
+    )
     try:
-        task = registry.create(job.task["name"], options(job.task))
-        check_deployable(task)
+        with timed("loading"):
+            task, kept = _load_task(job, site, context)
         training = load(TrainingConfig, job.training, table="training")
     except FLError as err:
         # A ConfigError only quotes the run file, which the centre has. Any other error may contain site data.
@@ -64,18 +75,31 @@ def _answer(message: Message, context: Context) -> Reply:
             reason = with_allowed_location(reason, err, context)
         return Reply(site=site.id, request=job.request, failure=Failure(code="task_failed", reason=reason))
     rounder = files.rounder(records.read_rounding(message.content))
-    split, shows_warnings = records.read_split(message.content), records.shows_warnings(message.content)
-    site, key = dataclasses.replace(site, split=split, shows_warnings=shows_warnings), partial(fingerprint_key, context)
-    site = dataclasses.replace(site, num_rounds=records._read_num_rounds(message.content))
     worker = Worker(
         task,
         training,
         site,
         secure_site_of(context),
         rounder=lambda request: rounder,
-        fingerprint_key=key,
+        fingerprint_key=partial(fingerprint_key, context),
         run=run_of(context),
         store=files.state_store(),
     )
-    with _ranks.allowed(int(context.node_config.get("fedfleet-ranks", 1))):
+    with _ranks.allowed(int(context.node_config.get("fedfleet-ranks", 1))), _kept.using(kept):
         return worker.answer(job.request, arrays, payload, state)
+
+
+def _load_task(job: records.Job, site: Site, context: Context) -> tuple[Task, KeptRun | None]:
+    """Return a job's task, and what the process keeps for it."""
+    name = job.task["name"]
+
+    def create() -> Task:
+        task = registry.create(name, options(job.task))
+        check_deployable(task)
+        return task
+
+    if not computes(job.request):
+        return UnloadedTask() if ":" in name else create(), None
+    key = context.run_id, repr(job.task), job.training.get("device"), site, site.num_rounds
+    kept = for_request(key, create)
+    return kept.task, None if isinstance(kept.task, Analysis) else kept  # an analysis has its ``RowCache``

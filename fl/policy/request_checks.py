@@ -19,6 +19,7 @@ from fl.policy.data import check_access
 from fl.protocol import operations
 from fl.protocol.operations import Operation
 from fl.secagg.errors import PolicyError
+from fl.tasks._unloaded import UnloadedTask
 from fl.tasks.builtin._filter import built_in_option
 from fl.tasks.builtin.tabular_data import TableOptions
 from fl.tasks.units import Part, count_people
@@ -85,7 +86,8 @@ def authorise(job: DecodedRequest) -> Rule:
     if not isinstance(job.operation, operations.Ping):
         check_access(job.task, job.site)
         _check_holdout(job)
-        _check_selections(job)
+        if not isinstance(job.task, UnloadedTask):
+            _check_selections(job)
     if analysis_checks.is_fit(job):
         analysis_checks.check_options(job)
         if job.private:
@@ -222,7 +224,7 @@ def _allows_holdout(job: DecodedRequest, holdout: Holdout) -> bool:
     policy, data = job.policy, job.policy.data
     if job.private:
         return True  # the noise protects each record
-    if isinstance(job.task, Analysis) and holdout == Holdout(fraction=0):
+    if isinstance(job.task, Analysis | UnloadedTask) and holdout == Holdout(fraction=0):
         return True  # all rows, which statistics cover too
     if data.holdouts is None:
         return not (policy.is_strict or data.has_limits or policy.secagg.required)

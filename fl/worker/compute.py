@@ -23,7 +23,7 @@ from fl.queries import Readiness
 from fl.queries.suppression import _counting_people, _People, check_centre, suppress_evaluation, suppress_sums
 from fl.secagg._flags import MAX_CLIP
 from fl.secagg.errors import PolicyError
-from fl.tasks import _opt_in, holdout_marks
+from fl.tasks import _kept, _late_imports, _opt_in, holdout_marks
 from fl.tasks._data import loaders
 from fl.tasks.base import has_fit
 from fl.tasks.personalisation.description import save_description
@@ -66,9 +66,13 @@ def compute(job: Job) -> Result:
         TaskError: If the site's data does not fit the task.
         PolicyError: If it has too few examples or people.
     """
-    if not job.operation.uses_split:
-        return _compute(job)
-    with holdout_marks.require_applied(job.task, job.private.site if job.private else job.site):
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(_late_imports.isolated(job.task))
+        if run := _kept.run_of(job.task):
+            stack.enter_context(run.computing(type(job.operation)))
+        if job.operation.uses_split:
+            site = job.private.site if job.private else job.site
+            stack.enter_context(holdout_marks.require_applied(job.task, site))
         return _compute(job)
 
 
@@ -101,7 +105,8 @@ def _compute(job: Job) -> Result:
         case operations.Train() as operation:
             return _sum_gradients(job) if job.private else _train(job, operation)
         case operations.RunQuery():
-            return _bounded_query(job) if job.private else _query(job)
+            with _kept.working(job.task, "evaluation"):
+                return _bounded_query(job) if job.private else _query(job)
     raise ConfigError(f"this site cannot compute {type(job.operation).__name__}", public=True)
 
 

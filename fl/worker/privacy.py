@@ -40,7 +40,8 @@ from fl.secagg.errors import PolicyError
 from fl.secagg.noised import noised
 from fl.secagg.storage import IDENTITY
 from fl.system.files import write_atomic
-from fl.tasks import _opt_in
+from fl.tasks import _kept, _opt_in
+from fl.tasks._unloaded import UnloadedTask
 from fl.tasks.base import Site, Task
 from fl.tasks.training import TrainingConfig
 from fl.updates import LocalUpdate
@@ -91,9 +92,10 @@ class PrivateSite:
         _opt_in.check_private(_opt_in.methods_of(task))
         if home is None:
             raise ConfigError("this site has no state directory for a privacy ledger", public=True)
-        terms, run, ledger = accept(
-            privacy_terms(request) or {}, home, getattr(task, "group", None), policy=policy, budget=site.access.budget
-        )
+        group = getattr(task, "group", None)
+        if policy and isinstance(task, UnloadedTask):
+            group = policy.group  # the stage ``mask`` checks the task's
+        terms, run, ledger = accept(privacy_terms(request) or {}, home, group, policy=policy, budget=site.access.budget)
         return cls(task, training, dataclasses.replace(site, secret=cls._secret(home)), terms, run, ledger)
 
     def privacy_charge(self, request: Request, operation: Operation, arrays: Arrays | None) -> Charge:
@@ -131,7 +133,8 @@ class PrivateSite:
 
         task, terms, site, seed = self.task, self.terms, self.site, self._seed(request)
         if terms.protects == "site":
-            update = per_example.clipped_update(task, arrays, site, self.training, clip=terms.clip, seed=seed)
+            with _kept.working(task, "training"):
+                update = per_example.clipped_update(task, arrays, site, self.training, clip=terms.clip, seed=seed)
             return expand_to_layout(arrays, update.names, update.vector, 1), ""
         trained, evaluated, division = records_for_round(task, site, terms, request.round)
         return sum_records(task, arrays, site, self.training, terms, (trained, evaluated), seed), division
@@ -264,18 +267,21 @@ def sum_records(
     from fl.tasks.trainer import per_example
 
     common_args, limits = (task, arrays, site, training), {name: terms.limits[name] for name in terms.metrics}
-    gradients = per_example.sum_gradients(
-        *common_args, clip=terms.clip, seed=seed, records=parts[0], class_weights=terms.class_weights
-    )
-    metrics = per_example.sum_metrics(
-        *common_args, limits=limits, seed=seeding.derive(seed, "metrics"), records=parts[1]
-    )
+    with _kept.working(task, "training"):
+        gradients = per_example.sum_gradients(
+            *common_args, clip=terms.clip, seed=seed, records=parts[0], class_weights=terms.class_weights
+        )
+    with _kept.working(task, "evaluation"):
+        metrics = per_example.sum_metrics(
+            *common_args, limits=limits, seed=seeding.derive(seed, "metrics"), records=parts[1]
+        )
     summed = expand_to_layout(arrays, gradients.names, gradients.vector, gradients.num_examples)
     metrics_M = metrics.vector * (noise.MAX_NORM / terms.metric_divisor)
     if terms.score_bins:
-        scores = per_example.sum_scores(
-            *common_args, bins=terms.score_bins, seed=seeding.derive(seed, "scores"), records=parts[1]
-        )
+        with _kept.working(task, "evaluation"):
+            scores = per_example.sum_scores(
+                *common_args, bins=terms.score_bins, seed=seeding.derive(seed, "scores"), records=parts[1]
+            )
         metrics_M = np.concatenate([metrics_M, scores.vector * (noise.MAX_NORM / terms.histogram_divisor)])
     side = {**summed.metrics, private_sum.EVALUATED: metrics.num_examples / gradients.num_examples}
     return dataclasses.replace(summed, vector_P=np.concatenate([summed.vector_P, metrics_M]), metrics=side)

@@ -5,8 +5,8 @@ Every request passes through these stages::
     decode ─► authorise ─► compute ─► check the result ─► post-process ─► save state ─► charge ─► mask ─► reply
 
 With secure aggregation, ``authorise`` runs at each stage of the protocol, and ``compute`` to ``charge`` run once, in
-the stage ``mask``, after the protocol has accepted the server's proposal. Every reply, including a refusal, carries a
-``Release`` for the site's egress log.
+the stage ``mask``, after the protocol has accepted the server's proposal. Only that stage imports a custom task, and
+checks its options. Every reply, including a refusal, carries a ``Release`` for the site's egress log.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from simulations.world.pooled import PooledTask
 if TYPE_CHECKING:
     import torch
 
-    from simulations.engine.state import Snapshot
+    from fl.tasks._snapshot import Snapshot
     from simulations.engine.vectorised.executor import Vectorised
     from simulations.engine.vectorised.program import Program
 
@@ -109,7 +109,7 @@ class ExecutorFactory:
 
     def snapshot(self, *, copies_bytes: int = TRIAL_COPIES_BYTES) -> Snapshot:
         """The task's Python-side state, with torch's global hooks."""
-        from simulations.engine.state import Snapshot
+        from fl.tasks._snapshot import Snapshot
         from simulations.engine.vectorised.support import global_hooks
 
         task = self.task.inner if isinstance(self.task, PoisonedTask | PooledTask) else self.task

@@ -38,6 +38,7 @@ from fl.runfile import RunConfig
 from fl.secagg.noised import noisy_sites
 from fl.secagg.parameters import thresholds
 from fl.tasks._data import loaders
+from fl.tasks._snapshot import Snapshot
 from fl.tasks.base import Site, Task
 from fl.tasks.site import use_site
 from fl.tasks.trainer.per_example import Records, clipped_update
@@ -47,7 +48,6 @@ from fl.worker import privacy, site_state
 from fl.worker.compute import training_config_for
 from fl.workflows.training import Engine
 from simulations.engine._task_errors import COUNTS_AS_ZERO, describe, unredacted
-from simulations.engine.state import Snapshot
 from simulations.engine.work import Job, Model, ReplyWithState
 from simulations.scenario import Scenario
 from simulations.world.attacks import PoisonedTask

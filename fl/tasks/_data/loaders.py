@@ -21,7 +21,7 @@ import numpy.typing as npt
 
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.tasks import _opt_in
+from fl.tasks import _kept, _late_imports, _opt_in
 from fl.tasks._data import code, seeds, structure
 from fl.tasks.site import Site
 from fl.tasks.trainer.determinism import deterministic
@@ -106,7 +106,11 @@ def read(task: Any, site: Any, part: str = "training") -> Any:
 
 def read_seeded(task: Any, site: Any, part: str, replaced: Mapping[str, int] | None = None) -> tuple[Any, set[str]]:
     """As ``read``, and also return the libraries whose global generators the reader used; see ``seeds.seeded``."""
-    with _reading(site, replaced) as used:
+    return _kept.read(task, site, None if replaced else part, lambda: _call_reader(task, site, part, replaced))
+
+
+def _call_reader(task: Any, site: Any, part: str, replaced: Mapping[str, int] | None) -> tuple[Any, set[str]]:
+    with _reading(site, replaced) as used, _late_imports.isolated(task):
         source = task.train_data(site) if part == "training" else task.evaluation_data(site)
         data = as_dataset(task, source, part)
         is_passed_on = _has_fit(task) if part == "training" else _opt_in.uses(task, "evaluate")

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from fl import seeding
+from fl.tasks import _kept
 from fl.tasks._data import code
 from fl.tasks.site import Site
 from fl.tasks.trainer.determinism import _one_at_a_time
@@ -39,6 +40,12 @@ def global_states() -> dict[str, object]:
     return {library: _comparable(generator) for library, generator in _global_generators().items()}
 
 
+def unchanged() -> contextlib.AbstractContextManager[None]:
+    """Restore the global generators after the block, including those of GPUs, which ``torch.manual_seed`` sets too."""
+    of_gpus = getattr(sys.modules.get("torch.cuda"), "default_generators", ())  # empty until CUDA is initialised
+    return _restored([*_global_generators().values(), *of_gpus])
+
+
 @contextlib.contextmanager
 def seeded(seed: int, replaced: Mapping[str, int] | None = None) -> Iterator[set[str]]:
     """Seed the global generators of Python, NumPy and, if it is imported, torch. Restore them afterwards.
@@ -52,7 +59,7 @@ def seeded(seed: int, replaced: Mapping[str, int] | None = None) -> Iterator[set
     """
     generators = _global_generators()
     used: set[str] = set()
-    with _one_at_a_time, _restored(generators.values()):
+    with _one_at_a_time, unchanged():
         for library, generator in generators.items():
             _seed(generator, (replaced or {}).get(library, seed))
         before = global_states()
@@ -67,8 +74,13 @@ def reading(site: Site, replaced: Mapping[str, int] | None = None) -> contextlib
 
 def identifiers(method: Callable[[Site, Any], T], site: Site, part: str) -> T:
     """Call a task's ``patients``, ``person_ids`` or ``source_rows`` such that a random split matches the readers'."""
-    with reading(site):
-        return method(site, part)
+
+    def read() -> T:
+        with reading(site):
+            return method(site, part)
+
+    name = getattr(method, "__func__", method), part
+    return _kept.read(getattr(method, "__self__", None), site, name, read)
 
 
 @contextlib.contextmanager

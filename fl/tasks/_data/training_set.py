@@ -18,7 +18,8 @@ import numpy as np
 
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.tasks import fingerprints
+from fl.system._task_times import timed
+from fl.tasks import _kept, fingerprints
 from fl.tasks._data import code, loaders, seeds, structure
 from fl.tasks.site import Site
 from fl.tasks.trainer._dry_run import unreported
@@ -48,8 +49,14 @@ OVERLAP = (
 
 def read(task: Any, site: Site, round_seed: int, *, is_centralised: bool = False) -> Any:
     """Return a site's training set for one round. The first round also warns of examples that are in both sets."""
+    with timed("loading"):
+        training = _read(task, site, round_seed, is_first=site.round == 1 or is_centralised)
+    _kept.before_training(task)
+    return training
+
+
+def _read(task: Any, site: Site, round_seed: int, *, is_first: bool) -> Any:
     training, used = loaders.read_seeded(task, site, "training")
-    is_first = site.round == 1 or is_centralised
     if not (_is_checked(task, site) and (used or is_first)):
         return training
     evaluation, used_by_both = _evaluation_set(task, site, used)
@@ -128,7 +135,7 @@ def _start_alike(training: Any, evaluation: Any) -> bool:
 
 def _is_fixed_sample(task: Any, site: Site, training: Any, evaluation: Any, used: set[str]) -> bool:
     """Whether the stable seed selects a subset that, with the evaluation set, leaves much of its dataset unused."""
-    with unreported(), contextlib.suppress(TypeError):  # without a length, which training reports
+    with unreported(), _kept.using(None), contextlib.suppress(TypeError):  # training reports a missing length
         dataset, rows = _selection(training)
         if len(set(rows)) + len(evaluation) < MIN_USED_SHARE * len(dataset):
             other, _ = loaders.read_seeded(task, site, "training", dict.fromkeys(used, 0))
@@ -145,7 +152,8 @@ def _is_unstable(task: Any, site: Site, training: Any, evaluation: Any) -> bool:
     first = _inputs(evaluation, leading=4)
     if not first or len(evaluation) <= MAX_LOADED_EXAMPLES:
         return False
-    second = _inputs(_evaluation_set(task, site, set())[0], leading=4)
+    with _kept.using(None):
+        second = _inputs(_evaluation_set(task, site, set())[0], leading=4)
     return bool(second) and first != second
 
 

@@ -16,6 +16,7 @@ from fl.arrays import F32, Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.system import _task_progress
+from fl.tasks import _kept
 from fl.tasks.base import Site, Task, overrides
 from fl.tasks.frozen import LOCAL, local_names
 from fl.tasks.personalisation.base import LocalTraining, Method
@@ -97,13 +98,13 @@ def train(
     work = LocalTraining(task=task, arrays=arrays, site=site, training=training, seed=seed, effort=effort)
     method = method_of(training.personalisation)
     update_share = training.epochs / (training.epochs + method._epochs_after_update(work))
-    with _task_progress.part(0.0, update_share):
+    with _task_progress.part(0.0, update_share), _kept.working(task, "training"):
         if names := local_names(arrays):
             result, local = work.run(_local(arrays, site), names, hooks)
             site.state.put(LOCAL_STATE, local)
         else:
             result = loop.train(task, arrays, site, training, seed=seed, effort=effort, hooks=hooks)
-    with _task_progress.part(update_share, 1.0):
+    with _task_progress.part(update_share, 1.0), _kept.working(task, "training"):
         method.after_update(work)
     return result
 
@@ -115,7 +116,8 @@ def personalise(task: Task, arrays: Arrays, site: Site, training: TrainingConfig
         TaskError: If the site has nothing to build it from, or fine-tuning fails.
     """
     work = LocalTraining(task=task, arrays=arrays, site=site, training=training, seed=seed)
-    tensors = method_of(training.personalisation).personalised_tensors(work, _local(arrays, site))
+    with _kept.working(task, "training"):
+        tensors = method_of(training.personalisation).personalised_tensors(work, _local(arrays, site))
     if tensors is None:
         raise TaskError(NOT_TRAINED, public=True)
     # A failure would disclose a property of the records outside the owner's policy, so only the site's log has it.
@@ -142,7 +144,10 @@ def evaluate(
             data_warnings.warn(NOT_TRAINED, public=NOT_TRAINED)
     elif local_names(arrays):
         model = _merged(arrays, local) if (local := _local(arrays, site)) else None
-    return loop.EvaluationResult(0, {}) if model is None else loop.evaluate_at_site(task, model, site, training)
+    if model is None:
+        return loop.EvaluationResult(0, {})
+    with _kept.working(task, "evaluation"):
+        return loop.evaluate_at_site(task, model, site, training)
 
 
 def _local(arrays: Arrays, site: Site) -> Arrays:

@@ -8,6 +8,7 @@ and checks their digest. Arrays without a base include the frozen tensors. Marke
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import warnings
 from collections.abc import Collection, Container, Iterator, Mapping
@@ -19,7 +20,8 @@ import numpy as np
 
 from fl.arrays import F32, ArrayFile, Arrays, FileArrays, Layout
 from fl.errors import TaskError
-from fl.tasks import _adapters
+from fl.system._task_times import timed
+from fl.tasks import _adapters, _kept
 from fl.tasks._data import seeds
 from fl.tasks.base import Task, assigns_roles
 from fl.tasks.frozen import LOCAL, BaseMismatchError, FrozenBase, Role, base_of, check_complete, local_names
@@ -172,19 +174,36 @@ def load_model(task: Task, arrays: Arrays | Path | str, local: Arrays | None = N
             return load_model(task, file.arrays(), local)
     if local is None:
         check_complete(arrays)
-    if (base := base_of(arrays)) is None:
-        choose("cpu")  # imports torch, so that it is seeded
+    with timed("loading"):
+        base = base_of(arrays)
+        new_model = functools.partial(_new_model, task, arrays, local, base)
+        run = _kept.run_of(task)
+        model = run.model(base, [*arrays, *(local or ())], new_model) if run else new_model()[0]
+        _fill(task, model, arrays, local, base)
+    return model
+
+
+def _new_model(
+    task: Task, arrays: Arrays, local: Arrays | None, base: FrozenBase | None
+) -> tuple[nn.Module, Collection[str]]:
+    """Build a model and verify its base; return it with the names of its frozen tensors."""
+    cpu = choose("cpu")  # imports torch, so that it is seeded
+    if base is None:
         with seeds.seeded(MODEL_SEED):
             model = build(task, arrays)
         _adapters.check_tensors(task, model, arrays)
-        chosen = _floating(model)
-    else:
-        with deterministic(base.seed, choose("cpu"), cpu_threads=1):
-            model = build(task, arrays, local or {})
-        _adapters.check_tensors(task, model, arrays)
-        chosen = trained_tensors(task, model)
-        _check_base(model, chosen, base)
-        freeze_statistics(model, lambda name, _: name not in chosen)
+        return model, ()
+    with deterministic(base.seed, cpu, cpu_threads=1), seeds.unchanged():
+        model = build(task, arrays, local or {})
+    _adapters.check_tensors(task, model, arrays)
+    trained = trained_tensors(task, model)
+    _check_base(model, trained, base)
+    freeze_statistics(model, lambda name, _: name not in trained)
+    return model, frozenset(_frozen(model, trained))
+
+
+def _fill(task: Task, model: nn.Module, arrays: Arrays, local: Arrays | None, base: FrozenBase | None) -> None:
+    chosen = trained_tensors(task, model) if base else _floating(model)
     for name in local_names(arrays):
         tensor = chosen.pop(name, None)
         if tensor is not None:  # otherwise the entry is reported as unexpected
@@ -192,7 +211,6 @@ def load_model(task: Task, arrays: Arrays | Path | str, local: Arrays | None = N
     _load_into(chosen, arrays, base)
     if local:
         restore(model, local)
-    return model
 
 
 def with_initial_local(task: Task, arrays: Arrays) -> Arrays:

@@ -11,11 +11,11 @@ from torch.func import functional_call, grad_and_value, vmap
 
 from fl.arrays import Arrays, Layout
 from fl.errors import TaskError
+from fl.tasks._snapshot import Snapshot
 from fl.tasks.base import Task
 from fl.tasks.frozen import FrozenBase, base_of
 from fl.tasks.trainer import parameters as values
 from fl.tasks.trainer._outputs import Outputs
-from simulations.engine.state import Snapshot
 from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.network import Network
 from simulations.engine.vectorised.parameters import Parameters

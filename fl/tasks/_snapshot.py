@@ -16,6 +16,7 @@ import functools
 import gc
 import importlib
 import importlib.util
+import itertools
 import operator
 import random
 import sys
@@ -67,6 +68,9 @@ class Snapshot:
         iterator: Name of a reachable iterator or open file, whose position can be neither compared nor restored.
     """
 
+    _max_parts = MAX_PARTS
+    _max_items: int | None = None
+
     def __init__(
         self, root: object, name: str, *, copies_bytes: int, others: Mapping[str, object] | None = None
     ) -> None:
@@ -79,7 +83,7 @@ class Snapshot:
         self._variables: set[tuple[int, str]] = set()
         seen: dict[int, object] = {}  # holds the objects, so that no id is used twice
         waiting = deque([(name, root), *(others or {}).items()])
-        while waiting and len(self._parts) < MAX_PARTS:
+        while waiting and len(self._parts) < self._max_parts:
             name, value = waiting.popleft()
             if id(value) not in seen:
                 seen[id(value)] = value
@@ -127,10 +131,13 @@ class Snapshot:
             self._parts.append(_Generator(name, *accessors))
         elif isinstance(value, Iterator):
             self.iterator = self.iterator or name
-        children = [(name, child) for child in _contents(value)]
-        if isinstance(value, _HOLDERS) or self._is_user_module(type(value).__module__):
+        children = [(name, child) for child in itertools.islice(_contents(value), self._max_items)]
+        if self._is_holder(value):
             children += [(name, type(value)), *self._visit_attributes(name, value)]
         return children
+
+    def _is_holder(self, value: object) -> bool:
+        return isinstance(value, _HOLDERS) or self._is_user_module(type(value).__module__)
 
     def _visit_attributes(self, name: str, owner: object) -> Iterator[tuple[str, object]]:
         if (attributes := getattr(owner, "__dict__", None)) is not None:
@@ -201,8 +208,11 @@ class Snapshot:
         with contextlib.suppress(Exception):  # the function will report it
             name = importlib.util.resolve_name(name, package)
             if self._is_user_module(top := name.partition(".")[0]):
-                return [(name, __import__(name, fromlist=sorted(names))), (top, sys.modules[top])]
+                return [(name, self._import_module(name, names)), (top, sys.modules[top])]
         return []
+
+    def _import_module(self, name: str, names: frozenset[str]) -> object:
+        return __import__(name, fromlist=sorted(names))
 
     def _is_user_module(self, name: str) -> bool:
         top = str(name).partition(".")[0]

@@ -1,0 +1,310 @@
+"""Snapshots that return kept data and a kept model to their first state, and that find a task's own state."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import sys
+import types
+from collections.abc import Callable, Collection, Container, Iterable
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, Sampler
+
+from fl.tasks import _snapshot
+from fl.tasks._data import seeds
+from fl.tasks.base import Site, Task
+
+Children = Iterable[tuple[str, object]]
+
+MAX_ITEMS = 64
+"""Of a longer container, only so many items are watched for changes inside them."""
+
+THOROUGH_ARRAYS = 8
+"""So many NumPy arrays get a large sample. A tensor needs none, because torch counts its changes."""
+
+MAX_COPY_BYTES = 16 << 20
+"""A larger unsent tensor is not copied, so a model whose training changes it is built again."""
+
+_CACHED = (np.ndarray, torch.Tensor, list, tuple, dict)
+"""An attribute of a dataset that gets its first value is a cache if it has such a type."""
+
+
+class _Watched(_snapshot._Part):
+    """An object whose changes can be noticed, but not undone."""
+
+    def __init__(self, name: str, read: Callable[[], object]) -> None:
+        self.name = name
+        self._read = read
+        self._value = read()
+
+    def has_changed(self, thorough: bool) -> bool:
+        return self._read() != self._value
+
+
+def _sample(array: Any, size: int = _snapshot.QUICK_ITEMS) -> object:
+    """Return a value that most changes of an array, a tensor or a data frame change. It is the same on any device."""
+    if isinstance(array, np.ndarray):
+        flat = array.reshape(-1) if array.flags.c_contiguous else array.flat
+        return array.shape, hash(flat[:: array.size // size | 1].tobytes())
+    if not isinstance(array, torch.Tensor):
+        return array.shape, hash(array.iloc[:: array.size // size | 1].to_csv())
+    version = 0 if array.is_inference() else array._version
+    try:
+        values = array.detach()
+        while not values.is_contiguous() and values.ndim > 1:  # flattening would copy it
+            values = values[0]
+        values = values.flatten()[:: values.numel() // size | 1].clone(memory_format=torch.contiguous_format)
+        return version, array.shape, hash(values.cpu().view(torch.uint8).numpy().tobytes())
+    except (TypeError, ValueError, RuntimeError):  # sparse, nested or lazy
+        return version
+
+
+def _is_filled(part: Any) -> bool:
+    """Whether a changed part has only gained values, as a cache does."""
+    if isinstance(getattr(part, "_container", None), list) and len(part._container) == len(part._copy):
+        return all(old is None or old is new for old, new in zip(part._copy, part._container, strict=True))
+    return bool(part.has_only_grown())
+
+
+class _Bounded(_snapshot.Snapshot):
+    """A snapshot that is cheap enough for each request, copies no array and imports nothing."""
+
+    _max_parts = 2_000
+    _max_items: int | None = MAX_ITEMS
+
+    def __init__(self, root: object, name: str) -> None:
+        self._loaders: list[Any] = []
+        self._thorough_left = THOROUGH_ARRAYS
+        super().__init__(root, name, copies_bytes=0)
+
+    def _changed_parts(self) -> list[Any]:
+        for loader in self._loaders:
+            loader._iterator = None  # ends persistent workers, whose generators would carry over
+        return [part for part in self._parts if part.has_changed(thorough=True)]
+
+    def _visit(self, name: str, value: Any) -> Children:
+        kind = type(value)
+        if issubclass(kind, np.ndarray | torch.Tensor) or (
+            kind.__module__.startswith("pandas") and "iloc" in dir(kind)
+        ):
+            self._visit_array(name, value)
+            return ()
+        if issubclass(kind, DataLoader):
+            self._loaders.append(value)
+        return super()._visit(name, value)
+
+    def _visit_array(self, name: str, array: Any) -> None:
+        size = _snapshot.QUICK_ITEMS
+        if type(array) is np.ndarray and array.size > size and self._thorough_left:
+            self._thorough_left -= 1
+            size *= size
+        self._parts.append(_Watched(name, functools.partial(_sample, array, size)))
+
+    def _is_holder(self, value: object) -> bool:
+        is_built_in = type(value).__module__.startswith("fl.tasks.builtin.")
+        if is_built_in and isinstance(value, torch.utils.data.Dataset):  # it only caches
+            return False
+        return isinstance(value, DataLoader | Sampler) or super()._is_holder(value)
+
+    def _import_module(self, name: str, names: frozenset[str]) -> object:
+        return sys.modules[name]
+
+
+class TaskSnapshot(_Bounded):
+    """A task's attributes, and the variables that its code can reach."""
+
+    def __init__(self, task: Task) -> None:
+        super().__init__(task, type(task).__name__)
+        self._attributes = vars(task)
+        self._hits = self._count_hits()
+
+    def has_changed(self) -> bool:
+        """Whether anything has changed, including a cache."""
+        return any(part.has_changed(thorough=True) for part in self._parts)
+
+    def own_state(self, ignored_attributes: Container[str]) -> str | None:
+        """Return the name of a variable that has changed in another way than a cache does."""
+        for part in self._changed_parts():
+            container = getattr(part, "_container", None)
+            if container is self._attributes:
+                part._copy.update({key: value for key, value in container.items() if key in ignored_attributes})
+            if not (_is_filled(part) or (isinstance(container, set) and container.issuperset(part._copy))):
+                return str(part.name)
+        return None
+
+    def has_used_cache(self) -> bool:
+        """Whether a ``functools`` cache of the task has returned an earlier result."""
+        return self._count_hits() > self._hits
+
+    def clear_caches(self) -> None:
+        """Empty the task's ``functools`` caches."""
+        for cache, _ in self._cache_sizes:
+            cache.cache_clear()
+
+    def _count_hits(self) -> int:
+        return sum(cache.cache_info().hits for cache, size in self._cache_sizes if size)
+
+
+class _Owned(_Bounded):
+    """The objects that a new call would create again: no classes and global variables, and not the task."""
+
+    def __init__(self, root: object, name: str, task: Task) -> None:
+        self._task_package = type(task).__module__.partition(".")[0]
+        super().__init__(root, name)
+
+    def _is_user_module(self, name: str) -> bool:
+        self._package = self._task_package
+        return super()._is_user_module(name)
+
+    def _visit(self, name: str, value: Any) -> Children:
+        return () if isinstance(value, (type, Task, Site, _snapshot._CACHE)) else super()._visit(name, value)
+
+    def _visit_function(self, name: str, function: types.FunctionType) -> Any:
+        if self._is_user_module(function.__globals__.get("__name__", "")):
+            for cell in function.__closure__ or ():
+                self._parts.append(variable := _snapshot._Attribute(name, cell, "cell_contents"))
+                yield name, variable.value
+
+    def _is_holder(self, value: object) -> bool:
+        """Include the transforms and configurations of libraries."""
+        if type(value).__module__.startswith(("builtins", "torch._")) and not isinstance(value, torch.nn.Module):
+            return False
+        is_config = dataclasses.is_dataclass(value) or type(value).__name__.endswith("Config")
+        return callable(value) or is_config or super()._is_holder(value)
+
+
+class DataSnapshot(_Owned):
+    """The result of a reader.
+
+    Attributes:
+        has_carried_state: Whether something that looked like a cache has turned out to change.
+    """
+
+    def __init__(self, data: object, task: Task, *, is_evaluated: bool) -> None:
+        super().__init__(data, "data", task)
+        self.has_carried_state = False
+        self._take_again = functools.partial(_Owned, data, "data", task)
+        self._filled: _Owned | None = None
+        self._generators: list[_snapshot._Part] = []
+        for generator in seeds._find_generators([data]):
+            accessors = _snapshot._generator_accessors(generator)
+            if accessors and (is_evaluated or _has_fixed_seed(generator)):
+                self._generators.append(_snapshot._Generator("data", *accessors))
+            else:  # a new process may draw other numbers in each round
+                self._parts.append(_Watched("data", functools.partial(seeds._comparable, generator)))
+
+    def reset(self) -> bool:
+        """Undo all changes, unless only caches were filled. Return whether that was possible."""
+        for generator in self._generators:
+            generator.restore()
+        changed = self._changed_parts()
+        if self.iterator or any(isinstance(part, _Watched) for part in changed):
+            return False
+        filled = self._filled
+        self._filled = None
+        if changed and all(map(_is_cache, changed)) and not self.has_carried_state:
+            newly_changed = filled._changed_parts() if filled else changed
+            if all(map(_is_cache, newly_changed)):
+                self._filled = self._take_again() if newly_changed else filled
+                return True
+            self.has_carried_state = True
+        for part in changed:
+            part.restore()
+        return True
+
+
+def _is_cache(part: Any) -> bool:
+    if not _is_filled(part):
+        return False
+    keys = part._changed_keys() if getattr(part, "_is_namespace", False) else ()
+    return all(isinstance(part._container.get(key), _CACHED) for key in keys)
+
+
+def _has_fixed_seed(generator: object) -> bool:
+    if isinstance(generator, np.random.Generator):  # the operating system gives 128 bits
+        entropy = getattr(generator.bit_generator.seed_seq, "entropy", 0)
+        return not isinstance(entropy, int) or entropy < 2**64
+    return isinstance(generator, torch.Generator)
+
+
+class _Tensor:
+    """A model's tensor. A parameter stays on the device that training has moved it to."""
+
+    def __init__(self, tensor: Any, *, is_loaded: bool, is_frozen: bool) -> None:
+        self.tensor = tensor
+        self._form = self._read_form()
+        self._address = tensor.device, tensor.data_ptr()
+        self._requires_grad = tensor.requires_grad
+        self._attributes = dict(vars(tensor))
+        is_copied = not (is_loaded or is_frozen) and tensor.nbytes <= MAX_COPY_BYTES and tensor.is_contiguous()
+        self._copy = tensor.detach().clone() if is_copied else None
+        self._sample = None if is_loaded or is_copied else _sample(tensor)
+
+    def _read_form(self) -> object:
+        tensor = self.tensor
+        hooks = [*(tensor._backward_hooks or ()), *(tensor._post_accumulate_grad_hooks or ())]
+        return type(tensor), tensor.dtype, tensor.shape, tensor.stride(), tensor.is_leaf, hooks
+
+    def reset(self) -> bool:
+        tensor = self.tensor
+        is_replaced = tensor.device == self._address[0] and tensor.data_ptr() != self._address[1]
+        if is_replaced or self._read_form() != self._form:
+            return False
+        if self._sample is not None and _sample(tensor) != self._sample:
+            return False
+        if self._copy is not None and not torch.equal(tensor.detach().to(self._copy.device), self._copy):
+            tensor.data.copy_(self._copy)
+        if tensor.is_leaf:
+            tensor.grad = None
+            tensor.requires_grad_(self._requires_grad)
+        vars(tensor).clear()
+        vars(tensor).update(self._attributes)
+        return True
+
+
+class ModelSnapshot(_Owned):
+    """A new model. Resetting it is safer than copying it, because a copy's closures would refer to the original.
+
+    Args:
+        model: The model.
+        task: Its task.
+        loaded: The names of the tensors that each request overwrites.
+        frozen: The names of the frozen base's tensors.
+    """
+
+    _max_parts = 500_000
+    _max_items = None
+
+    def __init__(self, model: torch.nn.Module, task: Task, loaded: Collection[str], frozen: Container[str]) -> None:
+        named = model.state_dict(keep_vars=True)
+        self.loaded = named.keys() & loaded
+        self._loaded_ids = {id(named[name]) for name in self.loaded}
+        self._frozen_ids = {id(tensor) for name, tensor in named.items() if name in frozen}
+        self._tensors: list[_Tensor] = []
+        super().__init__(model, "model", task)
+        self._parts += [_snapshot._Attribute("model", module, "__class__") for module in model.modules()]
+        self._num_addresses = self._count_addresses()
+
+    def reset(self) -> bool:
+        """Undo all changes except those of the loaded tensors' values. Return whether that was possible."""
+        changed = self._changed_parts()
+        is_complete = len(self._parts) < self._max_parts and not self.iterator
+        if not is_complete or any(isinstance(part, _Watched) for part in changed):
+            return False
+        for part in changed:
+            part.restore()
+        return self._count_addresses() == self._num_addresses and all(tensor.reset() for tensor in self._tensors)
+
+    def _count_addresses(self) -> int:
+        """Return a number that changes if tensors begin or cease to share memory."""
+        return len({part.tensor.data_ptr() for part in self._tensors})
+
+    def _visit_array(self, name: str, array: Any) -> None:
+        if isinstance(array, torch.Tensor) and array.layout == torch.strided:
+            is_loaded = id(array) in self._loaded_ids
+            self._tensors.append(_Tensor(array, is_loaded=is_loaded, is_frozen=id(array) in self._frozen_ids))
+        else:
+            super()._visit_array(name, array)
