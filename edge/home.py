@@ -165,6 +165,10 @@ class SiteFile:
     warm_apps: NonNegativeInt = 3
     """Number of apps that stay imported between messages; 0 imports the app for each message, as Flower does."""
 
+    idle_s: NonNegative = 0.0
+    """How long a run's [kept process](../how-to/run-a-site.md#kept-processes) may hold a GPU without a request; 0
+    releases the GPU after each training or evaluation. Task pods use `idle_s` in `pods.toml` instead."""
+
     wheelhouse: Path | None = None
     """Directory of wheels from which an admitted app's missing requirements are installed, separately for each app.
     With task pods, it must be in one of the `mounts` of `pods.toml`. Unset installs nothing."""

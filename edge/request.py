@@ -36,5 +36,7 @@ class SiteRequest:
     """The job's split method, with its holdout."""
     min_cell: int | None = None
     """The run file's ``analysis.min_cell``, if the centre states it."""
+    keep_loaded: bool | None = None
+    """The run file's ``run.keep_loaded``."""
     job: Job | None = None
     """The request and the run file's ``[task]`` and ``[training]`` tables, if the app is a run file's."""

@@ -6,7 +6,8 @@ other times the state comes from the runner's heartbeat, and without one the req
 A request is reported once it is ``FIRST_AFTER_S`` old, then after each change of its state and every ``INTERVAL_S``.
 The fraction done advances only at that interval, so that a task cannot choose when something is sent.
 
-A report also asks whether the work that the site keeps for interrupted runs is still wanted.
+A report also asks whether the work that the site keeps for interrupted runs is still wanted, and whether the runs
+for which the runner keeps a process continue (``edge.runner._kept_runs``).
 """
 
 from __future__ import annotations
@@ -76,6 +77,13 @@ class ActivityReporter:
         self._sampled_at = -math.inf
         self._sent: object = None
         self._reviewed: object = None
+        self._quiet_runs: dict[int, str] = {}
+
+    def ask_about(self, run_id: int) -> None:
+        """Find out for the runner whether a run continues. The centre needs its name for that."""
+        if name := _kept_replies.run_name(self._home, run_id):
+            self._quiet_runs[run_id] = name
+            self._status.has_requests.set()
 
     def note_heartbeat(self, notification: Mapping[str, Any]) -> None:
         """Record a notification of ``edge.runner._heartbeat``."""
@@ -107,18 +115,25 @@ class ActivityReporter:
         now = time.monotonic()
         states = self._states(now)
         kept = self._replies_to_review(now)
+        quiet_runs = self._quiet_runs
+        self._quiet_runs = {}
         connection = self._channel.connection
-        if not (states or kept) or connection is None or not connection.hello.accepts_activity:
+        if not (states or kept or quiet_runs) or connection is None or not connection.hello.accepts_activity:
             return
         if now >= self._sampled_at + INTERVAL_S:
             self._sampled = self._running
             self._sampled_at = now
         news = connection.since_s, self._sampled_at, self._reviewed, states
-        if news == self._sent:
+        if news == self._sent and not quiet_runs:
             return
+        report = self._encode(states, kept)
+        for run_id, name in quiet_runs.items():
+            report.kept.add(run=name, run_id=run_id)
         async with self._channel.calling(TICK_S) as stub:
-            answer = await stub.Activity(self._encode(states, kept), timeout=INTERVAL_S)
+            answer = await stub.Activity(report, timeout=INTERVAL_S)
         self._sent = news
+        for run_id in quiet_runs:
+            datagrams.send(self._home.runner_socket, {"quiet_run": run_id, "continues": run_id not in answer.unwanted})
         for run_id in answer.unwanted:
             self._intake.cancel_orphans(run_id)
         for entry in kept:

@@ -84,6 +84,8 @@ class SiteStatus(LinkStatus):
     round_times: Sequence[SiteRound] = ()
     gpus: Sequence[Mapping[str, Any]]
     gpu_problem: str
+    gpu_held_by: str = ""
+    not_kept: Mapping[str, str] = dataclasses.field(default_factory=dict)
     warnings: Sequence[str] = ()
     standby: Sequence[str] = ()
 

@@ -195,6 +195,8 @@ def _handle_notifications(
     for notification in notifications.receive():
         if "heartbeat" in notification:
             activity.note_heartbeat(notification)
+        if isinstance(run_id := notification.get("quiet_run"), int):
+            activity.ask_about(run_id)
         if isinstance(failed := notification.get("failed"), str):
             status.fail(failed, int(notification.get("run", 0)))
         if isinstance(refused := notification.get("refused"), str):

@@ -12,7 +12,7 @@ from edge.link._site_status import SiteStatus
 from edge.link.status import _NO_SPACE, read
 from edge.reports import policy_report
 from edge.spool import _standby
-from edge.status import _isolation, _round_times, crashes, devices, pod_usage, probe
+from edge.status import _isolation, _kept, _round_times, crashes, devices, pod_usage, probe
 from fl.config import to_dict
 from fl.config._records import as_record
 from fl.console import human_bytes, human_seconds
@@ -54,6 +54,8 @@ def status_now(home: Home, now_s: float | None = None) -> dict[str, Any]:
         status = {**status, "pod_usage": [to_dict(run) for run in pod_usage.read(home)]}
     if rounds := _round_times.read(home):
         status = {**status, "round_times": [to_dict(saved) for saved in rounds]}
+    if status["state"] != "stopped" and _standby.RUNNER not in stopped:
+        status = {**status, **_kept.read(home)}
     warnings = policy_report.warnings(home)
     if _isolation.is_unenforced(home, site):
         warnings.append(f"{_isolation.UNENFORCED}; {_isolation.FIX}")
@@ -110,6 +112,9 @@ def rows(status: SiteStatus | Mapping[str, Any], now_s: float) -> list[tuple[str
         log = f"; see {crashes.LOGS[crash.process]}" if crash.process in crashes.LOGS else ""
         found.append(("crashed", f"{ago} ago, the {crash.process} {crash.reason}{times}{log}"))
     found += [("round time", _round_times.describe(saved)) for saved in status.round_times]
+    found += [("not kept", f"the process of run {run}: {reason}") for run, reason in status.not_kept.items()]
+    if status.gpu_held_by:
+        found.append(("GPU held by", f"run {status.gpu_held_by}, also between its requests (idle_s)"))
     found += [("pod requests", pod_usage.describe(run)) for run in status.pod_usage[: pod_usage.RUNS_SHOWN]]
     found += [("GPU", _gpu(gpu)) for gpu in status.gpus] or [("GPU", f"none: {status.gpu_problem}")]
     return found + [("warning", text) for text in status.warnings]

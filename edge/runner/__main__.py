@@ -89,6 +89,7 @@ def _run(arguments: RunnerArguments, site: SiteFile, base: Channel) -> None:
         threads.thread_count(original_threads, site.threads),
         supply=Supply(site.wheelhouse, arguments.home.path / "runner" / "packages", site.wheelhouse_mib),
         folders=arguments.home.path / "runs",
+        idle_s=site.idle_s,
     )
     try:
         Runner(arguments.home, arguments.runtime_api, executor, console.say).run(prepare=site.preload_at == "start")

@@ -39,6 +39,8 @@ class Notifications:
         """The run of the last message that the link delivered to the SuperNode."""
         self.delivered_at: float | None = None
         """The monotonic time of that delivery; ``None`` once the runner has handled it."""
+        self.continuing_runs: dict[int, bool] = {}
+        """The centre's answers to whether the quiet runs continue, until the runner has read them."""
         self._missing = "", ""
         """The digest of a file that the link failed to download, and the reason."""
 
@@ -48,6 +50,8 @@ class Notifications:
         for notification in self._socket.receive():
             if "mail" in notification:
                 self.last_run, self.delivered_at = notification.get("run"), time.monotonic()
+            if "quiet_run" in notification:
+                self.continuing_runs[notification["quiet_run"]] = bool(notification.get("continues"))
             if "missing" in notification:
                 self._missing = str(notification["missing"]), str(notification.get("reason"))
 

@@ -6,14 +6,17 @@ import dataclasses
 import datetime
 import hashlib
 import json
+import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from edge import egress
+from edge import datasets, egress
 from edge.admission import Admission, admit
+from edge.approvals import store as approvals
+from edge.approvals.scope import Scope
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
-from edge.runner import _logged_study, _reply_texts, clientapp, site_state
+from edge.runner import _logged_study, _reply_texts, _reuse, clientapp, site_state
 from edge.runner._kept_reply import MESSAGE_TYPES, KeptReply
 from edge.runner.app_state import AppState
 from edge.runner.app_state_store import Store
@@ -23,8 +26,8 @@ from edge.runner.task_state import TaskState
 from edge.spool import datagrams, studies
 from edge.status.usage import Usage
 from fl import disclosure
-from fl.errors import InputError, NotNowError, RefusedError
-from fl.flower.records import Job, _read_min_cell, read_split, request_content
+from fl.errors import FLError, InputError, NotNowError, RefusedError
+from fl.flower.records import Job, _read_keep_loaded, _read_min_cell, read_split, request_content
 from fl.flower.wire import messages
 from fl.flower.wire._work import work_of
 from fl.flower.wire.task import Task
@@ -52,7 +55,10 @@ class Oversight:
         self._home, self._site, self._task = home, site, task
         self._request = SiteRequest(study=Study(), run_id=task.run_id, message_type=task.kind, app_digest=task.digest)
         self._admission: Admission | None = None
+        self.reuse = _reuse.Reuse()
+        """Whether the admitted task may share a process."""
         self._refusal = ""
+        self._scope: Scope | None = None
         self._hides_rows = True
         self.is_from_app = False
         """Whether the app wrote the reply. The runner sets it, because the output file is under the app's control."""
@@ -74,8 +80,25 @@ class Oversight:
 
     @property
     def reuse_key(self) -> str:
-        """Identifies the admitted tasks that may share a process: built-in code, for one run and one dataset."""
-        return repr((self._task.run_id, self._admission)) if self._admission and self._request.is_builtin else ""
+        """Identifies the admitted tasks that may share a process: one run, with one dataset and its restrictions."""
+        if not self.reuse.is_allowed:
+            return ""
+        return repr((self._task.run_id, self._admission, self._request.is_builtin))
+
+    def is_withdrawn(self) -> bool:
+        """Return whether the owner has changed an admitted task's dataset, or its study is no longer approved."""
+        assert self._admission
+        approval = self._admission.approval
+        try:
+            dataset = datasets.resolve(self._home, self._site, self._request.study.dataset, project=None)
+            if approval and self._scope is None:
+                self._scope = approvals.find(self._home, approval.id).scope
+            decision = approvals.read_decision(self._home, self._scope) if self._scope else None
+        except FLError:
+            return True
+        has_expired = bool(approval and approval.until_s and time.time() >= approval.until_s)
+        is_revoked = decision is not None and decision.verdict != "approved"
+        return has_expired or is_revoked or dataset != self._admission.dataset
 
     @property
     def shares_progress(self) -> bool:
@@ -117,10 +140,14 @@ class Oversight:
         if job and configs and (record := messages.config_record(self._task.message_id, configs, "request")):
             content = request_content(record)
             self._request = dataclasses.replace(
-                self._request, split=read_split(content), min_cell=_read_min_cell(content)
+                self._request,
+                split=read_split(content),
+                min_cell=_read_min_cell(content),
+                keep_loaded=_read_keep_loaded(content),
             )
         policy = reloading.current(self._home.policy)
         self._admission = admit(self._home, self._site, policy, self._request)
+        self.reuse = _reuse.decide(self._site, policy, self._request, self._task.message_id, configs or {})
         self._hides_rows = policy.is_strict
         node_config = self._admission.node_config(current)
         if self._request.study.run:

@@ -15,6 +15,7 @@ _STAGE_RECORDS = (STAGE_RECORD, "secaggplus_configs")
 """The records that name the stage in a Flower app's messages: of fedfleet's protocol, and of Flower's SecAgg+."""
 _FIRST_STAGES = ("", "advertise", "setup")
 _TRAINING_STAGES = ("", "mask", "collect_masked_vectors")
+_KEY_STAGES = ("advertise", "share", "agree", "unmask", "forget", "setup", "share_keys")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,7 +56,7 @@ class RunStep:
             is_secure=bool(stage),
             is_ping=isinstance(operation, operations.Ping),
             is_cpu_only=request.is_builtin and _runs_no_model(operation),
-            needs_data=stage in _TRAINING_STAGES,
+            needs_data=stage not in _KEY_STAGES or bool(request.job and operations.computes(request.job.request)),
         )
 
 

@@ -33,6 +33,7 @@ from edge.home import PRIVATE_LOG, TASKS_LOG, Home
 from edge.runner import clientapp
 from edge.runner._idleness import Idleness
 from edge.runner._kept_reply import KeptReply
+from edge.runner._kept_runs import KeptRuns
 from edge.runner.app_state import AppState, without_stored_state
 from edge.runner.app_state_store import MIB, Store
 from edge.runner.clientapp import App, AppError
@@ -48,13 +49,11 @@ from edge.runner.source import TaskSource
 from edge.runner.superlink.supernode_source import SuperNodeSource
 from edge.runner.task_state import TaskState
 from edge.spool import datagrams
-from edge.status.usage import Usage
 from fl import disclosure
-from fl.errors import FLError, InputError, StorageError
+from fl.errors import InputError, StorageError
 from fl.flower.wire import messages
 from fl.flower.wire.superlink_route.runtime import SuperNodeUnreachableError, Task, TaskGoneError
 from fl.link import task_file
-from fl.policy import reloading
 from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import PROBE_MESSAGE_TYPE
 from fl.protocol.requirements import REQUIREMENTS_MESSAGE_TYPE, Report
@@ -152,6 +151,7 @@ class Runner:
         self._executor = executor
         self._notifications = Notifications(home)
         self._heartbeat = self._notifications.heartbeat
+        self._kept_runs = KeptRuns(home, executor, self._notifications, self._say)
         self._inbox = InboxSource(home, self._site, self._notifications)
         self._supernode = SuperNodeSource(home, runtime_api, self._notifications, self._record, self._say)
 
@@ -195,7 +195,11 @@ class Runner:
                 idleness.stop_if_due()
                 pause_s = min(source.pause_s() for source in sources)
             self._notifications.wait(pause_s, self._executor.fileno())
-            self._executor.idle()
+            self._review()
+
+    def _review(self) -> None:
+        self._executor.idle()
+        self._kept_runs.review()
 
     def _recover_interrupted_task(self) -> None:
         """Reply for the task that a crash interrupted, and clear the work directory."""
@@ -287,6 +291,7 @@ class Runner:
         except DownloadError as err:
             return self._answer_error(task, messages.UNAVAILABLE, f"the message could not be received: {err}")
         except InputError as err:
+            self._kept_runs.refuse(task.run_id)
             return self._answer_error(task, messages.REFUSED, oversight.refuse(err))
         if task.kind == PROBE_MESSAGE_TYPE:
             clientapp.write_empty(self._answered, task)
@@ -297,13 +302,19 @@ class Runner:
             return f"answered that {len(report.unmet)} of the app's requirements are not met"
         if digest := messages.attachment_digest(task.message):
             model = task_file.attachment_path(self._received)
+
+            def while_downloading() -> None:
+                source.check_waiting(task)
+                if self._executor.holds_gpu:  # a download can take hours
+                    self._review()
+
             try:
-                self._notifications.await_file(task.message_id, digest, model, lambda: source.check_waiting(task))
+                self._notifications.await_file(task.message_id, digest, model, while_downloading)
             except DownloadError as err:
                 return self._answer_error(task, messages.UNAVAILABLE, f"the model could not be downloaded: {err}")
         self._heartbeat.shares_progress = oversight.shares_progress
         self._heartbeat.is_resumable = bool(self._kept or state) and not step.is_secure
-        try:
+        with self._kept_runs.running(task, step, oversight):
             outcome = self._executor.run(
                 app,
                 self._received,
@@ -312,12 +323,13 @@ class Runner:
                 gpu_left_s=gpu_left_s,
                 dataset_path=mount,
                 reuse_key=oversight.reuse_key,
+                keep_loaded=oversight.reuse.is_requested,
                 state=site_state,
                 step=step,
                 on_progress=self._heartbeat.note_progress,
             )
-        finally:
-            self._count_gpu(self._executor.gpu_s)
+        if step.needs_data:
+            self._kept_runs.explain(step.run, oversight.reuse.obstacle or outcome.not_kept)
         return self._accept(source, task, outcome, oversight, state)
 
     def _repeat_reply(self, task: Task, oversight: Oversight, state: AppState | None) -> bool:
@@ -390,8 +402,3 @@ class Runner:
         if self._is_state_stored and reply.context:
             reply = dataclasses.replace(reply, context=without_stored_state(reply.context))
         source.deliver(claimed, reply, self._answered)
-
-    def _count_gpu(self, seconds: float) -> None:
-        if seconds:
-            with contextlib.suppress(FLError):
-                Usage(self._home.usage, reloading.current(self._home.policy)).add(gpu_s=seconds)

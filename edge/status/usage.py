@@ -33,7 +33,7 @@ class Day:
     down_bytes: int = 0
     """Bytes of models and apps downloaded."""
     gpu_s: float = 0.0
-    """Seconds for which tasks held the GPU."""
+    """Seconds for which tasks held the GPU, also between the requests of a run."""
 
 
 class Usage:

@@ -18,6 +18,7 @@ from fl.config.overrides import flattened as flattened
 from fl.config.overrides import parse_overrides as parse_overrides
 from fl.config.toml import parse_toml, read_toml
 from fl.errors import ConfigError
+from fl.flower import _app_settings
 
 SECAGG_KEY = "secagg"
 """Run config key that holds the directory of the server's secure aggregation state."""
@@ -49,9 +50,10 @@ def from_directory(directory: Path) -> bytes:
         raise ConfigError(f"no such directory: {directory}")
     if not (directory / "pyproject.toml").is_file():
         raise ConfigError(f"{directory} is not a Flower app: it has no pyproject.toml", hint=EXAMPLE)
-    read_toml(directory / "pyproject.toml")  # reports TOML syntax errors with their location
+    project = read_toml(directory / "pyproject.toml")  # reports TOML syntax errors with their location
     try:
         bundle = bundles.pack_directory(directory)
+        _app_settings.keep_loaded(project)
     except ValueError as err:
         try:
             apps.read_project(directory)

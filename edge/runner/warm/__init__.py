@@ -5,7 +5,7 @@
     base ──forks──► runner      claims tasks from the SuperNode, pulls their input and pushes their replies
       │                         (single-threaded, one task at a time; the only process with secrets)
       └──forks──► app zygote    one per app digest; has imported torch and the app's modules, and only forks
-                    └──forks──► task    handles one message within limits, from file to file, and exits
+                    └──forks──► task    handles a message within limits, from file to file; exits, or stays for its run
 
 The base process has imported Flower and torch, and has one thread, no secrets and no GPU context. It forks the runner
 before it imports torch, so the two share their memory at an idle site. If either is killed, the other exits too, and

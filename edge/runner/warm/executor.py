@@ -1,15 +1,18 @@
 """The runner's default executor: forks each task from its app's zygote, enforces limits and reports how it ended.
 
-A fork, its page faults and its exit cost more than a stage of secure aggregation or a small model's evaluation. The
-process of a task with a ``reuse_key`` therefore waits ``REUSE_WITHIN_S`` for a task with the same key, unless it has
-failed, holds a GPU, has children or has grown, or the site limits the memory or CPU time of a task's process.
+The process of a task with a ``reuse_key`` stays for the next task of its run, until the runner releases it. ``_task``
+decides after each request whether it can stay, and ``_kept`` watches it while it waits. Several runs can each keep a
+process, but only one keeps a GPU.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import errno
 import itertools
+import math
+import os
 import select
 import time
 from collections.abc import Callable
@@ -22,38 +25,26 @@ from edge.runner.outcome import MessageCancelledError, Outcome
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
 from edge.runner.warm import _progress
+from edge.runner.warm._kept import Process, Waiting
 from edge.runner.warm.channel import Channel
-from edge.runner.warm.limits import Watch
+from edge.runner.warm.limits import Watch, _pidfd_open
+from edge.runner.warm.threads import thread_count
 from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes, expect
 from edge.runner.wheelhouse.supply import Supply
+from fl import console
 from fl.protocol.requirements import Report
 from fl.system._cgroup import MemoryGuard
 
 POLL_S = 0.1
 EXIT_GRACE_S = 5.0
 MAX_STARTS = 3
-REUSE_WITHIN_S = 5.0
 IMPORT_GRACE_S = 60.0
 """How long an app's import continues after its message was cancelled. Otherwise a site whose import takes longer than
 a round would start it again in every round, and never take part."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class _Ending:
-    """A task process that has replied and is about to exit, or waits for another task."""
-
-    app: App
-    zygote: Channel
-    pid: int
-    modules: list[str]
-    channel: Channel
-    reuse_key: str
-    """The key of the tasks that it waits for; empty if it exits."""
-    replied_at: float
-
-
-class _LimitExceededError(Exception):
-    """A task has exceeded a resource limit."""
+class _NoReplyError(Exception):
+    """A task has ended without a reply. The text may leave the site."""
 
 
 class Executor:
@@ -66,6 +57,8 @@ class Executor:
         threads: Compute threads per task.
         supply: Installs the apps' missing requirements.
         folders: Parent of the per-run working directories; if not given, apps use the site's working directory.
+        idle_s: How long a kept process may hold a GPU without a request.
+        say: Callback for log messages.
     """
 
     def __init__(
@@ -77,6 +70,8 @@ class Executor:
         *,
         supply: Supply | None = None,
         folders: Path | None = None,
+        idle_s: float = 0.0,
+        say: Callable[[str], None] = console.say,
     ) -> None:
         self._supply = supply or Supply()
         self._folders = folders
@@ -84,19 +79,28 @@ class Executor:
         self._base = base
         self._limits = limits
         self._threads = threads
-        self._ending: _Ending | None = None
+        self._cores = thread_count({}, None)
+        self._idle_s = idle_s
+        self._say = say
+        self._waiting = Waiting()
+        self._ending: Process | None = None
+        """A process that has replied and is about to exit."""
+        self._seeds: dict[str, object] = {}
+        """The ``_import_seeds.evidence`` of each app that needs any."""
+        self._offending_apps: set[str] = set()
         self.gpu_s = 0.0
         """How long the last task held a GPU, also if it was cancelled."""
 
     @property
     def holds_gpu(self) -> bool:
         """Whether a kept process holds a GPU."""
-        return False
+        return any(process.holds_gpu for process in self._waiting.processes().values())
 
     def release(self, *, run: str | None = None) -> None:
         """End the process that is kept for a run, if any; by default, those of all runs."""
-        if self._ending:
-            self._retire()
+        for name in self._waiting.processes():
+            if run in (None, name) and (process := self._waiting.take(name)):
+                self._retire(process)
 
     def prepare(self) -> None:
         """Start preloading the tasks' imports in the background."""
@@ -107,13 +111,12 @@ class Executor:
         return self._base.fileno()
 
     def idle(self) -> None:
-        """End a task process that has waited long enough.
+        """Clean up after the kept processes that have been killed.
 
         Raises:
             ZygoteGoneError: If the base process has exited.
         """
-        if self._ending and time.monotonic() > self._ending.replied_at + REUSE_WITHIN_S:
-            self._retire()
+        self._forget_dead()
         if select.select([self._base], [], [], 0)[0] and self._base.receive() is None:
             _exit_with_base(None)
 
@@ -164,100 +167,153 @@ class Executor:
             ZygoteGoneError: If the base process has exited.
         """
         self.gpu_s = 0.0
-        self._limits = limits or self._limits
-        self._threads = threads or self._threads
+        limits = limits or self._limits
+        threads = threads or self._threads
+        step = step or RunStep(run="")
         packages = str(self._supply.directory(app, beat) or "")
-        if self._limits.memory_mib is not None or self._limits.cpu_s is not None:
-            reuse_key = ""
-        reuse_key = reuse_key and f"{reuse_key} {app.digest} {packages}"
-        if self._ending and not (reuse_key and self._ending.reuse_key == reuse_key and self._is_waiting(self._ending)):
-            self._retire()
+        reuse_key = reuse_key and f"{reuse_key} {app.digest} {packages} {limits} {threads}"
+        gpu_idle_s = math.inf if may_keep_gpu else self._idle_s
+        self._make_room(step, reuse_key)
         self._zygotes.use_packages(app, packages)
         began = time.monotonic()
-        watch = Watch(self._limits, gpu_left_s)
+        watch = Watch(limits, gpu_left_s, others=self._waiting)
 
         def check_limits(pid: int) -> None:
             if exceeded := watch.check_limits(pid, time.monotonic() - began):
-                raise _LimitExceededError(exceeded)
+                raise _NoReplyError(exceeded)
 
+        progress_file = answered.with_suffix(".progress").absolute()
         order: dict[str, Any] = {"do": "task", "directory": str(app.directory), "reference": app.reference}
         order |= {"received": str(received), "answered": str(answered), "packages": packages}
         order |= {"folders": str(self._folders.resolve()) if self._folders else ""}
-        order |= {"state": str(state.store.path) if state else ""}
-        order |= {"limits": dataclasses.asdict(self._limits), "threads": self._threads}
-        progress_file = answered.with_suffix(".progress").absolute()
-        order["progress"] = str(progress_file)
-        report = _progress.throttled(lambda: on_progress(_progress.read(progress_file)))
-        try:
-            with MemoryGuard(watch.kill_for_memory):
-                failure, raised = self._run(app, order, reuse_key, beat, check_limits, watch, report)
-        finally:
-            progress_file.unlink(missing_ok=True)
-            self.gpu_s = time.monotonic() - began if watch.used_gpu else 0.0
-        is_out_of_memory = bool(failure and watch.memory_failure)
-        if is_out_of_memory:
-            failure = watch.memory_failure
-            self._zygotes.clear()
-        passed_s = time.monotonic() - began
-        return Outcome(failure, raised, passed_s, watch.peak_mib, watch.used_gpu, is_out_of_memory=is_out_of_memory)
-
-    def _run(
-        self,
-        app: App,
-        order: dict[str, Any],
-        reuse_key: str,
-        beat: Callable[[], None],
-        check_limits: Callable[[int], None],
-        watch: Watch,
-        report_progress: Callable[[], None],
-    ) -> tuple[str, str]:
-        """Return why there is no reply, and what the app raised. Either may be empty."""
+        order |= {"state": str(state.store.path) if state else "", "progress": str(progress_file)}
+        order |= {"limits": dataclasses.asdict(limits), "threads": threads}
+        order |= {"cpus": None if threads == self._cores else threads, "seeds": self._seeds.get(app.digest)}
+        order |= {"keep_loaded": keep_loaded, "may_keep_gpu": gpu_idle_s > 0}
+        report_progress = _progress.throttled(lambda: on_progress(_progress.read(progress_file)))
 
         def tick(pid: int) -> None:
             check_limits(pid)  # first, so that the memory guard has the process while a heartbeat is slow
             beat()
             report_progress()
 
-        waiting, self._ending = self._ending, None
-        zygote, pid, modules = (waiting.zygote, waiting.pid, waiting.modules) if waiting else (self._base, 0, [])
-        channel = waiting.channel if waiting else None
+        kept = self._waiting.take(step.run)
         try:
-            if channel is None:
-                zygote, pid, channel = self._start(app, order, bool(reuse_key), beat, check_limits)
-            else:
-                with contextlib.suppress(OSError):  # it has just been killed, which its zygote reports
-                    channel.send(order | {"may_stay": True})
-            message = self._wait_for_result(channel, zygote, pid, tick)
-            if "ended" in message:
-                return watch.describe(message["status"]), ""
-            watch.used_gpu = watch.used_gpu or bool(message["gpu"])
-            key = reuse_key if message["stays"] else ""
-            self._ending = _Ending(app, zygote, pid, modules + message["modules"], channel, key, time.monotonic())
-            return "", str(message["failure"])
-        except _LimitExceededError as err:
-            self._kill(zygote, pid)
-            return str(err), ""
-        except (ZygoteGoneError, OSError) as err:
-            self._zygotes.drop(zygote)
-            if zygote is self._base:
-                _exit_with_base(err)
-            return "the app's process and its parent process were killed at the site", ""
-        except BaseException:
-            self._kill(zygote, pid)
-            raise
+            with MemoryGuard(watch.kill_for_memory):
+                process, report = self._run(
+                    kept, lambda: self._start(app, order, reuse_key, beat, check_limits), order, watch, tick
+                )
+        except _NoReplyError as err:
+            is_out_of_memory = bool(watch.memory_failure)
+            if is_out_of_memory:
+                self._zygotes.clear()
+            failure = watch.memory_failure or str(err)
+            passed_s = time.monotonic() - began
+            return Outcome(failure, "", passed_s, watch.peak_mib, watch.used_gpu, is_out_of_memory=is_out_of_memory)
         finally:
-            if channel is not None and self._ending is None:
-                channel.close()
+            progress_file.unlink(missing_ok=True)
+            self.gpu_s = time.monotonic() - began if watch.used_gpu else 0.0
+        process.gpu_idle_s = gpu_idle_s
+        self._accept(step.run, process, report, watch.used_mib)
+        return Outcome(
+            "",
+            str(report["failure"]),
+            time.monotonic() - began,
+            watch.peak_mib,
+            watch.used_gpu,
+            times=report["times"] | {"starting": report["began"] - began},
+            not_kept=str(report["not_kept"]),
+        )
+
+    def _make_room(self, step: RunStep, reuse_key: str) -> None:
+        """End the processes that cannot serve a task of their run, or are in the way of another run's task."""
+        self.settle()
+        self._forget_dead()
+        for run, process in self._waiting.processes().items():
+            if run == step.run:
+                if process.reuse_key != reuse_key:
+                    self.release(run=run)
+            elif process.holds_gpu and step.needs_data and not (step.is_ping or step.is_cpu_only):
+                self._say(f"run {run} is released: run {step.run} may need the GPU")
+                self.release(run=run)
+        others = [run for run in self._waiting.processes() if run != step.run]
+        if len(others) > self._zygotes.max_apps:
+            self._say(f"run {others[0]} is released: more than warm_apps other runs have a process")
+            self.release(run=others[0])
+
+    def _forget_dead(self) -> None:
+        for run, process in self._waiting.processes().items():
+            if process.zygote.fileno() < 0:
+                process.kill("its app's zygote was discarded")
+            if process.killed_because or process.has_exited():
+                self._say(f"the kept process of run {run} has ended: {process.killed_because or 'it was killed'}")
+                self.release(run=run)
+
+    def _accept(self, run: str, process: Process, report: dict[str, Any], used_mib: int) -> None:
+        """Apply the report of a process that has replied."""
+        digest = process.app.digest
+        process.modules += report["modules"]
+        process.holds_gpu = bool(report["gpu"])
+        if report["seeds"]:
+            self._seeds.setdefault(digest, report["seeds"])
+        if report["stays"]:
+            self._waiting.add(run, process, used_mib)
+            return
+        self._ending = process
+        if report["offence"] and digest not in self._offending_apps:
+            self._offending_apps.add(digest)
+            self._say(f"app {digest[:8]}: {report['offence']}")
+
+    def _run(
+        self,
+        kept: Process | None,
+        start: Callable[[], Process],
+        order: dict[str, Any],
+        watch: Watch,
+        tick: Callable[[int], None],
+    ) -> tuple[Process, dict[str, Any]]:
+        """Have the kept process or a new one answer, and return it with its report."""
+        try:
+            process = kept or start()
+        except (ZygoteGoneError, OSError) as err:
+            _exit_with_base(err)
+        try:
+            if process.reuse_key:
+                watch.limit_cpu_from_now(process.pid)
+            if kept:
+                self._zygotes.touch(kept.app)
+                with contextlib.suppress(OSError):  # it has just been killed
+                    kept.channel.send(order | {"may_stay": True})
+            beginning = _receive(process, tick)
+            if beginning and (report := _receive(process, tick, is_checked=True)):
+                watch.used_gpu = watch.used_gpu or bool(report["gpu"])
+                return process, beginning | report
+            if beginning or not kept:
+                raise _NoReplyError(self._describe_exit(process, watch, tick))
+        except BaseException:
+            _end(process, 0.0)
+            raise
+        _end(process, 0.0)  # it died before it read the order, so the app has not seen the message
+        return self._run(None, start, order, watch, tick)
+
+    def _describe_exit(self, process: Process, watch: Watch, tick: Callable[[int], None]) -> str:
+        try:
+            return watch.describe(self._zygotes.exit_status(process.zygote, process.pid, lambda: tick(process.pid)))
+        except (ZygoteGoneError, OSError) as err:
+            self._zygotes.drop(process.zygote)
+            if process.zygote is self._base:
+                _exit_with_base(err)
+            return "the app's process and its parent process were killed at the site"
 
     def _start(
         self,
         app: App,
         order: dict[str, Any],
-        may_stay: bool,
+        reuse_key: str,
         beat: Callable[[], None],
         check_limits: Callable[[int], None],
-    ) -> tuple[Channel, int, Channel]:
-        """Fork a task, and return its zygote, its process id and the channel to it."""
+    ) -> Process:
+        """Fork a task."""
         began = time.monotonic()
 
         def tick(pid: int) -> None:
@@ -277,78 +333,68 @@ class Executor:
             zygote = self._zygotes.zygote(app, tick)
             beat()
             parent_end, child_end = Channel.pair()
+            key = "" if zygote is self._base else reuse_key
             try:
-                zygote.send(order | {"may_stay": may_stay and zygote is not self._base}, [child_end])
-                return zygote, int(expect(zygote, "started", beat_until_forked)["started"]), parent_end
+                zygote.send(order | {"may_stay": bool(key)}, [child_end])
+                pid = int(expect(zygote, "started", beat_until_forked)["started"])
             except (ZygoteGoneError, OSError):
                 # The zygote has exited since its last task. This task has not started, so retry with a new zygote.
                 parent_end.close()
                 self._zygotes.drop(zygote)
                 if zygote is self._base or attempt == MAX_STARTS:
                     raise
+            else:
+                limits = Limits(**order["limits"])
+                return Process(
+                    app=app, zygote=zygote, pid=pid, channel=parent_end, pidfd=_pidfd(pid), limits=limits, reuse_key=key
+                )
             finally:
                 child_end.close()
         raise AssertionError
 
-    @staticmethod
-    def _is_waiting(ending: _Ending) -> bool:
-        return not select.select([ending.channel], [], [], 0)[0]
-
-    def _wait_for_result(
-        self, parent_end: Channel, zygote: Channel, pid: int, tick: Callable[[int], None]
-    ) -> dict[str, Any]:
-        """Wait until the task reports its reply, or its zygote reports that the task has exited."""
-        waiting = [parent_end, zygote]
-        while True:
-            tick(pid)
-            ready, _, _ = select.select(waiting, [], [], POLL_S)
-            for channel in ready:
-                message = channel.receive()
-                if message is None and channel is zygote:
-                    raise ZygoteGoneError("a zygote ended")
-                if message is None:
-                    waiting = [zygote]  # the task is exiting without a reply; wait for its status
-                elif channel is parent_end or message[0].get("ended") == pid:
-                    return message[0]
-
     def settle(self) -> None:
-        """Wait for the last task's process to exit and free its GPU memory, unless it waits for another task.
+        """Wait for the last task's process to exit and free its GPU memory, unless it is kept."""
+        ending = self._ending
+        self._ending = None
+        if ending:
+            self._retire(ending)
 
-        Raises:
-            ZygoteGoneError: If the base process has exited.
-        """
-        if self._ending and not self._ending.reuse_key:
-            self._retire()
+    def _retire(self, process: Process) -> None:
+        """Let a process exit, then preload the modules that it imported."""
+        _end(process, EXIT_GRACE_S)
+        self._zygotes.learn(process.app, process.modules)
 
-    def _retire(self) -> None:
-        """Let the last task's process exit, then preload the modules that it imported."""
-        assert self._ending
-        ending, self._ending = self._ending, None
-        ending.channel.close()
-        try:
-            self._wait_for_end(ending.zygote, ending.pid, EXIT_GRACE_S)
-        except (ZygoteGoneError, OSError) as err:
-            self._zygotes.drop(ending.zygote)
-            if ending.zygote is self._base:
-                _exit_with_base(err)
-        self._zygotes.learn(ending.app, ending.modules)
 
-    def _kill(self, zygote: Channel, pid: int) -> None:
-        try:
-            if pid:
-                self._wait_for_end(zygote, pid, 0.0)
-        except (ZygoteGoneError, OSError):
-            self._zygotes.drop(zygote)
+def _receive(process: Process, tick: Callable[[int], None], *, is_checked: bool = False) -> dict[str, Any] | None:
+    """Wait for a process's next message; ``None`` if it exits. ``is_checked`` omits the first tick."""
+    if not is_checked:
+        tick(process.pid)
+    channel_fd = process.channel.fileno()
+    # A child may keep the channel open after the process has died.
+    while not select.select([channel_fd, process.pidfd], [], [], POLL_S)[0]:
+        tick(process.pid)
+    message = process.channel.receive() if select.select([channel_fd], [], [], 0)[0] else None
+    return message[0] if message else None
 
-    def _wait_for_end(self, zygote: Channel, pid: int, grace_s: float) -> None:
-        deadline = time.monotonic() + grace_s
 
-        def kill_late() -> None:
-            if time.monotonic() >= deadline:
-                zygote.send({"do": "kill", "pid": pid})
+def _end(process: Process, grace_s: float) -> None:
+    """Wait for a process to exit, and kill it if it takes too long. Its zygote kills the children that it leaves."""
+    if grace_s:
+        process.channel.close()
+    if not process.has_exited(grace_s):
+        process.kill()
+        select.select([process.pidfd], [], [])
+    process.close()
 
-        while int(expect(zygote, "ended", kill_late)["ended"]) != pid:
-            pass
+
+def _pidfd(pid: int) -> int:
+    """Return a descriptor that is readable once a process has exited."""
+    try:
+        return _pidfd_open(pid)
+    except OSError as err:
+        if err.errno not in (errno.ESRCH, errno.EINVAL, errno.ENOENT):
+            raise
+        return os.open(os.devnull, os.O_RDONLY)  # it has been reaped already
 
 
 def _exit_with_base(cause: Exception | None) -> NoReturn:

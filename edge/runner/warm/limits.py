@@ -7,11 +7,13 @@ import ctypes
 import os
 import resource
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Protocol
 
 from edge.runner.config import Limits
-from edge.runner.warm import _process_tree
+from edge.runner.warm import _family, _process_tree
 from fl.system import _cgroup
 from fl.system.processes import describe_status
 
@@ -23,6 +25,8 @@ GPU_DEVICES = ("/dev/nvidia-uvm", "/dev/kfd", "/dev/dri/render", "/dev/nvgpu/", 
 """Prefixes of the compute devices of NVIDIA, AMD and Intel, and of Jetson's integrated GPU."""
 _OOM_SCORE_FILE = Path("/proc/self/oom_score_adj")
 _TASK_OOM_SCORE = 700
+_FREED_WITHIN_S = 0.5
+"""The time for killed processes to give back their memory."""
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _SYS_PIDFD_OPEN = 434
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -53,49 +57,110 @@ def apply(limits: Limits) -> None:
             _OOM_SCORE_FILE.write_text(str(_TASK_OOM_SCORE))
 
 
+class _KeptProcesses(Protocol):
+    def used_mib(self) -> int: ...
+
+    def kill_for_memory(self) -> bool: ...
+
+
 class Watch:
     """Monitors a task's processes from the runner.
+
+    If memory is short, the kept processes of other runs are killed first, then the loader workers, then the task.
 
     Args:
         limits: The task's resource limits.
         gpu_left_s: The remaining GPU time for today; ``None`` without a budget.
+        others: The kept processes of other runs, which share ``memory_mib`` with the task.
     """
 
-    def __init__(self, limits: Limits, gpu_left_s: float | None = None) -> None:
+    def __init__(
+        self, limits: Limits, gpu_left_s: float | None = None, *, others: _KeptProcesses | None = None
+    ) -> None:
         self._limits = limits
         self._gpu_left_s = gpu_left_s
+        self._others = others
         self._kills = _cgroup.oom_kills()
         self.used_gpu = False
         self.peak_mib = 0
-        self._pid = 0
         self.memory_failure = ""
         """Why ``kill_for_memory`` has ended the task; empty if it has not."""
+        self._freed_at = 0.0
+        self._follow(0)
+
+    def _follow(self, pid: int) -> None:
+        self._pid = pid
+        self.children: list[int] = []
+        self.used_mib = 0
+        self._memory = _family.Memory()
+        self._scans = _family.Pace(longest_s=2.0)
+        self._samples = _family.Pace(longest_s=0.5)
+        self._earlier_cpu_s: dict[int, float] | None = None
+        self._most_cpu_s = 0.0
+
+    def limit_cpu_from_now(self, pid: int) -> None:
+        """Enforce ``cpu_s`` on a process that may serve several requests, and so has no limit in the kernel."""
+        self._follow(pid)
+        if self._limits.cpu_s is not None:
+            self._earlier_cpu_s = {member: _family.cpu_s(member) for member in (pid, *descendants(pid))}
 
     def kill_for_memory(self, limit: _cgroup.MemoryLimit) -> None:
-        """Kill the task's processes, because the container is nearly full. Called from the memory guard's thread."""
+        """Kill processes, because the container is nearly full. Called repeatedly from the memory guard's thread."""
         pid = self._pid
-        if not pid:
+        if time.monotonic() < self._freed_at and limit.free_bytes() > limit.margin_bytes // 4:
+            return
+        if self._others and self._others.kill_for_memory():
+            self._freed_at = time.monotonic() + _FREED_WITHIN_S
+            return
+        if not pid or self._kill_loaders(pid):
             return
         self.memory_failure = (
             f"the app ran out of memory: its container came within {limit.margin_bytes // MIB} MiB "
             f"of the {limit.max_bytes // MIB} MiB that the site allows"
         )
-        for member in [pid, *descendants(pid)]:
-            with contextlib.suppress(OSError):
-                os.kill(member, signal.SIGKILL)
+        _family.kill([pid, *descendants(pid)])
+
+    def _kill_loaders(self, pid: int) -> bool:
+        loaders = _family.loaders(descendants(pid))
+        if loaders:
+            _family.kill(loaders)
+            self._freed_at = time.monotonic() + _FREED_WITHIN_S
+        return bool(loaders)
+
+    def _measure(self, pid: int) -> None:
+        if not self._scans.left_s:
+            with self._scans.acting():
+                self.children = list(descendants(pid))
+                self.used_gpu = self.used_gpu or any(holds_gpu(member) for member in (pid, *self.children))
+        if self._samples.left_s and not self._exceeds_memory():
+            return
+        with self._samples.acting():
+            self.used_mib = self._memory.estimate_bytes(pid, self.children) // MIB
+            if (earlier_s := self._earlier_cpu_s) is not None:
+                family = (pid, *self.children)
+                self._most_cpu_s = max(_family.cpu_s(member) - earlier_s.get(member, 0.0) for member in family)
+        if self.children and (self._memory.is_walk_due or self._exceeds_memory()):
+            self.used_mib = self._memory.measure_bytes(pid, self.children) // MIB
+        self.peak_mib = max(self.peak_mib, self.used_mib)
+
+    def _exceeds_memory(self, more_mib: int = 0) -> bool:
+        return self._limits.memory_mib is not None and self.used_mib + more_mib > self._limits.memory_mib
 
     def check_limits(self, pid: int, passed_s: float) -> str:
         """Measure the task's usage, and return a description of the limit that it exceeds, or an empty string."""
-        self._pid = pid
+        if pid != self._pid:
+            self._follow(pid)
         if self.memory_failure:
             return self.memory_failure
-        family = [pid, *descendants(pid)] if pid else []
-        self.used_gpu = self.used_gpu or any(holds_gpu(member) for member in family)
-        used_mib = sum(_resident(member) for member in family) // MIB
-        self.peak_mib = max(self.peak_mib, used_mib)
+        if pid:
+            self._measure(pid)
         limits = self._limits
-        if limits.memory_mib is not None and used_mib > limits.memory_mib:
-            return f"the app used {used_mib} MiB of memory, and the site allows {limits.memory_mib} MiB"
+        if self._others and self._exceeds_memory(self._others.used_mib()):
+            self._others.kill_for_memory()
+        if self._exceeds_memory() and time.monotonic() >= self._freed_at and not self._kill_loaders(pid):
+            return f"the app used {self.used_mib} MiB of memory, and the site allows {limits.memory_mib} MiB"
+        if limits.cpu_s is not None and self._most_cpu_s > limits.cpu_s:
+            return self.describe(signal.SIGXCPU)
         if passed_s > limits.time_s:
             return f"the app ran longer than the {limits.time_s:g} s that the site allows"
         if self.used_gpu and self._gpu_left_s is not None and passed_s > self._gpu_left_s:
@@ -143,13 +208,7 @@ def holds_gpu(pid: int) -> bool:
 
 def resident_mib(pid: int) -> int:
     """Return a process's resident memory, without file-backed pages."""
-    return _resident(pid) // MIB
-
-
-def _resident(pid: int) -> int:
-    """Return the resident anonymous and shared memory in bytes, excluding file-backed pages."""
-    status = _cgroup.read_counters(Path(f"/proc/{pid}/status"))
-    return status.get("RssAnon", 0) + status.get("RssShmem", 0)
+    return _family.resident_bytes(pid) // MIB
 
 
 def _pidfd_open(pid: int) -> int:

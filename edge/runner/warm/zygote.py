@@ -2,19 +2,16 @@
 
 The base zygote has imported Flower and torch. An app's zygote is forked from it and imports the app, and each task is
 forked from the app's zygote. Threads and GPU contexts do not survive a fork, so a zygote reports both. If it has any,
-the runner discards it and imports the app in each task, as Flower does. A zygote and its children exit when the
-runner closes its channel.
+the runner replaces it with one that preloads only libraries, and each new task process imports the app, as under
+Flower. A zygote and its children exit when the runner closes its channel.
 """
 
 from __future__ import annotations
 
-import atexit
 import contextlib
-import faulthandler
 import functools
 import gc
 import importlib
-import itertools
 import os
 import select
 import signal
@@ -25,17 +22,11 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from edge.runner import clientapp
-from edge.runner.config import Limits
-from edge.runner.warm import _process_tree, _progress, limits, seeds, threads
+from edge.runner.warm import _process_tree, _task, limits, seeds
 from edge.runner.warm.channel import Channel
 from fl.config import resolve_types
-from fl.system import _task_progress, random_state
+from fl.system import random_state
 from fl.system.fork_server import skip_torch_finalizers
-
-MAX_MODULES = 6000
-MAX_TASKS_PER_PROCESS = 500
-MAX_GROWTH_MIB = 128
-"""A task process whose memory has grown by this much is not reused; its task took far longer than a fork."""
 
 
 class Zygote:
@@ -95,12 +86,12 @@ class Zygote:
 
     def _import(self, order: dict[str, Any], _: list[int]) -> None:
         gc.disable()  # imports make many objects and little garbage
-        seeding = import_all(order["modules"])
+        found = _preload(order["modules"], self._directory)
         resolve_types()
         skip_torch_finalizers()
         gc.freeze()
         gc.enable()
-        self._control.send({"imported": True, "seeding": seeding} | facts(self._directory))
+        self._control.send({"imported": True} | found)
 
     def _fork_app(self, order: dict[str, Any], files: list[int]) -> None:
         self._fork(functools.partial(_app_main, order, files[0], self._original_threads), files)
@@ -211,17 +202,32 @@ def facts(directory: Path | None) -> dict[str, Any]:
     }
 
 
+def _preload(modules: Iterable[str], directory: Path | None) -> dict[str, Any]:
+    """Import modules, and return the ``facts``. An app's zygote stops at a ``culprit`` that makes a fork unsafe."""
+    for name in modules:
+        if name in sys.modules:
+            continue
+        seeding = import_all([name])
+        found = facts(None)
+        if directory and (seeding or found["gpu"] or found["threads"] > 1):
+            return found | {"seeding": seeding, "culprit": name}
+    return facts(directory)
+
+
 def _app_main(order: dict[str, Any], control: int, original_threads: Mapping[str, str]) -> None:
     channel = Channel.of(control)
     directory = Path(order["directory"])
     channel.send({"alive": os.getpid()})
     _add_packages(order["packages"])
     try:
-        seeded = seeds.import_app(functools.partial(clientapp.load, order["reference"], directory))
-        if order["reference"] != clientapp.RUN_FILE_APP and _uses_torch(directory):
-            import_all(["torch._dynamo"])  # every torch optimiser imports this when it is created, which takes seconds
-        import_all(order["modules"])
-        channel.send({"ready": True} | facts(directory))
+        seeded = None
+        if order["imports_app"]:
+            seeded = seeds.import_app(functools.partial(clientapp.load, order["reference"], directory))
+            if order["reference"] != clientapp.RUN_FILE_APP and _uses_torch(directory):
+                import_all(["torch._dynamo"])  # every torch optimiser imports this, which takes seconds
+        else:
+            sys.path.insert(0, str(directory.absolute()))
+        channel.send({"ready": True} | _preload(["numpy.random", *order["modules"]], directory))
     except BaseException as err:
         channel.send({"ready": False, "reason": f"{type(err).__name__}: {err}"[:1000]})
         return
@@ -241,35 +247,8 @@ def _uses_torch(directory: Path) -> bool:
 def _task_main(
     order: dict[str, Any], result: int, original_threads: Mapping[str, str], seeded: random_state.States | None
 ) -> None:
-    channel = Channel.of(result)
-    faulthandler.enable()
-    limits.apply(Limits(**order["limits"]))
-    threads.restore(original_threads, order["threads"])
     _add_packages(order["packages"])
-    known, first_mib = set(sys.modules), limits.resident_mib(os.getpid())
-    for number in itertools.count(1):
-        random_state.reseed(keep=seeded)
-        with _task_progress.sent_to(functools.partial(_progress.write, Path(order["progress"]))):
-            failure = clientapp.answer(
-                order["reference"],
-                Path(order["directory"]),
-                Path(order["received"]),
-                Path(order["answered"]),
-                folders=Path(order["folders"]) if order["folders"] else None,
-                state=Path(order["state"]) if order.get("state") else None,
-            )
-        new = [name for name in list(sys.modules) if name not in known] if len(sys.modules) != len(known) else []
-        known.update(new)
-        has_gpu = limits.holds_gpu(os.getpid())
-        stays = bool(order.get("may_stay")) and number < MAX_TASKS_PER_PROCESS and not (failure or has_gpu)
-        stays = stays and limits.resident_mib(os.getpid()) - first_mib < MAX_GROWTH_MIB
-        stays = stays and not any(limits.descendants(os.getpid()))
-        channel.send({"failure": failure, "modules": new[:MAX_MODULES], "gpu": has_gpu, "stays": stays})
-        if not stays or (following := channel.receive()) is None:
-            break
-        order = following[0]
-    # Run the app's exit handlers. Any process that is still running afterwards is killed.
-    atexit._run_exitfuncs()
+    _task.Task(order, Channel.of(result), seeded or {}).serve(original_threads, flush)
 
 
 def _child_pids() -> list[int]:

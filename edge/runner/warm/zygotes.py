@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import select
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -12,6 +12,8 @@ from edge.runner.clientapp import App
 from edge.runner.warm.channel import Channel
 
 TICK_S = 0.2
+_MAX_EXCLUDED = 2
+"""Each library that cannot be preloaded costs another zygote, so the search for them is limited."""
 
 
 class ZygoteGoneError(Exception):
@@ -23,8 +25,49 @@ class _CachedZygote:
     """An app's zygote."""
 
     channel: Channel
-    is_importing: bool = False
-    """Whether an import order is still unacknowledged."""
+    pending_imports: int = 0
+    """The number of unacknowledged import orders."""
+    problem: str = ""
+    """Why one of them has made it unsafe to fork."""
+    culprit: str = ""
+
+    def note(self, message: dict[str, Any]) -> None:
+        if "imported" in message:
+            self.pending_imports -= 1
+            if not self.problem:
+                self.problem = _fork_problem(message)
+                self.culprit = message.get("culprit", "")
+
+
+@dataclasses.dataclass(slots=True)
+class _LazyImports:
+    """The modules that an app's tasks have imported, and that its zygote preloads."""
+
+    modules: list[str] = dataclasses.field(default_factory=list)
+    excluded_packages: set[str] = dataclasses.field(default_factory=set)
+    is_final: bool = False
+
+    def add(self, modules: Sequence[str]) -> list[str]:
+        """Add modules, and return those that are accepted."""
+        known = set(self.modules)
+        new = [name for name in modules if name not in known and _package(name) not in self.excluded_packages]
+        accepted = [] if self.is_final else new
+        self.modules += accepted
+        return accepted
+
+    def exclude(self, culprit: str, app: App) -> None:
+        """Remove a module's package; all modules if the culprit is unknown."""
+        package = _package(culprit)
+        is_own = (app.directory / package).exists() or (app.directory / f"{package}.py").exists()
+        if culprit not in self.modules:
+            self.modules = []
+            self.is_final = True
+        elif is_own or len(self.excluded_packages) == _MAX_EXCLUDED:  # the later ones may depend on it
+            del self.modules[self.modules.index(culprit) :]
+            self.is_final = True
+        else:
+            self.excluded_packages.add(package)
+            self.modules = [name for name in self.modules if _package(name) != package]
 
 
 class Zygotes:
@@ -40,10 +83,10 @@ class Zygotes:
     def __init__(self, base: Channel, preload: Sequence[str], most: int, say: Callable[[str], None]) -> None:
         self.base = base
         self._preload = list(preload)
-        self._max_apps = most
+        self.max_apps = most
         self._say = say
         self._cached: OrderedDict[str, _CachedZygote] = OrderedDict()
-        self._lazy_imports: dict[str, list[str]] = {}
+        self._lazy_imports: dict[str, _LazyImports] = defaultdict(_LazyImports)
         self._cold: dict[str, str] = {}
         self._packages: dict[str, str] = {}
 
@@ -63,7 +106,7 @@ class Zygotes:
                 self._discard(app.digest, "its packages have changed")
 
     def zygote(self, app: App, tick: Callable[[int], None]) -> Channel:
-        """Return the process that forks the app's next task: its zygote, or the base if the app is unsafe to fork.
+        """Return the process that forks the app's next task: its zygote, or the base if none is kept.
 
         Args:
             app: The app.
@@ -74,34 +117,52 @@ class Zygotes:
             ZygoteGoneError: If the base process has exited.
         """
         self.preload()
-        if self._max_apps == 0 or app.digest in self._cold:
+        if self.max_apps == 0:
             return self.base
         cached = self._cached.get(app.digest)
-        if cached is not None and cached.is_importing:
+        while cached and cached.pending_imports and not cached.problem:
             try:
-                problem = _fork_problem(expect(cached.channel, "imported", lambda: tick(0)))
-                cached.is_importing = False
+                cached.note(expect(cached.channel, "imported", lambda: tick(0)))
             except ZygoteGoneError:
-                problem = "it ended"
-            if problem:
-                self._discard(app.digest, f"its last task's imports cannot be preloaded: {problem}")
-                self._lazy_imports[app.digest] = []
-                cached = None
+                cached.problem = "it ended"
+        if cached and cached.problem:
+            imports = cached.culprit or "its last task's imports"
+            self._discard(app.digest, f"{imports} cannot be preloaded: {cached.problem}")
+            self._lazy_imports[app.digest].exclude(cached.culprit, app)
+            cached = None
         cached = cached or self._start(app, tick)
         if cached is None:
             return self.base
-        self._cached.move_to_end(app.digest)
+        self.touch(app)
         return cached.channel
+
+    def touch(self, app: App) -> None:
+        """Mark an app as the most recently used."""
+        if app.digest in self._cached:
+            self._cached.move_to_end(app.digest)
+
+    def exit_status(self, zygote: Channel, pid: int, tick: Callable[[], None]) -> int:
+        """Wait until a zygote has reaped a task, and return the wait status.
+
+        Raises:
+            ZygoteGoneError: If the zygote has exited.
+        """
+        while True:
+            message = _receive(zygote, tick)
+            if message.get("ended") == pid:
+                return int(message["status"])
+            for cached in self._cached.values():
+                if cached.channel is zygote:
+                    cached.note(message)
 
     def learn(self, app: App, modules: Sequence[str]) -> None:
         """Preload the modules that a task imported lazily in the app's zygote, for the next task."""
         cached = self._cached.get(app.digest)
-        if cached is None or not modules or self._lazy_imports.get(app.digest) == []:
+        if cached is None or not (accepted := self._lazy_imports[app.digest].add(modules)):
             return
-        self._lazy_imports.setdefault(app.digest, []).extend(modules)
         try:
-            cached.channel.send({"do": "import", "modules": list(modules)})
-            cached.is_importing = True
+            cached.channel.send({"do": "import", "modules": accepted})
+            cached.pending_imports += 1
         except OSError:
             self._discard(app.digest, "it ended")
 
@@ -119,15 +180,18 @@ class Zygotes:
 
     def _start(self, app: App, tick: Callable[[int], None]) -> _CachedZygote | None:
         parent_end, child_end = Channel.pair()
-        order = {"do": "app", "directory": str(app.directory), "reference": app.reference}
+        lazy_imports = self._lazy_imports[app.digest]
+        order: dict[str, Any] = {"do": "app", "directory": str(app.directory), "reference": app.reference}
         order["packages"] = self._packages.get(app.digest, "")
+        order["imports_app"] = app.digest not in self._cold
         try:
-            self.base.send(order | {"modules": self._lazy_imports.get(app.digest, [])}, [child_end])
+            self.base.send(order | {"modules": lazy_imports.modules}, [child_end])
         except OSError as err:
             raise ZygoteGoneError("the fork server ended") from err
         finally:
             child_end.close()
         pid = 0
+        message = {}
         try:
             pid = int(expect(parent_end, "alive", lambda: tick(0))["alive"])
             message = expect(parent_end, "ready", lambda: tick(pid))
@@ -140,14 +204,16 @@ class Zygotes:
             raise
         if problem:
             parent_end.close()
-            if self._lazy_imports.get(app.digest):
-                self._lazy_imports[app.digest] = []
-                return self._start(app, tick)
-            self._say(f"app {app.digest[:8]} is imported again in each task: {problem}")
-            self._cold[app.digest] = problem
-            return None
+            if lazy_imports.modules:
+                lazy_imports.exclude(message.get("culprit", ""), app)
+            elif app.digest in self._cold:
+                return None
+            else:
+                self._say(f"app {app.digest[:8]} is imported again in each task: {problem}")
+                self._cold[app.digest] = problem
+            return self._start(app, tick)
         cached = self._cached[app.digest] = _CachedZygote(parent_end)
-        while len(self._cached) > self._max_apps:
+        while len(self._cached) > self.max_apps:
             _, oldest = self._cached.popitem(last=False)
             oldest.channel.close()
         return cached
@@ -164,14 +230,24 @@ def expect(channel: Channel, key: str, tick: Callable[[], None]) -> dict[str, An
         ZygoteGoneError: If the channel closes first.
     """
     while True:
+        message = _receive(channel, tick)
+        if key in message:
+            return message
+
+
+def _receive(channel: Channel, tick: Callable[[], None]) -> dict[str, Any]:
+    while True:
         tick()
         if not select.select([channel], [], [], TICK_S)[0]:
             continue
         message = channel.receive()
         if message is None:
             raise ZygoteGoneError("a zygote ended")
-        if key in message[0]:
-            return message[0]
+        return message[0]
+
+
+def _package(module: str) -> str:
+    return module.partition(".")[0]
 
 
 def _fork_problem(message: dict[str, Any]) -> str:

@@ -1,0 +1,183 @@
+"""Decides when an executor must release what it keeps for a run, and counts GPU time, also between tasks.
+
+On the direct route, the link removes a run from the inbox when it ends or pauses. The SuperLink route has no such
+event, and a site can miss it. The runner therefore also has the link ask the centre about a run that is quiet.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import datetime
+import time
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING
+
+from edge.home import Home
+from edge.runner.config import MESSAGE_LIFE_S
+from edge.runner.notifications import Notifications
+from edge.runner.oversight import Oversight
+from edge.runner.run_step import RunStep
+from edge.spool import datagrams
+from edge.spool.inbox import Inbox
+from edge.status import _kept
+from edge.status.usage import Usage
+from fl.errors import FLError
+from fl.flower.wire.task import Task
+from fl.policy import reloading, site_checks
+
+if TYPE_CHECKING:
+    from edge.runner.runner import TaskExecutor
+
+REVIEW_EVERY_S = 1.0
+ASK_EVERY_S = 5.0
+ASK_DIRECT_EVERY_S = 60.0
+UNCONFIRMED_S = 300.0
+"""How long a run is kept on the SuperLink route if the centre does not confirm it, as one before 0.4.0 cannot."""
+STORE_EVERY_S = 10.0
+"""The held GPU time that a crash can lose."""
+
+
+@dataclasses.dataclass(slots=True, kw_only=True)
+class _Run:
+    """A run's last task. Times are monotonic."""
+
+    run_id: int
+    is_direct: bool
+    oversight: Oversight
+    used_at: float
+    asked_at: float
+    confirmed_at: float
+
+
+class KeptRuns:
+    """The runs for which the executor may keep a process, a pod or a GPU.
+
+    Args:
+        home: The state directory.
+        executor: Keeps them.
+        notifications: Has the centre's answers.
+        say: Callback for log messages.
+    """
+
+    def __init__(
+        self, home: Home, executor: TaskExecutor, notifications: Notifications, say: Callable[[str], None]
+    ) -> None:
+        self._home = home
+        self._inbox = Inbox(home)
+        self._executor = executor
+        self._notifications = notifications
+        self._say = say
+        self._runs: dict[str, _Run] = {}
+        self._not_kept: dict[str, str] = {}
+        self._gpu_run = ""
+        self._shown: tuple[str, dict[str, str]] = "", {}
+        self._review_at = 0.0
+        self._held_since: float | None = None
+        self._unstored_gpu_s = 0.0
+
+    @contextlib.contextmanager
+    def running(self, task: Task, step: RunStep, oversight: Oversight) -> Iterator[None]:
+        """Enclose the executor's ``run``."""
+        self._count_held_time()
+        try:
+            yield
+        finally:
+            now = time.monotonic()
+            holds_gpu = self._executor.holds_gpu
+            if holds_gpu and (self._executor.gpu_s or self._held_since is None):
+                self._gpu_run = step.run
+            if self._held_since is None or not holds_gpu:  # otherwise it was held all the time
+                self._held_since = None
+                self._unstored_gpu_s += self._executor.gpu_s
+            self._count_held_time()
+            if oversight.reuse_key or oversight.reuse.obstacle or holds_gpu:
+                self._runs[step.run] = _Run(
+                    run_id=task.run_id,
+                    is_direct=not task.token,
+                    oversight=oversight,
+                    used_at=now,
+                    asked_at=now,
+                    confirmed_at=now,
+                )
+
+    def explain(self, run: str, reason: str) -> None:
+        """Show the owner why a run's process was not kept; an empty reason if it was."""
+        if not reason or run not in self._runs:
+            self._not_kept.pop(run, None)
+        elif self._not_kept.get(run) != reason:
+            self._not_kept[run] = reason
+            self._say(f"the process of run {run} is not kept: {reason}")
+
+    def refuse(self, run_id: int) -> None:
+        """Release a run whose request the site has refused."""
+        for name, run in list(self._runs.items()):
+            if run.run_id == run_id:
+                self._release(name, "the site has refused its request")
+
+    def review(self) -> None:
+        """Release what may not be kept any longer. Call often, but not while a task runs."""
+        self._count_held_time()
+        if self._runs and time.monotonic() >= self._review_at:
+            self._review_at = time.monotonic() + REVIEW_EVERY_S
+            site_reason = self._site_reason()
+            for name, run in list(self._runs.items()):
+                if reason := site_reason or self._run_reason(run):
+                    self._release(name, reason)
+            self._notifications.continuing_runs.clear()
+        shown = "" if self._held_since is None else self._gpu_run, dict(self._not_kept)
+        if shown != self._shown:
+            self._shown = shown
+            _kept.write(self._home, *shown)
+
+    def _site_reason(self) -> str:
+        """Return why the site does no work now, or an empty string."""
+        try:
+            policy = reloading.current(self._home.policy)
+            site_checks.check_work_hours(policy, datetime.datetime.now(datetime.UTC))
+            usage = Usage(self._home.usage, policy)
+            gpu_left_s = usage.gpu_left_s()
+            if gpu_left_s is not None and self._unstored_gpu_s >= gpu_left_s:
+                self._store_gpu_time()
+            usage.check()
+        except FLError as err:
+            return err.message
+        return ""
+
+    def _run_reason(self, run: _Run) -> str:
+        """Return why a run must be released, or an empty string."""
+        now = time.monotonic()
+        continues = self._notifications.continuing_runs.get(run.run_id)
+        if continues is False or (run.is_direct and self._inbox.run(run.run_id) is None):
+            return "it has ended or paused"
+        if continues:
+            run.confirmed_at = now
+        if now - run.used_at > MESSAGE_LIFE_S or (not run.is_direct and now - run.confirmed_at > UNCONFIRMED_S):
+            return "it has sent no further request"
+        if now - run.asked_at >= (ASK_DIRECT_EVERY_S if run.is_direct else ASK_EVERY_S):
+            run.asked_at = now
+            datagrams.send(self._home.link_socket, {"quiet_run": run.run_id})
+        if now - run.used_at >= REVIEW_EVERY_S and run.oversight.is_withdrawn():
+            return "its approval or its dataset has changed"
+        return ""
+
+    def _release(self, name: str, reason: str) -> None:
+        del self._runs[name]
+        self._not_kept.pop(name, None)
+        self._executor.release(run=name)
+        self._count_held_time()
+        self._say(f"run {name} is released: {reason}")
+
+    def _count_held_time(self) -> None:
+        now = time.monotonic()
+        if self._held_since is not None:
+            self._unstored_gpu_s += now - self._held_since
+        self._held_since = now if self._executor.holds_gpu else None
+        if self._held_since is None or self._unstored_gpu_s >= STORE_EVERY_S:
+            self._store_gpu_time()
+
+    def _store_gpu_time(self) -> None:
+        if self._unstored_gpu_s:
+            with contextlib.suppress(FLError):
+                Usage(self._home.usage, reloading.current(self._home.policy)).add(gpu_s=self._unstored_gpu_s)
+                self._unstored_gpu_s = 0.0
