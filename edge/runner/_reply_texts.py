@@ -38,8 +38,6 @@ _LABELS = {
     "missing": "numbers of missing values",
     "samples_per_s": "examples per second",
     _time_parts.TIMES: "seconds",
-    _time_parts.IS_KEPT: "process is kept",
-    _time_parts.RELEASES_GPU: "GPU is released",
 }
 _MAX_RECORD_BYTES = 64 << 20
 _MAX_EXTENDED_BYTES = 4 << 20

@@ -31,6 +31,8 @@ class Reuse:
     """Whether the run sets ``keep_loaded = true``."""
     obstacle: str = ""
     """Why the site denies that, for its owner."""
+    latent_obstacle: str = ""
+    """Why it would deny that, if the run does not set it."""
 
 
 def decide(
@@ -38,13 +40,12 @@ def decide(
 ) -> Reuse:
     """Decide for a request, given its serialised ``ConfigRecord`` objects."""
     keep_loaded = request.keep_loaded if request.is_run_file else _read_app(request.bundle).keep_loaded
-    if not (keep_loaded or (keep_loaded is None and request.is_builtin)):
-        return Reuse()
     if not request.is_builtin and (policy.needs_noise or _is_private(request, message_id, configs)):
         _private_runs.add(request.run_id)
     obstacle = _obstacle(site, request)
     if not keep_loaded:
-        return Reuse(is_allowed=not obstacle)
+        is_default = keep_loaded is None and request.is_builtin
+        return Reuse(is_allowed=is_default and not obstacle, latent_obstacle=obstacle)
     return Reuse(is_allowed=not obstacle, is_requested=True, obstacle=obstacle)
 
 

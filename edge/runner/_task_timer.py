@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections import defaultdict
+from collections.abc import Iterator
 from typing import Any
 
+from edge.runner._reuse import Reuse
 from edge.runner.outcome import Outcome
 from edge.runner.run_step import RunStep
 from edge.status._round_times import Recorder, SiteRound
 from fl.protocol import _time_parts
+from fl.protocol._time_parts import Process
 
 
 class TaskTimer:
@@ -24,7 +28,7 @@ class TaskTimer:
         self._since = time.monotonic()
         self._step: RunStep | None = None
         self._not_kept = ""
-        self._releases_gpu = False
+        self._process = Process.ENDED
 
     def lap(self, part: str) -> None:
         """Count the time since the previous call as ``part``."""
@@ -32,7 +36,14 @@ class TaskTimer:
         self.parts_s[part] += now - self._since
         self._since = now
 
-    def note_execution(self, outcome: Outcome, step: RunStep, *, not_kept: str, releases_gpu: bool) -> None:
+    @contextlib.contextmanager
+    def downloading(self) -> Iterator[None]:
+        """Count the block as ``transfer``, and the time before it as ``starting``."""
+        self.lap("starting")
+        yield
+        self.lap("transfer")
+
+    def note_execution(self, outcome: Outcome, step: RunStep, reuse: Reuse) -> None:
         """Divide the time since the previous call. The outcome's times come from the app's process, so check them."""
         measured_s = time.monotonic() - self._since
         for part, seconds in _time_parts.checked(outcome.times, _time_parts.TASK_PARTS, measured_s).items():
@@ -40,18 +51,14 @@ class TaskTimer:
             self._since += seconds
         self.lap("other")
         self._step = None if outcome.failure or outcome.raised else step
-        self._not_kept = not_kept
-        self._releases_gpu = releases_gpu
+        self._process, self._not_kept = _process_after(outcome, reuse)
 
     def report(self) -> dict[str, Any]:
         """Return the keys for an update's report; none for another reply, or from an earlier release's task image."""
         if not (self._step and self._step.trains and "training" in self.parts_s):
             return {}
         times = {part: round(self.parts_s[part], 3) for part in _time_parts.TASK_PARTS if part in self.parts_s}
-        report = {_time_parts.TIMES: times, _time_parts.IS_KEPT: not self._not_kept}
-        if self._releases_gpu:
-            report[_time_parts.RELEASES_GPU] = True
-        return report
+        return {_time_parts.TIMES: times, _time_parts.PROCESS: self._process}
 
     def finish(self, recorder: Recorder) -> dict[str, float]:
         """Add a successful task to its round in the site's status, and return its parts; none for any other task."""
@@ -61,3 +68,16 @@ class TaskTimer:
         task = SiteRound(run=step.run, round=step.round, parts_s=self.parts_s, not_kept=self._not_kept)
         recorder.add(task, starts_round=step.starts_round, trains=step.trains)
         return self.parts_s
+
+
+def _process_after(outcome: Outcome, reuse: Reuse) -> tuple[Process, str]:
+    """Return what became of a task's process, and for the owner why it was not kept."""
+    if reuse.obstacle or reuse.latent_obstacle:
+        return Process.ENDED, reuse.obstacle or reuse.latent_obstacle
+    if not reuse.is_allowed:
+        return Process.NEEDS_KEEP_LOADED, "the run does not set keep_loaded = true"
+    if not outcome.not_kept:
+        return Process.KEPT, ""
+    if outcome.needs_idle_s:
+        return Process.NEEDS_IDLE_S, outcome.not_kept
+    return Process.ENDED if reuse.is_requested else Process.NEEDS_KEEP_LOADED, outcome.not_kept

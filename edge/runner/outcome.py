@@ -25,6 +25,8 @@ class Outcome:
     """The seconds of ``starting`` and of each part in ``fl.system._task_times``, as the task reports them."""
     not_kept: str = dataclasses.field(default="", kw_only=True)
     """Why the process of a task with a ``reuse_key`` does not stay; empty if it does. For the site's owner only."""
+    needs_idle_s: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether the process cannot stay unless the owner sets ``idle_s``."""
 
 
 class MessageCancelledError(Exception):

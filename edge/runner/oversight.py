@@ -102,7 +102,7 @@ class Oversight:
 
     @property
     def shares_progress(self) -> bool:
-        """Whether the task's fraction done may leave the site."""
+        """Whether the task's fraction done and its times may leave the site."""
         return self._admission is not None and self._admission.shares_progress
 
     def check_limits(self) -> float | None:
@@ -218,6 +218,11 @@ class Oversight:
         self.release = clientapp.check_reply(self._task, answered)
         if self._hides_rows:
             _reply_texts.redact(answered, self._task)
+
+    def add_times(self, answered: Path, report: Mapping[str, object]) -> None:
+        """Add the task's times to a checked reply, if they may leave the site. Raises like ``check_reply``."""
+        if self.shares_progress:
+            _reply_texts.extend_report(answered, self._task, report)
 
     def log(self, answered: Path) -> None:
         """Append the reply in an output file to the egress log.

@@ -34,6 +34,7 @@ from edge.runner import clientapp
 from edge.runner._idleness import Idleness
 from edge.runner._kept_reply import KeptReply
 from edge.runner._kept_runs import KeptRuns
+from edge.runner._task_timer import TaskTimer
 from edge.runner.app_state import AppState, without_stored_state
 from edge.runner.app_state_store import MIB, Store
 from edge.runner.clientapp import App, AppError
@@ -49,6 +50,7 @@ from edge.runner.source import TaskSource
 from edge.runner.superlink.supernode_source import SuperNodeSource
 from edge.runner.task_state import TaskState
 from edge.spool import datagrams
+from edge.status import _round_times
 from fl import disclosure
 from fl.errors import InputError, StorageError
 from fl.flower.wire import messages
@@ -134,6 +136,8 @@ class Runner:
         self._work = home.path / "runner"
         self._log_line = say
         self._events = TaskEvents(home.path / TASKS_LOG, home.path / PRIVATE_LOG)
+        self._timer = TaskTimer()
+        self._round_times = _round_times.Recorder(home)
         self._has_raised = False
         """Whether the current task has logged an error."""
         self._is_state_stored = False
@@ -226,6 +230,7 @@ class Runner:
     def _handle(self, source: TaskSource, task: Task) -> None:
         """Take a task from its claim to its reply."""
         began = time.monotonic()
+        self._timer = TaskTimer()
         self._has_raised = self._is_state_stored = False
         self._kept = None
         try:
@@ -243,7 +248,9 @@ class Runner:
             if oversight.is_pending:
                 self._events.pending(task)
             else:
-                self._events.ended(task, self._answered, time.monotonic() - began, has_raised=self._has_raised)
+                took_s = time.monotonic() - began
+                parts_s = self._timer.finish(self._round_times)
+                self._events.ended(task, self._answered, took_s, has_raised=self._has_raised, parts_s=parts_s)
         except MessageCancelledError:
             summary = "cancelled by the centre"
             self._events.cancelled(task)
@@ -273,7 +280,8 @@ class Runner:
             app = self._app
             context = source.context(task, app.bundle)
             with contextlib.closing(task_file.Writer(self._received)) as writer:
-                configs = source.receive(task, writer, self._received)
+                with self._timer.downloading():
+                    configs = source.receive(task, writer, self._received)
                 context, mount = oversight.admit(app, context, clientapp.job_of(task, configs), configs=configs)
                 is_for_app = task.kind not in (PROBE_MESSAGE_TYPE, REQUIREMENTS_MESSAGE_TYPE)
                 state = oversight.app_state(self._states, configs) if is_for_app else None
@@ -309,11 +317,13 @@ class Runner:
                     self._review()
 
             try:
-                self._notifications.await_file(task.message_id, digest, model, while_downloading)
+                with self._timer.downloading():
+                    self._notifications.await_file(task.message_id, digest, model, while_downloading)
             except DownloadError as err:
                 return self._answer_error(task, messages.UNAVAILABLE, f"the model could not be downloaded: {err}")
         self._heartbeat.shares_progress = oversight.shares_progress
         self._heartbeat.is_resumable = bool(self._kept or state) and not step.is_secure
+        self._timer.lap("starting")
         with self._kept_runs.running(task, step, oversight):
             outcome = self._executor.run(
                 app,
@@ -330,6 +340,7 @@ class Runner:
             )
         if step.needs_data:
             self._kept_runs.explain(step.run, oversight.reuse.obstacle or outcome.not_kept)
+        self._timer.note_execution(outcome, step, oversight.reuse)
         return self._accept(source, task, outcome, oversight, state)
 
     def _repeat_reply(self, task: Task, oversight: Oversight, state: AppState | None) -> bool:
@@ -358,6 +369,7 @@ class Runner:
         if not outcome.failure:
             try:
                 oversight.check_reply(self._answered)
+                oversight.add_times(self._answered, self._timer.report())
             except ValueError as err:
                 outcome = dataclasses.replace(outcome, failure=f"the app's process wrote an invalid reply: {err}")
         if state and not outcome.failure:

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable, Mapping
 
 from fl.console import human_seconds
 
 TIMES = "times"
 """In an update's report: the seconds of each of ``TASK_PARTS``."""
-RELEASES_GPU = "releases_gpu"
-"""In an update's report: the task's process ended only because the owner has not dedicated its GPU."""
-IS_KEPT = "is_kept"
-"""In an update's report: the task's process stays for the run's next request."""
+PROCESS = "process"
+"""In an update's report: a ``Process``."""
 QUEUED_S = "queued_s"
 """In an update's report, from the centre: the part of ``waited_s`` before the site was free for the request."""
 
@@ -38,6 +37,15 @@ NOTABLE_SHARE = 0.15
 
 _CLOCK_FACTOR = 1.01
 _ROUNDING_S = 0.01
+
+
+class Process(enum.StrEnum):
+    """Whether a task's process stays for the run's next request, or else which setting would keep it."""
+
+    KEPT = "kept"
+    NEEDS_KEEP_LOADED = "needs_keep_loaded"
+    NEEDS_IDLE_S = "needs_idle_s"
+    ENDED = "ended"
 
 
 def checked(reported: object, names: Iterable[str], within_s: float) -> dict[str, float]:

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fl.protocol import _time_parts
+from fl.protocol._time_parts import Process
 from fl.report import formatting
 
 if TYPE_CHECKING:
@@ -72,7 +73,7 @@ def _remedy(cause: str, paths: Sequence[RoundPath], config: Mapping[str, Any]) -
     table = config.get("round", {})
     match cause:
         case "setup":
-            return _keep_process([update for update in updates if _time_parts.TIMES in update.report], config)
+            return _keep_process(updates, config)
         case "batches" if ":" in config.get("task", {}).get("name", ""):
             return "num_workers", "have the task return a DataLoader with a higher num_workers, if sites have idle CPUs"
         case "batches":
@@ -92,15 +93,16 @@ def _remedy(cause: str, paths: Sequence[RoundPath], config: Mapping[str, Any]) -
 
 
 def _keep_process(updates: Sequence[UpdateLanded], config: Mapping[str, Any]) -> tuple[str, str] | None:
-    ended = [update for update in updates if update.report.get(_time_parts.IS_KEPT) is not True]
-    if not ended:
-        return None
-    if sites := sorted({update.site for update in ended if update.report.get(_time_parts.RELEASES_GPU) is True}):
-        return "idle_s", f"ask the owner of {formatting.names(sites)} to keep the GPU between tasks with idle_s"
-    if not config.get("run", {}).get("keep_loaded"):
+    def sites_with(process: Process) -> list[str]:
+        return sorted({update.site for update in updates if update.report.get(_time_parts.PROCESS) == process})
+
+    if sites_with(Process.NEEDS_KEEP_LOADED) and not config.get("run", {}).get("keep_loaded"):
         return "run.keep_loaded", "set run.keep_loaded = true"
-    sites = sorted({update.site for update in ended})
-    return "", f"the process is not kept at {formatting.names(sites)}; fl site status shows the owner why"
+    if sites := sites_with(Process.NEEDS_IDLE_S):
+        return "idle_s", f"ask the owner of {formatting.names(sites)} to keep the GPU or pod between tasks with idle_s"
+    if sites := sites_with(Process.ENDED):
+        return "", f"the process is not kept at {formatting.names(sites)}; fl site status shows the owner why"
+    return None
 
 
 def _evaluate_less(cause: str, config: Mapping[str, Any]) -> tuple[str, str] | None:

@@ -87,9 +87,9 @@ def round_time(state: RunState, config: Mapping[str, Any]) -> RoundTime | None:
         for step, seconds in path.steps_s.items():
             steps_s[step] += seconds / len(paths)
     parts_s = parts_of(steps_s)
-    if not parts_s:
-        return None
     is_simulated = config.get("simulation") is not None
+    if not parts_s or (is_simulated and "undivided" in parts_s):  # that may be the simulator's own time
+        return None
     is_warm_up = paths[0].is_warm_up
     has_advice = not (is_simulated or is_warm_up or state.is_app) and _time_parts.is_mostly_overhead(parts_s)
     return RoundTime(
@@ -98,15 +98,15 @@ def round_time(state: RunState, config: Mapping[str, Any]) -> RoundTime | None:
         is_simulated=is_simulated,
         total_s=round(sum(parts_s.values()), 3),
         parts_s=parts_s,
-        note=_note(config, is_app=state.is_app, is_simulated=is_simulated) if "undivided" in parts_s else "",
+        note=_note(config, is_app=state.is_app) if "undivided" in parts_s else "",
         overheads=overheads(steps_s, paths, config) if has_advice else (),
     )
 
 
-def _note(config: Mapping[str, Any], *, is_app: bool, is_simulated: bool) -> str:
+def _note(config: Mapping[str, Any], *, is_app: bool) -> str:
     if is_app:
         return f"for a Flower app, {_UNDIVIDED}"
-    owners = "" if is_simulated else ", but fl site status shows them to each owner"
+    owners = ", but fl site status shows them to each owner"
     if config.get("secagg") is not None:
         return f"with [secagg], the centre cannot separate starting, transfer, loading, training and evaluation{owners}"
     if config.get("privacy") is not None:

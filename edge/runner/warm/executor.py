@@ -223,6 +223,7 @@ class Executor:
             watch.used_gpu,
             times=report["times"] | {"starting": report["began"] - began},
             not_kept=str(report["not_kept"]),
+            needs_idle_s=bool(report["gpu"]) and not gpu_idle_s,
         )
 
     def _make_room(self, step: RunStep, reuse_key: str) -> None:

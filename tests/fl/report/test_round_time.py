@@ -31,7 +31,7 @@ class Reporting(SiteSimulator):
 
 
 def test_the_slowest_sites_times_divide_the_round_in_every_format(tmp_path):
-    sites = Reporting({"times": TIMES}, site_2=SimulatedSite(silent=True))
+    sites = Reporting({"times": TIMES, "process": "needs_keep_loaded"}, site_2=SimulatedSite(silent=True))
     tables = {"evaluation": {"sites_every": 1}, "round": {"deadline_s": 26.0, "quorum": 2}}
     facts = gather(journal(tmp_path / "run", sites, **tables))
     expected = {**TIMES, "transfer": 2.0, "evaluation": 25.0, "waiting": 2.0}
@@ -137,10 +137,11 @@ KEEPS = {"run": {"keep_loaded": True}}
 @pytest.mark.parametrize(
     ("step", "reply", "config", "setting"),
     [
-        ("loading", {}, {}, "run.keep_loaded"),
-        ("loading", {}, KEEPS, ""),
-        ("starting", {"releases_gpu": True}, KEEPS, "idle_s"),
-        ("loading", {"is_kept": True}, {}, "training.epochs"),
+        ("loading", {"process": "needs_keep_loaded"}, {}, "run.keep_loaded"),
+        ("loading", {"process": "ended"}, {}, ""),
+        ("loading", {"process": "needs_keep_loaded"}, KEEPS, "training.epochs"),
+        ("starting", {"process": "needs_idle_s"}, KEEPS, "idle_s"),
+        ("loading", {"process": "kept"}, {}, "training.epochs"),
         ("batches", {}, {"task": {"name": "own:Task"}}, "num_workers"),
         ("batches", {}, {"task": {"name": "images"}}, ""),
         ("transfer", {"size_bytes": 10**8}, {}, "round.encoding"),

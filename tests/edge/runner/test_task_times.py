@@ -1,0 +1,78 @@
+"""The owner always sees a task's times, and the centre only those of an unprotected run."""
+
+import numpy as np
+import pytest
+
+from edge.home import TASKS_LOG, Home
+from edge.spool import studies
+from edge.status import _round_times
+from edge.status._round_times import Recorder, SiteRound
+from fl.flower import records
+from fl.protocol.port import Request
+from fl.protocol.study import Study
+from server.flower import fab
+from tests.support import egress
+from tests.support.runner import on_both_routes
+from tests.support.supernode import PROJECT
+
+TASK = b"""
+import time
+from fl.tasks.builtin.digits import Digits
+
+class Slow(Digits):
+    def train_data(self, site):
+        time.sleep(0.2)
+        return super().train_data(site)
+
+    def fit(self, model, data, training, seed):
+        time.sleep(0.3)
+        return {"loss": 0.0}
+"""
+FILES = {"pyproject.toml": PROJECT.replace("probe_app:app", "fl.flower.client_app:app").encode(), "slow.py": TASK}
+
+
+@pytest.mark.extended
+@on_both_routes
+@pytest.mark.parametrize("policy", ["", "[data]\nsecagg_only = true\n"])
+def test_times_leave_with_a_log_entry_unless_the_policy_withholds_them(site, route, policy):
+    home = Home(site.home)
+    run_id = 100 * len(route) + len(policy)
+    site.policy.write_text(f"version = 1\n{policy}")
+    studies.store(home, run_id, Study(run=f"run-{run_id}"))
+    request = Request(phase="train", round=1, attempt=1, seed=1)
+    job = records.Job(request=request, task={"name": "slow:Slow", "network": "linear"}, training={})
+    model = records.pack({"1.weight": np.zeros((10, 64), np.float32), "1.bias": np.zeros(10, np.float32)})
+    message = site.ask(fab.from_files(FILES), records.encode_job(job, model), run_id=run_id)
+    reply = records.decode_reply("", request, message.content)
+    assert (reply.failure, reply.arrays["1.bias"].shape) == (None, (10,))
+
+    site.wait_said(f"run {run_id}, train")
+    saved = _round_times.read(home)[0]
+    assert (saved.run, saved.round) == (f"run-{run_id}", 1)
+    assert saved.parts_s["loading"] >= 0.2
+    assert saved.parts_s["training"] >= 0.3
+    assert ", training " in (site.home / TASKS_LOG).read_text().splitlines()[-1]
+    if policy:
+        assert reply.report.keys().isdisjoint({"times", "process"})
+    else:
+        assert reply.report["times"]["training"] == saved.parts_s["training"]
+        assert {f"seconds = {reply.report['times']}", "process = needs_keep_loaded"} <= {
+            *egress.entries(home)[-1]["figures"]
+        }
+
+
+def test_the_status_adds_up_the_tasks_of_the_last_round_that_trained(tmp_path):
+    home = Home(tmp_path)
+    (tmp_path / _round_times.FILE).write_text("[1")
+    recorder = Recorder(home)
+    shown = []
+    for number in (1, 2):
+        keys = SiteRound(run="a", round=number, parts_s={"starting": 1.0})
+        mask = SiteRound(run="a", round=number, parts_s={"loading": 20.0, "training": 5.0}, not_kept="why")
+        recorder.add(keys, starts_round=True, trains=False)
+        assert [saved.round for saved in _round_times.read(home)] == list(range(1, number))
+        recorder.add(mask, starts_round=False, trains=True)
+        recorder.add(keys, starts_round=False, trains=False)
+        shown += map(_round_times.describe, _round_times.read(home))
+    times = "27.0 s (starting 2.0 s, loading 20.0 s, training 5.0 s)"
+    assert shown == [f"run a, round 1: {times}", f"run a, round 2: {times}; each task starts a new process: why"]
