@@ -171,7 +171,8 @@ class Executor:
         threads = threads or self._threads
         step = step or RunStep(run="")
         packages = str(self._supply.directory(app, beat) or "")
-        reuse_key = reuse_key and f"{reuse_key} {app.digest} {packages} {limits} {threads}"
+        # Not time_s, which in a pod is the time that each task has left.
+        reuse_key = reuse_key and f"{reuse_key} {app.digest} {packages} {limits.memory_mib} {limits.cpu_s} {threads}"
         gpu_idle_s = math.inf if may_keep_gpu else self._idle_s
         self._make_room(step, reuse_key)
         self._zygotes.use_packages(app, packages)
