@@ -91,7 +91,8 @@ class KeptRuns:
                 self._held_since = None
                 self._unstored_gpu_s += self._executor.gpu_s
             self._count_held_time()
-            if oversight.reuse_key or oversight.reuse.obstacle or holds_gpu:
+            # A GPU site keeps a CPU pod for the stages of a secure run.
+            if oversight.reuse_key or oversight.reuse.obstacle or holds_gpu or step.is_secure:
                 self._runs[step.run] = _Run(
                     run_id=task.run_id,
                     is_direct=not task.token,
