@@ -266,6 +266,7 @@ class Outcome:
         """The outcome of a run of a scenario."""
         directory = Path(directory)
         config = {**scenario.config.to_dict(), "evaluation": load_config(directory)["evaluation"]}  # with directions
+        config["simulation"] = config.get("simulation") or {}
         has_estimates = scenario.config.kind.has_estimates and state.measured
         result = AnalysisResult(read_result(directory, state)) if has_estimates else None
         figures = result.figures if result else figures_of(read(directory), is_timed=scenario.is_timed)
