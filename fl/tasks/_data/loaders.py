@@ -22,7 +22,7 @@ import numpy.typing as npt
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks import _kept, _late_imports, _opt_in
-from fl.tasks._data import code, seeds, structure
+from fl.tasks._data import code, seeds, structure, worker_settings
 from fl.tasks.site import Site
 from fl.tasks.trainer.determinism import deterministic
 
@@ -31,6 +31,11 @@ if TYPE_CHECKING:
 
 MAX_PASSES = 20
 """A custom sampler's examples are found by iterating it until it yields no new one, at most this often."""
+
+STREAM_WITHOUT_WORKERS = (
+    "num_workers is ignored for an IterableDataset, which is read into memory once; "
+    "use a dataset with __getitem__, or iterate the DataLoader in the task's own fit"
+)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -51,6 +56,7 @@ class Batched:
     """Returns one pass of the sampler: indices, or lists of them if there are ``groups``."""
     groups: Sequence[Sequence[int]] | None = None
     """For a batch sampler: batches that hold each example once."""
+    workers: worker_settings.WorkerSettings | None = None
     warnings: tuple[str, ...] = ()
 
     def __len__(self) -> int:
@@ -315,13 +321,17 @@ def concatenate(datasets: Sequence[Any]) -> Any:
     groups = pooled(size, None)
     rows, name = [row for batch in groups for row in batch], max(part.sampler_name for part in parts)
     source: Any = Subset(whole, rows)
+    workers = worker_settings.for_parts([(part.workers, part.dataset) for part in parts])
     if isinstance(first.source, DataLoader):
-        source = DataLoader(source, first.batch_size, bool(rows), collate_fn=first.collate, drop_last=first.drop_last)
+        options = worker_settings.as_arguments(workers) | {"collate_fn": first.collate, "drop_last": first.drop_last}
+        source = DataLoader(source, first.batch_size, bool(rows), **options)
     elif isinstance(first.source, tuple):
         columns = zip(*(part.source for part in parts), strict=True)
         source = tuple(torch.cat(it) if torch.is_tensor(it[0]) else np.concatenate(it) for it in columns)
     merged = dataclasses.replace(first, dataset=whole, rows=rows, source=source, is_shuffled=True, sampler_name=name)
-    return dataclasses.replace(merged, draw=draw if name else None, groups=groups if has_groups else None)
+    return dataclasses.replace(
+        merged, draw=draw if name else None, groups=groups if has_groups else None, workers=workers
+    )
 
 
 def with_tensors(dataset: Any, tensors: Iterable[Any]) -> Any:
@@ -378,7 +388,6 @@ def _from_loader(loader: Any) -> Batched:
         raise TaskError(f"the dataset {_name(dataset)} has no length", hint="give it a __len__", public=True)
     is_plain = type(batcher) is data.BatchSampler
     sampler = batcher.sampler if is_plain else batcher
-    ignored = "the DataLoader's num_workers is ignored: examples are loaded in the training process"
     found = Batched(
         dataset=dataset,
         rows=range(len(dataset)),
@@ -386,11 +395,13 @@ def _from_loader(loader: Any) -> Batched:
         collate=None if loader.collate_fn is data.default_collate else loader.collate_fn,
         batch_size=batcher.batch_size if is_plain else None,
         drop_last=is_plain and batcher.drop_last,
-        warnings=(ignored,) if loader.num_workers else (),
+        workers=worker_settings.of_loader(loader),
     )
     kind: type = type(sampler)
     if isinstance(dataset, data.IterableDataset):
-        return dataclasses.replace(found, dataset=_Stream(dataset), is_shuffled=False)
+        # Workers would repeat or reorder its examples, which must stay aligned with the task's ``patients``.
+        warnings = (STREAM_WITHOUT_WORKERS,) if found.workers else ()
+        return dataclasses.replace(found, dataset=_Stream(dataset), is_shuffled=False, workers=None, warnings=warnings)
     if kind is data.SequentialSampler:
         return dataclasses.replace(found, rows=range(len(sampler)), is_shuffled=False)
     rows: Sequence[int]

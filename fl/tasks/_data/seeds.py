@@ -98,10 +98,22 @@ def own_generators(holders: Iterable[Any], seed: int) -> Iterator[None]:
         yield
 
 
-def _find_generators(holders: Iterable[Any]) -> Iterator[Any]:
+def _generator_types() -> tuple[type, ...]:
     import torch
 
-    kinds = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+    return torch.Generator, np.random.Generator, np.random.RandomState, random.Random
+
+
+def _find_generators(holders: Iterable[Any]) -> Iterator[Any]:
+    kinds = _generator_types()
+    return (value for value in reachable(holders) if issubclass(type(value), kinds))
+
+
+def reachable(holders: Iterable[Any]) -> Iterator[Any]:
+    """Yield some objects and those that they refer to, the nearest first, without data and the global generators."""
+    import torch
+
+    kinds = _generator_types()
     leaves = (torch.Tensor, np.ndarray, str, int, float, type(None), type(sys), logging.Logger, random.SystemRandom)
     waiting = list(holders)
     seen = {id(torch.default_generator), id(np.random.mtrand._rand), id(vars(random)["_inst"])}
@@ -109,9 +121,8 @@ def _find_generators(holders: Iterable[Any]) -> Iterator[Any]:
         if id(value) in seen:
             continue
         seen.add(id(value))
-        if issubclass(type(value), kinds):
-            yield value
-        elif len(waiting) < MAX_OBJECTS:
+        yield value
+        if not issubclass(type(value), kinds) and len(waiting) < MAX_OBJECTS:
             with contextlib.suppress(Exception):  # a proxy may raise anything when it is inspected
                 parts = _parts(value, (*kinds, torch.utils.data.Dataset))
                 waiting += [part for part in parts if not issubclass(type(part), leaves)]

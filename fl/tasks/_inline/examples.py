@@ -21,7 +21,7 @@ from torch.utils.data import (
 
 from fl.arrays import I64
 from fl.errors import TaskError
-from fl.tasks._data import loaders, structure
+from fl.tasks._data import loaders, structure, worker_settings
 
 NUM_QUANTILES = 10
 """A non-IID split of numeric targets treats this many quantiles as classes."""
@@ -138,8 +138,8 @@ def subset(data: Any, indices: I64) -> Any:
     return like(data, Subset(dataset, indices.tolist()))
 
 
-def like(data: Any, dataset: Any) -> Any:
-    """Return a dataset, in a loader with the same settings if ``data`` is a loader.
+def like(data: Any, dataset: Any, *others: Any) -> Any:
+    """Return a dataset, in a loader with the same settings if ``data`` is a loader. ``others`` are its other sources.
 
     Raises:
         TaskError: If the loader's sampler depends on its own dataset.
@@ -157,7 +157,12 @@ def like(data: Any, dataset: Any) -> Any:
             public=True,
         )
     shuffle = type(sampler) is RandomSampler and len(dataset) > 0
-    return DataLoader(dataset, data.batch_size, shuffle, collate_fn=data.collate_fn, drop_last=data.drop_last)
+    sources = [source for source in (data, *others) if isinstance(source, DataLoader)]
+    workers = worker_settings.for_parts([(worker_settings.of_loader(source), source.dataset) for source in sources])
+    options = worker_settings.as_arguments(workers)
+    return DataLoader(
+        dataset, data.batch_size, shuffle, collate_fn=data.collate_fn, drop_last=data.drop_last, **options
+    )
 
 
 def labels(dataset: Any) -> npt.NDArray[Any]:

@@ -132,7 +132,8 @@ def _of_site(task: Any, site: Site, part: str) -> Any:
     if site.id != "local":  # fl sim run --centralised uses all data
         raise TaskError(f"the task has no data for site {site.id}", hint=f"its sites are {', '.join(data)}")
     merged = functools.reduce(batches.concatenate, map(examples.dataset_of, data.values()))
-    return examples.like(next(iter(data.values())), merged)
+    first, *others = data.values()
+    return examples.like(first, merged, *others)
 
 
 def _part(task: Any, site: Site, part: shards.Part) -> Any:

@@ -31,6 +31,7 @@ from fl.system.extras import require
 from fl.system.files import _convert_paths
 from fl.system.text import counted
 from fl.tasks import hub, shards
+from fl.tasks._data.worker_settings import DecodedCache
 from fl.tasks.base import Site, Task
 from fl.tasks.summary import DataSummary, summarise
 
@@ -511,8 +512,7 @@ def _lazy_dataset(
 
         def __init__(self) -> None:
             self.targets = labels  # as in torchvision, so that counting classes decodes no image
-            self._cache: dict[int, U8 | F32] = {}
-            self._room_bytes = KEPT_BYTES
+            self._cache = DecodedCache(KEPT_BYTES)
             self._warns_of_frames = warns_of_frames
 
         def __len__(self) -> int:
@@ -530,7 +530,7 @@ def _lazy_dataset(
             return torch.full((task.channels, task.size, task.size), torch.nan), 1
 
         def _decoded(self, index: int) -> tuple[torch.Tensor, int]:
-            values = self._cache.get(index)
+            values: U8 | F32 | None = self._cache.get(index)
             if values is None:
                 values = decoding.load(
                     files[index],
@@ -541,9 +541,7 @@ def _lazy_dataset(
                     frame=decoding.choose_frame(files[index], task.frames) if frames is None else frames[index],
                     on_unread_frames=self._warn_once if self._warns_of_frames else None,
                 )
-                if values.nbytes <= self._room_bytes:
-                    self._cache[index] = values
-                    self._room_bytes -= values.nbytes
+                self._cache.offer(index, values)
             return torch.from_numpy(values / np.float32(127.5) - 1), int(labels[index])
 
         def _warn_once(self, path: Path) -> None:

@@ -16,6 +16,7 @@ from fl.tasks import _opt_in
 from fl.tasks._data import code, dtypes, loaders
 from fl.tasks.base import Task, _uses_training_step, has_fit
 from fl.tasks.trainer import _lightning, _own_loss, batches, memory
+from fl.tasks.trainer._workers.process import torch_workers_allowed
 from fl.tasks.trainer.measurements import LossAndMetrics, Measurement
 from fl.tasks.training import TrainingConfig
 
@@ -51,7 +52,9 @@ class Evaluation:
         names = self._training.metrics or ()
         if not _opt_in.uses(self._task, "evaluate"):
             return self._built_in(names)
-        means, sums = _opt_in.evaluate(self._task, self._model.eval(), loaders.source_of(dataset), len(dataset), names)
+        source = loaders.source_of(dataset)
+        with torch_workers_allowed():
+            means, sums = _opt_in.evaluate(self._task, self._model.eval(), source, len(dataset), names)
         if missing := [name for name in names if f"{name}/above" not in sums]:
             sums |= self._built_in(missing)[1]
         return means, sums

@@ -6,6 +6,7 @@ dimension of each tensor indexes the examples. A custom collate function may ret
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import math
 from collections import UserDict
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fl.errors import TaskError
+from fl.system._task_times import timed
 from fl.tasks._data import loaders, structure
 
 if TYPE_CHECKING:
@@ -93,6 +95,17 @@ def _load_all(
         yield from DataLoader(
             dataset, batch_sampler=lists, collate_fn=lambda examples: _collate(examples, collate), generator=generator
         )
+
+
+def _timed(loader: Generator[tuple[Any, Any]]) -> Generator[tuple[Any, Any]]:
+    """Count the wait for each batch in the request's times."""
+    with contextlib.closing(loader):
+        while True:
+            with timed("batches"):
+                batch = next(loader, None)
+            if batch is None:
+                return
+            yield batch
 
 
 def _collate(examples: list[Any], collate: Callable[[list[Any]], Any] | None) -> tuple[Any, Any]:

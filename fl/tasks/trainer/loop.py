@@ -4,7 +4,7 @@
 and precision (``device``), falls back to micro-batches when memory runs out (``memory``), is bit-identical between runs
 on a CPU (``determinism``), and reports its resource use (``meter``). On a CUDA device, it loads batches in the
 background (``prefetch``) and synchronises once per logging interval (``measurements``). At a site that allows it,
-several processes run this code together (``_ranks``).
+several processes run this code together (``_ranks``). A ``DataLoader``'s workers are in ``_workers``.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ from fl.tasks.base import Site, Task, _uses_training_step, assigns_roles, has_fi
 from fl.tasks.site import use_site
 from fl.tasks.trainer import _changes, _lightning, _ranks, _unsent, batches, memory, parameters, scaffold
 from fl.tasks.trainer._evaluation import Evaluation
+from fl.tasks.trainer._workers import pool
+from fl.tasks.trainer._workers.process import torch_workers_allowed
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose, choose_precision, warn_of_unused_gpus
 from fl.tasks.trainer.hooks import ProximalTerm, TrainingHook, trainable
@@ -434,16 +436,19 @@ def _epoch(
     *,
     pin_memory: bool = True,
     replica: Replica | None = None,
+    workers: pool.Pool | None = None,
     **sampling: Any,
 ) -> contextlib.closing[Generator[tuple[Any, Any]]]:
     """Return a context with the batches of one epoch. ``sampling`` has the options of ``batches.batches``."""
-    if device.type != "cuda" and replica is None:
-        return contextlib.closing(batches.batches(dataset, batch_size, **sampling))
     index_batches = batches.sample_indices(dataset, batch_size, **sampling)
     index_batches = replica.shares(index_batches) if replica else index_batches
-    if device.type != "cuda":
-        return contextlib.closing(batches._load_all(dataset, index_batches))
-    return contextlib.closing(prefetch(dataset, index_batches, pin_memory=pin_memory))
+    if workers and workers.is_useful(index_batches):
+        loader = workers.epoch(index_batches)
+    elif device.type == "cuda":
+        loader = prefetch(dataset, index_batches, pin_memory=pin_memory)
+    else:
+        loader = batches._load_all(dataset, index_batches)
+    return contextlib.closing(batches._timed(loader))
 
 
 @contextlib.contextmanager
@@ -457,7 +462,7 @@ def _evaluation_epoch(dataset: Any, batch_size: int, device: torch.device) -> It
             yield batch
             report_progress(min(1.0, done / total))
 
-    with _epoch(dataset, batch_size, device) as loader:
+    with pool.opened(dataset, device) as workers, _epoch(dataset, batch_size, device, workers=workers) as loader:
         yield reporting(loader)
 
 
@@ -491,7 +496,8 @@ class _CustomFit:
     def run(self, dataset: Any, num_examples: int, progress: Progress | None) -> dict[str, float]:
         """Call ``fit`` and return its metrics."""
         training = self._training
-        measured = self._task.fit(self._model, loaders.source_of(dataset), training, self._seed % 2**32)
+        with torch_workers_allowed():
+            measured = self._task.fit(self._model, loaders.source_of(dataset), training, self._seed % 2**32)
         self.steps = epoch_batches = _batches(training, num_examples)
         self.num_seen = min(training.epochs * num_examples, epoch_batches * training.batch_size)
         if progress:
@@ -594,7 +600,12 @@ class _Trainer:
             sampling["replica"] = self._replica
         ranks = _ranks.current()
         is_first_rank = ranks is None or ranks.rank == 0
-        with self._module.fitting(lengths) if self._module else contextlib.nullcontext():
+        with (
+            pool.opened(dataset, self._device, pin_memory=self._pin_memory) as workers,
+            self._module.fitting(lengths) if self._module else contextlib.nullcontext(),
+        ):
+            if workers:
+                sampling["workers"] = workers
             for epoch_data in epochs:
                 with _epoch(
                     epoch_data, training.batch_size, self._device, pin_memory=self._pin_memory, **sampling

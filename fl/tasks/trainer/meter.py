@@ -14,6 +14,11 @@ if TYPE_CHECKING:
     import torch
 
 
+def _cpu_s() -> float:
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return time.process_time() + children.ru_utime + children.ru_stime
+
+
 class Meter:
     """A context manager that measures resource use; the attributes are set on exit.
 
@@ -22,7 +27,7 @@ class Meter:
         peak_memory_bytes: On a GPU, torch's peak allocation within the context. On a CPU or an Apple GPU, which tracks
             no peak, the peak resident set size over the process's lifetime.
         energy_j: Joules that the whole GPU used, including other processes; ``None`` if NVML does not report it.
-        cpu_s: CPU seconds of all threads of this process.
+        cpu_s: CPU seconds of all threads of this process, and of its children that have ended, such as loader workers.
     """
 
     wall_s = 0.0
@@ -40,7 +45,7 @@ class Meter:
             getattr(torch, self._device.type).reset_peak_memory_stats()
         self._read_energy_j = energy_counter(self._device)
         self._energy_before_j = self._read_energy_j()
-        self._cpu_before_s = time.process_time()
+        self._cpu_before_s = _cpu_s()
         self._started_s = time.perf_counter()
         return self
 
@@ -49,7 +54,7 @@ class Meter:
     ) -> None:
         wait_for(self._device)
         self.wall_s = time.perf_counter() - self._started_s
-        self.cpu_s = time.process_time() - self._cpu_before_s
+        self.cpu_s = _cpu_s() - self._cpu_before_s
         self.peak_memory_bytes = peak_memory_bytes(self._device)
         energy_after_j = self._read_energy_j()
         if self._energy_before_j is not None and energy_after_j is not None:

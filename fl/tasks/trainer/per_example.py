@@ -46,10 +46,12 @@ from fl.metrics import risk_scores
 from fl.privacy.noise import clip_to_unit_norm
 from fl.tasks import _opt_in, shards, units
 from fl.tasks._data import code, dtypes, loaders, seeds, structure
+from fl.tasks._data.worker_settings import WorkerSettings
 from fl.tasks.base import Site, Task, _default_metrics, check_weights, overrides
 from fl.tasks.site import use_site
 from fl.tasks.trainer import _dry_run, _lightning, batches, loop, memory, parameters, per_example_layers
 from fl.tasks.trainer._outputs import loss_and_outputs
+from fl.tasks.trainer._workers import pool
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose, has_failed_assert, warn_of_unused_gpus
 from fl.tasks.trainer.frozen_statistics import freeze_statistics
@@ -100,6 +102,8 @@ class Records:
     owners_N: I64
     """Each record's privacy unit (the record itself, or its patient), numbered from 0 without gaps."""
 
+    _workers: WorkerSettings | None = dataclasses.field(default=None, kw_only=True)
+
     @classmethod
     def of(cls, task: Task, site: Site, part: shards.Part, protects: str = "record") -> Records:
         """Load a site's training or evaluation records.
@@ -110,11 +114,15 @@ class Records:
         task.check_private()
         patients = seeds.identifiers(task.patients, site, part)
         check_unit(protects, has_patients=patients is not None)
-        dataset = _as_records(task, loaders.read(task, site, part))
+        data = loaders.read(task, site, part)
+        dataset = _as_records(task, data)
+        is_lazy_loader = isinstance(data, loaders.Batched) and type(data.dataset) is not TensorDataset
+        workers = data.workers if is_lazy_loader else None
         number = batches.count(dataset, f"site {site.id}", part) if part == "training" else len(dataset)
         rows = units.owners(task, site, part, protects, number)
         if patients is None:
-            return cls(dataset, np.arange(number) if rows is None else np.unique(rows, return_inverse=True)[1])
+            owners_N = np.arange(number) if rows is None else np.unique(rows, return_inverse=True)[1]
+            return cls(dataset, owners_N, _workers=workers)
         if np.shape(patients) != (number,):
             raise TaskError(f"the task's patients method must return one patient for each {part} example", public=True)
         if (
@@ -126,7 +134,7 @@ class Records:
                 hint="divide them with fl.tasks.shards.divide(…, groups=…)",
                 public=True,
             )
-        return cls(dataset, np.unique(patients, return_inverse=True)[1])
+        return cls(dataset, np.unique(patients, return_inverse=True)[1], _workers=workers)
 
     def __len__(self) -> int:
         """Return the number of privacy units."""
@@ -138,7 +146,7 @@ class Records:
         places = np.flatnonzero(is_in[self.owners_N])
         whole = self.dataset
         part = TensorDataset(*whole[places]) if type(whole) is TensorDataset else Subset(whole, places.tolist())
-        return Records(part, np.unique(self.owners_N[places], return_inverse=True)[1])
+        return Records(part, np.unique(self.owners_N[places], return_inverse=True)[1], _workers=self._workers)
 
 
 def _as_records(task: Task, data: Any) -> Any:
@@ -745,10 +753,14 @@ def _sum_records(records: Records, device: torch.device, piece: Piece, size: int
     """Add up the sums of all micro-batches in float64."""
     micro_batches, total = memory.MicroBatches(MAX_RECORDS_PER_SUM, device), np.zeros(size)
     weights = torch.from_numpy(1 / np.bincount(records.owners_N)[records.owners_N])
-    for batch, batch_weights in zip(
-        batches.batches(records.dataset, MAX_RECORDS_PER_SUM), torch.split(weights, MAX_RECORDS_PER_SUM), strict=True
+    data = dataclasses.replace(loaders._batched(records.dataset), workers=records._workers)
+    host = torch.device("cpu")  # so that no thread prefetches for the GPU
+    with (
+        pool.opened(data, device, pin_memory=False, protects_records=True) as workers,
+        loop._epoch(records.dataset, MAX_RECORDS_PER_SUM, host, workers=workers) as loader,
     ):
-        total += _sum_batch(batch, batch_weights, micro_batches, device, piece, size)
+        for batch, batch_weights in zip(loader, torch.split(weights, MAX_RECORDS_PER_SUM), strict=True):
+            total += _sum_batch(batch, batch_weights, micro_batches, device, piece, size)
     return total
 
 
