@@ -6,7 +6,7 @@ import dataclasses
 import logging
 from functools import partial
 
-from flwr.app import Context, Message
+from flwr.app import ConfigRecord, Context, Message
 from flwr.clientapp import ClientApp
 
 from fl import disclosure
@@ -33,6 +33,10 @@ from fl.worker.worker import Worker
 
 app = ClientApp()
 
+_FAILED = "fedfleet.failed"
+"""In ``context.state`` from a failed request until a masked reply. The stage ``advertise`` then checks a custom task
+too, because a secure sum tolerates more sites that refuse at its start than sites that drop out later."""
+
 
 @app.train()
 @app.evaluate()
@@ -41,6 +45,10 @@ def handle(message: Message, context: Context) -> Message:
     """Handle one message. An error becomes a reply with a failure."""
     logging.basicConfig(level=logging.INFO, format="%(levelname)s %(name)s: %(message)s")
     reply = _answer(message, context)
+    if reply.failure and computes(reply.request):
+        context.state[_FAILED] = ConfigRecord()
+    elif reply.request.stage == "mask":
+        context.state.pop(_FAILED, None)
     store_release(context, message.metadata.message_id, reply.release or Release(request="invalid request"))
     digest, kind = files.write_attachment(reply) if records.accepts_files(message.content) else ("", "")
     answer = Message(records.encode_reply(reply, kind, brief=records.wants_brief(message.content)), reply_to=message)
@@ -99,7 +107,8 @@ def _load_task(job: records.Job, site: Site, context: Context) -> tuple[Task, Ke
         return task
 
     if not computes(job.request):
-        return UnloadedTask() if ":" in name else create(), None
+        is_checked = ":" not in name or (job.request.stage == "advertise" and _FAILED in context.state)
+        return create() if is_checked else UnloadedTask(), None
     key = context.run_id, repr(job.task), job.training.get("device"), site, site.num_rounds
     kept = for_request(key, create)
     return kept.task, None if isinstance(kept.task, Analysis) else kept  # an analysis has its ``RowCache``

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from fl.data import data_warnings
 from fl.tasks import fingerprints, holdout_marks
 from fl.tasks.site import Site
+from fl.tasks.trainer.determinism import _one_at_a_time
 
 PER_REQUEST = ("round", "state")
 """The fields of ``Site`` that change during a run."""
@@ -48,7 +49,12 @@ def recorded() -> Iterator[Effects]:
     threads = torch.get_num_threads() if torch else 0
     token = holdout_marks._applied.set(applied)
     try:
-        with data_warnings.collect() as effects.warnings, fingerprints.record() as recording, _watching_sites(effects):
+        with (
+            _one_at_a_time,
+            _watching_sites(effects),
+            data_warnings.collect() as effects.warnings,
+            fingerprints.record() as recording,
+        ):
             yield effects
         effects.fingerprint = recording.fingerprint
         if torch and torch.get_num_threads() != threads:

@@ -6,10 +6,12 @@ import collections
 import contextlib
 import dataclasses
 import functools
+import gc
 import inspect
 import logging
 import os
 import sys
+import weakref
 from collections.abc import Callable, Collection, Hashable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -101,6 +103,7 @@ class KeptRun:
         self._per_request: set[Hashable] = set()
         self._files: WatchedFiles | None = None
         self._model: _Model | None = None
+        self._built: weakref.ref[nn.Module] | None = None
         self._is_lending = False
         self._is_lent = False
         self._counts = collections.Counter[Hashable]()
@@ -278,8 +281,11 @@ class KeptRun:
             self._model.effects.repeat()
             return self._model.value
         self._model = None
+        if self._built and self._built() is not None:  # a reference cycle would hold its memory for many rounds
+            gc.collect()
         with _kept.using(None), effects.recorded() as recorded, torch.enable_grad():  # type: ignore[no-untyped-call]
             model, frozen = build()
+        self._built = weakref.ref(model)
         if recorded.uses_request:
             return model
         if snapshot := _attempt(lambda: _snapshots().ModelSnapshot(model, self.task, loaded, frozen)):

@@ -44,14 +44,14 @@ class _Watched(_snapshot._Part):
         return self._read() != self._value
 
 
-def _sample(array: Any, size: int = _snapshot.QUICK_ITEMS) -> object:
+def _sample(array: Any, size: int = _snapshot.QUICK_ITEMS, *, with_version: bool = True) -> object:
     """Return a value that most changes of an array, a tensor or a data frame change. It is the same on any device."""
     if isinstance(array, np.ndarray):
         flat = array.reshape(-1) if array.flags.c_contiguous else array.flat
         return array.shape, hash(flat[:: array.size // size | 1].tobytes())
     if not isinstance(array, torch.Tensor):
         return array.shape, hash(array.iloc[:: array.size // size | 1].to_csv())
-    version = 0 if array.is_inference() else array._version
+    version = array._version if with_version and not array.is_inference() else 0
     try:
         values = array.detach()
         while not values.is_contiguous() and values.ndim > 1:  # flattening would copy it
@@ -233,7 +233,7 @@ def _has_fixed_seed(generator: object) -> bool:
 class _Tensor:
     """A model's tensor. A parameter stays on the device that training has moved it to."""
 
-    def __init__(self, tensor: Any, *, is_loaded: bool, is_frozen: bool) -> None:
+    def __init__(self, tensor: Any, *, is_loaded: bool, is_frozen: bool, is_buffer: bool) -> None:
         self.tensor = tensor
         self._form = self._read_form()
         self._address = tensor.device, tensor.data_ptr()
@@ -241,7 +241,9 @@ class _Tensor:
         self._attributes = dict(vars(tensor))
         is_copied = not (is_loaded or is_frozen) and tensor.nbytes <= MAX_COPY_BYTES and tensor.is_contiguous()
         self._copy = tensor.detach().clone() if is_copied else None
-        self._sample = None if is_loaded or is_copied else _sample(tensor)
+        # The training loop rewrites each buffer with its own values.
+        self._read_sample = functools.partial(_sample, tensor, with_version=not is_buffer)
+        self._sample = None if is_loaded or is_copied else self._read_sample()
 
     def _read_form(self) -> object:
         tensor = self.tensor
@@ -253,7 +255,7 @@ class _Tensor:
         is_replaced = tensor.device == self._address[0] and tensor.data_ptr() != self._address[1]
         if is_replaced or self._read_form() != self._form:
             return False
-        if self._sample is not None and _sample(tensor) != self._sample:
+        if self._sample is not None and self._read_sample() != self._sample:
             return False
         if self._copy is not None and not torch.equal(tensor.detach().to(self._copy.device), self._copy):
             tensor.data.copy_(self._copy)
@@ -282,7 +284,8 @@ class ModelSnapshot(_Owned):
         named = model.state_dict(keep_vars=True)
         self.loaded = named.keys() & loaded
         self._loaded_ids = {id(named[name]) for name in self.loaded}
-        self._frozen_ids = {id(tensor) for name, tensor in named.items() if name in frozen}
+        self._buffer_ids = set(map(id, model.buffers()))
+        self._frozen_ids = {id(tensor) for name, tensor in named.items() if name in frozen} - self._buffer_ids
         self._tensors: list[_Tensor] = []
         super().__init__(model, "model", task)
         self._parts += [_snapshot._Attribute("model", module, "__class__") for module in model.modules()]
@@ -305,6 +308,8 @@ class ModelSnapshot(_Owned):
     def _visit_array(self, name: str, array: Any) -> None:
         if isinstance(array, torch.Tensor) and array.layout == torch.strided:
             is_loaded = id(array) in self._loaded_ids
-            self._tensors.append(_Tensor(array, is_loaded=is_loaded, is_frozen=id(array) in self._frozen_ids))
+            is_frozen = id(array) in self._frozen_ids
+            is_buffer = id(array) in self._buffer_ids
+            self._tensors.append(_Tensor(array, is_loaded=is_loaded, is_frozen=is_frozen, is_buffer=is_buffer))
         else:
             super()._visit_array(name, array)

@@ -12,16 +12,21 @@ import pytest
 import torch
 from PIL import Image
 from torch import nn
-from torch.utils.data import Dataset, TensorDataset
+from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 import fl
 from edge.status import probe, selftest
 from fl.arrays import vector_of
+from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks import Site, Task, TrainingConfig, create
+from fl.tasks._data import loaders
+from fl.tasks._kept import run
 from fl.tasks.trainer import device, optimisers, per_example, prefetch
+from fl.tasks.trainer._workers import pool
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
 from fl.tasks.trainer.measurements import LOGGING_INTERVAL
+from tests.support.kept_site import KeptSite
 from tests.support.tasks import Largest, examples
 
 pytestmark = pytest.mark.filterwarnings("ignore:An output with one or more elements")  # the stand-in's mse_loss
@@ -115,6 +120,17 @@ def test_a_builtin_task_matches_the_cpu_and_runs_in_mixed_precision(builtin, nam
     options = {"batch_size": 20, "metrics": {"regression": ("rmse",), "generation": ()}.get(name, ("auroc", "f1"))}
     on_gpu, on_cpu = evaluated(task, precision="auto", **options), evaluated(task, "cpu", **options)
     assert on_gpu.metrics == pytest.approx(on_cpu.metrics, rel=1e-5)
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+@pytest.mark.parametrize("name", ["tabular", "images", "text"])
+def test_a_kept_model_stays_on_its_device_and_gives_the_same_replies(builtin, tmp_path, name, device):
+    task, models = {"name": name, **builtin[name][1]}, []
+    kept = KeptSite(tmp_path / "kept", task, stays=True, device=device)
+    replies = kept.rounds(after_training=lambda number: models.append(run._latest[0]._model.value))
+    assert models[0] is models[-1]
+    assert {parameter.device.type for parameter in models[0].parameters()} == {device}
+    assert replies == KeptSite(tmp_path / "new", task, stays=False, device=device).rounds()
 
 
 def test_diverged_regression_is_still_explained(tmp_path):
@@ -315,6 +331,34 @@ def test_errors_in_the_dataset_and_in_the_loop_end_the_thread():
         trained(Transformed(), progress=interrupt)
     assert caught.traceback  # still refers to the loader
     assert not prefetch_threads()
+
+
+class WithWorkers(Transformed):
+    def train_data(self, site):
+        return DataLoader(super().train_data(site), 8, shuffle=True, num_workers=1)
+
+
+def test_loader_workers_fill_pinned_memory_with_the_batches_of_the_cpu():
+    task = WithWorkers(transform=lambda inputs, index: inputs + torch.rand(()))
+    with data_warnings.collect() as notes:
+        assert distance(trained(task, epochs=2), trained(task, "cpu", epochs=2)) < 1e-5
+        with pool.opened(loaders.read(task, SITE), torch.device("cuda")) as workers:
+            assert all(inputs.is_pinned() for inputs, _ in workers.epoch([torch.arange(4)]))
+    assert not notes
+
+
+def test_loader_workers_fall_back_for_a_dataset_that_uses_cuda():
+    with data_warnings.collect() as notes:
+        result = trained(WithWorkers(transform=lambda inputs, index: inputs.cuda()))
+    assert len(notes) == 1
+    assert distance(result, trained(WithWorkers())) == 0
+
+
+def test_automatic_loader_workers_change_no_result(builtin, monkeypatch):
+    task = create(*builtin["images"])
+    expected = trained(task, epochs=2)
+    monkeypatch.setattr(pool, "MIN_AUTOMATIC_EXAMPLES", 4)
+    assert distance(trained(task, epochs=2), expected) == 0
 
 
 def private_sums(task, device):
