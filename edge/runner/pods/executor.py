@@ -84,8 +84,8 @@ class PodExecutor:
         self._say = say
         self._satisfied_apps: set[str] = set()
         """The digests of the apps whose image is known to meet all their requirements."""
-        self._gpu_only_until: dict[str, float] = {}
-        """By an app's digest: the monotonic time until which its tasks do not try a CPU pod."""
+        self._gpu_only_until: dict[tuple[str, bool], float] = {}
+        """The monotonic time until which an app's pings, or its other tasks, do not try a CPU pod."""
         self._sizer = Sizer(config, Home(home), say)
         self.gpu_s = 0.0
         """How long the last task held a GPU; all the time that it ran in a GPU pod, if it was cancelled."""
@@ -292,8 +292,9 @@ class PodExecutor:
 
     def _in_smallest_pod(self, task: PodTask) -> Outcome:
         """Run a task that needs no GPU without one, unless the cluster or the app does not allow that."""
-        digest = task.workload.app.digest
-        is_gpu_only = time.monotonic() < self._gpu_only_until.get(digest, 0.0) and not task.is_check
+        # A ping may fail where the key stages do not, because they do not import a run file's task.
+        key = task.workload.app.digest, bool(task.step and task.step.is_ping)
+        is_gpu_only = time.monotonic() < self._gpu_only_until.get(key, 0.0) and not task.is_check
         if is_gpu_only or not self._config.has_gpu:
             return self._with_retries(task, Kind.FULL)
         try:
@@ -303,7 +304,7 @@ class PodExecutor:
             self._say(f"the pod without a GPU did not answer ({cause}); retrying the task with a GPU")
         outcome = self._with_retries(task, Kind.FULL)
         if not _jobs.has_app_failed(outcome, task.answered):
-            self._gpu_only_until[digest] = time.monotonic() + _timing.CPU_POD_RETRY_S
+            self._gpu_only_until[key] = time.monotonic() + _timing.CPU_POD_RETRY_S
         return outcome
 
     def _with_retries(self, task: PodTask, kind: Kind) -> Outcome:
@@ -327,8 +328,7 @@ class PodExecutor:
     def _attempt(self, task: PodTask, kind: Kind) -> Outcome:
         job = self._jobs.create(task)
         job.needs_isolation = self._config.require_network_policy
-        pod_stays = kind is not Kind.FULL or bool(self._config.idle_timeout_s)
-        if not pod_stays:  # keeping data would only cost memory
+        if kind is Kind.FULL and not self._config.idle_timeout_s:  # keeping data would only cost memory
             job.order["reuse_key"] = ""
         warm_pod = self._pool.warm_pod(task, kind)
         pod = warm_pod or self._monitor.start_pod(task, kind)
@@ -347,15 +347,15 @@ class PodExecutor:
         assert job.taken_at is not None
         start_kind = "warm" if warm_pod else "new"
         self._say(f"the task started in the {start_kind} pod {pod.name} after {job.taken_at - task.began:.2f} s")
-        if task.reuse_key and not pod_stays:
-            outcome = dataclasses.replace(outcome, not_kept="its pod ends after each task; set idle_s in pods.toml")
-        elif task.reuse_key and not pod.session.keeps_processes:
-            outcome = dataclasses.replace(outcome, not_kept="the site's task image is too old")
-        self._pool.note_use(pod, task, keeps_process=bool(task.reuse_key) and not (outcome.failure or outcome.not_kept))
+        may_stay = bool(task.reuse_key) and pod.session.keeps_processes
+        self._pool.note_use(pod, task, keeps_process=may_stay and not (outcome.failure or outcome.not_kept))
+        if task.keep_loaded and not self._config.idle_timeout_s and task.kind is not Kind.CPU:
+            return dataclasses.replace(outcome, not_kept="its pod ends after each task; set idle_s in pods.toml")
+        if task.reuse_key and not may_stay:
+            return dataclasses.replace(outcome, not_kept="the site's task image is too old")
         return outcome
 
     def _run_job(self, pod: Pod, job: Job, task: PodTask) -> Outcome:
-        held_since = time.monotonic() if self.holds_gpu else None
         pod.free_at = None
         pod.session.offer(job)
         outcome = None
@@ -369,13 +369,11 @@ class PodExecutor:
             return outcome
         finally:
             pod.session.withdraw()
-            self.gpu_s += self._gpu_s(pod, job, outcome, held_since)
+            self.gpu_s += self._gpu_s(pod, job, outcome)
             self._monitor.log_output(job._heartbeats.take_output() + str((job.outcome or {}).get("output") or ""))
 
-    def _gpu_s(self, pod: Pod, job: Job, outcome: Outcome | None, held_since: float | None) -> float:
+    def _gpu_s(self, pod: Pod, job: Job, outcome: Outcome | None) -> float:
         """Return an attempt's GPU time. A dedicated GPU counts whether or not the task has used it."""
-        if held_since is not None:
-            return time.monotonic() - held_since
         if pod.has_gpu and job.taken_at is not None and (outcome is None or self._config.idle_timeout_s):
             return time.monotonic() - job.taken_at
         return outcome.passed_s if outcome and outcome.used_gpu else 0.0

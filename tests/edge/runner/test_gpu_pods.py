@@ -6,13 +6,19 @@ from types import SimpleNamespace
 import pytest
 
 from edge.request import SiteRequest
-from edge.runner.pods import _pool, _timing, client
+from edge.runner import clientapp
+from edge.runner.outcome import Outcome
+from edge.runner.pods import _jobs, _pool, _timing, client
 from edge.runner.run_step import RunStep
 from fl.errors import BusyError, RefusedError
-from fl.flower.records import Job
+from fl.flower.records import Job, encode_reply
+from fl.flower.wire import messages
+from fl.link import task_file
 from fl.protocol import operations
+from fl.protocol.port import Failure, Reply
 from fl.protocol.study import Study
 from tests.edge.runner.test_sizing import DEFAULT, cluster, make_site, training  # noqa: F401
+from tests.support.supernode import message_for
 
 # ruff: noqa: F811
 
@@ -141,6 +147,21 @@ def test_gpu_pods_take_over_only_if_an_app_fails_without_a_gpu_and_works_with_on
         cluster.events.put({"raised": "RuntimeError: No CUDA GPUs are available"})
     make_site(**GPU).run(PING, PING)
     assert kinds(cluster, cluster.served) == served
+
+
+@pytest.mark.parametrize(("code", "expected"), [("task_failed", True), ("refused", False), (None, False)])
+def test_the_error_of_a_run_files_task_counts_as_a_failure_and_a_refusal_does_not(tmp_path, code, expected):
+    request = operations.Ping().request(round=0, attempt=1, seed=0)
+    reply = Reply(site="a", request=request, failure=code and Failure(code=code, reason="no"))
+    parts = messages.split_message(message_for(5, encode_reply(reply)))
+    writer = task_file.Writer(tmp_path / "answered")
+    writer.add("head", parts.head.SerializeToString())
+    writer.add("tree", parts.tree.SerializeToString())
+    writer.add("context", b"")
+    for key, piece in parts.objects.items():
+        writer.add(clientapp.OBJECT + key, piece.deflate())
+    writer.finish()
+    assert _jobs.has_app_failed(Outcome("", "", 0.0, 0, False), tmp_path / "answered") == expected
 
 
 @pytest.mark.parametrize(
