@@ -22,6 +22,7 @@ from fl.errors import JournalError
 from fl.link.files import MIN_SPARE_BYTES, SPARE
 from fl.protocol.port import Reply
 from fl.protocol.rounding import Rounding
+from fl.secagg.errors import SecAggError
 from fl.system._file_errors import writing
 from fl.system.digests import file_digest
 from fl.updates.half_precision import DTYPES, HalfArrays
@@ -201,8 +202,12 @@ def write_attachment(reply: Reply) -> tuple[str, str]:
         layout = Layout.of(reply.arrays)
         return write_arrays(_store.reply, layout, flat_blocks(reply.arrays), durable=False), UPDATE
     if isinstance(reply.vector, np.ndarray):
+        from fl.secagg.messages import MaskedInput  # imports cryptography, which other runs do not need
+
         vector = np.ascontiguousarray(reply.vector, reply.vector.dtype.newbyteorder("<"))
         with writing(_store.reply), _store.reply.open("wb", buffering=0) as file:
             vector.tofile(file)
+        with contextlib.suppress(SecAggError):  # the site has just hashed the same bytes, to sign them
+            return MaskedInput.decode(reply.payload).digest.hex(), VECTOR
         return file_digest(_store.reply), VECTOR
     return "", ""

@@ -69,7 +69,7 @@ def compute(job: Job) -> Result:
     with contextlib.ExitStack() as stack:
         stack.enter_context(_late_imports.isolated(job.task))
         if run := _kept.run_of(job.task):
-            stack.enter_context(run.computing(type(job.operation)))
+            stack.enter_context(run.computing(type(job.operation).__name__))
         if job.operation.uses_split:
             site = job.private.site if job.private else job.site
             stack.enter_context(holdout_marks.require_applied(job.task, site))

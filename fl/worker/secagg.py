@@ -17,7 +17,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from fl.arrays import Arrays, Layout, vector_of
+from fl.arrays import Arrays, Layout, VectorArrays, vector_of
 from fl.policy.data import DataPolicy
 from fl.policy.owner_policy import OwnerPolicy
 from fl.policy.privacy import PrivacyPolicy
@@ -145,7 +145,7 @@ def answer_securely(
     model = None
     if request.stage == "mask" and arrays is not None:
         model = LocalModel(
-            digest=vector_digest(vector_of(arrays)),
+            digest=vector_digest(arrays.vector_P if isinstance(arrays, VectorArrays) else vector_of(arrays)),
             schema=schema_hash(Layout.of(arrays).entries),
             train=lambda: train(arrays),
             subjects=subjects,

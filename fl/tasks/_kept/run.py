@@ -129,7 +129,7 @@ class KeptRun:
         self._data.clear()
 
     @contextlib.contextmanager
-    def computing(self, kind: Hashable) -> Iterator[None]:
+    def computing(self, kind: str) -> Iterator[None]:
         """Enclose a request's computation. Afterwards reset the data, and warn of state that the task carries on."""
         before = self._task_snapshot()
         self._counts[kind] += 1
@@ -283,7 +283,7 @@ class KeptRun:
         self._model = None
         if self._built and self._built() is not None:  # a reference cycle would hold its memory for many rounds
             gc.collect()
-        with _kept.using(None), effects.recorded() as recorded, torch.enable_grad():  # type: ignore[no-untyped-call]
+        with _kept.using(None), effects.recorded() as recorded, torch.enable_grad():
             model, frozen = build()
         self._built = weakref.ref(model)
         if recorded.uses_request:
@@ -310,10 +310,10 @@ def _intercepted(reader: Callable[..., Any]) -> Callable[..., Any]:
     def read(task: Task, *arguments: Any, **keywords: Any) -> Any:
         call = functools.partial(reader, task, *arguments, **keywords)
         values = [*arguments, *keywords.values()]
-        if len(values) != 1 or values[0] is not _attempt(current_site):
+        if len(values) != 1 or values[0] is None or values[0] is not _attempt(current_site):
             return call()
         caller = sys._getframe(1)  # each place gets its own object, which it may change
-        return _kept.read(task, values[0], (reader, caller.f_code, caller.f_lasti), call)
+        return _kept.read(task, current_site(), (reader, caller.f_code, caller.f_lasti), call)
 
     return read
 

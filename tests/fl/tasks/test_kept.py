@@ -238,6 +238,7 @@ def test_a_built_in_task_gives_the_same_private_answers(site, tmp_path, monkeypa
     assert list(answers(stays=True)) == list(answers(stays=False))
 
 
+@pytest.mark.extended
 def test_objects_do_not_accumulate(site):
     one = site("Decodes")
     model, counts = one.initial_model(), []
