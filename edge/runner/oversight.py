@@ -35,7 +35,7 @@ from fl.policy import reloading, site_checks
 from fl.privacy.ledger import note_unprotected
 from fl.protocol.approval import is_pending
 from fl.protocol.release import Release
-from fl.protocol.study import Study
+from fl.protocol.study import DEFAULT_DATASET, Study
 
 NO_AGENTS = "this site runs client apps only"
 MAX_FAILURE_CHARS = 600
@@ -90,7 +90,7 @@ class Oversight:
         assert self._admission
         approval = self._admission.approval
         try:
-            dataset = datasets.resolve(self._home, self._site, self._request.study.dataset, project=None)
+            dataset = datasets.offered(self._home, self._site).get(self._request.study.dataset or DEFAULT_DATASET)
             if approval and self._scope is None:
                 self._scope = approvals.find(self._home, approval.id).scope
             decision = approvals.read_decision(self._home, self._scope) if self._scope else None

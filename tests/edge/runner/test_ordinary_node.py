@@ -115,3 +115,20 @@ def test_the_containers_limit_leaves_the_reuse_of_processes_on(container):
     site, _ = container
     body = MEMORY.format(at_import="", in_task="pass")
     assert answer(site, body)["pid"] == answer(site, body)["pid"]
+
+
+@pytest.mark.parametrize(("held_mib", "processes"), [(200, 1), (300, 2)])
+def test_by_default_a_process_stays_within_a_quarter_of_the_container(container, held_mib, processes):
+    site, _ = container
+    body = MEMORY.format(at_import="", in_task=f"app.held = b'x' * ({held_mib} << 20)")
+    assert len({answer(site, body)["pid"] for _ in range(2)}) == processes
+
+
+def test_a_loader_that_fills_the_container_is_killed_without_its_task(container):
+    site, cgroup = container
+    in_task = f"""if os.fork() == 0:
+        open("/proc/self/comm", "w").write("fl-loader")
+        {TOO_MUCH}
+    assert os.wait()[1] == 9"""
+    assert answer(site, MEMORY.format(at_import="", in_task=in_task))["pid"] > 0
+    assert cgroup.oom_kills() == 0
