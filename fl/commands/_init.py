@@ -71,4 +71,7 @@ def _write_project(template: dict[str, Any], own_files: Path, to: Path) -> None:
         tables = run_file.read_text(encoding="utf-8") + template.get("append", "")
         run_file.write_text(f"#:schema ./run.schema.json\n{tables}", encoding="utf-8")
         (to / "run.schema.json").write_text(json.dumps(_schema.schema_of("run"), indent=2) + "\n", encoding="utf-8")
+    else:
+        with (to / "pyproject.toml").open("a", encoding="utf-8") as file:
+            file.write(template.get("append", ""))
     (to / ".gitignore").write_text(".fedfleet/\nruns/\n__pycache__/\n", encoding="utf-8")  # .fedfleet has private keys

@@ -15,6 +15,7 @@ import pytest
 
 from fl import cli
 from fl.commands import _schema
+from fl.flower import _app_settings
 from fl.system import resources
 from tests.support.pretrained import pretrained
 
@@ -83,6 +84,10 @@ def test_a_project_describes_its_own_directory_and_matches_its_schema(template, 
         schema = json.loads((project / re.match(r"#:schema (\S+)\n", text)[1]).read_text())
         jsonschema.validate(tomllib.loads(text), schema)
         assert schema == as_json(capsys, "schema", "run")
+        tables = tomllib.loads(text)
+        assert ":" not in tables["task"]["name"] or tables["run"]["keep_loaded"]
+    else:
+        assert _app_settings.keep_loaded(tomllib.loads((project / "pyproject.toml").read_text()))
 
 
 def test_the_list_has_the_templates_and_then_every_example(capsys):
