@@ -13,6 +13,7 @@ from fl.report._overheads import overheads
 from fl.report.facts.gather import gather
 from fl.report.render.page import render
 from tests.support.journals import after, cut, journal, killed_in_round_two
+from tests.support.random_journals import KINDS, RandomRun
 from tests.support.rounds.simulator import SimulatedSite, SiteSimulator, federation
 
 TIMES = {"starting": 4.0, "loading": 10.0, "batches": 1.0, "training": 8.0}
@@ -167,3 +168,21 @@ def test_an_evaluation_that_only_repeats_the_loading_is_not_blamed():
     steps_s = {"loading": 10.0, "training": 5.0, "evaluation": 11.0}
     path = RoundPath(steps_s, last_update=update(times={}))
     assert [overhead.cause for overhead in overheads(steps_s, [path], {"run": {"rounds": 9}})] == ["setup"]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_parts_of_any_run_add_up_to_its_time(kind):
+    for seed in range(20):
+        run = list(RandomRun(kind, seed).events(5))
+        if any(isinstance(event, events.RoundsDiscarded) for event in run):
+            continue
+        path = CriticalPath()
+        version = events.FORMAT if kind == "app" else events.RUN_FILE_FORMAT
+        path.apply(0, events.RunCreated(format=version, run="", rounds=5, seed=0, config_digest="", fedfleet=""))
+        for clock_s, event in enumerate(run):
+            path.apply(clock_s, event)
+        bounds = (events.RoundOpened, events.RoundCommitted, events.Evaluated)
+        first, *_, last = (index for index, event in enumerate(run) if isinstance(event, bounds))
+        downtime_s = sum(isinstance(event, events.RunStarted) for event in run[first:last])
+        total_s = sum(sum(parts_of(entry.steps_s).values()) for entry in path.rounds.values())
+        assert total_s == pytest.approx(last - first - downtime_s)
