@@ -76,8 +76,8 @@ def _process_after(outcome: Outcome, reuse: Reuse) -> tuple[Process, str]:
         return Process.ENDED, reuse.obstacle or reuse.latent_obstacle
     if not reuse.is_allowed:
         return Process.NEEDS_KEEP_LOADED, "the run does not set keep_loaded = true"
+    if outcome.needs_idle_s:
+        return Process.NEEDS_IDLE_S, "the site's idle_s is unset or 0"
     if not outcome.not_kept:
         return Process.KEPT, ""
-    if outcome.needs_idle_s:
-        return Process.NEEDS_IDLE_S, outcome.not_kept
     return Process.ENDED if reuse.is_requested else Process.NEEDS_KEEP_LOADED, outcome.not_kept

@@ -349,7 +349,9 @@ class PodExecutor:
         self._say(f"the task started in the {start_kind} pod {pod.name} after {job.taken_at - task.began:.2f} s")
         may_stay = bool(task.reuse_key) and pod.session.keeps_processes
         self._pool.note_use(pod, task, keeps_process=may_stay and not (outcome.failure or outcome.not_kept))
-        if task.keep_loaded and not self._config.idle_timeout_s and task.kind is not Kind.CPU:
+        needs_idle_s = not self._config.idle_timeout_s and task.kind is not Kind.CPU
+        outcome = dataclasses.replace(outcome, needs_idle_s=needs_idle_s)
+        if task.keep_loaded and needs_idle_s:
             return dataclasses.replace(outcome, not_kept="its pod ends after each task; set idle_s in pods.toml")
         if task.reuse_key and not may_stay:
             return dataclasses.replace(outcome, not_kept="the site's task image is too old")

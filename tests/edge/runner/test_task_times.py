@@ -4,6 +4,10 @@ import numpy as np
 import pytest
 
 from edge.home import TASKS_LOG, Home
+from edge.runner._reuse import Reuse
+from edge.runner._task_timer import TaskTimer
+from edge.runner.outcome import Outcome
+from edge.runner.run_step import RunStep
 from edge.spool import studies
 from edge.status import _round_times
 from edge.status._round_times import Recorder, SiteRound
@@ -59,6 +63,24 @@ def test_times_leave_with_a_log_entry_unless_the_policy_withholds_them(site, rou
         assert {f"seconds = {reply.report['times']}", "process = needs_keep_loaded"} <= {
             *egress.entries(home)[-1]["figures"]
         }
+
+
+@pytest.mark.parametrize(
+    ("reuse", "result", "process"),
+    [
+        (Reuse(), {}, "needs_keep_loaded"),
+        (Reuse(latent_obstacle="warm_apps"), {}, "ended"),
+        (Reuse(is_allowed=True), {}, "kept"),
+        (Reuse(is_allowed=True), {"needs_idle_s": True}, "needs_idle_s"),
+        (Reuse(is_allowed=True), {"not_kept": "too large"}, "needs_keep_loaded"),
+        (Reuse(is_allowed=True, is_requested=True), {"not_kept": "old image"}, "ended"),
+    ],
+)
+def test_the_report_names_the_setting_that_would_keep_the_process(reuse, result, process):
+    timer = TaskTimer()
+    outcome = Outcome("", "", 0.0, 0, False, times={"training": 0.0}, **result)
+    timer.note_execution(outcome, RunStep(run="a", trains=True), reuse)
+    assert timer.report()["process"] == process
 
 
 def test_the_status_adds_up_the_tasks_of_the_last_round_that_trained(tmp_path):
