@@ -1,6 +1,6 @@
 """What a site's process keeps between the requests of a run: the task, its data and its model.
 
-``run.KeptRun`` holds them. This module imports nothing, so that the code that reads data and builds models can use it.
+``run.KeptRun`` holds them. This module is its interface for the code that reads data and builds models.
 """
 
 from __future__ import annotations
@@ -8,22 +8,40 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import os
-from collections.abc import Callable, Hashable, Iterator
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable, Collection, Hashable, Iterator
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from fl.system._task_times import Part, timed
 
 if TYPE_CHECKING:
-    from fl.tasks._kept.run import KeptRun
+    from torch import nn
+
     from fl.tasks.site import Site
 
 T = TypeVar("T")
 
-_serving: contextvars.ContextVar[KeptRun | None] = contextvars.ContextVar("kept run", default=None)
+
+class Keeper(Protocol):
+    """See ``run.KeptRun``, which imports the modules that use this one."""
+
+    task: Any
+    may_stay: bool
+    pid: int
+
+    def computing(self, kind: str) -> contextlib.AbstractContextManager[None]: ...
+    def read(self, site: Site, name: Hashable | None, reader: Callable[[], T]) -> T: ...
+    def forget_data(self) -> None: ...
+    def lending_model(self) -> contextlib.AbstractContextManager[None]: ...
+    def model(
+        self, key: Hashable, loaded: Collection[str], build: Callable[[], tuple[nn.Module, Collection[str]]]
+    ) -> nn.Module: ...
+
+
+_serving: contextvars.ContextVar[Keeper | None] = contextvars.ContextVar("kept run", default=None)
 
 
 @contextlib.contextmanager
-def using(run: KeptRun | None) -> Iterator[None]:
+def using(run: Keeper | None) -> Iterator[None]:
     """Take data and models from ``run`` during the block; with ``None``, read and build them anew."""
     token = _serving.set(run)
     try:
@@ -32,7 +50,7 @@ def using(run: KeptRun | None) -> Iterator[None]:
         _serving.reset(token)
 
 
-def run_of(task: Any) -> KeptRun | None:
+def run_of(task: Any) -> Keeper | None:
     """Return what is kept for a task. A fork gets nothing, because it would share the offsets of open files."""
     run = _serving.get()
     return run if run and run.task is task and run.pid == os.getpid() else None
