@@ -338,7 +338,7 @@ class Runner:
                 step=step,
                 on_progress=self._heartbeat.note_progress,
             )
-        if step.needs_data:
+        if step.needs_data and not step.is_ping:
             self._kept_runs.explain(step.run, oversight.reuse.obstacle or outcome.not_kept)
         self._timer.note_execution(outcome, step, oversight.reuse)
         return self._accept(source, task, outcome, oversight, state)
