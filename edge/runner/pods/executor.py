@@ -351,7 +351,7 @@ class PodExecutor:
         self._pool.note_use(pod, task, keeps_process=may_stay and not (outcome.failure or outcome.not_kept))
         needs_idle_s = not self._config.idle_timeout_s and task.kind is not Kind.CPU
         outcome = dataclasses.replace(outcome, needs_idle_s=needs_idle_s)
-        if task.keep_loaded and needs_idle_s:
+        if task.reuse_key and needs_idle_s and kind is Kind.FULL:
             return dataclasses.replace(outcome, not_kept="its pod ends after each task; set idle_s in pods.toml")
         if task.reuse_key and not may_stay:
             return dataclasses.replace(outcome, not_kept="the site's task image is too old")

@@ -192,6 +192,13 @@ def test_only_an_image_that_keeps_processes_is_told_to_release_one(make_site, cl
     assert len(cluster.manifests) == 1
 
 
+def test_a_shared_gpu_keeps_no_process_and_the_outcome_names_the_setting(make_site, cluster):
+    outcome = make_site(**GPU).attempt(training(1), reuse_key="key")
+    assert outcome.not_kept
+    assert outcome.needs_idle_s
+    assert cluster.orders.get()["reuse_key"] == ""
+
+
 def test_only_valid_times_leave_a_pod_and_its_start_is_added(make_site, cluster):
     cluster.events.put({"times": {"training": 2.5, "starting": 1.0, "loading": float("nan"), "Jane Doe": 1.0}})
     times = dict(make_site().attempt(training(1)).times)
