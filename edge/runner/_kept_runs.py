@@ -11,7 +11,7 @@ import dataclasses
 import datetime
 import time
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from edge.home import Home
 from edge.runner.config import MESSAGE_LIFE_S
@@ -26,9 +26,6 @@ from fl.errors import FLError
 from fl.flower.wire.task import Task
 from fl.policy import reloading, site_checks
 
-if TYPE_CHECKING:
-    from edge.runner.runner import TaskExecutor
-
 REVIEW_EVERY_S = 1.0
 ASK_EVERY_S = 5.0
 ASK_DIRECT_EVERY_S = 60.0
@@ -36,6 +33,17 @@ UNCONFIRMED_S = 300.0
 """How long a run is kept on the SuperLink route if the centre does not confirm it, as one before 0.4.0 cannot."""
 STORE_EVERY_S = 10.0
 """The held GPU time that a crash can lose."""
+
+
+class _Executor(Protocol):
+    """The part of ``TaskExecutor`` that concerns what it keeps."""
+
+    gpu_s: float
+
+    @property
+    def holds_gpu(self) -> bool: ...
+
+    def release(self, *, run: str | None = None) -> None: ...
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
@@ -61,7 +69,7 @@ class KeptRuns:
     """
 
     def __init__(
-        self, home: Home, executor: TaskExecutor, notifications: Notifications, say: Callable[[str], None]
+        self, home: Home, executor: _Executor, notifications: Notifications, say: Callable[[str], None]
     ) -> None:
         self._home = home
         self._inbox = Inbox(home)

@@ -62,8 +62,8 @@ def _obstacle(site: SiteFile, request: SiteRequest) -> str:
 
 def _is_private(request: SiteRequest, message_id: str, configs: Mapping[str, bytes]) -> bool:
     if request.job is None:
-        stage = messages.config_record(message_id, configs, STAGE_RECORD) or {}
-        return "privacy" in stage or _read_app(request.bundle).has_privacy_mod
+        stage = messages.config_record(message_id, configs, STAGE_RECORD)
+        return bool(stage and "privacy" in stage) or _read_app(request.bundle).has_privacy_mod
     try:
         declared = MinimumProtection.decode(request.study.protection)
     except ConfigError:

@@ -17,6 +17,7 @@ from pathlib import Path
 from fl.system import _cgroup
 
 CPU_FRACTION = 0.002
+MIN_GROWTH_BYTES = 16 << 20
 LOADER_NAME = b"fl-loader"
 """The name of a loader worker, without which its task can continue."""
 
@@ -51,6 +52,8 @@ class Memory:
 
     def __init__(self) -> None:
         self._walks = Pace()
+        self._at_walk = 0, 0
+        """The bytes of the family and of the machine at the last walk."""
         self._shared_bytes: dict[int, int] = {}
         """The part of each child's resident memory that another member accounts for."""
 
@@ -64,13 +67,19 @@ class Memory:
             total_bytes += max(0, child_bytes - shared_bytes)
         return total_bytes
 
-    @property
-    def is_walk_due(self) -> bool:
-        """Whether ``measure_bytes`` is affordable again."""
-        return not self._walks.left_s
+    def is_walk_due(self, limit_bytes: int) -> bool:
+        """Return whether a walk is affordable again, or the family may have reached a limit since the last.
+
+        Writing to a shared page adds to the machine's memory, but not to any process's resident memory.
+        """
+        if not self._walks.left_s:
+            return True
+        family_bytes, machine_bytes = self._at_walk
+        return _machine_bytes() - machine_bytes > max(limit_bytes - family_bytes, MIN_GROWTH_BYTES)
 
     def measure_bytes(self, pid: int, children: Iterable[int]) -> int:
         """Return the memory after a walk."""
+        machine_bytes = _machine_bytes()
         with self._walks.acting():
             own_bytes, own_proportional_bytes, _ = _walk(pid)
             walked = {child: _walk(child) for child in children}
@@ -78,6 +87,7 @@ class Memory:
         proportional_bytes = own_proportional_bytes + sum(proportional for _, proportional, _ in walked.values())
         # The first sum misses the pages that only children share, and the second misses the zygotes' share.
         total_bytes = max(own_bytes + private_bytes, proportional_bytes)
+        self._at_walk = total_bytes, machine_bytes
         common_bytes = total_bytes - own_bytes - private_bytes
         self._shared_bytes = {
             child: resident - private - common_bytes // len(walked) for child, (resident, _, private) in walked.items()
@@ -109,6 +119,11 @@ def kill(pids: Iterable[int]) -> None:
     for pid in pids:
         with contextlib.suppress(OSError):
             os.kill(pid, signal.SIGKILL)
+
+
+def _machine_bytes() -> int:
+    counters = _cgroup.read_counters(_cgroup.MEMINFO)
+    return counters.get("AnonPages", 0) + counters.get("Shmem", 0)
 
 
 def _walk(pid: int) -> tuple[int, int, int]:

@@ -139,7 +139,9 @@ class Watch:
             if (earlier_s := self._earlier_cpu_s) is not None:
                 family = (pid, *self.children)
                 self._most_cpu_s = max(_family.cpu_s(member) - earlier_s.get(member, 0.0) for member in family)
-        if self.children and (self._memory.is_walk_due or self._exceeds_memory()):
+            limit_mib = self._limits.memory_mib
+            is_walk_due = bool(limit_mib and self.children and self._memory.is_walk_due(limit_mib * MIB))
+        if is_walk_due or (self.children and self._exceeds_memory()):
             self.used_mib = self._memory.measure_bytes(pid, self.children) // MIB
         self.peak_mib = max(self.peak_mib, self.used_mib)
 

@@ -32,7 +32,7 @@ class _CachedZygote:
     culprit: str = ""
 
     def note(self, message: dict[str, Any]) -> None:
-        if "imported" in message:
+        if message.get("imported"):
             self.pending_imports -= 1
             if not self.problem:
                 self.problem = _fork_problem(message)

@@ -179,12 +179,14 @@ def task_process(site, run_id, name="digits"):
     return site.children(site.zygote())
 
 
-def test_only_built_in_tasks_of_one_run_share_a_process_and_not_for_long(make_site):
+def test_only_built_in_tasks_of_one_run_share_a_process_until_the_run_ends(make_site):
     site = make_site()
     (first,) = task_process(site, 41)
     assert task_process(site, 41) == [first]
-    (second,) = task_process(site, 42)
-    assert has_exited(first)
+    (second,) = set(task_process(site, 42)) - {first}
+    assert not has_exited(first)
+    site.direct.inbox.end_run(41)
+    wait_until(lambda: has_exited(first))
     os.kill(second, signal.SIGKILL)
     wait_until(lambda: has_exited(second))
     (third,) = task_process(site, 42)
@@ -192,4 +194,5 @@ def test_only_built_in_tasks_of_one_run_share_a_process_and_not_for_long(make_si
     assert third not in by_path[0]
     assert not set(by_path[0]) & set(by_path[1])
     (last,) = task_process(site, 42)
+    site.direct.inbox.end_run(42)
     wait_until(lambda: has_exited(last))

@@ -203,6 +203,11 @@ def test_shared_pages_count_once_and_other_runs_and_loaders_go_before_the_task(s
     await_exit(run.pid("threading.Timer(0.5, lambda: globals().update(held=b'x' * (500 << 20))).start()"))
 
 
+def test_shared_pages_count_again_once_a_child_writes_to_them(site):
+    code = "held = numpy.ones(300 << 20, 'u1')\nif not os.fork(): time.sleep(1); held += 1\ntime.sleep(100)"
+    assert "the site allows 500 MiB" in Run(site).failure(code)
+
+
 @pytest.mark.extended
 def test_memory_stays_level_over_more_requests_than_the_default_allows(site):
     run = Run(site)
