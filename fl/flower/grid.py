@@ -43,6 +43,7 @@ from fl.protocol.operations import as_sent, asks_for_update, operation_of
 from fl.protocol.port import Failure, Phase, Reply, Request
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import OUTDATED, SITE_STATE, StateRef
+from fl.secagg.vectors import _HashedChunks
 from fl.system._formatting import one_line
 from fl.tasks.comparison import with_overrides
 
@@ -359,7 +360,7 @@ def _read(received: GridReply, file: Path | None, site: str, request: Request) -
             if file is None:
                 raise wire.ReplyLostError("its file was not received")
             mapped = read_update(file, received.file) if kind == UPDATE else None
-            chunks = read_chunks(file) if kind == VECTOR else None
+            chunks = _HashedChunks(read_chunks(file), bytes.fromhex(received.file)) if kind == VECTOR else None
             return records.decode_reply(site, request, content, update=mapped, vector=chunks)
         update = _lazy(arrays["update"], records.read_layout(content, "reply")) if "update" in arrays else None
         vector = _pieces(arrays["vector"]) if "vector" in arrays else None

@@ -18,7 +18,7 @@ from fl.secagg.errors import UnmaskError, VectorError
 from fl.secagg.profiles import Vector
 from fl.secagg.quantise import check_trailer, steps_of
 from fl.secagg.sidevector import SideSum, decode_side, side_length
-from fl.secagg.vectors import Pieces, gather, vector_digest
+from fl.secagg.vectors import Pieces, _HashedChunks, gather, vector_digest
 from fl.updates import at_server
 
 IN_SUM: Pieces = ()
@@ -99,7 +99,8 @@ class MaskedSum:
         length, dtype = self._config.length, self._config.ring.dtype
         received = gather(vector, length, dtype, self._buffer)
         self._buffer = None if received is vector else received
-        if vector_digest(received) != digest:
+        received_digest = vector.digest if isinstance(vector, _HashedChunks) else vector_digest(received)
+        if received_digest != digest:
             raise VectorError(f"the masked vector of {site} is not the one that it signed", code="vector_differs")
         if self.vector is None:
             self.vector = received.copy()

@@ -5,8 +5,9 @@ A digest is SHA-256 of the vector's little-endian bytes; the model's is that of 
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -16,6 +17,17 @@ from fl.secagg.errors import VectorError
 from fl.secagg.profiles import Vector
 
 Pieces = npt.NDArray[Any] | Iterable[bytes | memoryview]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _HashedChunks:
+    """A vector's chunks with the SHA-256 that the gateway computed on receipt, so that they need no second pass."""
+
+    chunks: Iterable[bytes]
+    digest: bytes
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self.chunks)
 
 
 def vector_digest(vector: npt.NDArray[Any]) -> bytes:

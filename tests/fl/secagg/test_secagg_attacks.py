@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 from typing import Any
 
 import numpy as np
@@ -27,7 +28,7 @@ from fl.secagg.replay import replay
 from fl.secagg.roster import Entry, roster_hash, sign_roster
 from fl.secagg.session import session_model_id
 from fl.secagg.shamir import SHARE_BYTES
-from fl.secagg.vectors import vector_digest
+from fl.secagg.vectors import _HashedChunks, vector_digest
 from tests.support.errors import raises_error
 from tests.support.secagg.federation import (
     AUTHORITY,
@@ -598,13 +599,17 @@ def test_a_late_vector_is_not_read() -> None:
     assert late not in federation.server.result().survivors
 
 
-def test_a_vector_other_than_the_signed_one_is_not_added() -> None:
+@pytest.mark.parametrize("is_uploaded", [False, True])
+def test_a_vector_other_than_the_signed_one_is_not_added(is_uploaded) -> None:
     federation = at("mask", 10)
     liar = federation.names[0]
     reply = federation.site_handles(liar, federation.server.request_for(liar))
     assert reply.vector is not None
+    other = reply.vector + np.uint32(1)
+    if is_uploaded:
+        other = _HashedChunks([other.tobytes()], hashlib.sha256(other.tobytes()).digest())
     with raises_error(errors.VectorError, "vector_differs"):
-        federation.server.receive(liar, reply.payload, reply.vector + np.uint32(1))
+        federation.server.receive(liar, reply.payload, other)
     federation.play("mask", {liar})
     federation.play("agree")
     federation.play("unmask")
