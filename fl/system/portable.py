@@ -96,6 +96,21 @@ def _descriptor_path(descriptor: int) -> str:
     return f"{'/proc/self' if sys.platform == 'linux' else '/dev'}/fd/{descriptor}"
 
 
+def _can_fork_workers() -> bool:
+    """Return whether this is Linux, which the next two functions need. macOS's libraries can crash in a fork."""
+    return hasattr(os, "O_PATH")
+
+
+def _process_directory(pid: int | None = None) -> Path:
+    """Return the kernel's directory for a process; by default for this one."""
+    return Path("/proc", str(pid or "self"))
+
+
+def _open_unusable() -> int:
+    """Return a descriptor that fails every read and write."""
+    return os.open(os.devnull, os.O_PATH)
+
+
 def _die_with_parent() -> None:
     """Have the kernel kill this process when its parent exits. Only Linux can."""
     if prctl := glibc_function("prctl"):

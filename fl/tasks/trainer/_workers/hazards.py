@@ -53,8 +53,8 @@ def detach_descriptors(kept: Collection[int]) -> None:
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(AttributeError, OSError, ValueError):
             untouched.add(stream.fileno())
-    unusable = os.open(os.devnull, os.O_PATH)
-    for descriptor in set(map(int, os.listdir("/proc/self/fd"))) - untouched:
+    unusable = portable._open_unusable()
+    for descriptor in set(map(int, os.listdir(portable._process_directory() / "fd"))) - untouched:
         try:
             mode = os.fstat(descriptor).st_mode
         except OSError:  # that of the listing

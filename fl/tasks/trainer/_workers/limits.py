@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from fl.system import _cgroup, _task_process, portable
 from fl.system._cgroup import MIB
 from fl.tasks.trainer import _ranks
@@ -33,7 +31,7 @@ def free_bytes() -> int | None:
     """Return the memory that this rank may still allocate; ``None`` without a limit."""
     amounts = []
     if memory_mib := _task_process.current().memory_mib:
-        usage = _cgroup.read_counters(Path("/proc/self/smaps_rollup"))
+        usage = _cgroup.read_counters(portable._process_directory() / "smaps_rollup")
         used_bytes = usage.get("Pss", 0) - usage.get("Pss_File", 0)
         amounts.append(memory_mib * MIB // _num_ranks() - used_bytes)
     if container := _cgroup.memory_limit():

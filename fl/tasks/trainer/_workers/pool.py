@@ -6,13 +6,13 @@ import contextlib
 import dataclasses
 import functools
 import itertools
-import os
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fl import seeding
 from fl.data import data_warnings
+from fl.system import portable
 from fl.tasks._data import loaders
 from fl.tasks._data.worker_settings import WorkerSettings
 from fl.tasks.trainer import batches, prefetch
@@ -161,7 +161,7 @@ class Pool:
             yield self._accept(request, reply)
 
     def _start(self, size: int) -> None:
-        if not hasattr(os, "O_PATH"):  # not Linux; macOS's libraries can crash in a fork
+        if not portable._can_fork_workers():
             raise WorkerError(Obstacle.NO_FORK)
         for number in range(size):
             seed = seeding.derive(self._seed, "worker", self._num_epochs, number)

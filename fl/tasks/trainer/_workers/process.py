@@ -13,7 +13,6 @@ import traceback
 import warnings
 from collections.abc import Callable, Iterator
 from concurrent import futures
-from pathlib import Path
 
 from fl.system import _cgroup, _task_progress, portable
 from fl.tasks.trainer import memory
@@ -118,7 +117,7 @@ class WorkerProcess:
 
     def _activity(self) -> object:
         """Return a value that changes whenever the worker's main thread runs."""
-        thread = Path(f"/proc/{self._pid}/task/{self._pid}")
+        thread = portable._process_directory(self._pid) / "task" / str(self._pid)
         cpu_ticks = _cgroup._read(thread / "stat").rpartition(")")[2].split()[11:13]
         return cpu_ticks, _cgroup.read_counters(thread / "status").get("voluntary_ctxt_switches")
 
@@ -148,7 +147,7 @@ def _become_worker(connection: socket.socket) -> None:
 
     for name, value in (("comm", NAME), ("oom_score_adj", "1000")):
         with contextlib.suppress(OSError):
-            Path("/proc/self", name).write_text(value, encoding="utf-8")
+            (portable._process_directory() / name).write_text(value, encoding="utf-8")
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
