@@ -52,10 +52,10 @@ def defaults(quick: bool) -> Iterator[Row]:
 
 
 def memory(quick: bool) -> Iterator[Row]:
-    """Compare a site's median memory in the five rounds up to the 100th with that up to the 10th, with short epochs."""
+    """Compare a single site's median memory in rounds 96 to 100 with that in rounds 6 to 10, with short epochs."""
     rounds = 15 if quick else 100
     samples = defaultdict[int, list[float]](list)
-    with workload(1, rounds, epoch_wait_s=0.1) as work, federation(work) as running:
+    with workload(1, rounds, epoch_wait_s=0.1) as work, federation(work, sites=1) as running:
         running.round_s(is_secure=False, is_kept=True, on_sample=lambda done: samples[done].append(running.site_mib()))
 
     def median_before(number: int) -> float:

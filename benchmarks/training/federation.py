@@ -35,6 +35,7 @@ class Federation:
     centre: Deployment
     pods: LocalPods
     work: Workload
+    sites: int
 
     def round_s(self, *, is_secure: bool, is_kept: bool, on_sample: Callable[[int], None] = lambda _: None) -> float:
         """Run the workload, and return the median time between two commits.
@@ -87,6 +88,7 @@ class Federation:
         config: dict[str, Any] = {
             "run": {"name": "photos", "rounds": self.work.rounds},
             "task": {"name": "photo_task:PhotoTask", "wait_s": self.work.wait_s},
+            "round": {"min_online": self.sites},
             "training": {"learning_rate": 0.01, "batch_size": BATCH_SIZE},
         }
         if is_kept:
@@ -102,12 +104,14 @@ class Federation:
         failed = [event for event in found if isinstance(event, events.ReplyFailed)]
         survivors = [len(event.survivors) for event in found if isinstance(event, events.RoundClosed)]
         evaluations = sum(isinstance(event, events.Evaluated) for event in found)
-        if failed or survivors != [len(SITES)] * self.work.rounds or evaluations != self.work.rounds:
+        if failed or survivors != [self.sites] * self.work.rounds or evaluations != self.work.rounds:
             raise RuntimeError(f"{survivors} sites trained, with {evaluations} evaluations: {failed[:3] or found[-1]}")
 
 
 @contextlib.contextmanager
-def federation(work: Workload, pod_settings: dict[str, Any] | None = None) -> Iterator[Federation]:
+def federation(
+    work: Workload, pod_settings: dict[str, Any] | None = None, *, sites: int = len(SITES)
+) -> Iterator[Federation]:
     """Start a federation. With ``pod_settings``, the sites run their tasks in pods."""
     with (
         deployment() as centre,
@@ -121,5 +125,5 @@ def federation(work: Workload, pod_settings: dict[str, Any] | None = None) -> It
                 settings["pods"] = pods.config_for(home, **pod_settings)
             return settings
 
-        centre.start_with_sites(len(SITES), settings_of)
-        yield Federation(centre, pods, work)
+        centre.start_with_sites(sites, settings_of)
+        yield Federation(centre, pods, work, sites)
