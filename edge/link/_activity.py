@@ -133,7 +133,8 @@ class ActivityReporter:
             answer = await stub.Activity(report, timeout=INTERVAL_S)
         self._sent = news
         for run_id in quiet_runs:
-            datagrams.send(self._home.runner_socket, {"quiet_run": run_id, "continues": run_id not in answer.unwanted})
+            continues = run_id not in answer.unwanted and run_id not in answer.suspended
+            datagrams.send(self._home.runner_socket, {"quiet_run": run_id, "continues": continues})
         for run_id in answer.unwanted:
             self._intake.cancel_orphans(run_id)
         for entry in kept:

@@ -42,21 +42,23 @@ class KeptWork:
         self._run_ids: dict[str, int] | None = None
         self._read_at = -math.inf
 
-    async def unwanted(self, node: Node, report: link.ActivityReport) -> list[int]:
-        """Return the Flower runs whose work the site should drop, and record for which run its task continues."""
+    async def answer(self, node: Node, report: link.ActivityReport) -> link.ActivityReply:
+        """Return which work and processes the site should drop, and record for which run its task continues."""
         run_ids = await self._continuing_runs() if report.kept else {}
         if run_ids is None:  # the site asks again
-            return []
-        unwanted = []
+            return link.ActivityReply()
+        reply = link.ActivityReply()
         node.mailbox.continues_for = None
         for work in report.kept[:MAX_REPORTED]:
             run_id = run_ids.get(work.run)
             if run_id is None or (work.is_running and not self._may_continue(node, work, run_id)):
-                unwanted.append(work.run_id)
+                reply.unwanted.append(work.run_id)
             elif work.is_running:
                 node.mailbox.continues_for = run_id
                 node.mailbox.wake()
-        return unwanted
+            elif run_id != work.run_id:
+                reply.suspended.append(work.run_id)
+        return reply
 
     def _may_continue(self, node: Node, work: link.KeptWork, run_id: int) -> bool:
         if self._router.is_alive(work.run_id):  # its ServerApp has withdrawn the request

@@ -207,7 +207,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
         """Record the states of a site's requests, and return which of its kept work is unwanted."""
         async with self._admission.admit(context, renews_lease=False) as (_, node):
             _request_states.note_report(node, request)
-            return link.ActivityReply(unwanted=await self._kept_work.unwanted(node, request))
+            return await self._kept_work.answer(node, request)
 
     async def Report(self, request: link.SiteReport, context: Context) -> link.ReportReply:
         """Store a site's status report."""

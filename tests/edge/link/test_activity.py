@@ -9,7 +9,7 @@ from flwr.proto import message_pb2
 
 from edge.link import _activity
 from edge.runner import _heartbeat
-from edge.spool import _kept_replies, studies
+from edge.spool import _kept_replies, datagrams, studies
 from edge.spool.datagrams import NotificationSocket
 from edge.spool.inbox import Inbox
 from fl.flower.wire import deadlines
@@ -171,3 +171,21 @@ async def test_kept_replies_are_deleted_when_their_run_has_ended_or_they_are_old
 def test_time_in_the_queue_does_not_shorten_a_flexible_deadline(group, received_s, due_s):
     head = message_pb2.Message(metadata={"created_at": 100, "ttl": 1000, "group_id": f"{group} bytes 1 1"})
     assert deadlines.due_s(head.SerializeToString(), received_s=received_s) == due_s
+
+
+@scenario()
+async def test_the_runner_learns_which_of_its_quiet_runs_continue(it):
+    it.centre.unwanted, it.centre.suspended = [1], [2]
+    await started(it)
+    answers = {}
+
+    def has_all_answers():
+        answers.update({note["quiet_run"]: note["continues"] for note in runner.receive() if "quiet_run" in note})
+        return len(answers) == 3
+
+    with contextlib.closing(NotificationSocket(it.home.runner_socket)) as runner:
+        for run_id in (1, 2, 3):
+            studies.store(it.home, run_id, Study(run=f"run-{run_id}"))
+            datagrams.send(it.home.link_socket, {"quiet_run": run_id})
+        await until(has_all_answers)
+    assert answers == {1: False, 2: False, 3: True}

@@ -28,6 +28,7 @@ class DirectCentre(FleetCentre):
         self.files, self.uploads, self.file_calls = {}, {}, []
         self.upload_refusal = ""
         self.accepts_activity, self.activity, self.unwanted, self.study = True, [], [], ""
+        self.suspended = []
 
     @property
     def opened(self):
@@ -92,7 +93,8 @@ class DirectCentre(FleetCentre):
 
     async def Activity(self, request, context):
         self.activity.append(request)
-        return link.ActivityReply(unwanted=[work.run_id for work in request.kept if work.run_id in self.unwanted])
+        unwanted = [work.run_id for work in request.kept if work.run_id in self.unwanted]
+        return link.ActivityReply(unwanted=unwanted, suspended=self.suspended)
 
     async def Exchange(self, request_iterator, context):
         async def read():
