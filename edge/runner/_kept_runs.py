@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import datetime
+import math
 import time
 from collections.abc import Callable, Iterator
 from typing import Protocol
@@ -55,7 +56,8 @@ class _Run:
     oversight: Oversight
     used_at: float
     asked_at: float
-    confirmed_at: float
+    unconfirmed_since: float = math.inf
+    """The time of the first question without an answer. None is asked while another run's task runs."""
 
 
 class KeptRuns:
@@ -88,27 +90,39 @@ class KeptRuns:
     def running(self, task: Task, step: RunStep, oversight: Oversight) -> Iterator[None]:
         """Enclose the executor's ``run``."""
         self._count_held_time()
+        is_cancelled = True
         try:
             yield
+            is_cancelled = False
         finally:
             now = time.monotonic()
             holds_gpu = self._executor.holds_gpu
-            if holds_gpu and (self._executor.gpu_s or self._held_since is None):
+            if not holds_gpu or self._executor.gpu_s or self._held_since is None:
                 self._gpu_run = step.run
             if self._held_since is None or not holds_gpu:  # otherwise it was held all the time
                 self._held_since = None
                 self._unstored_gpu_s += self._executor.gpu_s
             self._count_held_time()
-            # A GPU site keeps a CPU pod for the stages of a secure run.
-            if oversight.reuse_key or oversight.reuse.obstacle or holds_gpu or step.is_secure:
+            # A GPU site keeps a CPU pod for the stages of a secure run. A cancelled task's pod may get its GPU later.
+            if oversight.reuse_key or oversight.reuse.obstacle or holds_gpu or step.is_secure or is_cancelled:
                 self._runs[step.run] = _Run(
                     run_id=task.run_id,
                     is_direct=not task.token,
                     oversight=oversight,
                     used_at=now,
                     asked_at=now,
-                    confirmed_at=now,
                 )
+
+    def gpu_left_s(self, at_admission_s: float | None) -> float | None:
+        """Return a task's GPU budget, of which a GPU that was held during its download has used a part."""
+        if at_admission_s is None:
+            return None
+        self._count_held_time()
+        try:
+            left_s = Usage(self._home.usage, reloading.current(self._home.policy)).gpu_left_s()
+        except FLError:
+            return at_admission_s
+        return None if left_s is None else max(0.0, left_s - self._unstored_gpu_s)
 
     def explain(self, run: str, reason: str) -> None:
         """Show the owner why a run's process was not kept; an empty reason if it was."""
@@ -160,11 +174,12 @@ class KeptRuns:
         if continues is False or (run.is_direct and self._inbox.run(run.run_id) is None):
             return "it has ended or paused"
         if continues:
-            run.confirmed_at = now
-        if now - run.used_at > MESSAGE_LIFE_S or (not run.is_direct and now - run.confirmed_at > UNCONFIRMED_S):
+            run.unconfirmed_since = math.inf
+        if now - run.used_at > MESSAGE_LIFE_S or (not run.is_direct and now - run.unconfirmed_since > UNCONFIRMED_S):
             return "it has sent no further request"
         if now - run.asked_at >= (ASK_DIRECT_EVERY_S if run.is_direct else ASK_EVERY_S):
             run.asked_at = now
+            run.unconfirmed_since = min(run.unconfirmed_since, now)
             datagrams.send(self._home.link_socket, {"quiet_run": run.run_id})
         if now - run.used_at >= REVIEW_EVERY_S and run.oversight.is_withdrawn():
             return "its approval or its dataset has changed"

@@ -323,6 +323,7 @@ class Runner:
                 return self._answer_error(task, messages.UNAVAILABLE, f"the model could not be downloaded: {err}")
         self._heartbeat.shares_progress = oversight.shares_progress
         self._heartbeat.is_resumable = bool(self._kept or state) and not step.is_secure
+        gpu_left_s = self._kept_runs.gpu_left_s(gpu_left_s)
         self._timer.lap("starting")
         with self._kept_runs.running(task, step, oversight):
             outcome = self._executor.run(

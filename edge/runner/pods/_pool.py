@@ -100,12 +100,13 @@ class Pool:
                 pod.session.release(name)
 
     def delete_expired(self) -> None:
-        """Delete the pods that have been idle for too long, or are near their deadline."""
+        """Delete the pods that have been idle for too long, are lost, or are near their deadline."""
         now = time.monotonic()
         for pod in self.pods:
             if pod.free_at is None:
                 continue
-            if now - pod.free_at >= self._idle_timeout_s(pod) or now > pod.dies_at - _timing.GRACE_S:
+            is_idle = now - pod.free_at >= self._idle_timeout_s(pod)
+            if is_idle or pod.is_silent or now > pod.dies_at - _timing.GRACE_S:
                 self.delete(pod)
 
     def _idle_timeout_s(self, pod: Pod) -> float:

@@ -258,7 +258,7 @@ class Executor:
         process.holds_gpu = bool(report["gpu"])
         if report["seeds"]:
             self._seeds.setdefault(digest, report["seeds"])
-        if report["stays"]:
+        if report["stays"] and process.reuse_key:  # the app's process wrote the report
             self._waiting.add(run, process, used_mib)
             return
         self._ending = process

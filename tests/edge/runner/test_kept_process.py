@@ -343,3 +343,10 @@ def test_a_library_that_starts_a_thread_leaves_the_others_preloaded(site, tmp_pa
     run = Run(site, f"sys.path.append('{tmp_path}')", keep_loaded=False)
     code = "value = [name in sys.modules for name in ('library', 'wave')]; import library, wave"
     assert [run.ask(code)["value"] for _ in range(3)] == [[False, False], [False, True], [False, True]]
+
+
+def test_a_process_that_may_not_stay_is_not_kept_whatever_it_reports(site):
+    run = Run(site, keep_loaded=False)
+    code = "import inspect; next(it for it in inspect.stack(0) if it.function == '_answer').frame.f_locals['order']"
+    code += ".update(may_stay=True)"
+    assert run.pid(code) != run.pid(code)

@@ -1,0 +1,100 @@
+"""The runner counts and releases the dedicated GPU of a task pod, on a simulated clock."""
+
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from edge.runner import _kept_runs
+from edge.runner._reuse import Reuse
+from edge.runner.outcome import MessageCancelledError
+from edge.runner.pods import _timing
+from edge.status import _kept
+from edge.status.usage import Usage
+from fl.policy import reloading
+from tests.edge.runner.test_gpu_pods import GPU
+from tests.edge.runner.test_sizing import cluster, make_site, training  # noqa: F401
+from tests.support.waiting import wait_until
+
+# ruff: noqa: F811
+
+RUN_ID = 5
+
+
+class Runner:
+    """Has a budget of an hour, and one run on the SuperLink route that does not set ``keep_loaded``."""
+
+    def __init__(self, site):
+        self.site = site
+        self.now_s = time.monotonic()
+        self.continuing_runs = {}
+        (site.home.path / "runner").mkdir()
+        site.home.policy.parent.mkdir(exist_ok=True)
+        site.home.policy.write_text("[limits]\ngpu_minutes_per_day = 60")
+        self.kept = _kept_runs.KeptRuns(site.home, site.executor, self, print)
+
+    def train(self, beat=list):
+        app = SimpleNamespace(digest="a" * 64, bundle=b"")
+        folder = self.site.home.path
+        oversight = SimpleNamespace(reuse_key="", reuse=Reuse(), is_withdrawn=bool)
+        with self.kept.running(SimpleNamespace(run_id=RUN_ID, token="token"), training(1), oversight):
+            self.site.executor.run(app, folder / "received", folder / "answered", beat=beat, step=training(1))
+
+    def has_pod_after(self, seconds, *, continues=None):
+        self.now_s += seconds
+        if continues is not None:
+            self.continuing_runs[RUN_ID] = continues
+        self.site.executor.idle()
+        self.kept.review()
+        return bool(self.site.cluster.statuses)
+
+    def counted_s(self):
+        return Usage(self.site.home.usage, reloading.current(self.site.home.policy)).today().gpu_s
+
+
+@pytest.fixture
+def runner(make_site, monkeypatch):
+    runner = Runner(make_site(**GPU, idle_s=600))
+    monkeypatch.setattr(_kept_runs, "time", SimpleNamespace(monotonic=lambda: runner.now_s))
+    return runner
+
+
+def test_a_pods_gpu_is_counted_between_tasks_until_the_budget_is_spent(runner):
+    runner.train()
+    task_s = runner.site.executor.gpu_s
+    assert runner.has_pod_after(3000, continues=True)
+    runner.now_s += 5
+    assert runner.kept.gpu_left_s(3600) == pytest.approx(595 - task_s)
+    assert not runner.has_pod_after(595, continues=True)
+    assert not runner.has_pod_after(1000)
+    assert runner.counted_s() == pytest.approx(3600 + task_s)
+
+
+def test_a_pod_that_starts_after_its_task_was_cancelled_ends_with_the_run(runner, cluster):
+    def cancel():
+        raise MessageCancelledError
+
+    start_pod = cluster.create_secret
+    secrets = []
+    cluster.create_secret = secrets.append
+    with pytest.raises(MessageCancelledError):
+        runner.train(cancel)
+    start_pod(*secrets)
+    wait_until(lambda: runner.site.executor.holds_gpu)
+    assert runner.has_pod_after(2)
+    assert _kept.read(runner.site.home) == {"gpu_held_by": "a"}
+    assert not runner.has_pod_after(2, continues=False)
+
+
+def test_a_run_is_unconfirmed_only_from_the_first_question(runner):
+    runner.train()
+    assert runner.has_pod_after(1000)  # another run's task took this long
+    assert runner.has_pod_after(1000, continues=True)
+    assert runner.has_pod_after(299)
+    assert not runner.has_pod_after(2)
+
+
+def test_a_silent_pod_is_deleted_because_its_gpu_is_no_longer_counted(runner, monkeypatch):
+    runner.train()
+    monkeypatch.setattr(_timing, "HEARTBEAT_TIMEOUT_S", -1.0)
+    assert not runner.has_pod_after(2)
