@@ -292,3 +292,65 @@ class WritesCache(Plain):
     def read(self, site, part):
         (site.data_dir / "cache").write_text(part)
         return super().read(site, part)
+
+
+class Settings:
+    augments = False
+
+
+class Transformed(Dataset):
+    def __init__(self, examples, transforms=None):
+        self.examples = examples
+        self.transforms = transforms
+
+    def __len__(self):
+        return len(self.examples)
+
+    def __getitem__(self, index):
+        inputs, target = self.examples[index]
+        for transform in self.transforms or ():
+            inputs = transform(inputs)
+        return inputs, target
+
+
+class GlobalFlag(Plain):
+    def read(self, site, part):
+        Settings.augments = part == "training"
+        return Transformed(divided(site, part), [lambda inputs: inputs + Settings.augments])
+
+
+class OwnFlag(Plain):
+    def __init__(self, **options):
+        self.augments = True
+
+    def read(self, site, part):
+        self.augments = part == "training"
+        return Transformed(divided(site, part), [lambda inputs: inputs + self.augments])
+
+
+class GlobalCache(Plain):
+    def whole(self, site):
+        if "whole" not in TABLES:
+            TABLES["whole"] = Transformed(table(site))
+        return TABLES["whole"]
+
+    def read(self, site, part):
+        whole = self.whole(site)
+        return torch.utils.data.Subset(whole, range(20, len(whole)) if part == "training" else range(20))
+
+
+class SharedDataset(GlobalCache):
+    def read(self, site, part):
+        self.whole(site).transforms = [torch.neg] if part == "training" else None
+        return super().read(site, part)
+
+
+class ScalesCache(GlobalCache):
+    def read(self, site, part):
+        self.whole(site).examples.tensors[0].div_(2)
+        return super().read(site, part)
+
+
+class SplitsWithGlobal(Plain):
+    def read(self, site, part):
+        return random_split(table(site), [0.8, 0.2], generator=GENERATOR)[part == "evaluation"]

@@ -56,6 +56,9 @@ def read(task: Any, site: Site, round_seed: int, *, is_centralised: bool = False
 
 
 def _read(task: Any, site: Site, round_seed: int, *, is_first: bool) -> Any:
+    run = _kept.run_of(task)
+    if run and run.resampling and _is_checked(task, site) and not is_first:
+        return loaders.read_seeded(task, site, "training", dict.fromkeys(run.resampling, round_seed))[0]
     training, used = loaders.read_seeded(task, site, "training")
     if not (_is_checked(task, site) and (used or is_first)):
         return training
@@ -65,6 +68,8 @@ def _read(task: Any, site: Site, round_seed: int, *, is_first: bool) -> Any:
     if resampling := used - used_by_both:
         stable_inputs = sorted(_inputs(training)) if is_first else []
         del training
+        if run:
+            run.note_resampling(resampling)
         training, _ = loaders.read_seeded(task, site, "training", dict.fromkeys(resampling, round_seed))
         is_stream = isinstance(getattr(training, "dataset", None), loaders._Streamed)  # which augments as it is read
         if is_first and not is_stream and sorted(_inputs(training)) != stable_inputs:

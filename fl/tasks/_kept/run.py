@@ -46,6 +46,10 @@ CHANGING_DATA = (
     "the data is read again for each request despite run.keep_loaded, because using it changes an array, an iterator "
     "or a generator in it; change copies, open files where they are read, and draw from the global generators"
 )
+SHARED_STATE = (
+    "the data is read again for each request despite run.keep_loaded, because a reader changes {}, "
+    "which the other reader or its data may use; give each reader its own objects"
+)
 REPEATS = 3
 """Reading again is reported once it has happened so often."""
 
@@ -79,7 +83,7 @@ def for_request(key: object, create: Callable[[], Task]) -> KeptRun:
     may_stay = _task_process.current().may_stay
     if may_stay and _latest and _latest[0].key == key and _latest[0].pid == os.getpid():
         run = _latest.pop()
-        run.check_files(create)
+        run.renew_if_stale(create)
     else:
         if _latest:
             _latest.pop().forget()
@@ -108,12 +112,21 @@ class KeptRun:
         self._is_lent = False
         self._counts = collections.Counter[Hashable]()
         self._findings: dict[str, data_warnings.DataWarning] = {}
+        self._initial = self._task_snapshot()
+        self._reader_generators: set[str] = set()
+        self._readers_interfere = False
+        self._is_stale = False
+        self.resampling: set[str] = set()
+        """The libraries that ``train_data`` is known to resample with."""
 
-    def check_files(self, create: Callable[[], Task]) -> None:
-        """Start again with a new task if the site's files have changed."""
+    def renew_if_stale(self, create: Callable[[], Task]) -> None:
+        """Start again with a new task if the site's files have changed, or what is kept cannot be trusted."""
         if self._files and (path := self._files.changed()):
             log.info("reading the data again, because %s has changed", path)
             self._report(CHANGING_FILES, after=REPEATS, detail=path)
+            self._is_stale = True
+        if self._is_stale or self._readers_interfere:
+            self._is_stale = False
             self.forget()
             self.task = create()
 
@@ -123,10 +136,19 @@ class KeptRun:
         self._model = None
         if snapshot := self._task_snapshot():
             snapshot.clear_caches()
+        if self._initial:  # empties the caches in classes and global variables
+            self._initial.undo_changes(self._reader_generators)
 
     def forget_data(self) -> None:
         """Drop the readers' results."""
         self._data.clear()
+        self.resampling = set()
+
+    def note_resampling(self, libraries: set[str]) -> None:
+        """Free the training set of the stable seed, because each round reads its own."""
+        _explain("train_data draws random numbers that evaluation_data does not", self.may_stay)
+        if self._data.pop(("training", False), None):
+            self.resampling = libraries
 
     @contextlib.contextmanager
     def computing(self, kind: str) -> Iterator[None]:
@@ -142,10 +164,8 @@ class KeptRun:
         if self._counts[kind] == 1:  # the first request of a kind fills caches and sets flags
             before = self._task_snapshot()
         stored = {key for data in self._data.values() for key in data.attributes}
-        if before and (name := _attempt(functools.partial(before.own_state, stored))):
-            variable = name.rpartition(".")[2]
-            is_in_code = variable in before.names  # otherwise a record may have named the attribute
-            self._report(OWN_STATE, f"the variable {variable}" if is_in_code else "state", detail=name)
+        if before and not self._readers_interfere and (name := _attempt(functools.partial(before.own_state, stored))):
+            self._report(OWN_STATE, before.describe(name), detail=name)
         while self._findings:
             finding = self._findings.popitem()[1]
             data_warnings.warn(finding.message, public=finding.public)
@@ -153,7 +173,6 @@ class KeptRun:
     def read(self, site: Site, name: Hashable | None, reader: Callable[[], T]) -> T:
         """See ``fl.tasks._kept.read``."""
         if name is None:
-            _explain("train_data draws random numbers that evaluation_data does not", self.may_stay)
             return self._call(reader)[0]
         current = _attempt(current_site) or site
         if site.split != current.split or (name == "training" and not self.may_stay):
@@ -202,10 +221,12 @@ class KeptRun:
 
     def _call(self, reader: Callable[[], T]) -> tuple[T, effects.Effects]:
         before = self._task_snapshot()
+        attributes = dict(vars(self.task))
         with _kept.using(None), effects.recorded() as recorded:
             value = reader()
         if before and _attempt(before.has_changed):  # ``model`` may use what the reader has stored
             self._model = None
+            self._protect_other_data(before, attributes)
         if before and before.has_used_cache():  # a new process would have run the cached function
             for other in self._data.values():
                 recorded.fingerprint = recorded.fingerprint or other.effects.fingerprint
@@ -213,12 +234,27 @@ class KeptRun:
             recorded.repeat()
         return value, recorded
 
+    def _protect_other_data(self, before: TaskSnapshot, attributes: dict[str, Any]) -> None:
+        """After a reader has changed the task's state, make sure that other data is never used with that change."""
+        current = vars(self.task)
+        overwritten = {key: old for key, old in attributes.items() if current.get(key) is not old}
+        for other in self._data.values():
+            other.attributes = overwritten | other.attributes
+        self._reader_generators |= before.advanced_generators()
+        if not (self._data or self._reader_generators):
+            return
+        if name := _attempt(functools.partial(before.own_state, current)):
+            self._readers_interfere = True
+            self._report(SHARED_STATE, before.describe(name), detail=name)
+
     def _reset(self, slot: Hashable) -> None:
         if slot not in self._data or not self._is_custom:
             return
         snapshot = self._data[slot].snapshot
         if snapshot is None or not _attempt(snapshot.reset):
             del self._data[slot]
+            if snapshot and not snapshot.iterator:  # a cache of the task may hold the changed array too
+                self._is_stale = True
             self._report(CHANGING_DATA, after=REPEATS)
         elif snapshot.has_carried_state:
             self._report(OWN_STATE, "values in its dataset")

@@ -135,6 +135,23 @@ class TaskSnapshot(_Bounded):
                 return str(part.name)
         return None
 
+    def describe(self, name: str) -> str:
+        """Describe a variable for the centre. Its name must be in the code, because a record may have chosen it."""
+        variable = name.rpartition(".")[2]
+        return f"the variable {variable}" if variable in self.names else "state"
+
+    def advanced_generators(self) -> set[str]:
+        """Return the names of the generators that have been drawn from."""
+        generators = (part for part in self._parts if isinstance(part, _snapshot._Generator))
+        return {part.name for part in generators if part.has_changed(thorough=True)}
+
+    def undo_changes(self, generators: Container[str]) -> None:
+        """Restore all variables and these generators. Another generator may be unseeded, and must not repeat."""
+        for part in self._changed_parts():
+            is_left = isinstance(part, _snapshot._Generator) and part.name not in generators
+            if not (is_left or isinstance(part, _Watched)):
+                part.restore()
+
     def has_used_cache(self) -> bool:
         """Whether a ``functools`` cache of the task has returned an earlier result."""
         return self._count_hits() > self._hits
@@ -220,7 +237,12 @@ def _is_cache(part: Any) -> bool:
     if not _is_filled(part):
         return False
     keys = part._changed_keys() if getattr(part, "_is_namespace", False) else ()
-    return all(isinstance(part._container.get(key), _CACHED) for key in keys)
+    return all(_is_data(part._container.get(key)) for key in keys)
+
+
+def _is_data(value: object) -> bool:
+    is_transforms = isinstance(value, list | tuple) and any(map(callable, value[:MAX_ITEMS]))
+    return isinstance(value, _CACHED) and not is_transforms
 
 
 def _has_fixed_seed(generator: object) -> bool:

@@ -72,6 +72,8 @@ def notes(site):
         ("Decodes", 1, 1),
         ("StoresSize", 1, 1),
         ("OwnCache", 1, 1),
+        ("GlobalCache", 1, 1),
+        ("OwnFlag", 1, 1),
         ("LateImport", 1, 1),
         ("LateImportInLoss", 1, 1),
         ("OwnFit", 1, 1),
@@ -183,6 +185,27 @@ def test_a_task_that_defeats_keeping_gets_the_same_model_and_one_warning(site, t
     one = site(task)
     assert one.rounds(4)[-1] == site(task, stays=False).rounds(4)[-1]
     assert notes(one) == [warning]
+
+
+@pytest.mark.parametrize("task", ["GlobalFlag", "SharedDataset", "ScalesCache", "SplitsWithGlobal"])
+def test_readers_that_interfere_get_the_results_of_new_processes_and_one_warning(site, task):
+    one = site(task)
+    assert one.rounds()[1:] == site(task, stays=False).rounds()[1:]  # the first reply has the warning
+    (note,) = notes(one)
+    assert "give each reader its own objects" in note
+
+
+def test_a_changed_file_is_read_despite_the_tasks_own_cache(site, tmp_path):
+    one = site("GlobalCache")
+    model = one.initial_model()
+    assert one.ask(operations.Train(), 1, model).num_examples == 40
+    write_data(tmp_path / "data", 45)
+    assert one.ask(operations.Train(), 2, model).num_examples == 25
+
+
+def test_a_resampled_training_set_is_not_held_twice(site):
+    site("Resamples").rounds(2)
+    assert "training" not in [name for name, _ in run._latest[0]._data]
 
 
 @pytest.mark.parametrize("change", ["file", "option", "split", "policy"])

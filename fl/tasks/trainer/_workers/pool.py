@@ -232,5 +232,5 @@ class Pool:
         if self._protects_records or self._is_automatic:  # it may depend on a record; or nobody has asked for workers
             data_warnings.log_once(public + local_detail)
         else:
-            advice = "; lower the DataLoader's num_workers" if local_detail else "; correct that, or set num_workers=0"
+            advice = "; this affects only the speed" if local_detail else "; correct that, or set num_workers=0"
             data_warnings.warn(public + local_detail + advice, public=public + advice)
