@@ -34,12 +34,11 @@ def reseed(keep: States | None = None) -> None:
 
 
 def capture() -> dict[str, Any]:
-    """Return the states of the global generators that are imported."""
+    """Return the states of the global generators that are imported. An import hook may call it during their import."""
     states: dict[str, Any] = {"random": random.getstate()}
-    if numpy_random := sys.modules.get("numpy.random"):
-        states["numpy.random"] = numpy_random.get_state()
-    if torch := sys.modules.get("torch"):
-        states["torch"] = torch.get_rng_state()
+    for name, reader in (("numpy.random", "get_state"), ("torch", "get_rng_state")):
+        if read_state := getattr(sys.modules.get(name), reader, None):
+            states[name] = read_state()
     return states
 
 
