@@ -106,7 +106,7 @@ properties:
       resources: {common: resources, defaults: {requests: {cpu: "1", memory: 1Gi}, limits: {memory: 4Gi}}}
       autoSize: {type: boolean, default: false, description: "After three rounds of a run, give its pods the CPU and memory requests that `fl site status` recommends. A request never exceeds its limit or, without a limit, its value in `resources.requests`."}
       scratchMiB: {type: integer, minimum: 16, default: 2048, description: "Ephemeral storage for a task's files, in MiB."}
-      sharedMemoryMiB: {type: integer, minimum: 1, default: 1024, description: "Size of `/dev/shm` for loader workers, in MiB, also in mode `warm`. Its used part counts towards the pod's memory."}
+      sharedMemoryMiB: {type: integer, minimum: 1, default: 256, description: "Size of `/dev/shm` for torch's loader workers, in MiB, also in mode `warm`. Its used part counts towards the pod's memory."}
       labels: {type: object, additionalProperties: {type: string}, default: {}, description: "Extra labels of task pods."}
       annotations: {type: object, additionalProperties: {type: string}, default: {}, description: "Annotations of task pods."}
       env: {common: env}

@@ -182,8 +182,9 @@ tasks:
   autoSize: false
   # Ephemeral storage for a task's files, in MiB.
   scratchMiB: 2048
-  # Size of `/dev/shm` for loader workers, in MiB, also in mode `warm`. Its used part counts towards the pod's memory.
-  sharedMemoryMiB: 1024
+  # Size of `/dev/shm` for torch's loader workers, in MiB, also in mode `warm`. Its used part counts towards the pod's
+  # memory.
+  sharedMemoryMiB: 256
   # Extra labels of task pods.
   labels: {}
   # Annotations of task pods.

@@ -110,7 +110,7 @@ class PodConfig:
     """Scratch space on the node's disk, including the downloaded model and the update."""
 
     shared_memory_mib: PositiveInt = 256
-    """Size of `/dev/shm`, through which loader workers pass their batches. Its used part counts towards the pod's
+    """Size of `/dev/shm`, through which torch's own workers pass batches. Its used part counts towards the pod's
     memory."""
 
     user: PositiveInt = 10001

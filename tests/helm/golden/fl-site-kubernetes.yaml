@@ -333,7 +333,7 @@ data:
     retries = 2
     scratch_mib = 2048
     service_account = "fl-fl-site-tasks"
-    shared_memory_mib = 1024
+    shared_memory_mib = 256
     start_within_s = 600.0
     
     [limits]
@@ -521,7 +521,7 @@ spec:
         helm.sh/chart: fl-site-0.3.0
         fedfleet.dev/site: "clinic-1"
       annotations:
-        checksum/config: 4277d0d16ba711da5d1b23bbd1a079b59394daf0c4c93e0231b0063b8721e351
+        checksum/config: 68910803fc972da39a24d9a83bf3f11512043d81e1fc3b7cb0309f5ed42fda6c
     spec:
       serviceAccountName: fl-fl-site
       # The site needs the token to store its identity in a Secret and to create task pods.

@@ -342,7 +342,7 @@ data:
     retries = 2
     scratch_mib = 2048
     service_account = "fl-fl-site-tasks"
-    shared_memory_mib = 1024
+    shared_memory_mib = 256
     start_within_s = 600.0
     
     [limits]
@@ -530,7 +530,7 @@ spec:
         helm.sh/chart: fl-site-0.3.0
         fedfleet.dev/site: "clinic-1"
       annotations:
-        checksum/config: 793ad80e719ae6eaa4ccebd78819e09e594d84d6d40ecee67c1abc75c463ff4a
+        checksum/config: 4217008f3e69efc72b391e7f4a0ca68a31f74f91b7e7fbc877873c70d1734e2c
     spec:
       serviceAccountName: fl-fl-site
       # The site needs the token to store its identity in a Secret and to create task pods.
