@@ -116,14 +116,16 @@ def find_flower_run(control: Control, run: Run) -> FlowerRun | None:
     """Return a run's latest Flower run; ``None`` if SuperLink has a new database.
 
     Raises:
-        UnreachableError: If SuperLink does not respond.
+        UnreachableError: If SuperLink does not respond, or fails to look the run up.
     """
     try:
         return control.run(int(run.flower_run or 0))
     except UnreachableError:
         raise
-    except (FLError, KeyError):
+    except (InputError, KeyError):
         return None
+    except FLError as err:  # a server error, as when its database is locked
+        raise UnreachableError(err.message) from err
 
 
 def submissions_of(folders: Path, name: str) -> list[tuple[float, int]]:
