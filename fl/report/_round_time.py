@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 MAX_ROUNDS = 100
 """The mean covers only the latest rounds, because the centre computes it for each batch of events."""
-_UNDIVIDED = "the centre cannot separate starting, transfer, loading and training"
+_UNDIVIDED = "the centre cannot separate training from starting, transfer and loading"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -33,12 +33,13 @@ def reseed(keep: States | None = None) -> None:
             module.seed()
 
 
-def capture() -> dict[str, Any]:
-    """Return the states of the global generators that are imported. An import hook may call it during their import."""
+def capture(*, with_torch: bool = True) -> dict[str, Any]:
+    """Return the states of the global generators that are imported. A half-imported torch must be left out."""
     states: dict[str, Any] = {"random": random.getstate()}
-    for name, reader in (("numpy.random", "get_state"), ("torch", "get_rng_state")):
-        if read_state := getattr(sys.modules.get(name), reader, None):
-            states[name] = read_state()
+    if numpy_random := sys.modules.get("numpy.random"):
+        states["numpy.random"] = numpy_random.get_state()
+    if with_torch and (torch := sys.modules.get("torch")):
+        states["torch"] = torch.get_rng_state()
     return states
 
 

@@ -132,7 +132,7 @@ class Imports:
         if self._is_prepared():
             self._unprepared = set(sys.modules)
         elif self._outer_states is not None and self._at_seed is None:
-            states = {name: state for name, state in random_state.capture().items() if name in self._outer_states}
+            states = random_state.capture(with_torch="torch" in self._outer_states)
             if seeded := _import_seeds.reseeded(self._outer_states, states):
                 self._at_seed = set(sys.modules), _import_seeds.digests({name: states[name] for name in seeded})
 

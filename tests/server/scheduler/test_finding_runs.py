@@ -1,5 +1,6 @@
 """Only SuperLink's answer that a run is unknown means that the run is gone."""
 
+import json
 import types
 
 import httpx
@@ -23,7 +24,8 @@ def find(tmp_path, monkeypatch):
 
 
 def test_an_unknown_run_is_gone(find):
-    assert find(404, FlowerError(ApiErrorCode.RUN_ID_NOT_FOUND, "unknown").to_json("Run ID not found.")) is None
+    body = FlowerError(ApiErrorCode.RUN_ID_NOT_FOUND, "unknown").to_json("Run ID not found.")
+    assert find(404, json.dumps(body)) is None
 
 
 def test_a_server_error_says_nothing_about_the_run(find):
