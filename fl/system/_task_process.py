@@ -12,7 +12,7 @@ class TaskProcess:
     """The process of the current request. The defaults describe a simulation, a script or a plain SuperNode."""
 
     may_stay: bool = False
-    """Whether the process may serve the next request of the same run and dataset, so that keeping data pays."""
+    """Whether the process may serve the next request of the same run and dataset, so that it can keep data."""
     cpus: int | None = None
     """The number of CPUs, if the owner has set one. The container's quota and the affinity apply as well."""
     memory_mib: int | None = None

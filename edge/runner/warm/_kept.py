@@ -92,7 +92,7 @@ class _Wait:
         self._cpu_left_s = min(self._cpu_left_s + earned_s, self._most_cpu_s) - max(0.0, cpu_s - self._cpu_s)
         self._cpu_s = cpu_s
         self._checked_at = now
-        return "it went on computing between requests" if self._cpu_left_s < 0 else ""
+        return "it kept computing between requests" if self._cpu_left_s < 0 else ""
 
 
 class Waiting:

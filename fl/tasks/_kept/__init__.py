@@ -44,7 +44,7 @@ _serving: contextvars.ContextVar[Keeper | None] = contextvars.ContextVar("kept r
 
 @contextlib.contextmanager
 def using(run: Keeper | None) -> Iterator[None]:
-    """Take data and models from ``run`` during the block; with ``None``, read and build them anew."""
+    """Take data and models from ``run`` during the block; with ``None``, read and build them again."""
     token = _serving.set(run)
     try:
         yield
