@@ -21,6 +21,7 @@ from edge.runner.warm import _family, _import_seeds, _progress, limits, threads
 from edge.runner.warm._imports import Imports
 from edge.runner.warm.channel import Channel
 from fl.system import _cgroup, _task_process, _task_progress, _task_times, memory, random_state
+from fl.system.text import counted
 
 MAX_MODULES = 6000
 MAX_TASKS_PER_PROCESS = 500
@@ -126,7 +127,7 @@ class Task:
         if self._order["keep_loaded"]:
             return ""
         if number >= MAX_TASKS_PER_PROCESS:
-            return f"it has answered {number} requests, and the run does not set run.keep_loaded"
+            return f"it has answered {counted(number, 'request')}, and the run does not set run.keep_loaded"
         if self._is_too_large():
             self._trim()
             if self._is_too_large():
