@@ -20,6 +20,7 @@ from benchmarks.training.photos import APP, BATCH_SIZE, SITES, Workload
 from fl.journal import events
 from fl.journal.event_log import EVENTS, read
 from fl.journal.state import Record
+from fl.system._cgroup import read_counters
 from tests.support.local_pods import LocalPods
 
 GPU = "nvidia.com/gpu"
@@ -74,12 +75,8 @@ class Federation:
     def site_mib(self) -> float:
         """Return the PSS of all of the first site's processes."""
         site = self.centre.group.children[SITES[0]].process.pid
-        kib = 0
-        for pid in (site, *descendants(site)):
-            with contextlib.suppress(OSError, IndexError):
-                rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
-                kib += int(rollup.split("Pss:")[1].split()[0])
-        return kib / 1024
+        rollups = (read_counters(Path(f"/proc/{pid}/smaps_rollup")) for pid in (site, *descendants(site)))
+        return sum(rollup.get("Pss", 0) for rollup in rollups) / 2**20
 
     def _write_project(self, *, is_secure: bool, is_kept: bool) -> Path:
         directory = self.centre.directory

@@ -80,4 +80,6 @@ def _process_after(outcome: Outcome, reuse: Reuse) -> tuple[Process, str]:
         return Process.NEEDS_IDLE_S, "the site's idle_s is unset or 0"
     if not outcome.not_kept:
         return Process.KEPT, ""
-    return Process.ENDED if reuse.is_requested else Process.NEEDS_KEEP_LOADED, outcome.not_kept
+    if reuse.is_requested:
+        return Process.ENDED, outcome.not_kept
+    return Process.NEEDS_KEEP_LOADED, outcome.not_kept

@@ -145,7 +145,7 @@ def answer_securely(
     model = None
     if request.stage == "mask" and arrays is not None:
         model = LocalModel(
-            digest=vector_digest(arrays.vector_P if isinstance(arrays, VectorArrays) else vector_of(arrays)),
+            digest=_model_digest(arrays),
             schema=schema_hash(Layout.of(arrays).entries),
             train=lambda: train(arrays),
             subjects=subjects,
@@ -164,6 +164,12 @@ def answer_securely(
     is_named = withheld and terms is None and asks_for_update(request)
     report = {_flags.WITHHELD: _flags.metric_names(withheld)} if is_named else {}
     return Reply(site=site, request=request, payload=reply.payload, vector=reply.vector, release=refusal, report=report)
+
+
+def _model_digest(arrays: Arrays) -> bytes:
+    if isinstance(arrays, VectorArrays):  # ``vector_of`` would copy it
+        return vector_digest(arrays.vector_P)
+    return vector_digest(vector_of(arrays))
 
 
 def _sealing_key(files: SiteFiles) -> bytes:
