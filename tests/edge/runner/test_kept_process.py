@@ -101,7 +101,7 @@ def start(make, **settings):
 @pytest.fixture(scope="module")
 def dedicated(tmp_path_factory):
     with sites(tmp_path_factory.mktemp("dedicated")) as make:
-        yield start(make, idle_s=600, memory_mib=500, cpu_s=1)
+        yield start(make, idle_s=600, memory_mib=500)
 
 
 @pytest.fixture
@@ -184,8 +184,8 @@ def test_after_a_private_request_each_one_gets_a_new_process(site):
 
 
 @pytest.mark.extended
-def test_the_processor_limit_applies_to_each_request_to_children_and_between_requests(site):
-    run = Run(site)
+def test_the_processor_limit_applies_to_each_request_to_children_and_between_requests(make_site):
+    run = Run(start(make_site, cpu_s=1))
     assert len({run.pid("compute(0.6)") for _ in range(3)}) == 1
     assert "the 1 s of processor time" in run.failure("compute(100)")
     assert "the 1 s of processor time" in run.failure("os.wait() if os.fork() else compute(100)")
