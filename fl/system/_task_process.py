@@ -6,6 +6,9 @@ import contextlib
 import dataclasses
 from collections.abc import Iterator
 
+LOADER_NAME = "fl-loader"
+"""A loader worker's process name. The runner kills these first when memory runs out, because the task can continue."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class TaskProcess:

@@ -15,11 +15,10 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from fl.system import _cgroup
+from fl.system._task_process import LOADER_NAME
 
 CPU_FRACTION = 0.002
 MIN_GROWTH_BYTES = 16 << 20
-LOADER_NAME = b"fl-loader"
-"""The name of a loader worker, without which its task can continue."""
 
 
 class Pace:
@@ -111,7 +110,7 @@ def cpu_s(pid: int, *, with_reaped: bool = False) -> float:
 
 def loaders(pids: Iterable[int]) -> list[int]:
     """Return the loader workers that still have memory."""
-    return [pid for pid in pids if _read(pid, "comm").strip() == LOADER_NAME and resident_bytes(pid)]
+    return [pid for pid in pids if _read(pid, "comm").strip() == LOADER_NAME.encode() and resident_bytes(pid)]
 
 
 def kill(pids: Iterable[int]) -> None:

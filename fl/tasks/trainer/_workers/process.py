@@ -15,13 +15,11 @@ from collections.abc import Callable, Iterator
 from concurrent import futures
 
 from fl.system import _cgroup, _task_progress, portable
+from fl.system._task_process import LOADER_NAME
 from fl.tasks.trainer import memory
 from fl.tasks.trainer._workers import hazards, transport
 from fl.tasks.trainer._workers.hazards import Obstacle, WorkerError
 from fl.tasks.trainer._workers.reader import BatchReply, BatchRequest, WorkerReader
-
-NAME = "fl-loader"
-"""A site's runner kills processes with this name first when memory runs out."""
 
 POLL_S = 0.25
 MAX_ASLEEP_S = 30.0
@@ -39,7 +37,7 @@ class WorkerProcess:
 
         self._pid = 0
         self._gpu = torch.cuda.current_device() if pin_memory else None
-        self._thread = futures.ThreadPoolExecutor(1, NAME)
+        self._thread = futures.ThreadPoolExecutor(1, LOADER_NAME)
         self._connection, self._child_end = socket.socketpair()
         self._connection.settimeout(None)  # whatever default the task has set
         self._child_end.settimeout(None)
@@ -145,7 +143,7 @@ def _serve(connection: socket.socket, parent: int, create_reader: Callable[[], W
 def _become_worker(connection: socket.socket) -> None:
     import torch
 
-    for name, value in (("comm", NAME), ("oom_score_adj", "1000")):
+    for name, value in (("comm", LOADER_NAME), ("oom_score_adj", "1000")):
         with contextlib.suppress(OSError):
             (portable._process_directory() / name).write_text(value, encoding="utf-8")
     signal.set_wakeup_fd(-1)
