@@ -164,6 +164,14 @@ def test_advice_names_only_a_setting_that_applies_and_is_not_on(step, reply, con
     assert [overhead.setting for overhead in overheads(steps_s, [path], config)] == [setting]
 
 
+def test_a_kept_custom_task_that_still_loads_is_pointed_to_its_reader():
+    steps_s = {"loading": 30.0, "training": 5.0}
+    path = RoundPath(steps_s, last_update=update(times={}, process="kept"))
+    (overhead,) = overheads(steps_s, [path], KEEPS | {"task": {"name": "own:Task"}})
+    assert overhead.setting == ""
+    assert "a reader runs in each round" in overhead.fix
+
+
 def test_an_evaluation_that_only_repeats_the_loading_is_not_blamed():
     steps_s = {"loading": 10.0, "training": 5.0, "evaluation": 11.0}
     path = RoundPath(steps_s, last_update=update(times={}))
