@@ -16,6 +16,7 @@ GENERATOR = torch.Generator().manual_seed(1)
 NOISE = np.random.default_rng(1)
 TABLES = {}
 steps = 0
+mode = None
 
 
 def table(site):
@@ -354,3 +355,83 @@ class ScalesCache(GlobalCache):
 class SplitsWithGlobal(Plain):
     def read(self, site, part):
         return random_split(table(site), [0.8, 0.2], generator=GENERATOR)[part == "evaluation"]
+
+
+class Shifted(Plain):
+    """Adds 1 to the training inputs. Each subclass does the same through state that the readers share."""
+
+    def read(self, site, part):
+        self.choose(part)
+        return Transformed(divided(site, part), [lambda inputs: inputs + self.shift(part)])
+
+    def choose(self, part):
+        pass
+
+    def shift(self, part):
+        return part == "training"
+
+
+class TrainingSetsFlag(Shifted):
+    def choose(self, part):
+        if part == "training":
+            Settings.augments = True
+
+    def shift(self, part):
+        return Settings.augments
+
+
+class EvaluationSetsMode(Shifted):
+    def choose(self, part):
+        global mode
+        if part == "evaluation":
+            mode = "plain"
+
+    def shift(self, part):
+        return mode is None
+
+
+class TrainingSetsAttribute(Shifted):
+    augments = False
+
+    def choose(self, part):
+        if part == "training":
+            self.augments = True
+
+    def shift(self, part):
+        return self.augments
+
+
+class EvaluationSetsAttribute(TrainingSetsAttribute):
+    augments = True
+
+    def choose(self, part):
+        if part == "evaluation":
+            self.augments = False
+
+
+class SplitsOwnDataset(Plain):
+    def whole(self, site):
+        return Transformed(table(site))
+
+    def read(self, site, part):
+        whole = self.whole(site)
+        whole.transforms = [torch.neg] if part == "training" else None
+        return random_split(whole, [0.8, 0.2])[part == "evaluation"]
+
+
+class SplitsSharedDataset(SplitsOwnDataset):
+    whole = functools.cache(SplitsOwnDataset.whole)
+
+
+class ShufflesOwnArray(Plain):
+    def order(self):
+        return np.arange(60)
+
+    def read(self, site, part):
+        order = self.order()
+        np.random.default_rng(5).shuffle(order)
+        return TensorDataset(*table(site)[order[:40] if part == "training" else order[40:]])
+
+
+class ShufflesSharedArray(ShufflesOwnArray):
+    order = functools.cache(ShufflesOwnArray.order)

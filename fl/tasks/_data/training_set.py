@@ -23,6 +23,7 @@ from fl.tasks import _kept, fingerprints
 from fl.tasks._data import code, loaders, seeds, structure
 from fl.tasks.site import Site
 from fl.tasks.trainer._dry_run import unreported
+from fl.tasks.trainer.determinism import _one_at_a_time
 
 MAX_HELD_EXAMPLES = 50_000
 MAX_LOADED_EXAMPLES = 64
@@ -41,6 +42,7 @@ FIXED_SAMPLE = (
     "give it its own generator, seeded with a constant, or with site.round to resample"
 )
 UNSTABLE = "evaluation_data returns other examples in each call, so they may have been trained on; seed its generator"
+IN_PLACE = "evaluation_data changes an array in place that the training set may use; change a copy"
 OVERLAP = (
     "the evaluation set contains training examples, so its metrics are too good; "
     "split before any oversampling, with fl.divide or a seeded generator"
@@ -91,12 +93,31 @@ def _is_checked(task: Any, site: Site) -> bool:
 def _evaluation_set(task: Any, site: Site, used_by_training: set[str]) -> tuple[Any, set[str]]:
     """Return the evaluation set and the generators that its reader uses. An evaluation reports any error."""
     try:
-        with unreported():
+        with _without_side_effects(task), unreported():
             return loaders.read_seeded(task, site, "evaluation")
     except (NotImplementedError, FileNotFoundError, TaskError):  # the site has none
         return (), set()
     except Exception:  # a passing fault must not move the split
         return (), used_by_training
+
+
+@contextlib.contextmanager
+def _without_side_effects(task: Any) -> Iterator[None]:
+    """Undo what the evaluation's reader does to the training set, as when it sets a shared dataset's transform."""
+    before = None
+    with _one_at_a_time:
+        with contextlib.suppress(Exception):  # a task's objects may raise anything when they are inspected
+            from fl.tasks._kept.snapshots import TaskSnapshot  # imports torch
+
+            before = TaskSnapshot(task)
+        try:
+            yield
+        finally:
+            if before:
+                with contextlib.suppress(Exception):
+                    before.undo_settings()
+                    if before.has_changed_array():
+                        data_warnings.warn(IN_PLACE, public=IN_PLACE)
 
 
 def _selection(data: Any) -> tuple[Any, Sequence[int]]:

@@ -48,7 +48,7 @@ CHANGING_DATA = (
 )
 SHARED_STATE = (
     "the data is read again for each request despite run.keep_loaded, because a reader changes {}, "
-    "which the other reader or its data may use; give each reader its own objects"
+    "which the other reader or its data may use; give each reader its own objects, and cache with functools.cache"
 )
 REPEATS = 3
 """Reading again is reported once it has happened so often."""
@@ -114,7 +114,10 @@ class KeptRun:
         self._findings: dict[str, data_warnings.DataWarning] = {}
         self._initial = self._task_snapshot()
         self._reader_generators: set[str] = set()
+        self._reader_flags: set[str] = set()
+        """The task's boolean attributes that the first reader has changed."""
         self._readers_interfere = False
+        self._has_answered = False
         self._is_stale = False
         self.resampling: set[str] = set()
         """The libraries that ``train_data`` is known to resample with."""
@@ -129,6 +132,7 @@ class KeptRun:
             self._is_stale = False
             self.forget()
             self.task = create()
+            self._initial = self._task_snapshot()
 
     def forget(self) -> None:
         """Drop everything that may have come from the site's files."""
@@ -159,6 +163,7 @@ class KeptRun:
             with self._intercepting_readers():
                 yield
         finally:
+            self._has_answered = True
             while self._used:
                 self._reset(self._used.pop())
         if self._counts[kind] == 1:  # the first request of a kind fills caches and sets flags
@@ -187,7 +192,12 @@ class KeptRun:
         self._watch_files(site)
         states = seeds.global_states()
         attributes = dict(vars(self.task))
+        has_earlier_state = not self._readers_interfere and self._has_answered and self._used == {slot}
         value, recorded = self._call(reader)
+        if self._readers_interfere and has_earlier_state:  # which a new process would not have had
+            del value
+            self.forget()
+            return self.read(site, name, reader)
         if recorded.uses_request and self._is_custom:
             self._per_request.add(slot)
             _explain("a reader uses site.round or site.state, or copies the site", self.may_stay)
@@ -227,6 +237,8 @@ class KeptRun:
         if before and _attempt(before.has_changed):  # ``model`` may use what the reader has stored
             self._model = None
             self._protect_other_data(before, attributes)
+        if before:
+            self._check_flags(before, attributes)
         if before and before.has_used_cache():  # a new process would have run the cached function
             for other in self._data.values():
                 recorded.fingerprint = recorded.fingerprint or other.effects.fingerprint
@@ -241,11 +253,25 @@ class KeptRun:
         for other in self._data.values():
             other.attributes = overwritten | other.attributes
         self._reader_generators |= before.advanced_generators()
-        if not (self._data or self._reader_generators):
+        if name := _attempt(functools.partial(before.own_state, current, with_settings=True)):
+            self._note_interference(before, name)
+
+    def _check_flags(self, before: TaskSnapshot, attributes: dict[str, Any]) -> None:
+        """Find a boolean attribute of the task that one reader sets, while the other may rely on its default."""
+        current = vars(self.task)
+        changed = {key for key, value in current.items() if isinstance(value, bool) and attributes.get(key) is not value}
+        if not self._data:
+            self._reader_flags |= changed
             return
-        if name := _attempt(functools.partial(before.own_state, current)):
-            self._readers_interfere = True
-            self._report(SHARED_STATE, before.describe(name), detail=name)
+        inherited = self._reader_flags - changed
+        created = changed - attributes.keys()
+        self._reader_flags.clear()
+        if names := inherited | created:
+            self._note_interference(before, min(names))
+
+    def _note_interference(self, before: TaskSnapshot, name: str) -> None:
+        self._readers_interfere = True
+        self._report(SHARED_STATE, before.describe(name), detail=name)
 
     def _reset(self, slot: Hashable) -> None:
         if slot not in self._data or not self._is_custom:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 import functools
 import sys
 import types
-from collections.abc import Callable, Collection, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -69,6 +70,22 @@ def _is_filled(part: Any) -> bool:
     return bool(part.has_only_grown())
 
 
+def _has_new_setting(part: Any) -> bool:
+    """Whether a changed variable or attribute now has a value that selects behaviour, such as a flag or a transform."""
+    if isinstance(part, _snapshot._Global):
+        return _is_setting(part._namespace.get(part._key))
+    if isinstance(part, _snapshot._Attribute):
+        return _is_setting(part._read())
+    keys = part._changed_keys() if getattr(part, "_is_namespace", False) else ()
+    return any(_is_setting(part._container.get(key)) for key in keys)
+
+
+def _is_setting(value: object) -> bool:
+    if isinstance(value, list | tuple):
+        return any(map(callable, value[:MAX_ITEMS]))
+    return callable(value) or isinstance(value, str | int | float | enum.Enum)
+
+
 class _Bounded(_snapshot.Snapshot):
     """A snapshot that is cheap enough for each request, copies no array and imports nothing."""
 
@@ -125,15 +142,53 @@ class TaskSnapshot(_Bounded):
         """Whether anything has changed, including a cache."""
         return any(part.has_changed(thorough=True) for part in self._parts)
 
-    def own_state(self, ignored_attributes: Container[str]) -> str | None:
-        """Return the name of a variable that has changed in another way than a cache does."""
+    def own_state(self, ignored_attributes: Container[str], *, with_settings: bool = False) -> str | None:
+        """Return the name of a variable that has changed in another way than a cache does.
+
+        ``with_settings`` includes one whose first value is a flag or a transform.
+        """
         for part in self._changed_parts():
             container = getattr(part, "_container", None)
             if container is self._attributes:
                 part._copy.update({key: value for key, value in container.items() if key in ignored_attributes})
             if not (_is_filled(part) or (isinstance(container, set) and container.issuperset(part._copy))):
                 return str(part.name)
+            if with_settings and _has_new_setting(part):
+                return str(part.name)
         return None
+
+    def has_changed_array(self) -> bool:
+        """Whether an array has changed in place, which cannot be undone."""
+        return any(part.has_changed(thorough=True) for part in self._parts if isinstance(part, _Watched))
+
+    def undo_settings(self) -> None:
+        """Undo a reader's changes, unless it has only filled caches. Generators and arrays stay as they are."""
+        changed = [part for part in self._changed_parts() if not isinstance(part, _Watched | _snapshot._Generator)]
+        has_settings = False
+        for part in changed:
+            container = getattr(part, "_container", {})
+            if container is self._attributes:
+                self._undo_attributes(part._copy)
+            elif isinstance(container, Mapping):
+                has_settings |= _has_new_setting(part) or not _is_filled(part)
+        if not has_settings:
+            return
+        # The caches go too, because the code that fills one may be the only code that sets a variable.
+        for part in changed:
+            part.restore()
+        for cache, size in self._cache_sizes:
+            if not size:
+                cache.cache_clear()
+
+    def _undo_attributes(self, earlier: Mapping[str, object]) -> None:
+        """Restore the task's flags and overwritten attributes. Any other new one may be a cache."""
+        for key, value in list(self._attributes.items()):
+            if earlier.get(key) is None and not isinstance(value, bool):
+                continue
+            if key in earlier:
+                self._attributes[key] = earlier[key]
+            else:
+                del self._attributes[key]
 
     def describe(self, name: str) -> str:
         """Describe a variable for the centre. Its name must be in the code, because a record may have chosen it."""
@@ -241,8 +296,7 @@ def _is_cache(part: Any) -> bool:
 
 
 def _is_data(value: object) -> bool:
-    is_transforms = isinstance(value, list | tuple) and any(map(callable, value[:MAX_ITEMS]))
-    return isinstance(value, _CACHED) and not is_transforms
+    return isinstance(value, _CACHED) and not _is_setting(value)
 
 
 def _has_fixed_seed(generator: object) -> bool:

@@ -19,6 +19,7 @@ from fl.protocol import operations
 from fl.protocol.port import Request
 from fl.strategies.scaffold import Scaffold
 from fl.system import _task_times
+from fl.tasks._data import training_set
 from fl.tasks._kept import files, run
 from fl.updates.variables import layout_of
 from fl.worker.privacy import PrivateSite
@@ -193,6 +194,40 @@ def test_readers_that_interfere_get_the_results_of_new_processes_and_one_warning
     assert one.rounds()[1:] == site(task, stays=False).rounds()[1:]  # the first reply has the warning
     (note,) = notes(one)
     assert "give each reader its own objects" in note
+
+
+@pytest.mark.parametrize(
+    ("task", "independent"),
+    [
+        ("GlobalFlag", "Shifted"),
+        ("OwnFlag", "Shifted"),
+        ("TrainingSetsFlag", "Shifted"),
+        ("EvaluationSetsMode", "Shifted"),
+        ("TrainingSetsAttribute", "Shifted"),
+        ("EvaluationSetsAttribute", "Shifted"),
+        ("SplitsSharedDataset", "SplitsOwnDataset"),
+        ("ShufflesSharedArray", "ShufflesOwnArray"),
+    ],
+)
+def test_readers_that_share_state_equal_independent_ones_wherever_the_process_ends(site, task, independent):
+    def losses(name, *, stays, killed_before=None):
+        one = site(name, stays=stays)
+        model = one.initial_model()
+        for index, operation in enumerate([operations.Train(), operations.Evaluate()] * 3):
+            if index == killed_before:
+                one.kill()
+            yield one.ask(operation, 1 + index // 2, model).metrics["loss"]
+
+    expected = list(losses(independent, stays=False))
+    assert list(losses(task, stays=False)) == expected
+    for killed_before in (None, 1, 2):
+        assert list(losses(task, stays=True, killed_before=killed_before)) == expected
+
+
+def test_an_evaluation_reader_that_changes_a_shared_array_is_reported_without_the_key(site):
+    one = site("ScalesCache", stays=False)
+    one.rounds(1)
+    assert training_set.IN_PLACE in one.warnings
 
 
 def test_a_changed_file_is_read_despite_the_tasks_own_cache(site, tmp_path):
