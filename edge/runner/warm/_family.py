@@ -113,6 +113,11 @@ def loaders(pids: Iterable[int]) -> list[int]:
     return [pid for pid in pids if _read(pid, "comm").strip() == LOADER_NAME.encode() and resident_bytes(pid)]
 
 
+def count_zombies(pids: Iterable[int]) -> int:
+    """Count the processes that have exited and were not waited for."""
+    return sum(b"\nState:\tZ" in _read(pid, "status") for pid in pids)
+
+
 def kill(pids: Iterable[int]) -> None:
     """Kill the processes that still exist."""
     for pid in pids:

@@ -28,6 +28,8 @@ MAX_TASKS_PER_PROCESS = 500
 """For a run that has not asked for ``keep_loaded``, as is ``DEFAULT_MEMORY_FRACTION``."""
 DEFAULT_MEMORY_FRACTION = 0.25
 """The part of the site's memory by which a process may grow and still stay."""
+MAX_ZOMBIES = 100
+"""Adopted orphans hold their ids until the process ends. Reaping them could take an exit status from the app."""
 MAX_GROWTH_MIB = 128
 """Memory is freed before the next request if a request has added this much, or has taken ``LONG_REQUEST_S``."""
 LONG_REQUEST_S = 1.0
@@ -124,6 +126,8 @@ class Task:
             return f"{self._imports.late_seeder} seeds a generator when a function imports it; import it at the top"
         if not self._adopt_script_seeds():
             return "its script computes a seed at import, which a second process has to confirm"
+        if _family.count_zombies(limits.descendants(os.getpid())) > MAX_ZOMBIES:
+            return f"it has not waited for more than {MAX_ZOMBIES} of its finished child processes"
         if self._order["keep_loaded"]:
             return ""
         if number >= MAX_TASKS_PER_PROCESS:

@@ -177,6 +177,14 @@ def test_a_cancelled_task_leaves_no_worker(site):
     await_exit(process.pid, worker.pid)
 
 
+def test_orphans_that_have_exited_do_not_accumulate(site):
+    run = Run(site)
+    pid = run.pid("os.system('true &')")
+    assert run.pid("os.popen('for n in $(seq 120); do (sleep 0.2 &); done').read()") == pid
+    await_exit(pid)
+    assert run.pid() != pid
+
+
 def test_after_a_private_request_each_one_gets_a_new_process(site):
     run = Run(site)
     assert len({run.pid(), run.pid(stage="advertise", privacy="{}"), run.pid(), run.pid()}) == 4
