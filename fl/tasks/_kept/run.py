@@ -258,8 +258,8 @@ class KeptRun:
 
     def _check_flags(self, before: TaskSnapshot, attributes: dict[str, Any]) -> None:
         """Find a boolean attribute of the task that one reader sets, while the other may rely on its default."""
-        current = vars(self.task)
-        changed = {key for key, value in current.items() if isinstance(value, bool) and attributes.get(key) is not value}
+        flags = {key: value for key, value in vars(self.task).items() if isinstance(value, bool)}
+        changed = {key for key, value in flags.items() if attributes.get(key) is not value}
         if not self._data:
             self._reader_flags |= changed
             return
