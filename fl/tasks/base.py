@@ -58,6 +58,7 @@ from fl.config import load, to_dict
 from fl.errors import TaskError
 from fl.system.text import counted
 from fl.tasks import _opt_in
+from fl.tasks._data import batch_keys as _batch_keys
 from fl.tasks._data import structure
 from fl.tasks.frozen import Role
 from fl.tasks.site import Site as Site
@@ -82,6 +83,7 @@ class Task(abc.ABC):
     Subclass it as a frozen dataclass whose fields are the options of ``[task]``, and implement ``model``,
     ``train_data`` and ``evaluation_data``. The other methods have defaults for classification. To train a
     ``LightningModule`` through its own steps, declare the class as ``class Name(Task, lightning=True)``.
+    For dictionary batches, ``class Name(Task, batch_keys=("img", "seg"))`` names each input and then the target.
 
     Two further methods are used only if a class keyword opts in, as in ``class Name(Task, evaluate=True)``:
 
@@ -104,6 +106,7 @@ class Task(abc.ABC):
         lightning: bool | None = None,
         evaluate: bool | None = None,
         site_weight: bool | None = None,
+        batch_keys: Sequence[str] | None = None,
         **options: Any,
     ) -> None:
         """Take the class keywords. An older release fails on a keyword, whereas it would ignore an attribute."""
@@ -111,6 +114,8 @@ class Task(abc.ABC):
         for method, is_used in (("evaluate", evaluate), ("site_weight", site_weight)):
             if is_used is not None:
                 _opt_in.declare(cls, method, is_used=is_used)
+        if batch_keys is not None:
+            cls._named_batch_keys = _batch_keys.checked(batch_keys)  # type: ignore[attr-defined]
         if lightning is not None:
             cls._is_lightning = lightning  # type: ignore[attr-defined]
 
@@ -134,8 +139,11 @@ class Task(abc.ABC):
         independent: bool = False,
         evaluate: Callable[[Any, Any], Mapping[str, Any]] | None = None,
         site_weight: Callable[[Any], int] | None = None,
+        batch_keys: Sequence[str] | None = None,
     ) -> Task:
         """Make a task from a model and data: a ``Dataset``, a ``DataLoader``, arrays ``(X, y)`` or a data frame.
+
+        A ``LightningDataModule`` as ``train`` also provides the evaluation data, if it has a ``val_dataloader``.
 
         Args:
             model: A class or function that builds a new model without arguments.
@@ -158,6 +166,7 @@ class Task(abc.ABC):
             evaluate: A function of the model and a site's evaluation data that replaces the built-in evaluation. It
                 returns, by name, means over the examples or pairs of sums ``(numerator, denominator)``.
             site_weight: A function of a site's training data that returns its weight; by default the examples count.
+            batch_keys: For dictionary batches, the key of each input and then that of the target: ``("img", "seg")``.
 
         Raises:
             TaskError, ConfigError: If an argument or the data is invalid.
@@ -170,7 +179,7 @@ class Task(abc.ABC):
         members |= sources.members(train, evaluation, split, target, columns, classes)
         members |= {"metric_directions": metric_directions or {}, "_is_independent": independent}
         members["__module__"] = sys._getframe(1).f_globals.get("__name__", "__main__")
-        keywords = {"lightning": True}
+        keywords: dict[str, Any] = {"lightning": True, "batch_keys": batch_keys}
         for name, function in (("evaluate", evaluate), ("site_weight", site_weight)):
             if function is not None:
                 members[name] = staticmethod(methods.checked(name, function, *_opt_in.ARGUMENTS[name]))
@@ -184,7 +193,7 @@ class Task(abc.ABC):
 
     @abc.abstractmethod
     def train_data(self, site: Site) -> Any:
-        """Return the site's training set: a dataset, a ``DataLoader``, or arrays ``(inputs, targets)``.
+        """Return the site's training set: a dataset, a ``DataLoader``, a ``LightningDataModule``, or arrays.
 
         Raises:
             TaskError: If the data is missing, unreadable or invalid, or there are no examples.
@@ -281,7 +290,7 @@ class Task(abc.ABC):
             targets: A batch of targets, on the device; for the default, class indices, int64, shape ``(N,)``.
         """
         if _uses_training_step(self, model):
-            loss: Tensor = _own_loss.step_loss(model, structure.original(inputs, targets))
+            loss: Tensor = _own_loss.step_loss(model, _batch_keys.for_step(self, inputs, targets))
         else:
             loss = _own_loss.default_loss(model, inputs, targets)
         return loss

@@ -30,7 +30,7 @@ from fl.journal.checkpoint import model_path
 from fl.privacy.audit import Audit
 from fl.runfile import EvaluationConfig, JournalConfig, RoundConfig, RunConfig, options
 from fl.tasks import registry, shards
-from fl.tasks._data import loaders, structure
+from fl.tasks._data import batch_keys, loaders, structure
 from fl.tasks.base import Site, Task
 from fl.tasks.frozen import Role
 from fl.tasks.trainer.loop import evaluate
@@ -170,7 +170,7 @@ class Canaries(Task):
         marks = np.stack([np.zeros(len(places)), places, self.is_in_K[places] * self.length], axis=1)
         data = loaders.read(self.task, site)
         loaders.check_private(self.task, data)
-        return _Marked(data, torch.from_numpy(marks).float())
+        return _Marked(batch_keys.selected(self.task, data), torch.from_numpy(marks).float())
 
     def patients(self, site: Site, part: shards.Part) -> npt.NDArray[Any] | None:
         """Return the patient IDs, with each canary as its own patient, if the task has patients."""
@@ -182,6 +182,8 @@ class Canaries(Task):
 
     def evaluation_data(self, site: Site) -> Any:
         """Delegate to the wrapped task."""
+        if batch_keys.of_task(self.task):
+            return batch_keys.selected(self.task, loaders.read(self.task, site, "evaluation"))
         return self.task.evaluation_data(site)
 
     def check_private(self) -> None:

@@ -21,7 +21,7 @@ from fl.arrays import F32
 from fl.config import check_range, load, unknown
 from fl.config._bounds import NonNegative, NonNegativeInt, PositiveInt, PositiveShare, check_bounds
 from fl.errors import TaskError
-from fl.tasks._data import loaders, structure
+from fl.tasks._data import batch_keys, data_modules, loaders, structure
 from fl.tasks.base import Site, Task, has_fit
 
 if TYPE_CHECKING:
@@ -152,7 +152,10 @@ class PoisonedTask(Task):
         config = self.conspiracy.of(site.id)
         if config is None or config.kind not in DATA_KINDS:
             return honest
-        honest = loaders.adapt(self.inner, honest)
+        if batch_keys.of_task(self.inner):
+            problem = f"{config.kind} cannot be combined with batch_keys"
+            raise TaskError(problem, hint="yield pairs, or use an attack on the update", public=True)
+        honest = loaders.adapt(self.inner, data_modules.resolve(honest, "training"))
         if not isinstance(honest, loaders.Batched):
             return type(self)._poisoned(honest, config)
         if honest.collate or honest.draw or has_fit(self.inner):

@@ -22,7 +22,7 @@ import numpy.typing as npt
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks import _kept, _late_imports, _opt_in
-from fl.tasks._data import code, seeds, structure, worker_settings
+from fl.tasks._data import batch_keys, code, data_modules, seeds, structure, worker_settings
 from fl.tasks.site import Site
 from fl.tasks.trainer.determinism import deterministic
 
@@ -130,7 +130,7 @@ def _call_reader(task: Any, site: Any, part: str, replaced: Mapping[str, int] | 
 def centre_data(task: Any) -> Any:
     """Return a task's ``centre_data``, read under a stable seed."""
     with _reading(Site("centre")):
-        return task.centre_data()
+        return _without_data_module(task, task.centre_data(), "evaluation")
 
 
 def _reading(site: Site, replaced: Mapping[str, int] | None = None) -> contextlib.AbstractContextManager[set[str]]:
@@ -141,6 +141,7 @@ def _reading(site: Site, replaced: Mapping[str, int] | None = None) -> contextli
 
 def as_dataset(task: Any, source: Any, part: str) -> Any:
     """As ``adapt``, but keep the object that a reader returned, for the task's methods that receive it."""
+    source = _without_data_module(task, source, part)
     is_for_fit = part == "training" and _has_fit(task)
     try:
         data = adapt(task, source)
@@ -155,6 +156,14 @@ def as_dataset(task: Any, source: Any, part: str) -> Any:
     if is_passed_on and isinstance(source, tuple) and data is not source:
         return dataclasses.replace(_batched(data), source=source)
     return data
+
+
+def _without_data_module(task: Any, source: Any, part: str) -> Any:
+    """Replace a data module with its loader, also for ``fit``, where a ``Trainer`` would split it again."""
+    is_passed_on = _has_fit(task) if part == "training" else _opt_in.uses(task, "evaluate")
+    if is_passed_on and hasattr(source, "__len__"):  # these methods have always received any object with a length
+        return source
+    return data_modules.resolve(source, part)
 
 
 def source_of(data: Any) -> Any:
@@ -197,6 +206,15 @@ def adapt(task: Any, data: Any) -> Any:
     Raises:
         TaskError: If the examples cannot be counted.
     """
+    data = _with_collate(task, data)
+    keys = batch_keys.of_task(task)
+    if not keys or not hasattr(data, "__len__"):
+        return data
+    data = _batched(data)
+    return dataclasses.replace(data, collate=batch_keys.Selector(keys, batch_keys.own_collate(data.collate)))
+
+
+def _with_collate(task: Any, data: Any) -> Any:
     from torch.utils.data import DataLoader, IterableDataset
 
     collate, source = collate_of(task), data
@@ -257,7 +275,7 @@ def collate_of(task: Any) -> Callable[[list[Any]], Any] | None:
 
 def check_private(task: Any, data: Any = None) -> None:
     """Refuse batching that record- and patient-level differential privacy cannot follow."""
-    if collate := data.collate if isinstance(data, Batched) else collate_of(task):
+    if collate := batch_keys.own_collate(data.collate) if isinstance(data, Batched) else collate_of(task):
         raise TaskError(
             f"[privacy] cannot use the collate function {_name(collate)}, which can make a record depend on others",
             hint='pad each example to a fixed length in the dataset, or set privacy.protects = "site"',
@@ -323,7 +341,8 @@ def concatenate(datasets: Sequence[Any]) -> Any:
     source: Any = Subset(whole, rows)
     workers = worker_settings.for_parts([(part.workers, part.dataset) for part in parts])
     if isinstance(first.source, DataLoader):
-        options = worker_settings.as_arguments(workers) | {"collate_fn": first.collate, "drop_last": first.drop_last}
+        collate = batch_keys.own_collate(first.collate)
+        options = worker_settings.as_arguments(workers) | {"collate_fn": collate, "drop_last": first.drop_last}
         source = DataLoader(source, first.batch_size, bool(rows), **options)
     elif isinstance(first.source, tuple):
         columns = zip(*(part.source for part in parts), strict=True)

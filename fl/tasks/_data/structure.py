@@ -6,6 +6,8 @@ import inspect
 from collections.abc import Mapping
 from typing import Any
 
+from fl.errors import TaskError
+
 TARGET_KEYS = ("labels", "label", "targets", "target", "y")
 """The first of these keys that a dictionary batch has holds its targets."""
 
@@ -43,6 +45,45 @@ def split(batch: Any) -> tuple[Any, Any]:
     if len(batch) == 1:
         return batch[0], ()
     return batch[0] if len(batch) == 2 else _Leading(batch[:-1]), batch[-1]
+
+
+def stack(examples: list[Any]) -> Any:
+    """Collate examples as torch does, or raise a ``TaskError`` if their shapes differ."""
+    from torch.utils.data import default_collate
+
+    try:
+        return default_collate(examples)
+    except RuntimeError as err:
+        if "equal size" not in str(err):
+            raise
+        raise TaskError(
+            "the examples have different shapes, so they cannot be stacked into a batch",
+            hint="pad them in the dataset, in the task's collate function, or in a DataLoader's collate_fn",
+            public=True,
+        ) from err
+
+
+def listed_keys(batch: Mapping[str, Any]) -> str:
+    """Return the first keys of a batch. They may come from the data, so they do not belong in a public message."""
+    return ", ".join(map(repr, list(batch)[:20]))
+
+
+def explain_dictionary(err: Exception, inputs: Any) -> None:
+    """Raise a ``TaskError`` if an exception shows that a whole dictionary batch was used as a tensor."""
+    from torch import Tensor
+
+    if isinstance(err, AttributeError):
+        is_misused = isinstance(err.obj, DictBatch) and hasattr(Tensor, err.name or "")
+    else:
+        is_misused = DictBatch.__name__ in str(err)
+    if is_misused and isinstance(inputs, DictBatch):
+        problem = "the model or the loss needs a tensor, but the batch is a dictionary"
+        raise TaskError(
+            f"{problem} with the keys {listed_keys(inputs)}",
+            hint='name the input and the target, such as batch_keys=("img", "seg"), '
+            "in from_datasets or as a keyword of the task's class",
+            public=problem,
+        ) from err
 
 
 def has_targets(targets: Any) -> bool:
@@ -88,4 +129,8 @@ def call_model(model: Any, inputs: Any) -> Any:
         return model(**tensors)
     if is_whole and len(tensors) == 1 and names[0] in ("input", "x"):  # such as nn.Sequential
         return model(*tensors.values())
-    return model(inputs)
+    try:
+        return model(inputs)
+    except (TypeError, AttributeError) as err:
+        explain_dictionary(err, inputs)
+        raise

@@ -16,6 +16,7 @@ from fl.data.partitioning import SplitConfig
 from fl.data.site_naming import partition_by_value
 from fl.errors import TaskError
 from fl.tasks import shards
+from fl.tasks._data import batch_keys, data_modules, seeds
 from fl.tasks._inline import examples, methods
 from fl.tasks.site import Site
 from fl.tasks.trainer import batches
@@ -33,6 +34,7 @@ def members(train: Any, evaluation: Any, split: Any, target: Any, columns: Any, 
         TaskError, ConfigError: If the data or the split is invalid.
     """
     given = {"training": _by_site(train)} | ({} if evaluation is None else {"evaluation": _by_site(evaluation)})
+    given = _with_loaders(given)
     train, target, columns = given["training"], _names(target), _names(columns)
     is_shared = not (_is_function(train) or isinstance(train, dict))
     if split is not None and not is_shared:
@@ -77,6 +79,35 @@ def members(train: Any, evaluation: Any, split: Any, target: Any, columns: Any, 
     }
 
 
+def _with_loaders(given: dict[str, Any]) -> dict[str, Any]:
+    """Replace the data modules among the arguments with their loaders."""
+    train = given["training"]
+    validates = list(map(data_modules.has_validation, train.values() if isinstance(train, dict) else [train]))
+    if any(validates) and "evaluation" not in given:
+        if not all(validates):
+            problem = "only some sites have a LightningDataModule with a val_dataloader"
+            raise TaskError(problem, hint="give each site one, or pass evaluation")
+        given = given | {"evaluation": train}
+    ready: set[int] = set()  # a second setup could split differently
+
+    def replace(data: Any, part: str) -> Any:
+        if not data_modules.is_data_module(data):
+            return data
+        with seeds.reading(Site("local"), None):  # a resumed run needs the same split
+            if id(data) not in ready:
+                data_modules.set_up(data)
+                ready.add(id(data))
+            return data_modules.loader_of(data, part)
+
+    replaced = {}
+    for part, data in given.items():
+        if isinstance(data, dict):
+            replaced[part] = {name: replace(site_data, part) for name, site_data in data.items()}
+        else:
+            replaced[part] = replace(data, part)
+    return replaced
+
+
 def _names(value: Any) -> tuple[Any, ...]:
     return () if value is None else (value,) if isinstance(value, str | int) else tuple(value)
 
@@ -96,6 +127,8 @@ def _by_site(data: Any) -> Any:
 
 
 def _is_whole(data: Any) -> bool:
+    if data_modules.is_data_module(data):
+        return True
     return isinstance(data, Dataset | DataLoader) or examples.is_frame(data) or hasattr(data, "column_names")
 
 
@@ -120,7 +153,9 @@ def _of_site(task: Any, site: Site, part: str) -> Any:
     if (data := task._held_data.get(part)) is None:
         site.access.check_columns(map(str, (*task._reader.columns, *task._reader.target)), (), site.task)
         data = task._read_training(site) if part == "training" else task._read_evaluation(site)
-        return task._reader.read(data, f"the {part} data of site {site.id}")
+        if data_modules.has_validation(data) and "evaluation" not in task._parts:
+            return data  # it has both parts
+        return _checked(task, data, site, part)
     if site.data_dir is not None and part == "training":
         raise TaskError("the task holds its data, so it reads no data directory", hint="make train a function of site")
     if not isinstance(data, dict):
@@ -136,10 +171,16 @@ def _of_site(task: Any, site: Site, part: str) -> Any:
     return examples.like(first, merged, *others)
 
 
+def _checked(task: Any, data: Any, site: Site, part: str) -> Any:
+    return task._reader.read(data_modules.resolve(data, part), f"the {part} data of site {site.id}")
+
+
 def _part(task: Any, site: Site, part: shards.Part) -> Any:
     if "evaluation" in task._parts:
         return _of_site(task, site, part)
     data = _of_site(task, site, "training")
+    if data_modules.is_data_module(data):
+        return _checked(task, data, site, part)
     return examples.subset(data, shards.divide(len(examples.dataset_of(data)), site, part))
 
 
@@ -152,7 +193,8 @@ def _evaluation_data(task: Any, site: Site) -> Any:
 
 
 def _labels(task: Any, source: Path | None) -> npt.NDArray[Any]:
-    return examples.labels(examples.dataset_of(task._held_data["training"]))
+    dataset = examples.dataset_of(task._held_data["training"])
+    return examples.labels(batch_keys.selected(task, dataset))
 
 
 def _source_rows(task: Any, site: Site, part: shards.Part) -> npt.NDArray[Any]:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks import _opt_in
-from fl.tasks._data import dtypes, structure
+from fl.tasks._data import batch_keys, dtypes, structure
 from fl.tasks.base import Task, _offers_training_step, _uses_training_step, has_fit, overrides
 from fl.tasks.site import _current
 from fl.tasks.trainer import batches
@@ -373,7 +373,7 @@ class Steps:
 
     def _transfer(self, batch: Any) -> Any:
         model, self._count = self._model, batches.size(batch)
-        batch = model.on_before_batch_transfer(structure.original(*batch), 0)
+        batch = model.on_before_batch_transfer(batch_keys.for_step(self._task, *batch), 0)
         if defines(model, "transfer_batch_to_device"):
             return model.on_after_batch_transfer(model.transfer_batch_to_device(batch, self._device, 0), 0)
         return model.on_after_batch_transfer(batches.to(batch, self._device), 0)
@@ -381,7 +381,7 @@ class Steps:
     def _loss(self, step: Callable[[Any], Any], batch: Any) -> Any:
         batch = self._convert(batch)
         try:
-            return self._measured.loss(structure.split(batch), compute=lambda: step(batch))
+            return self._measured.loss(batch_keys.from_step(self._task, batch), compute=lambda: step(batch))
         except _SkippedError:
             return None
 

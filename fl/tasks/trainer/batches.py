@@ -109,23 +109,12 @@ def _timed(loader: Generator[tuple[Any, Any]]) -> Generator[tuple[Any, Any]]:
 
 
 def _collate(examples: list[Any], collate: Callable[[list[Any]], Any] | None) -> tuple[Any, Any]:
-    from torch.utils.data import default_collate
-
     if collate:
         copies = [copy.copy(it) if isinstance(it, (dict, UserDict)) else it for it in examples]  # it may pop keys
         batch = _Collated(structure.split(map_tensors(collate(copies), _as_tensor)))
         batch.examples, batch.collate = examples, collate
         return batch
-    try:
-        return structure.split(default_collate(examples))
-    except RuntimeError as err:
-        if "equal size" not in str(err):
-            raise
-        raise TaskError(
-            "the examples have different shapes, so they cannot be stacked into a batch",
-            hint="pad them in the dataset, in the task's collate function, or in a DataLoader's collate_fn",
-            public=True,
-        ) from err
+    return structure.split(structure.stack(examples))
 
 
 def _as_tensor(value: Any) -> Any:

@@ -110,12 +110,13 @@ class LossAndMetrics:
                     loss = self._task.loss(self._model, self._inputs, self._targets)
                 else:
                     loss = self._task.weighted_loss(self._model, self._inputs, self._targets, self._weights)
-        except TypeError as err:
+        except (TypeError, AttributeError) as err:
+            structure.explain_dictionary(err, self._inputs)
             if structure.has_targets(self._targets) or "cross_entropy" not in str(err):
                 raise
             raise TaskError(
                 "the dataset does not yield (input, target) pairs, but the loss needs targets",
-                hint='yield pairs or dictionaries with the key "labels", or give the task another loss',
+                hint='yield pairs or dictionaries with the key "labels", set batch_keys, or give the task another loss',
                 public=True,
             ) from err
         except RuntimeError as err:

@@ -45,7 +45,7 @@ from fl.errors import TaskError
 from fl.metrics import risk_scores
 from fl.privacy.noise import clip_to_unit_norm
 from fl.tasks import _opt_in, shards, units
-from fl.tasks._data import code, dtypes, loaders, seeds, structure
+from fl.tasks._data import batch_keys, code, dtypes, loaders, seeds, structure
 from fl.tasks._data.worker_settings import WorkerSettings
 from fl.tasks.base import Site, Task, _default_metrics, check_weights, overrides
 from fl.tasks.site import use_site
@@ -152,7 +152,9 @@ class Records:
 def _as_records(task: Task, data: Any) -> Any:
     """Return a task's data as a plain dataset in the model's dtype, or refuse its sampler or collate function."""
     loaders.check_private(task, data)
-    return dtypes.converted(task, Subset(data.dataset, data.rows) if isinstance(data, loaders.Batched) else data)
+    if isinstance(data, loaders.Batched):
+        data = batch_keys.selected(task, Subset(data.dataset, data.rows))
+    return dtypes.converted(task, data)
 
 
 def check_task(task: Task, table: Mapping[str, Any], protects: str, metrics: Collection[str] = ()) -> nn.Module:

@@ -150,7 +150,7 @@ class ExampleCache:
         """Whether a reader's random numbers matter. They do not if it sets its own seed first, or caches its result."""
 
         def read() -> Any:  # ``loaders.read`` would hide the states in which the reader leaves the generators
-            return loaders.adapt(self._task, self._task.train_data(site))
+            return loaders.as_dataset(self._task, self._task.train_data(site), "training")
 
         _, drawn = call_seeded(read, 0)
         other_dataset, drawn_again = call_seeded(read, 1)
