@@ -11,6 +11,7 @@ sent to the centre if
 Hints never contain data, and accompany a message that is sent unchanged. For any other exception, such as one from a
 library or a custom task, the centre receives the class name and an error code that identifies it in the site's log.
 Unless differential privacy applies, callers add the file and line in the researcher's own code (``_with_location``).
+The names of classes, files and modules are checked against source code; see ``fl.system._bundle_source``.
 
 Under a version 2 policy, ``_without_row_numbers`` is applied to every error and warning in a reply.
 """
@@ -20,7 +21,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import logging
-import os
 import re
 import traceback
 from collections.abc import Callable, Iterator
@@ -28,6 +28,7 @@ from contextvars import ContextVar
 from pathlib import Path, PurePath
 
 from fl.errors import FLError
+from fl.system._bundle_source import BundleSource, causes_of
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +36,7 @@ _simulated: ContextVar[Callable[[BaseException], str] | None] = ContextVar("simu
 """Replaces ``redact_error`` while a simulated site computes. Only the simulator sets it; no request or setting can."""
 
 _app_directory: ContextVar[Path | None] = ContextVar("app directory", default=None)
+_adds_locations: ContextVar[bool] = ContextVar("adds locations", default=False)
 
 _ROW_NUMBERS = re.compile(
     r"(?<!column )\b(row|line|record|example)(s?)(?: number| no\.| index)?[ :=#]+"
@@ -52,7 +54,8 @@ def redact_error(err: BaseException) -> str:
         log.error("%s (%s)", private(err), code)
     else:
         log.error("%s (%s)", private(err), code, exc_info=err)
-    return public(err)
+    reason = public(err)
+    return _with_location(reason, err) if _adds_locations.get() else reason
 
 
 @contextlib.contextmanager
@@ -82,10 +85,17 @@ def public(err: BaseException) -> str:
             return _join_lines(err.public)
         if err.public or err.is_public:
             return private(err)
-    what = type(err).__name__
+    source = BundleSource(_app_directory.get())
+    what = source.class_name(err)
     if isinstance(err, ModuleNotFoundError) and err.name:
-        what += f", {err.name} is not installed"
-    return f"{what}: see the site's log, error code {code_of(err)}"
+        module = source.failed_module(err) or source.failed_dependency(err)
+        if module:
+            what += f", {module} is not installed"
+    return what + _log_reference(err)
+
+
+def _log_reference(err: BaseException) -> str:
+    return f": see the site's log, error code {code_of(err)}"
 
 
 @contextlib.contextmanager
@@ -98,21 +108,38 @@ def _running_app(directory: Path) -> Iterator[None]:
         _app_directory.reset(token)
 
 
+@contextlib.contextmanager
+def _adding_locations(*, is_allowed: bool) -> Iterator[None]:
+    """Apply ``_with_location`` to errors that the block reports instead of raising, as a data check does."""
+    token = _adds_locations.set(is_allowed)
+    try:
+        yield
+    finally:
+        _adds_locations.reset(token)
+
+
 def _with_location(reason: str, err: BaseException) -> str:
-    """Add the innermost file and line of the running app to a reason that has only an error code.
+    """Add the running app's innermost file and line, and its failed import, to a reason that has only an error code.
 
     Which line fails can depend on a record, as the code does, so do not call this under differential privacy.
     """
-    directory = _app_directory.get()
-    if directory is None or not reason.endswith(code_of(err)):
+    reference = _log_reference(err)
+    if not reason.endswith(reference):
         return reason
-    frames = [frame for error in (err, err.__cause__) if error for frame in traceback.walk_tb(error.__traceback__)]
-    for frame, line in reversed(frames):
-        name = frame.f_code.co_filename
-        # Generated code, such as a template's, can be named after anything.
-        if os.path.isfile(name) and (file := Path(name).resolve()).is_relative_to(directory):
-            return _join_lines(f"{reason} (at {file.relative_to(directory)}:{line})")
-    return reason
+    source = BundleSource(_app_directory.get())
+    location = source.location(err)
+    if not location:
+        return reason
+    causes = causes_of(err)
+    # fedfleet wraps an exception from the import of a task in its own class, which does not help to debug it.
+    original = next((cause for cause in causes if not isinstance(cause, FLError)), err)
+    name = source.class_name(original)
+    what = reason.removesuffix(reference) if original is err else name
+    for cause in causes:
+        if module := source.failed_module(cause):
+            is_missing = isinstance(cause, ModuleNotFoundError)
+            what = f"{name}, {module} is not installed" if is_missing else f"{name}, an import from {module} failed"
+    return _join_lines(f"{what}{reference} (at {location})")
 
 
 def _without_row_numbers(text: str) -> str:
@@ -128,7 +155,7 @@ def _without_row_numbers(text: str) -> str:
 def public_traceback(err: BaseException) -> str:
     """Return an error's traceback with the redacted message, and without its causes."""
     frames = "".join(traceback.format_tb(err.__traceback__))
-    name = type(err).__name__
+    name = BundleSource(_app_directory.get()).class_name(err)
     return f"Traceback (most recent call last):\n{frames}{name}: {public(err).removeprefix(f'{name}: ')}"
 
 

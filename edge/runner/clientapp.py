@@ -39,6 +39,7 @@ from fl.protocol._causes import Cause, with_cause
 from fl.protocol.port import Request
 from fl.protocol.release import Release
 from fl.protocol.requirements import REPORT_KEY, Report
+from fl.system._bundle_source import write_manifest
 from fl.system._file_errors import lacks_space, writing
 
 OBJECT = "object/"
@@ -118,6 +119,7 @@ def unpack(content: bytes, digest: str, apps: Path) -> App:
             raise AppError(reason) from err
         finally:
             shutil.rmtree(part, ignore_errors=True)
+    write_manifest(content, directory)
     try:
         return App(digest, directory, clientapp_of(directory), content)
     except (OSError, ValueError, KeyError) as err:

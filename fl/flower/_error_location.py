@@ -11,11 +11,16 @@ from fl.errors import FLError
 from fl.policy.owner_policy import OwnerPolicy
 
 
-def with_allowed_location(reason: str, err: BaseException, context: Context) -> str:
-    """Add the file and line to a redacted error, unless the policy requires differential privacy or is unreadable."""
+def allows_locations(context: Context) -> bool:
+    """Whether the site's policy is readable and does not require differential privacy."""
     directory = context.node_config.get("secagg-dir")
     try:
         policy = OwnerPolicy.read(Path(str(directory)) if directory else None)
     except FLError:
-        return reason
-    return reason if policy.needs_noise else disclosure._with_location(reason, err)
+        return False
+    return not policy.needs_noise
+
+
+def with_allowed_location(reason: str, err: BaseException, context: Context) -> str:
+    """Add the file and line to a redacted error, if the policy allows that."""
+    return disclosure._with_location(reason, err) if allows_locations(context) else reason

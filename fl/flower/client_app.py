@@ -12,9 +12,9 @@ from flwr.clientapp import ClientApp
 from fl import disclosure
 from fl.analyses import Analysis
 from fl.config import load
-from fl.errors import ConfigError, FLError
+from fl.errors import ConfigError
 from fl.flower import files, records
-from fl.flower._error_location import with_allowed_location
+from fl.flower._error_location import allows_locations
 from fl.flower.node import fingerprint_key, run_of, secure_site_of, site_of, store_release
 from fl.flower.wire.messages import file_named, with_file
 from fl.protocol.operations import computes, privacy_terms
@@ -76,11 +76,14 @@ def _answer(message: Message, context: Context) -> Reply:
         with timed("loading"):
             task, kept = _load_task(job, site, context)
         training = load(TrainingConfig, job.training, table="training")
-    except FLError as err:
+    except (Exception, SystemExit) as err:  # a module that parses the command line at import exits
+        may_locate = privacy_terms(job.request) is None and allows_locations(context)
+        if isinstance(err, SystemExit) and not may_locate:
+            raise
         # A ConfigError only quotes the run file, which the centre has. Any other error may contain site data.
         reason = err.message if isinstance(err, ConfigError) else disclosure.redact_error(err)
-        if privacy_terms(job.request) is None:
-            reason = with_allowed_location(reason, err, context)
+        if may_locate:
+            reason = disclosure._with_location(reason, err)
         return Reply(site=site.id, request=job.request, failure=Failure(code="task_failed", reason=reason))
     rounder = files.rounder(records.read_rounding(message.content))
     worker = Worker(

@@ -169,7 +169,10 @@ class Worker:
             job.release = releases.of_stored_answer(job)
             return Result(noised=job.stored_answer)
         versions = site_state.load(job, self.store)
-        with use_site(job.private.site if job.private else job.site):
+        with (
+            use_site(job.private.site if job.private else job.site),
+            disclosure._adding_locations(is_allowed=not request_checks.hides_records(job)),
+        ):
             exact = compute(job)
         request_checks.check_result(job, rule, exact)
         result = self._post_process(job, rule, exact)

@@ -14,6 +14,7 @@ from fl import disclosure
 from fl.arrays import Arrays, Layout
 from fl.errors import ConfigError, FLError
 from fl.flower import records
+from fl.flower._error_location import with_allowed_location
 from fl.flower.node import run_of, secure_site_of, site_of, store_release
 from fl.flower.secagg.wire import RECORD, TERMS, VECTOR, float32, is_training, model_of
 from fl.policy.app_checks import _check_unmasked, check_minimums
@@ -70,7 +71,8 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
             reply = dataclasses.replace(reply, report={MAX_CLIP: policy.secagg.max_clip})
     except FLError as err:
         code = "refused" if isinstance(err, PolicyError) else "task_failed"
-        reply = Reply(site=site.id, request=request, failure=Failure(code=code, reason=disclosure.redact_error(err)))
+        reason = with_allowed_location(disclosure.redact_error(err), err, context)
+        reply = Reply(site=site.id, request=request, failure=Failure(code=code, reason=reason))
     return answer_with(message, context, releases.attach(reply, release))
 
 

@@ -229,6 +229,7 @@ def _report(errors: multiprocessing.connection.Connection, error: BaseException)
         _exit(0)
     traceback.print_exception(error)
     with contextlib.suppress(Exception):  # not every exception can be pickled
+        error.add_note("".join(traceback.format_exception(error)))  # pickle drops the traceback and the cause
         errors.send(error)
     _exit(1)
 
