@@ -6,7 +6,7 @@ The names in ``__all__`` are the public API (docs/reference/python-api.md). Each
 
 import sys
 
-from fl.system import deprecation
+from fl.system import _user_packages, deprecation  # noqa: F401  # the former records sys.path
 
 __version__ = "0.3.0"
 

@@ -9,9 +9,11 @@ from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from fl import console
 from fl.aggregation.private import check_deployed
 from fl.aggregation.suspension import waiting_for
 from fl.config import unknown
+from fl.config._task_names import check_task_name, hidden_task_warning
 from fl.errors import ConfigError, JournalError, StorageError
 from fl.journal import stored_paths
 from fl.journal.event_log import Journal, load_config, load_state
@@ -99,6 +101,8 @@ def read_run_file(
 def _prepare(config: RunConfig, path: Path, *, for_centre: bool = False, is_local: bool = False) -> RunConfig:
     """``read_run_file`` for a file that is already loaded, because a pipe can be read only once."""
     directory = path.resolve().parent
+    if warning := hidden_task_warning(config.task["name"], directory):
+        console.warn(warning)
     if is_local:
         config = dataclasses.replace(config, task=hub.with_downloaded_models(config.task, directory))
     else:
@@ -118,6 +122,7 @@ def validate_config(config: RunConfig, beside: Path, *, for_centre: bool = False
         ConfigError: If the configuration is invalid. The message names the key.
     """
     check_deployed(config)
+    check_task_name(config.task["name"], beside)
     from fl.aggregation.variables import check_variables
     from fl.flower.strategy_factory import create_aggregator
 

@@ -1,5 +1,6 @@
 """Simulate federations on one machine, with the same tasks, strategies, round engine and journal as a deployment."""
 
+from fl.system import _user_packages
 from fl.system.deprecation import _add_lookup
 from simulations.engine.cuda import use_nvml_check
 from simulations.run import Progress, simulate
@@ -8,4 +9,5 @@ from simulations.scenario import Scenario
 __all__ = ["Progress", "Scenario", "simulate"]
 
 _add_lookup(globals())
+_user_packages.extend_path(__name__, __path__)
 use_nvml_check()  # before a task or an app selects its device

@@ -43,7 +43,7 @@ def write_manifest(bundle: bytes, directory: Path) -> None:
     with contextlib.suppress(StorageError, zipfile.BadZipFile), zipfile.ZipFile(io.BytesIO(bundle)) as archive:
         names = [name for name in archive.namelist() if name.endswith(".py")]
         digests = {name: hashlib.sha256(archive.read(name)).hexdigest() for name in names}
-        write_atomic(directory / MANIFEST, json.dumps(digests))
+        write_atomic(directory / MANIFEST, json.dumps(digests), sync=False)
 
 
 class BundleSource:

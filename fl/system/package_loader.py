@@ -12,6 +12,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from fl.system._user_packages import warn_if_hidden
+
 INSTALLED = Path(__file__).resolve().parents[2]
 ALIAS = "_fedfleet_server"
 """The name under which ``server`` is imported if the program has its own module of that name."""
@@ -63,6 +65,7 @@ def load(package: str) -> None:
     """Import a package as it was installed with ``fl``, under its own name, which worker processes need.
 
     Python searches a program's own directory first, so a ``simulations.py`` there would be taken for the package.
+    Such a file can no longer be imported afterwards, so a warning names it.
 
     Raises:
         ImportError: If the program has imported a module of its own under that name.
@@ -74,6 +77,7 @@ def load(package: str) -> None:
                 f"{found.__file__} was imported as {package}, the name of a package of fedfleet: rename it"
             )
         return
+    warn_if_hidden(package, sys.path)
     sys.path.insert(0, str(INSTALLED))
     try:
         importlib.import_module(package)

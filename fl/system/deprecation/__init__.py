@@ -210,7 +210,8 @@ class Finder:
         """See ``importlib.abc.MetaPathFinder``."""
         if "." not in fullname or not (fullname in MOVED_MODULES or fullname in _CHANGED or fullname in _PARENTS):
             return None
-        spec = PathFinder.find_spec(fullname, path, target)
+        own_path = None if path is None else list(path)[:1]  # any further directory is the user's
+        spec = PathFinder.find_spec(fullname, own_path, target)
         if spec is None or spec.origin is None:  # without an origin, it is a directory that an upgrade left behind
             loader: Any = _MovedModuleLoader()
             return ModuleSpec(fullname, loader, is_package=fullname in _PARENTS)
