@@ -7,6 +7,7 @@ helpers, and ``answer`` runs in the task's process, which has neither the task's
 from __future__ import annotations
 
 import dataclasses
+import functools
 import hashlib
 import io
 import itertools
@@ -22,9 +23,12 @@ from flwr.app import ConfigRecord, Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from edge.request import SiteRequest
+from edge.runner import _app_directory
 from fl import disclosure
 from fl.arrays import ArrayFile
-from fl.errors import TaskError
+from fl.config._project import manifest
+from fl.config.toml import parse_toml
+from fl.errors import ConfigError, TaskError
 from fl.flower import files, records
 from fl.flower._error_location import with_allowed_location
 from fl.flower.node import RELEASE, read_release
@@ -35,12 +39,11 @@ from fl.flower.wire.messages import CRASHED
 from fl.flower.wire.task import Task, ids_of, replied_id
 from fl.link import task_file
 from fl.link.files import DIGEST
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.port import Request
 from fl.protocol.release import Release
 from fl.protocol.requirements import REPORT_KEY, Report
 from fl.system._bundle_source import write_manifest
-from fl.system._file_errors import lacks_space, writing
+from fl.system._file_errors import writing
 
 OBJECT = "object/"
 MAX_FAILURE_REPLY_BYTES = 1 << 20
@@ -60,6 +63,15 @@ class App:
     """The ClientApp's location, ``module:attribute``."""
     bundle: bytes = dataclasses.field(default=b"", repr=False, compare=False)
     """The Flower App Bundle (FAB) as received."""
+    project: manifest.Manifest | None = dataclasses.field(default=None, kw_only=True, repr=False, compare=False)
+    """The manifest of a run file's task with ``[code]``."""
+    task: str = dataclasses.field(default="", kw_only=True)
+    """The import path of the custom task that the current request names, if any."""
+
+    def for_job(self, job: Job | None) -> App:
+        """Return the app with a job's custom task."""
+        name = str(job.task.get("name")) if job and self.reference == RUN_FILE_APP else ""
+        return dataclasses.replace(self, task=name if ":" in name else "")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -113,15 +125,16 @@ def unpack(content: bytes, digest: str, apps: Path) -> App:
         except ValueError as err:
             raise AppError(f"the app cannot be unpacked: {err}") from err
         except OSError as err:
-            reason = f"cannot write the app's files: {err.strerror}"
-            if lacks_space(err):
-                reason = with_cause(f"cannot write the app's files to the site's disk: {err.strerror}", Cause.DISK_FULL)
-            raise AppError(reason) from err
+            raise AppError(_app_directory.describe_write_error(err)) from err
         finally:
             shutil.rmtree(part, ignore_errors=True)
     write_manifest(content, directory)
     try:
-        return App(digest, directory, clientapp_of(directory), content)
+        reference = clientapp_of(directory)
+        project = manifest.of_directory(directory)
+        return App(digest, directory, reference, content, project=project if reference == RUN_FILE_APP else None)
+    except ConfigError as err:
+        raise AppError(err.message_with_hint) from err
     except (OSError, ValueError, KeyError) as err:
         raise AppError(f"the app names no clientapp: {err}") from err
 
@@ -143,11 +156,16 @@ def describe(request: SiteRequest, app: App, run_config: Mapping[str, Any], job:
     )
 
 
+@functools.lru_cache(maxsize=1)
 def _has_no_code(bundle: bytes) -> bool:
+    """A requirement counts as code, because a library that a built-in task uses may import the wheel."""
     try:
         with zipfile.ZipFile(io.BytesIO(bundle)) as archive:
-            return set(archive.namelist()) <= BUILTIN_FILES
-    except zipfile.BadZipFile:
+            if not set(archive.namelist()) <= BUILTIN_FILES:
+                return False
+            pyproject = parse_toml(archive.read("pyproject.toml").decode(), "pyproject.toml")
+        return not pyproject["project"].get("dependencies")
+    except (zipfile.BadZipFile, ConfigError, KeyError, ValueError, AttributeError):
         return False
 
 
@@ -257,6 +275,8 @@ def embed_model(received: Path, whole: Path) -> None:
 
 def load(reference: str, directory: Path) -> ClientApp:
     """Import the app's ClientApp. Exceptions from its modules propagate unchanged."""
+    if reference == RUN_FILE_APP:
+        _app_directory.enter_project(directory.absolute())
     app = load_object(reference, directory)
     if not isinstance(app, ClientApp):
         raise LoadError(f"{reference} is a {type(app).__name__}, not a ClientApp")
@@ -279,7 +299,7 @@ def answer(
         directory: The unpacked app.
         received: Input file with the message.
         answered: Output file for the reply.
-        folders: Parent of the per-run working directories of Flower apps. A run file's task does not change directory.
+        folders: Parent of the per-run working directories of Flower apps. A project works in ``directory``.
         state: The directory of the site's state store, for a run file's task.
 
     Returns:

@@ -282,7 +282,9 @@ class Runner:
             with contextlib.closing(task_file.Writer(self._received)) as writer:
                 with self._timer.downloading():
                     configs = source.receive(task, writer, self._received)
-                context, mount = oversight.admit(app, context, clientapp.job_of(task, configs), configs=configs)
+                job = clientapp.job_of(task, configs)
+                app = app.for_job(job)
+                context, mount = oversight.admit(app, context, job, configs=configs)
                 is_for_app = task.kind not in (PROBE_MESSAGE_TYPE, REQUIREMENTS_MESSAGE_TYPE)
                 state = oversight.app_state(self._states, configs) if is_for_app else None
                 site_state, step = oversight.site_state(configs), oversight.run_step(configs)

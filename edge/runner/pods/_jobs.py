@@ -61,6 +61,8 @@ class Jobs:
         left_s = max(1.0, task.began + self.limits.time_s - time.monotonic())
         order = self.settings | {
             "digest": workload.app.digest,
+            "task": workload.app.task,
+            "project": bool(workload.app.project and workload.app.project.needs_site_support),
             "limits": dataclasses.asdict(dataclasses.replace(self.limits, time_s=left_s)),
             "gpu_left_s": task.gpu_left_s,
             "check": task.is_check,

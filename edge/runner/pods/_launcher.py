@@ -105,7 +105,7 @@ class Launcher:
             config = dataclasses.replace(config.without_gpu(), env=env)
         if config.app_images:
             app = task.workload.app
-            config = config.for_app(app.digest, Declaration.of(app.bundle).name)
+            config = config.for_app(app.digest, Declaration.of(app.bundle).name, task=app.task)
         return config
 
     def read(self, pod: Pod, *, has_task: bool = False) -> dict[str, Any] | None:

@@ -134,6 +134,7 @@ class Agent:
                 outcome = Outcome(str(err), "", 0.0, 0, used_gpu=False)
             else:
                 self._app = app
+                app = dataclasses.replace(app, task=order.get("task", ""))
                 self._log.say(f"task {number}: started")
                 self._progress = {"is_starting": True}
                 beat = functools.partial(self._beat, number, sends_output=bool(order.get("live_output")))

@@ -25,8 +25,9 @@ class PodConfig:
     """Container image with fedfleet and the apps' dependencies; needs a digest or a tag other than `latest`."""
 
     app_images: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """Images for particular Flower apps, instead of `image`: `"publisher/name"` or an app's SHA-256 = image. A SHA-256
-    takes precedence. An entry does not allow the app to run; the policy decides that."""
+    """Images for particular code, instead of `image`. A key is a Flower app's `"publisher/name"`, a custom task's
+    `"task/module:Class"`, or a bundle's SHA-256, which takes precedence. An entry does not allow the code to run; the
+    policy decides that."""
 
     namespace: str = "fl-tasks"
     """Namespace of the task pods; the runner needs permissions only there."""
@@ -169,9 +170,10 @@ class PodConfig:
             return self.idle_s
         return 0.0 if self.has_gpu else DEFAULT_IDLE_S
 
-    def for_app(self, digest: str, name: str) -> PodConfig:
-        """Return the configuration with the image that the owner has chosen for an app."""
-        return dataclasses.replace(self, image=self.app_images.get(digest) or self.app_images.get(name) or self.image)
+    def for_app(self, digest: str, name: str, *, task: str = "") -> PodConfig:
+        """Return the configuration with the image that the owner has chosen for an app, or for its custom task."""
+        images = (self.app_images[key] for key in (digest, f"task/{task}", name) if key in self.app_images)
+        return dataclasses.replace(self, image=next(images, self.image))
 
     def without_gpu(self) -> PodConfig:
         """Return the configuration of a pod that requests no device."""
@@ -199,7 +201,10 @@ def check_app_images(key: str, images: Mapping[str, str]) -> None:
     """
     for app, image in images.items():
         if not re.fullmatch(r"[0-9a-f]{64}|[^/\s]+/[^/\s]+", app):
-            raise ConfigError(f"{key} has the key {app!r}, must be an app's publisher/name or its SHA-256")
+            raise ConfigError(
+                f"{key} has the key {app!r}, must be an app's publisher/name or its SHA-256",
+                hint="a custom task's key is task/module:Class",
+            )
         check_image(f"{key}.{app}", image)
 
 

@@ -38,10 +38,11 @@ from typing import Any, BinaryIO
 from edge.runner import clientapp
 from edge.runner.pods import _network_probe
 from edge.runner.pods._heartbeats import Heartbeats
-from edge.runner.pods.client import _KEEPS_PROCESSES, CAPABILITIES_HEADER, OWNER_CONTROLS, REQUIREMENTS
+from edge.runner.pods.client import _KEEPS_PROCESSES, _PROJECTS, CAPABILITIES_HEADER, OWNER_CONTROLS, REQUIREMENTS
 from edge.status import _isolation
 from fl.errors import BusyError
 from fl.link.certificates import for_loopback
+from fl.protocol._causes import Cause, with_cause
 from fl.system.files import write_atomic
 
 POLL_S = 20.0
@@ -53,6 +54,9 @@ OUTDATED_IMAGE = (
     "the site's owner must upgrade it (tasks.image in the Helm chart)"
 )
 IMAGE_CANNOT_CHECK = "the site's task image is too old for the check"
+_IMAGE_LACKS_PROJECTS = with_cause(
+    "the site's task image is too old for [code]; its owner must upgrade it", Cause.OLD_SITE
+)
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
@@ -358,6 +362,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             cause = _isolation.UNKNOWN if session.is_isolated is None else _isolation.UNENFORCED
             return f"the site's owner requires an enforced NetworkPolicy, but {cause}; at the site: fl site conformance"
         capabilities = self._capabilities()
+        if job.order.get("project") and _PROJECTS not in capabilities:
+            return _IMAGE_LACKS_PROJECTS
         if job.needs_owner_controls and OWNER_CONTROLS not in capabilities:
             return OUTDATED_IMAGE
         return IMAGE_CANNOT_CHECK if job.order.get("check") and REQUIREMENTS not in capabilities else ""

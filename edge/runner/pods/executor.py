@@ -82,8 +82,8 @@ class PodExecutor:
             raise RefusedError("pods cannot reach this runner: its address is unknown", hint="set FEDFLEET_POD_IP")
         self._link_socket = Home(home).link_socket
         self._say = say
-        self._satisfied_apps: set[str] = set()
-        """The digests of the apps whose image is known to meet all their requirements."""
+        self._satisfied_apps: set[tuple[str, str]] = set()
+        """The digests and tasks of the apps whose image is known to meet all their requirements."""
         self._gpu_only_until: dict[tuple[str, bool], float] = {}
         """The monotonic time until which an app's pings, or its other tasks, do not try a CPU pod."""
         self._sizer = Sizer(config, Home(home), say)
@@ -183,7 +183,7 @@ class PodExecutor:
 
         The pod is always new, because one that has run the app could put data into the report. It requests no GPU.
         """
-        if app.digest in self._satisfied_apps:
+        if (app.digest, app.task) in self._satisfied_apps:
             return Report()
         report_file = self._jobs.work / "requirements.json"
         task = PodTask(
@@ -204,7 +204,7 @@ class PodExecutor:
         finally:
             report_file.unlink(missing_ok=True)
         if report == Report() and self._launcher.wheelhouse is None:  # an image is pinned, but a wheelhouse may change
-            self._satisfied_apps.add(app.digest)
+            self._satisfied_apps.add((app.digest, app.task))
         return report
 
     def run(

@@ -19,6 +19,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 
+from edge.runner._app_directory import import_roots
 from edge.runner.warm import _import_seeds, limits
 from fl.system import random_state
 
@@ -35,10 +36,11 @@ class Imports:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory.absolute()
-        self._packages = {name.removesuffix(".py") for name in os.listdir(directory)}
+        roots = import_roots(self._directory)
+        self._packages = {path.name.removesuffix(".py") for root in roots for path in root.glob("*")}
         self._known = set(sys.modules)
         self._environment = dict(os.environ)
-        self._path = {*sys.path, str(self._directory)}
+        self._path = {*sys.path, *map(str, roots)}
         self._outer_states: random_state.States | None = None
         """The generators before the outermost own module that is being imported."""
         self._at_seed: tuple[set[str], dict[str, str]] | None = None

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
 
+from edge.runner._app_directory import describe_write_error
 from edge.runner.clientapp import App
 from edge.runner.config import Limits
 from edge.runner.outcome import MessageCancelledError, Outcome
@@ -26,6 +27,7 @@ from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
 from edge.runner.warm import _progress
 from edge.runner.warm._kept import Process, Waiting
+from edge.runner.warm._working_copies import WorkingCopies
 from edge.runner.warm.channel import Channel
 from edge.runner.warm.limits import Watch, _pidfd_open
 from edge.runner.warm.threads import thread_count
@@ -83,6 +85,7 @@ class Executor:
         self._idle_s = idle_s
         self._say = say
         self._waiting = Waiting()
+        self._copies = WorkingCopies(self._end_processes)
         self._ending: Process | None = None
         """A process that has replied and is about to exit."""
         self._seeds: dict[str, object] = {}
@@ -175,6 +178,10 @@ class Executor:
         reuse_key = reuse_key and f"{reuse_key} {app.digest} {packages} {limits.memory_mib} {limits.cpu_s} {threads}"
         gpu_idle_s = math.inf if may_keep_gpu else self._idle_s
         self._make_room(step, reuse_key)
+        try:
+            app = self._copies.for_run(app, step.run)
+        except OSError as err:
+            return Outcome(describe_write_error(err), "", 0.0, 0, used_gpu=False)
         self._zygotes.use_packages(app, packages)
         began = time.monotonic()
         watch = Watch(limits, gpu_left_s, others=self._waiting)
@@ -242,6 +249,12 @@ class Executor:
         if len(others) > self._zygotes.max_apps:
             self._say(f"run {others[0]} is released: more than warm_apps other runs have a process")
             self.release(run=others[0])
+
+    def _end_processes(self, app: App, reason: str) -> None:
+        for run, process in self._waiting.processes().items():
+            if process.app.digest == app.digest:
+                self.release(run=run)
+        self._zygotes.forget(app, reason)
 
     def _forget_dead(self) -> None:
         for run, process in self._waiting.processes().items():

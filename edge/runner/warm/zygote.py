@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
-from edge.runner import clientapp
+from edge.runner import _app_directory, clientapp
 from edge.runner.warm import _process_tree, _task, limits, seeds
 from edge.runner.warm.channel import Channel
 from fl.config import resolve_types
@@ -221,6 +221,8 @@ def _app_main(order: dict[str, Any], control: int, original_threads: Mapping[str
     _add_packages(order["packages"])
     try:
         seeded = None
+        if order["reference"] == clientapp.RUN_FILE_APP:
+            _app_directory.enter_project(directory.absolute())
         if order["imports_app"]:
             seeded = seeds.import_app(functools.partial(clientapp.load, order["reference"], directory))
             if order["reference"] != clientapp.RUN_FILE_APP and _uses_torch(directory):

@@ -8,6 +8,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from edge.runner._app_directory import import_roots
 from edge.runner.clientapp import App
 from edge.runner.warm.channel import Channel
 
@@ -58,7 +59,8 @@ class _LazyImports:
     def exclude(self, culprit: str, app: App) -> None:
         """Remove a module's package; all modules if the culprit is unknown."""
         package = _package(culprit)
-        is_own = (app.directory / package).exists() or (app.directory / f"{package}.py").exists()
+        roots = import_roots(app.directory)
+        is_own = any((root / name).exists() for root in roots for name in (package, f"{package}.py"))
         if culprit not in self.modules:
             self.modules = []
             self.is_final = True
@@ -99,11 +101,16 @@ class Zygotes:
     def use_packages(self, app: App, directory: str) -> None:
         """Set the directory with the app's packages from the wheelhouse. If it has changed, import the app again."""
         if self._packages.get(app.digest, "") != directory:
+            self.forget(app, "its packages have changed")
             self._packages[app.digest] = directory
-            self._cold.pop(app.digest, None)
-            self._lazy_imports.pop(app.digest, None)
-            if app.digest in self._cached:
-                self._discard(app.digest, "its packages have changed")
+
+    def forget(self, app: App, reason: str) -> None:
+        """Discard an app's zygote, and all that is known about its imports."""
+        self._packages.pop(app.digest, None)
+        self._cold.pop(app.digest, None)
+        self._lazy_imports.pop(app.digest, None)
+        if app.digest in self._cached:
+            self._discard(app.digest, reason)
 
     def zygote(self, app: App, tick: Callable[[int], None]) -> Channel:
         """Return the process that forks the app's next task: its zygote, or the base if none is kept.

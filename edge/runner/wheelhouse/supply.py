@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import hashlib
 import shutil
@@ -21,6 +22,8 @@ from fl.protocol.requirements import Report, Unmet
 
 MIB = 1024 * 1024
 MAX_APPS = 64
+
+_Listing = set[tuple[str, int, int]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -52,13 +55,16 @@ class Supply:
     ) -> None:
         self._wheelhouse, self._work, self._limit_mib, self._say = wheelhouse, work.absolute(), limit_mib, say
         self._installations: OrderedDict[str, _Installation] = OrderedDict()
+        self._incomplete: dict[str, _Listing] = {}
+        """For each app that lacks a package, the wheelhouse's files at its last check."""
 
     def directory(self, app: App, beat: Callable[[], None]) -> Path | None:
         """Return the directory with the app's packages, if it has any, installing them for the app's first task."""
         if self._wheelhouse is None:
             return None
         known = self._installations.get(app.digest)
-        if known is None or (known.directory and not known.directory.is_dir()):
+        has_new_wheels = app.digest in self._incomplete and self._incomplete[app.digest] != _list(self._wheelhouse)
+        if known is None or has_new_wheels or (known.directory and not known.directory.is_dir()):
             self.check(app, beat)
         if app.digest not in self._installations:  # an I/O error, so the next task tries again
             return None
@@ -67,18 +73,32 @@ class Supply:
 
     def check(self, app: App, beat: Callable[[], None]) -> Report:
         """Install what the wheelhouse has now, unless it is installed already, and report what remains unmet."""
+        listing = _list(self._wheelhouse)  # first, because the owner may be adding a wheel
+        report = self._compare(app, beat, lambda wheels: self._install(app, wheels, beat))
+        self._incomplete.pop(app.digest, None)
+        if app.digest in self._installations and any(entry.kind != "version" for entry in report.unmet):
+            self._incomplete[app.digest] = listing
+        return report
+
+    def preview(self, app: App) -> Report:
+        """Report what ``check`` would, without installing anything."""
+        return self._compare(app, lambda: None, self._check_size)
+
+    def _compare(self, app: App, beat: Callable[[], None], install: Callable[[Collection[Wheel]], None]) -> Report:
         declaration = Declaration.of(app.bundle)
+        if app.task:
+            declaration = declaration.with_task(app.task)
         unmet = environment.compare(declaration)
         wheels: dict[str, Wheel] = {}
         if self._wheelhouse is not None:
             try:
                 wheels, reasons = _select(declaration, unmet, self._wheelhouse, beat) if unmet else ({}, {})
-                self._install(app, wheels.values(), beat)
+                install(wheels.values())
             except (SupplyError, OSError) as err:
                 reason = f"the wheelhouse cannot be used: {err.strerror if isinstance(err, OSError) else err}"
                 wheels, reasons = {}, {entry.index: reason for entry in unmet if entry.kind != "version"}
                 if isinstance(err, SupplyError):
-                    self._install(app, (), beat)
+                    install(())
             for index, reason in reasons.items():
                 self._say(f"app {app.digest[:8]}: {environment.describe(declaration.requirements[index])}: {reason}")
             remaining = environment.compare(
@@ -98,8 +118,7 @@ class Supply:
         wanted = _Installation(directory, sum(wheel.size_bytes for wheel in wheels)) if wheels else _Installation()
         if self._installations.get(app.digest) == wanted and (not wheels or directory.is_dir()):
             return
-        if wanted.size_bytes > self._limit_mib * MIB:
-            raise SupplyError(f"the packages take {wanted.size_bytes // MIB + 1} MiB; the limit is {self._limit_mib}")
+        self._check_size(wheels)
         self._remove(app.digest)
         while len(self._installations) >= MAX_APPS or self._size_bytes() + wanted.size_bytes > self._limit_mib * MIB:
             self._remove(next(iter(self._installations)))
@@ -115,12 +134,28 @@ class Supply:
             self._say(f"app {app.digest[:8]}: installed {', '.join(str(wheel.file) for wheel in wheels)}")
         self._installations[app.digest] = wanted
 
+    def _check_size(self, wheels: Collection[Wheel]) -> None:
+        size_bytes = sum(wheel.size_bytes for wheel in wheels)
+        if size_bytes > self._limit_mib * MIB:
+            raise SupplyError(f"the packages take {size_bytes // MIB + 1} MiB; the limit is {self._limit_mib}")
+
     def _size_bytes(self) -> int:
         return sum(installation.size_bytes for installation in self._installations.values())
 
     def _remove(self, digest: str) -> None:
+        self._incomplete.pop(digest, None)
         if directory := self._installations.pop(digest, _Installation()).directory:
             shutil.rmtree(directory, ignore_errors=True)
+
+
+def _list(wheelhouse: Path | None) -> _Listing:
+    """Return each wheel's name, size and change time, which also show a finished copy and corrected permissions."""
+    listing = set()
+    with contextlib.suppress(OSError):  # the check reports it
+        for path in filter(Path.exists, wheelhouse.glob("*.whl") if wheelhouse else ()):
+            status = path.stat()
+            listing.add((path.name, status.st_size, status.st_ctime_ns))
+    return listing
 
 
 def _select(

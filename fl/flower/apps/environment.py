@@ -19,6 +19,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion
 
+from fl.config._project import manifest
 from fl.config.names import printable
 from fl.errors import ConfigError
 from fl.flower import signing
@@ -74,6 +75,15 @@ class Declaration:
             if requirement is None
         )
         return cls(name, {index: found for index, found in parsed.items() if found}, problems, components, files)
+
+    def with_task(self, task: str) -> Declaration:
+        """Return the declaration of a run file's bundle, with its custom task in the place of the ClientApp."""
+        project = manifest.of_files(self.files)
+        files = self.files
+        if project and project.uses_src:
+            prefix = f"{manifest.SOURCE_DIRECTORY}/"
+            files = {path.removeprefix(prefix): content for path, content in files.items()} | files
+        return dataclasses.replace(self, components={"clientapp": task}, files=files)
 
     def missing_modules(self, component: str, supplied: Collection[str] = ()) -> list[str]:
         """Return the modules that importing a component is certain to need, and that this environment lacks.

@@ -1,0 +1,35 @@
+"""The import path and the working directory of an unpacked app."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from pathlib import Path
+
+from fl.config._project import manifest
+from fl.protocol._causes import Cause, with_cause
+from fl.system._file_errors import lacks_space
+
+
+def import_roots(directory: Path) -> list[Path]:
+    """Return the directories with an app's top-level modules, in the order in which they are searched."""
+    project = manifest.of_directory(directory)
+    if project and project.uses_src:
+        return [directory, directory / manifest.SOURCE_DIRECTORY]
+    return [directory]
+
+
+@functools.cache  # once for a zygote and its forks, because the project's modules may change the directory again
+def enter_project(directory: Path) -> None:
+    """Make a project's modules importable, and its files readable by relative paths. Other apps are unaffected."""
+    if manifest.of_directory(directory) is not None:
+        sys.path[:0] = map(str, import_roots(directory))
+        os.chdir(directory)
+
+
+def describe_write_error(err: OSError) -> str:
+    """Return why an app's files cannot be written. The text may leave the site."""
+    if lacks_space(err):
+        return with_cause(f"cannot write the app's files to the site's disk: {err.strerror}", Cause.DISK_FULL)
+    return f"cannot write the app's files: {err.strerror}"

@@ -1,0 +1,84 @@
+"""Gives each run of a project (a task with ``[code]``) its own copy of the bundle, which is its working directory.
+
+Research code writes caches and settings beside its modules. In a shared directory, they would change the approved
+files, or reach a run on another dataset. This guards against accidents; only a task pod confines hostile code.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import shutil
+from collections import OrderedDict
+from collections.abc import Callable
+from pathlib import Path
+
+from edge.runner.clientapp import App
+
+MAX_COPIES = 8
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Copy:
+    app: App
+    stamps: dict[Path, tuple[int, int] | None]
+    """The size and modification time of each of the bundle's files, when it was copied."""
+
+    def is_intact(self) -> bool:
+        return all(_stamp(path) == stamp for path, stamp in self.stamps.items())
+
+
+class WorkingCopies:
+    """The copies of the most recent runs.
+
+    Args:
+        end_processes: Ends the processes that use a copy, given the reason for its deletion.
+    """
+
+    def __init__(self, end_processes: Callable[[App, str], None]) -> None:
+        self._end_processes = end_processes
+        self._copies: OrderedDict[str, _Copy] = OrderedDict()
+
+    def for_run(self, app: App, run: str) -> App:
+        """Return the app as a run uses it. A copy's ``digest`` has a suffix, so that it gets its own zygote.
+
+        Raises:
+            OSError: If the copy cannot be written.
+        """
+        if app.project is None:
+            return app
+        run_digest = hashlib.sha256(run.encode(errors="replace")).hexdigest()
+        name = f"{app.digest}-{run_digest[:16]}"
+        if name in self._copies and not self._copies[name].is_intact():
+            self._delete(name, "a task has changed the project's files, which are now restored")
+        if name not in self._copies:
+            if len(self._copies) >= MAX_COPIES:
+                self._delete(next(iter(self._copies)), f"{MAX_COPIES} other runs of projects are more recent")
+            self._copies[name] = _create(app, name)
+        self._copies.move_to_end(name)
+        return self._copies[name].app
+
+    def _delete(self, name: str, reason: str) -> None:
+        app = self._copies.pop(name).app
+        self._end_processes(app, reason)
+        shutil.rmtree(app.directory, ignore_errors=True)
+
+
+def _create(app: App, name: str) -> _Copy:
+    directory = app.directory.with_name(name)
+    shutil.rmtree(directory, ignore_errors=True)  # a full disk may have left a part
+    stamps = {}
+    for source in filter(Path.is_file, app.directory.rglob("*")):  # copytree would hide the errno
+        target = directory / source.relative_to(app.directory)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy2(source, target)
+        stamps[target] = _stamp(target)
+    return _Copy(dataclasses.replace(app, digest=name, directory=directory), stamps)
+
+
+def _stamp(path: Path) -> tuple[int, int] | None:
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_size, status.st_mtime_ns
