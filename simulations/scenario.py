@@ -26,7 +26,7 @@ from fl.runfile._defaults import is_written, without_unwritten_deadline
 from fl.runfile._effects import with_task_directions
 from fl.runfile._written import Written, dotted_keys, keys_in, written_of
 from fl.system.text import counted
-from fl.tasks import _adapters
+from fl.tasks import _adapters, _weight_files
 from fl.tasks._outline import Outline
 from fl.tasks.base import Task
 from simulations import sweep_axes
@@ -239,7 +239,8 @@ class Scenario:
     def with_resolved_paths(self, directory: Path | str) -> Scenario:
         """Return the scenario with paths resolved against a directory, after validating its task and strategy.
 
-        A model that is named on the Hugging Face Hub is downloaded, and its name is replaced by its folder.
+        A model that is named on the Hugging Face Hub is downloaded, and its name is replaced by its folder. Likewise,
+        an initial model of ``torch.save`` is replaced by its conversion.
 
         Raises:
             ConfigError, TaskError: If a path does not exist, or the task or strategy rejects its options.
@@ -269,7 +270,16 @@ class Scenario:
             population = dataclasses.replace(population, fleet=str(_resolve_existing(directory, population.fleet)))
         if population.data:
             population = dataclasses.replace(population, data=str(_resolve_existing(directory, population.data)))
-        return dataclasses.replace(self, config=dataclasses.replace(config, task=table, run=run), population=population)
+        config = dataclasses.replace(config, task=table, run=run)
+        return dataclasses.replace(self, config=config, population=population)._with_converted_model()
+
+    def _with_converted_model(self) -> Scenario:
+        model = self.config.run.initial_model
+        if not model or not _weight_files.needs_conversion(Path(model)):
+            return self
+        _adapters.refuse_peft_folder(Path(model))
+        run = dataclasses.replace(self.config.run, initial_model=str(_weight_files.converted(Path(model))))
+        return dataclasses.replace(self, config=dataclasses.replace(self.config, run=run))
 
     # ---- writing ----
 

@@ -17,7 +17,7 @@ from fl.errors import ConfigError, FLError, JournalError
 from fl.journal.event_log import EVENTS, load_state
 from fl.system import state_directory
 from fl.system.files import write_atomic
-from fl.tasks import _adapters
+from fl.tasks import _adapters, _weight_files
 from fl.tasks.fingerprints import CONTENT, MARKED, OLDER_RELEASE, STABLE, UNCHECKED
 
 HEADER = "fedfleet.split"
@@ -78,17 +78,24 @@ def requested(method: str | None, holdout: Holdout | None, inherited: str | None
 
 
 def of_model(path: str | Path | None) -> str | None:
-    """Return the split method of a model file, if a path is given."""
+    """Return the split method of a model file, if a path is given and the model is not a converted one."""
     if not path:
         return None
     _adapters.refuse_peft_folder(Path(path))
     with ArrayFile(Path(path)) as model:
-        return method_of(model)
+        is_pretrained = _weight_files.HEADER in model.metadata and HEADER not in model.metadata
+        return None if is_pretrained else method_of(model)
 
 
 def check_initial_model(path: str | Path) -> None:
-    """Refuse a PEFT adapter or the model of an analysis as ``run.initial_model``, with a ``ConfigError``."""
+    """Refuse a pickle, a PEFT adapter or the model of an analysis as ``run.initial_model``, with a ``ConfigError``."""
     _adapters.refuse_peft_folder(Path(path))
+    if Path(path).is_file() and _weight_files.is_pickle(Path(path)):
+        raise ConfigError(
+            f"run.initial_model is {Path(path).name}, a pickle, which a centre never loads",
+            hint="run fl run start on a machine that has the file and torch, which converts it",
+            key="run.initial_model",
+        )
     with ArrayFile(Path(path)) as model:
         if kind := model.metadata.get(ANALYSIS_HEADER):
             raise ConfigError(

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from fl.system import deprecation
+from server.actions._uploaded_files import FileActions
 from server.actions.context import ActionContext
 from server.actions.models import ModelActions
 from server.actions.pipelines import PipelineActions
@@ -71,6 +72,7 @@ class Actions:
         self.releases = ReleaseActions(context)
         self.projects = ProjectActions(context, self.users)
         self.pipelines = PipelineActions(context)
+        self._files = FileActions(context)
 
     if not TYPE_CHECKING:
 

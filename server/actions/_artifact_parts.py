@@ -3,18 +3,82 @@
 The state of an upload is one file beside the artifacts, whose length is the number of bytes received. Any API replica
 can extend it without a lock, because a part is written at its offset, so that a repeated part changes nothing. The file
 is not synced or trusted: the complete upload is copied and checked against its digest like a single request. The
-scheduler deletes an abandoned upload after a day, and backups leave it out.
+scheduler deletes an abandoned upload after a day, and backups leave it out. A project's uploaded weights arrive in the
+same way.
 """
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import functools
+import hashlib
 import os
-from collections.abc import Callable, Iterable
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from fl.errors import InputError, StorageError
-from fl.system.files import storage_error
+from fl.system.files import storage_error, sync_directory
+
+SPACE_HINT = "free some disk space at the centre, then repeat the command"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class VerifiedFile:
+    """A complete upload under a temporary name."""
+
+    path: Path
+    target: Path
+    size_bytes: int
+
+    def move_into_place(self) -> None:
+        """Give the file its final name, durably."""
+        self.path.replace(self.target)
+        sync_directory(self.target.parent)
+
+
+@contextlib.contextmanager
+def verified(target: Path, chunks: Iterable[bytes], digest: str, *, limit_bytes: int) -> Iterator[VerifiedFile]:
+    """Write an upload beside its target. The file is deleted unless the caller moves it into place.
+
+    Raises:
+        InputError: If it is empty or too large, or does not have this SHA-256.
+        StorageError: If it cannot be written.
+    """
+    try:
+        for folder in reversed(target.parents[:3]):
+            folder.mkdir(mode=0o700, exist_ok=True)
+        # A unique name, because several API replicas may receive the same file.
+        descriptor, part = tempfile.mkstemp(".part", f".{digest}.", target.parent)
+        try:
+            size_bytes = _receive(descriptor, chunks, digest, limit_bytes)
+            yield VerifiedFile(Path(part), target, size_bytes)
+        finally:
+            with contextlib.suppress(OSError):
+                Path(part).unlink()
+    except OSError as err:
+        raise StorageError(storage_error(target, err).message, hint=SPACE_HINT) from err
+
+
+def _receive(descriptor: int, chunks: Iterable[bytes], digest: str, limit_bytes: int) -> int:
+    hasher, size_bytes = hashlib.sha256(), 0
+    with os.fdopen(descriptor, "wb") as file:
+        for chunk in chunks:
+            size_bytes += len(chunk)
+            if size_bytes > limit_bytes:
+                raise InputError(f"the artifact is larger than {limit_bytes >> 20} MiB")
+            hasher.update(chunk)
+            file.write(chunk)
+        if not size_bytes:
+            raise InputError("the artifact is empty", hint="send the ONNX file as the request's body")
+        if hasher.hexdigest() != digest:
+            raise InputError(
+                f"the uploaded artifact has the SHA-256 {hasher.hexdigest()}, not {digest}", hint="upload it again"
+            )
+        file.flush()
+        os.fsync(descriptor)
+    return size_bytes
 
 
 def receive_part(
@@ -57,6 +121,5 @@ def receive_part(
                 raise
         partial.unlink(missing_ok=True)
     except OSError as err:
-        hint = "free some disk space at the centre, then repeat fl model release"
-        raise StorageError(storage_error(artifact, err).message, hint=hint) from err
+        raise StorageError(storage_error(artifact, err).message, hint=SPACE_HINT) from err
     return size_bytes

@@ -4,6 +4,7 @@ The centre reads files and imports modules with its own permissions. Every run t
 therefore passes through ``RunAuthoriser`` before anything that it names is opened or imported:
 
 * A model must belong to a run that the user can see, or be in a path granted to the run's project.
+* An uploaded file can only be the initial model of a run of its own project.
 * Any other path must be granted to the run's project (``server.settings.projects``). Admins need no grant.
 * A strategy named by import path must be built in, Flower's, or granted. Admins need no grant.
 * An evaluation or vote may repeat the ``[task]`` settings of the run that trained its model. It must do so for a custom
@@ -39,6 +40,7 @@ from server.actions.users import person
 from server.home import Home
 from server.settings.projects import ProjectConfig, grants_of
 from server.settings.server import ServerConfig
+from server.store._uploaded_files import project_of
 from server.store.tables import Model, Run, User
 from server.views.page import Visible
 
@@ -178,6 +180,15 @@ class RunAuthoriser:
         cls = getattr(plugins.import_module(name, "strategy", None, ConfigError), name.partition(":")[2], None)
         return map_paths(cls, table, "strategy", self._check, trust_types=False)
 
+    def _accepts(self, setting: PathSetting) -> bool:
+        try:
+            self._check(setting)
+        except ConfigError as err:
+            if err.key != setting.key:  # server.toml is invalid
+                raise
+            return False
+        return True
+
     def _check(self, setting: PathSetting) -> str:
         path = resolve(self._home, setting.value)
         if path is None:
@@ -209,6 +220,8 @@ class RunAuthoriser:
         is_in_home = any(path.is_relative_to(folder.resolve()) for folder in (self._home.models, self._home.runs))
         is_visible = is_in_home and (self._permissions.visible is None or self._visible_run(path) is not None)
         is_allowed = is_visible or self._is_granted(path)
+        if owner := project_of(self._home.models, path):
+            is_allowed = owner == self._project and setting.key == "run.initial_model"
         if is_allowed and (os.path.isfile(path) or not self._require_models):
             return
         if is_allowed or is_in_home:

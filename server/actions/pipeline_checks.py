@@ -22,6 +22,7 @@ from fl.runfile import RunConfig
 from fl.tasks import comparison
 from fl.tasks._inline.naming import not_deployable
 from fl.tasks._outline import of_source
+from server.actions import _uploaded_files
 from server.actions.context import ActionContext
 from server.actions.runs import RunActions
 from server.gates import _preflight, plan
@@ -44,8 +45,12 @@ class Checked:
     warnings: tuple[str, ...]
 
 
-def check(context: ActionContext, author: Actor, project: str, definition: Mapping[str, Any]) -> Checked:
+def check(
+    context: ActionContext, author: Actor, project: str, definition: Mapping[str, Any], *, dry_run: bool = False
+) -> Checked:
     """Validate a definition, and authorise its run as ``POST /runs`` would for the author.
+
+    A dry run uploads nothing, so it accepts an initial model that the project does not have yet.
 
     Raises:
         ConfigError: If the definition is invalid, cannot run in a pipeline, or names what the author may not use.
@@ -60,12 +65,16 @@ def check(context: ActionContext, author: Actor, project: str, definition: Mappi
     if run is not None:
         _check_supported(config, run, gate)
         runs = RunActions(context)
+        tables = dict(config.run or {})
+        is_pending = dry_run and _uploaded_files.is_pending(context.home, project, run.run.initial_model)
+        if is_pending:
+            tables["run"] = {key: value for key, value in tables["run"].items() if key != "initial_model"}
         with located("run"):
             code = None if config.code is None else uploads.decode(config.code)
             if code is not None:
                 uploads.check(run.task["name"], code)
             # As with a run, the local operator's code is trusted.
-            run = runs.validate(author, config.run or {}, project, upload=None if author.via == "cli" else code)
+            run = runs.validate(author, tables, project, upload=None if author.via == "cli" else code)
             if code and of_source(run.task["name"], code).holds_data:
                 raise not_deployable()
         try:
@@ -73,7 +82,7 @@ def check(context: ActionContext, author: Actor, project: str, definition: Mappi
         except ConfigError as err:  # sites may enrol later
             warnings.append(f"{err.message}, so an execution would fail now")
         if warning := scaling_warning(run.to_dict()):
-            if config.release and not config.warm_start:
+            if config.release and not (config.warm_start or is_pending):
                 raise ConfigError(f"[release] needs an exported model, but {warning}")
             warnings.append(warning)
     if config.promote and gate is None:

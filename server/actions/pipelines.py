@@ -74,7 +74,7 @@ class PipelineActions:
         _check_text("revision", revision)
         if prune and not source:
             raise InputError("prune needs a source", hint="only pipelines of the same source are deleted")
-        checked = self._check_all(actor, project, definitions, files or {})
+        checked = self._check_all(actor, project, definitions, files or {}, dry_run=dry_run)
         store, now_s = self._context.store, self._context.now()
         with store.read() if dry_run else store.write() as session:
             rows = {row.name: row for row in session.scalars(select(Pipeline).where(Pipeline.project == project))}
@@ -207,14 +207,22 @@ class PipelineActions:
         self._publish(row.project, name)
 
     def _check_all(
-        self, actor: Actor, project: str, definitions: Mapping[str, Mapping[str, Any]], files: Mapping[str, str]
+        self,
+        actor: Actor,
+        project: str,
+        definitions: Mapping[str, Mapping[str, Any]],
+        files: Mapping[str, str],
+        *,
+        dry_run: bool,
     ) -> dict[str, pipeline_checks.Checked]:
         if len(definitions) > MAX_PIPELINES:
             raise ConfigError(f"{len(definitions)} pipelines were given, a project can have at most {MAX_PIPELINES}")
         checked, problems = {}, []
         for name, definition in sorted(definitions.items()):
             try:
-                checked[names.PIPELINE.check(name)] = pipeline_checks.check(self._context, actor, project, definition)
+                checked[names.PIPELINE.check(name)] = pipeline_checks.check(
+                    self._context, actor, project, definition, dry_run=dry_run
+                )
             except InputError as err:
                 problems.append(ConfigError(f"{files.get(name, name)[:300]}: {err.message}", hint=err.hint))
         if problems:

@@ -6,22 +6,17 @@ rollout (``server.scheduler.rollouts``), and publishes the live events of these 
 
 from __future__ import annotations
 
-import contextlib
-import hashlib
 import json
-import os
-import tempfile
 from collections.abc import Collection, Iterable, Mapping
-from pathlib import Path
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from fl.config import check_range, names
-from fl.errors import BusyError, ConfigError, InputError, StorageError
+from fl.errors import BusyError, ConfigError, InputError
 from fl.serving import signing
 from fl.serving.release import HEX_256, MAX_MODEL_BYTES, SignedRelease
-from fl.system.files import storage_error, sync_directory
+from server.actions._artifact_parts import verified
 from server.actions.context import ActionContext
 from server.store import audit, releases
 from server.store.audit import Actor
@@ -50,24 +45,13 @@ class ReleaseActions:
         if not HEX_256.fullmatch(digest):
             raise InputError(f"{digest[:80]!r} is not a SHA-256 in lower-case hexadecimal")
         target = self._context.home.artifact(project, digest)
-        try:
-            for folder in (self._context.home.models, self._context.home.artifacts, target.parent):
-                folder.mkdir(mode=0o700, exist_ok=True)
-            # A unique name, because several API replicas may receive the same file.
-            descriptor, part = tempfile.mkstemp(".part", ".", target.parent)
-            try:
-                size_bytes = _receive(descriptor, chunks, digest)
-                with self._context.store.write() as session:
-                    facts = {"project": project, "alias": alias, "digest": digest, "size_bytes": size_bytes}
-                    audit.append(session, actor, "release.upload", f"{project}/{alias}", after=facts)
-                    Path(part).replace(target)
-                    sync_directory(target.parent)
-            finally:
-                with contextlib.suppress(OSError):
-                    Path(part).unlink()
-        except OSError as err:
-            hint = "free some disk space at the centre, then repeat fl model release"
-            raise StorageError(storage_error(target, err).message, hint=hint) from err
+        with (
+            verified(target, chunks, digest, limit_bytes=MAX_MODEL_BYTES) as file,
+            self._context.store.write() as session,
+        ):
+            facts = {"project": project, "alias": alias, "digest": digest, "size_bytes": file.size_bytes}
+            audit.append(session, actor, "release.upload", f"{project}/{alias}", after=facts)
+            file.move_into_place()
         self._changed(alias)
 
     def create(
@@ -204,26 +188,6 @@ def still_in_canary_phase(alias: str, number: int) -> BusyError:
         f"{alias} v{number} is still in its canary phase",
         hint=f"fl model release {alias} --continue, or fl model release --withdraw {alias}",
     )
-
-
-def _receive(descriptor: int, chunks: Iterable[bytes], digest: str) -> int:
-    hasher, size_bytes = hashlib.sha256(), 0
-    with os.fdopen(descriptor, "wb") as file:
-        for chunk in chunks:
-            size_bytes += len(chunk)
-            if size_bytes > MAX_MODEL_BYTES:
-                raise InputError(f"the artifact is larger than {MAX_MODEL_BYTES >> 20} MiB")
-            hasher.update(chunk)
-            file.write(chunk)
-        if not size_bytes:
-            raise InputError("the artifact is empty", hint="send the ONNX file as the request's body")
-        if hasher.hexdigest() != digest:
-            raise InputError(
-                f"the uploaded artifact has the SHA-256 {hasher.hexdigest()}, not {digest}", hint="upload it again"
-            )
-        file.flush()
-        os.fsync(descriptor)
-    return size_bytes
 
 
 def _find(session: Session, project: str, alias: str, number: int) -> Rollout:

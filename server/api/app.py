@@ -17,6 +17,7 @@ from server.api.context import Context, context_of
 from server.api.limits import Limit
 from server.api.routes import (
     _run_files,
+    _uploaded_files,
     admin,
     apps,
     events,
@@ -128,6 +129,7 @@ def create_app(
         runs,
         run_results,
         _run_files,
+        _uploaded_files,
         forecasts,
         apps,
         sites,

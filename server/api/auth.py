@@ -117,8 +117,9 @@ def current_user(request: Request) -> CurrentUser:
 
 
 def _continues_upload(request: Request) -> bool:
-    """Return whether this is a later part of an artifact. An upload counts as one change, when it starts."""
-    is_part = request.method == "PATCH" and ARTIFACT_PATH.fullmatch(request.scope["path"])
+    """Return whether this is a later part of a file. An upload counts as one change, when it starts."""
+    path = request.scope["path"]
+    is_part = request.method == "PATCH" and (ARTIFACT_PATH.fullmatch(path) or path.startswith("/api/v1/uploads/"))
     return bool(is_part and re.fullmatch("[1-9][0-9]*", request.query_params.get("offset", "")))
 
 

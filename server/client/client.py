@@ -31,6 +31,7 @@ from server.client._admin import Verified as Verified
 from server.client._connection import TIMEOUT_S, segment
 from server.client._connection import Me as Me
 from server.client._connection import T as T
+from server.client._files import FileMethods
 from server.client._models import ModelMethods, _artifact_path, _scope
 from server.client._parameters import EventQuery, SiteQuery
 from server.client._runs import Log as Log
@@ -54,7 +55,7 @@ UPLOAD_TIMEOUT_S = 300.0
 """The centre syncs an artifact of up to 2 GiB to disk before it responds."""
 
 
-class Client(RunMethods, ModelMethods, AdminMethods, ForecastMethods, PipelineMethods):
+class Client(RunMethods, ModelMethods, FileMethods, AdminMethods, ForecastMethods, PipelineMethods):
     """A connection to the control plane.
 
     Args:

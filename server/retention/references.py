@@ -17,6 +17,7 @@ from fl.runfile import RunConfig
 from fl.system import state_directory
 from server.home import Home
 from server.scheduler.states import DELETED, FINISHED
+from server.store._uploaded_files import project_of
 from server.store.model_files import origin_of
 from server.store.tables import Alias, DeletedModel, Execution, Model, Pipeline, Rollout, Run, StageRun
 from server.views.page import Visible
@@ -117,6 +118,8 @@ def check_models_exist(session: Session, home: Home, run: Run) -> None:
         return
     for stored in filter(None, (initial_model_of(run), *(run.run_file.get("measure") or {}).get("models", ()))):
         path, origin = Path(state_directory.expand(stored, home.root)).resolve(), origin_of(session, stored)
+        if project_of(home.models, path) and not path.is_file():
+            raise ConfigError(f"the run needs the upload {path.name[:12]}, which was deleted", hint="submit it again")
         is_deleted_checkpoint = path.is_relative_to(home.runs.resolve()) and origin and origin.run.state == DELETED
         if is_deleted_checkpoint or (path.parent == home.models.resolve() and _deleted_model(session, stored)):
             raise ConfigError(

@@ -14,7 +14,7 @@ from sqlalchemy import delete, select
 from fl.errors import BusyError, FLError
 from server.events.hub import EventHub
 from server.home import Home
-from server.retention import policy, reserve
+from server.retention import _uploaded_files, policy, reserve
 from server.retention.deletion import Deleter
 from server.retention.purge import PAUSE_S, purge
 from server.scheduler.queue import HALF_LIFE_S
@@ -62,8 +62,8 @@ class RetentionWorker:
             if time.monotonic() >= due_s:
                 due_s = time.monotonic() + POLICY_EVERY_S
                 reserve.create(self._home)
-                for task in (self.find_copies, self.apply_policy, self.expire_uses):
-                    with self._logged(task.__name__.replace("_", " ")):
+                for task in (self.find_copies, self.apply_policy, self.expire_uses, self._delete_uploads):
+                    with self._logged(task.__name__.replace("_", " ").strip()):
                         task()
             with self._logged("complete deletions"):
                 self.complete_deletions()
@@ -123,6 +123,10 @@ class RetentionWorker:
         if numbers:
             with self._store.write() as session:
                 session.execute(delete(Use).where(Use.number.in_(numbers)))
+
+    def _delete_uploads(self) -> None:
+        if not self._is_paused():
+            _uploaded_files.delete_unused(self._store, self._home, POLICY_ACTOR, self._now())
 
     def _purge(self, name: str) -> None:
         self._live.publish("audit", name)

@@ -30,6 +30,10 @@ class ProjectConfig:
     """CPU time for each start of an uploaded app and each evaluation of an uploaded task, in seconds. Beyond it, the
     run fails. A project's own value overrides that of ``"*"``. Unset or 0 means no limit."""
 
+    upload_limit_gib: Annotated[float | None, Range(at_least=0, at_most=1_000_000)] = None
+    """Total size of the pretrained weights that the project's users may upload, in GiB; 0 refuses new uploads. A
+    project's own value overrides that of ``"*"``. Unset means 20."""
+
     def __post_init__(self) -> None:
         check_bounds(self)
 
@@ -55,8 +59,10 @@ def grants_of(tables: Mapping[str, Any], project: str) -> ProjectConfig:
     projects = load_projects(tables)
     found = [config for name, config in projects.items() if name in (project, ALL_PROJECTS)]
     limits = (projects[name].cpu_limit_s for name in (project, ALL_PROJECTS) if name in projects)
+    upload_limits = (projects[name].upload_limit_gib for name in (project, ALL_PROJECTS) if name in projects)
     return ProjectConfig(
         paths=tuple(path for config in found for path in config.paths),
         strategies=tuple(strategy for config in found for strategy in config.strategies),
         cpu_limit_s=next((limit for limit in limits if limit is not None), None),
+        upload_limit_gib=next((limit for limit in upload_limits if limit is not None), None),
     )

@@ -73,7 +73,10 @@ def sweep(
     command = ["fl", "sim", "sweep", what, "--out", str(directory), *(["--seeds", seeds] if seeds is not None else [])]
     command += [word for option in options or [] for word in ("--set", option)]
     command += ray_arguments(ray)
-    variants = scenario.variants()
+    variants = [
+        dataclasses.replace(variant, scenario=variant.scenario._with_converted_model())
+        for variant in scenario.variants()
+    ]
     try:
         results = run_variants(variants, directory, source.directory, jobs=jobs, ray=ray, quiet=as_json)
     except (KeyboardInterrupt, UnreachableError) as err:

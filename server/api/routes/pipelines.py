@@ -8,14 +8,13 @@ from fastapi import APIRouter, Body, Header, Query, Request, Response
 from fastapi import Path as InPath
 from pydantic import BaseModel, ConfigDict, Field
 
-from server.actions.runs import only_project
-from server.actions.users import check_project
-from server.api.auth import CurrentUser, Operator, Viewer
+from server.api.auth import Operator, Viewer
 from server.api.context import context_of
+from server.api.routes._requests import target_project
 from server.api.routes.runs import After, Limit
 from server.settings.pipeline import MAX_PIPELINES, MAX_SOURCE
 from server.views import pipelines as views
-from server.views.page import NotFoundError, Page
+from server.views.page import Page
 
 router = APIRouter(tags=["pipelines"])
 
@@ -59,7 +58,7 @@ def apply_pipelines(request: Request, current: Operator, body: ApplyRequest) -> 
     """Create, update and prune pipelines atomically; the user becomes their author."""
     return context_of(request).actions.pipelines.apply(
         current.actor,
-        _target_project(current, body.project),
+        target_project(current, body.project),
         body.pipelines,
         source=body.source,
         revision=body.revision,
@@ -82,7 +81,7 @@ def put_pipeline(
 ) -> views.Change:
     """Create or replace one pipeline from its file as JSON; it keeps its source."""
     actions = context_of(request).actions
-    return actions.pipelines.apply(current.actor, _target_project(current, project), {name: definition}).changes[0]
+    return actions.pipelines.apply(current.actor, target_project(current, project), {name: definition}).changes[0]
 
 
 @router.delete("/pipelines/{name}", status_code=204)
@@ -169,12 +168,3 @@ def show_execution(
     """Get an execution with its snapshot of the definition, its data check and its gate's verdict."""
     with context_of(request).store.read() as session:
         return views.execution(session, name, number, project=project, visible=current.visible)
-
-
-def _target_project(current: CurrentUser, project: str) -> str:
-    if not project and current.visible is not None and only_project(current.visible) not in current.visible:
-        known = ", ".join(sorted(current.visible))
-        raise NotFoundError("the request names no project", hint=f"name one with --project; your projects: {known}")
-    project = check_project(project or only_project(current.visible))
-    current.check_project(project)
-    return project

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import functools
 import time
-from collections.abc import Iterator
 from typing import Annotated
 
-import anyio.from_thread
 from fastapi import APIRouter, Query, Request
 from fastapi import Path as InPath
 from pydantic import BaseModel, ConfigDict, Field
-from starlette.requests import ClientDisconnect
 
 from fl.errors import InputError
 from fl.protocol._causes import Cause, with_cause
@@ -23,6 +19,8 @@ from server.actions._artifact_parts import receive_part
 from server.actions.releases import MAX_SOAK_S
 from server.api.auth import CurrentUser, Operator, Viewer
 from server.api.context import context_of
+from server.api.routes._requests import BINARY_BODY, body_of
+from server.api.routes._requests import STALLED_AFTER_S as STALLED_AFTER_S
 from server.api.routes.models import AliasName, Project
 from server.views.model import releases as views
 from server.views.page import NotFoundError
@@ -31,9 +29,6 @@ router = APIRouter(tags=["releases"])
 
 Digest = Annotated[str, InPath(pattern=r"^[0-9a-f]{64}$", description="SHA-256 of the ONNX file.")]
 Number = Annotated[int, InPath(ge=1, le=MAX_NUMBER, description="The release's version.")]
-STALLED_AFTER_S = 60.0
-"""An upload without progress is abandoned after this time, because it occupies a worker thread."""
-_BINARY_BODY = {"content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}}
 
 
 class ReleaseRequest(BaseModel):
@@ -86,16 +81,16 @@ def show_artifact(
         raise NotFoundError(with_cause(f"no artifact {digest}", Cause.NO_ARTIFACT), hint="upload it") from None
 
 
-@router.put("/releases/{name}/artifacts/{digest}", status_code=204, openapi_extra={"requestBody": _BINARY_BODY})
+@router.put("/releases/{name}/artifacts/{digest}", status_code=204, openapi_extra={"requestBody": BINARY_BODY})
 def upload_artifact(
     request: Request, current: Operator, name: AliasName, digest: Digest, project: Project = ""
 ) -> None:
     """Upload an ONNX file of up to 2 GiB as the request's body. It must match the digest."""
     project = _project(request, current, name, project)
-    context_of(request).actions.releases.upload(current.actor, name, project, digest, _body(request))
+    context_of(request).actions.releases.upload(current.actor, name, project, digest, body_of(request))
 
 
-@router.patch("/releases/{name}/artifacts/{digest}", name="upload_part", openapi_extra={"requestBody": _BINARY_BODY})
+@router.patch("/releases/{name}/artifacts/{digest}", name="upload_part", openapi_extra={"requestBody": BINARY_BODY})
 def _upload_part(
     request: Request,
     current: Operator,
@@ -108,7 +103,7 @@ def _upload_part(
     """Upload up to 2 MiB of an ONNX file. Send the next part from `received_bytes`, until that is `size_bytes`."""
     context, project = context_of(request), _project(request, current, name, project)
     store = functools.partial(context.actions.releases.upload, current.actor, name, project, digest)
-    artifact, part = context.home.artifact(project, digest), b"".join(_body(request))
+    artifact, part = context.home.artifact(project, digest), b"".join(body_of(request))
     return {"received_bytes": receive_part(artifact, part, offset=offset, size_bytes=size_bytes, store=store)}
 
 
@@ -148,18 +143,3 @@ def withdraw_release(
 def _project(request: Request, current: CurrentUser, name: str, project: str) -> str:
     with context_of(request).store.read() as session:
         return views.project_of(session, name, project=project, visible=current.visible)
-
-
-def _body(request: Request) -> Iterator[bytes]:
-    """Yield a request's body in a worker thread, without buffering it."""
-    stream = request.stream()
-
-    async def receive() -> bytes | None:
-        async with asyncio.timeout(STALLED_AFTER_S):
-            return await anext(stream, None)
-
-    try:
-        while (chunk := anyio.from_thread.run(receive)) is not None:
-            yield chunk
-    except (ClientDisconnect, TimeoutError):
-        raise InputError("the upload was interrupted", hint="upload the artifact again") from None

@@ -48,6 +48,7 @@ def apply(
 
     If any file is invalid, nothing is applied. You become the author of the pipelines: they run with your permissions.
     """
+    from server.commands import _weights
     from server.commands.pipeline import pipeline_client, pipeline_files
 
     found = pipeline_files.read(path)
@@ -58,13 +59,17 @@ def apply(
     files = [*map(Path, found.files.values()), *found.referenced]
     default_source, commit = pipeline_files.origin(path if path.is_dir() else path.parent, files)
     with pipeline_client.reporting(found.problems), centre.client() as client:
+        dry_run = dry_run or bool(found.problems)  # still collects the errors that only the centre can find
+        for definition in found.definitions.values():
+            if definition.get("run"):
+                definition["run"] = _weights.with_uploads(client, definition["run"], project=project, dry_run=dry_run)
         applied = client.apply_pipelines(
             found.definitions,
             project=project,
             source=default_source if source is None else source,
             revision=commit if revision is None else revision,
             prune=prune,
-            dry_run=dry_run or bool(found.problems),  # still collects the errors that only the centre can find
+            dry_run=dry_run,
             files=found.files,
         )
     pipeline_client.print_applied(applied, found.unused, as_json=as_json)

@@ -263,6 +263,11 @@ ROUTES = {
         for offset in (0, 1)
         for scope in ("", "&project=<project>")
     ],
+    f"GET {API}/path-check": [Rule("operator", "path=models/1.safetensors&project=<project>")],
+    f"GET {API}/uploads/{{digest}}": [Rule("operator", "size_bytes=9&project=<project>")],
+    f"PATCH {API}/uploads/{{digest}}": [
+        Rule("operator", f"offset={offset}&size_bytes=9&project=<project>") for offset in (0, 1)
+    ],
     f"GET {API}/pipelines": [READ, Rule("viewer", "project=<project>")],
     f"POST {API}/pipelines": [Rule("operator", body={"pipelines": {"new": PIPELINE}, "project": "<project>"})],
     f"PUT {API}/pipelines/{{name}}": [Rule("operator", "project=<project>", PIPELINE)],

@@ -1,0 +1,86 @@
+"""Uploads the local weights that a run file names, before the run or its pipeline is submitted."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fl import console
+from fl.config.names import printable
+from fl.errors import TaskError
+
+if TYPE_CHECKING:
+    from fl.runfile import RunConfig
+    from fl.tasks import Task
+    from server.client import Client
+
+
+def with_uploads(
+    client: Client, tables: Mapping[str, Any], *, project: str | None, dry_run: bool = False
+) -> dict[str, Any]:
+    """Return a run file's tables, whose paths are absolute, with the centre's paths in place of local files.
+
+    Raises:
+        InputError: If a file cannot be converted, or the centre does not accept it.
+    """
+    tables = dict(tables)
+    model = tables.get("run", {}).get("initial_model")
+    if model and os.path.isfile(model):  # any other path is left to the centre
+        tables["run"] = {
+            **tables["run"],
+            "initial_model": _initial_model(client, Path(model), project, dry_run=dry_run),
+        }
+    return tables
+
+
+def check(config: RunConfig, task: Task | None) -> None:
+    """Convert the initial model as a submission would, and warn if it does not fit the model of a custom task.
+
+    Raises:
+        InputError: If a submission would refuse the file.
+    """
+    from fl.aggregation import data_checks
+    from fl.tasks import _weight_files
+
+    if not config.run.initial_model or not config.kind.has_rounds:
+        return
+    path = Path(config.run.initial_model)
+    if not (_weight_files.is_usable(path) or _weight_files.needs_conversion(path)):
+        console.warn(printable(f"run.initial_model: {path} is damaged or holds no weights, so it cannot be uploaded"))
+        return
+    converted = _weight_files.converted(path)
+    data_checks.check_initial_model(converted)
+    if task is not None and config.data is None:  # [data] can change the model's shape
+        _warn_of_mismatch(task, converted)
+
+
+def _warn_of_mismatch(task: Task, path: Path) -> None:
+    from fl.arrays import ArrayFile
+    from fl.tasks import load_model
+    from fl.workflows import standardisation
+
+    with ArrayFile(path) as file:
+        overrides = standardisation.of_model(file)
+    try:
+        load_model(task.with_options(overrides) if overrides else task, path, {})
+    except TaskError as err:
+        console.warn(printable(f"run.initial_model: {err.message}; save the state_dict() of the task's model()"))
+    except Exception as err:  # model() may need files that only the sites have
+        console.warn(f"run.initial_model was not compared with the task's model(), which raised {type(err).__name__}")
+
+
+def _initial_model(client: Client, path: Path, project: str | None, *, dry_run: bool) -> str:
+    from fl.aggregation import data_checks
+    from fl.tasks import _adapters, _weight_files
+
+    _adapters.refuse_peft_folder(path)
+    # The local file may be only a placeholder for the centre's, because a submission needs the path to exist here.
+    if not _weight_files.needs_conversion(path) and client._centre_has(path, project, is_model=True):
+        if client.me().name != "local":
+            console.say(printable(f"note: run.initial_model is not uploaded; the centre reads its own {path}"))
+        return str(path)
+    converted = _weight_files.converted(path)
+    data_checks.check_initial_model(converted)
+    return client.upload_file(converted, project=project, dry_run=dry_run, label=path.name)
