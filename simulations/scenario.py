@@ -25,6 +25,7 @@ from fl.runfile import RunConfig, _tables, options, privacy_defaults
 from fl.runfile._defaults import is_written, without_unwritten_deadline
 from fl.runfile._effects import with_task_directions
 from fl.runfile._written import Written, dotted_keys, keys_in, written_of
+from fl.system import _user_packages
 from fl.system.text import counted
 from fl.tasks import _adapters, _weight_files
 from fl.tasks._outline import Outline
@@ -250,6 +251,8 @@ class Scenario:
         from fl.tasks import hub, registry
 
         directory = Path(directory)
+        if ":" in self.config.task["name"]:
+            _user_packages.add_project(directory)
         config = dataclasses.replace(self.config, task=hub.with_downloaded_models(self.config.task, directory))
         task = registry.create(config.task["name"], options(config.task), search_path=directory)
         table = {

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.runfile import RunConfig, options
+from fl.system import _user_packages
 from fl.tasks import hub, registry
 from fl.tasks.base import Site, Task
 from fl.tasks.comparison import with_overrides
@@ -17,6 +18,8 @@ from simulations.world.pooled import PooledTask
 
 def create_task(config: RunConfig, search_path: Path | None, agreed: Mapping[str, Any] | None = None) -> Task:
     """Create a run's task; ``agreed`` overrides its options with those computed across sites, such as a scaling."""
+    if search_path and ":" in config.task["name"]:
+        _user_packages.add_project(search_path)
     table = hub.with_downloaded_models(config.task, search_path or Path.cwd())
     return registry.create(table["name"], with_overrides(options(table), agreed or {}), search_path=search_path)
 

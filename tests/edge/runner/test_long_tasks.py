@@ -149,7 +149,13 @@ class Ecg(fl.Task):
         pytest.param(
             ECG.format(targets=8), privacy(), "the task failed; see the site's log for the cause", id="private"
         ),
-        pytest.param("\nimport missing_module", None, REDACTED + r" \(at ecg.py:2\)", id="import"),
+        pytest.param(
+            "\nimport missing_module",
+            None,
+            r"ModuleNotFoundError, missing_module is not installed: "
+            r"see the site's log, error code \w{8} \(at ecg.py:2\)",
+            id="import",
+        ),
         pytest.param("\nimport missing_module", privacy(), REDACTED, id="private import"),
     ],
 )

@@ -419,7 +419,7 @@ def train(message, context):
 """
 
 
-def write_message(path, digest, node_config=None):
+def write_message(path, digest, node_config=None, content=None):
     """Write a task's input file, as the runner does."""
     from flwr.app import ConfigRecord, Context, Message, RecordDict
     from flwr.app.message import remove_content_from_message
@@ -430,7 +430,8 @@ def write_message(path, digest, node_config=None):
     from fl.flower.wire.superlink_route.runtime import Task
 
     ensure_identity()
-    message = Message(RecordDict({"question": ConfigRecord({"x": 1})}), dst_node_id=7, message_type="train")
+    content = content or RecordDict({"question": ConfigRecord({"x": 1})})
+    message = Message(content, dst_node_id=7, message_type="train")
     message.metadata.__dict__["_run_id"] = 5
     message.metadata.__dict__["_message_id"] = message.object_id
     tree = get_object_tree(message)

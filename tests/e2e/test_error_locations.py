@@ -1,0 +1,62 @@
+"""The class and line of a task's exception reach the researcher's commands in a real federation."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from fl.config import plugins
+from tests.support import failing_project
+from tests.support.up import Up, fl
+
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
+
+RUN = "\n[run]\nrounds = 1\n[round]\nmin_online = 3\n"
+WORKING_TASK = """
+import fl, torch
+class T(fl.Task):
+    def model(self):
+        return torch.nn.Linear(1, 2)
+    def train_data(self, site):
+        return torch.utils.data.TensorDataset(torch.ones(40, 1), torch.arange(40) % 2)
+    evaluation_data = train_data
+"""
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory):
+    federation = Up(tmp_path_factory.mktemp("locations") / "home", "--num-sites", "3")
+    yield federation
+    federation.end()
+
+
+@pytest.mark.parametrize("tables", ["", "[secagg]\n"], ids=["plain", "secure"])
+@pytest.mark.parametrize(
+    ("task", "what", "location"),
+    [
+        ('name = "scans.needs_library:Task"', "absent is not installed", "(at scans/needs_library.py:1)"),
+        ('name = "scans.task:Scans"\nfails_in = "own loader"', "KeyError", failing_project.line_of("look up")),
+    ],
+    ids=["import", "worker"],
+)
+def test_the_researcher_sees_the_class_and_line_but_not_the_text(
+    running: Up, tmp_path: Path, tables: str, task: str, what: str, location: str
+) -> None:
+    plugins.write_files({name: text.encode() for name, text in failing_project.FILES.items()}, tmp_path)
+    (tmp_path / "run.toml").write_text(f"[task]\n{task}{RUN}{tables}")
+    started = fl("run", "start", tmp_path / "run.toml", home=running.home)
+    assert started.returncode == 1, started.stderr
+    (name,) = re.findall(r"run (\S+) is in the queue", started.stderr)
+    for done in (started, fl("run", "show", name, home=running.home)):
+        output = " ".join((done.stdout + done.stderr).split())
+        assert re.search(rf"{what}: see the site's log, error code \w+ {re.escape(location)}", output), output
+        assert failing_project.RECORD not in output
+
+
+def test_a_task_in_edge_is_refused_at_submission_and_one_in_server_runs(running: Up, tmp_path: Path) -> None:
+    for module, status, said in (("edge", 2, "rename it"), ("server", 0, "completed")):
+        (tmp_path / f"{module}.py").write_text(WORKING_TASK)
+        (tmp_path / "run.toml").write_text(f'[task]\nname = "{module}:T"{RUN}')
+        done = fl("run", "start", tmp_path / "run.toml", home=running.home)
+        assert done.returncode == status, done.stderr
+        assert said in done.stdout + done.stderr
