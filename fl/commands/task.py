@@ -174,6 +174,7 @@ def sign(
     """Sign a custom task or a Flower app, for sites that trust the key.
 
     The signature is written next to the code, and is sent to the sites with it. Sign again after every change.
+    For a task with a code table, name its run file.
     """
     from fl.flower import signing
     from fl.secagg.storage import read_identity
@@ -184,12 +185,16 @@ def sign(
         path, files = signing.sign_app(Path(code), publisher)
     else:
         name, directory = code, Path()
+        table = None
         if Path(code).is_file():
             tables = _tables.deployed(read_toml(Path(code)))
-            name, directory = str(RunConfig.from_dict(tables).task["name"]), Path(code).parent
+            config = RunConfig.from_dict(tables)
+            name = str(config.task["name"])
+            directory = Path(code).parent
+            table = config.code
         if ":" not in name:
             raise ConfigError(f"{name} is a built-in task, so there is no code to sign")
-        path, files = signing.sign_task(name, directory, publisher)
+        path, files = signing.sign_task(name, directory, publisher, code=table)
     if as_json:
         console.print_json({"signature": str(path), "files": files, "key": publisher.public.hex()})
         return

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import importlib
 import inspect
-import sys
-import sysconfig
 from collections.abc import Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeVar
 
+from fl.config import _import_path
+from fl.config._project import collection, limits, manifest
+from fl.config._project.section import CodeSection
 from fl.errors import ConfigError, FLError, InputError
 
 T = TypeVar("T")
@@ -22,7 +23,7 @@ T = TypeVar("T")
 MODULES_DIRECTORY = "app"
 """The journal's subdirectory for copies of the run file's modules."""
 
-SIGNATURE_SUFFIX = ".signature.json"
+SIGNATURE_SUFFIX = limits.SIGNATURE_SUFFIX
 """Ending of the file next to a module or package that holds its signature."""
 
 
@@ -40,7 +41,7 @@ def import_module(path: str, what: str, search_path: Path | None, error: type[In
     """
     name = path.partition(":")[0]
     if search_path:
-        _put_first(search_path.resolve(), name.partition(".")[0], error)
+        _import_path.put_first(search_path.resolve(), name.partition(".")[0], error)
     try:
         return importlib.import_module(name)
     except FLError:
@@ -88,17 +89,31 @@ def find_class(
     return cls
 
 
-def module_files(name: str, directory: Path | None) -> dict[str, bytes]:
-    """Read the files of a custom task: the top-level module or package of its import path.
+def module_files(name: str, directory: Path | None, *, code: CodeSection | None = None) -> dict[str, bytes]:
+    """Read the files of a custom task: its project, or else the top-level module or package of its import path.
+
+    Args:
+        name: The task's import path.
+        directory: The run file's directory, or a journal's copy.
+        code: The run file's ``[code]``. The copy of a project does not need it.
 
     Raises:
-        ConfigError: If there is no such module in the directory.
+        ConfigError: If there is no such module in the directory, or the project cannot be sent.
     """
-    files = local_module_files(name, directory)
+    files = _task_files(name, directory, code)
     if directory is not None and not files:
         package = name.partition(":")[0].partition(".")[0]
-        raise ConfigError(f"task.name is {name!r}, but there is no {package}.py in {directory}")
+        is_in_source = bool(local_module_files(name, directory / manifest.SOURCE_DIRECTORY))
+        hint = "to send it from src/, add the line [code] at the end of the run file" if is_in_source else None
+        raise ConfigError(f"task.name is {name!r}, but there is no {package}.py in {directory}", hint=hint)
     return files
+
+
+def _task_files(name: str, directory: Path | None, code: CodeSection | None = None) -> dict[str, bytes]:
+    """As ``module_files``, but empty for a task that is built in or installed."""
+    if directory is None or ":" not in name:
+        return {}
+    return collection.read(name, directory, code) or local_module_files(name, directory)
 
 
 def local_module_files(name: str, directory: Path | None) -> dict[str, bytes]:
@@ -126,29 +141,3 @@ def _has_options(cls: type[Any]) -> bool:
     return any(
         not str(hint).startswith(("ClassVar", "typing.ClassVar")) for hint in inspect.get_annotations(cls).values()
     )
-
-
-def _after_stdlib() -> int:
-    """Return the index in ``sys.path`` that follows the standard library."""
-    standard = {sysconfig.get_path("stdlib"), sysconfig.get_config_var("DESTSHARED")}
-    return max((place + 1 for place, entry in enumerate(sys.path) if entry in standard), default=0)
-
-
-def _put_first(directory: Path, package: str, error: type[InputError]) -> None:
-    """Give ``directory`` precedence over installed packages, and unload a same-named module from elsewhere.
-
-    The standard library still comes first, so that a user's ``statistics.py`` cannot shadow Python's.
-    """
-    if str(directory) in sys.path:
-        sys.path.remove(str(directory))
-    sys.path.insert(_after_stdlib(), str(directory))
-    importlib.invalidate_caches()
-    file = next((p for p in (directory / package / "__init__.py", directory / f"{package}.py") if p.exists()), None)
-    if file is None:
-        return
-    if package in sys.stdlib_module_names:
-        raise error(f"{file} has the name of a standard library module", hint="rename it")
-    imported = sys.modules.get(package)
-    if imported is not None and imported.__file__ != str(file):
-        for name in [name for name in sys.modules if name == package or name.startswith(f"{package}.")]:
-            del sys.modules[name]

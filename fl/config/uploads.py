@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from fl.config._project import limits, manifest
 from fl.config.plugins import SIGNATURE_SUFFIX
 from fl.errors import ConfigError, JournalError
 from fl.system.files import write_atomic
@@ -23,7 +24,7 @@ FILE = "upload.json"
 """The journal's copy of the upload."""
 
 MAX_FILES, MAX_BYTES, MAX_DEPTH, MAX_PATH_CHARS = 200, 1024 * 1024, 8, 200
-RESERVED_MODULES = frozenset({"fl", "server", "edge", "simulations", "flwr", "numpy", "torch"})
+RESERVED_MODULES = limits.RESERVED_MODULES
 """Modules that a task needs, and so cannot replace."""
 
 _NAME = r"[A-Za-z_][A-Za-z0-9_]*"
@@ -32,7 +33,7 @@ _PATH_PART = r"[A-Za-z0-9_][A-Za-z0-9_-]*"
 
 
 def check(task: str, files: Mapping[str, bytes]) -> None:
-    """Check that the files are the top-level module or package of a task's import path, and within the limits.
+    """Check that the files are a task's project, or its top-level module or package, and within the limits.
 
     Raises:
         ConfigError: If they are not.
@@ -43,6 +44,9 @@ def check(task: str, files: Mapping[str, bytes]) -> None:
     package = match[1]
     if package in sys.stdlib_module_names or package in RESERVED_MODULES:
         raise ConfigError(f"the task's module has the name of the library {package}", hint="rename it")
+    if manifest.FILE in files:
+        limits.check(task.partition(":")[0], files)
+        return
     size_bytes = sum(map(len, files.values()))
     if len(files) > MAX_FILES or size_bytes > MAX_BYTES:
         raise ConfigError(

@@ -95,7 +95,7 @@ def main(grid: Grid, context: Context) -> None:
 
 def _outline_of(config: RunConfig, directory: Path) -> Outline:
     name = config.task["name"]
-    files = uploads.load(directory) or plugins.local_module_files(name, directory / plugins.MODULES_DIRECTORY)
+    files = uploads.load(directory) or plugins._task_files(name, directory / plugins.MODULES_DIRECTORY)
     return of_source(name, files)
 
 

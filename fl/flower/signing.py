@@ -3,7 +3,8 @@
 Flower's own app verification signs a bundle's digest and stores the signature in Flower Hub. That needs the internet,
 and cannot cover a custom task, whose bundle the centre generates. A signature here covers the name and SHA-256 of every
 file in the bundle. An app's signature also covers the parsed ``pyproject.toml``, because Flower rewrites that file. A
-custom task's does not; instead, its bundle must name fedfleet's ClientApp and no dependencies.
+custom task's does not; instead, its bundle must name fedfleet's ClientApp, and exactly the dependencies of its
+project's signed manifest: none, if it has no manifest.
 """
 
 from __future__ import annotations
@@ -18,7 +19,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import tomli_w
+
 from fl.config import plugins
+from fl.config._project import manifest as project_manifest
+from fl.config._project.section import CodeSection
 from fl.config.toml import parse_toml
 from fl.errors import ConfigError
 from fl.secagg.errors import SignatureError
@@ -30,15 +35,45 @@ MAX_FILES, MAX_UNPACKED_BYTES = 2000, 64 << 20
 MAX_SIGNATURES = 16
 
 _RUN_FILE_APP = "fl.flower.client_app:app"
-_TASK_PYPROJECT = f"""\
+_TASK_PYPROJECT = """\
+[build-system]
+requires = ["setuptools"]
+build-backend = "setuptools.build_meta"
+
 [project]
 name = "fedfleet-run"
 version = "1.0.0"
+description = "A run of fedfleet"
+license = "Apache-2.0"
+dependencies = []
 
 [tool.flwr.app]
 publisher = "fedfleet"
-components = {{ serverapp = "fl.flower.server_app:app", clientapp = "{_RUN_FILE_APP}" }}
+
+[tool.flwr.app.components]
+serverapp = "fl.flower.server_app:app"
+clientapp = "fl.flower.client_app:app"
+
+[tool.flwr.app.config]
+journal = ""
+secagg = ""
 """
+
+
+def task_bundle(files: Mapping[str, bytes]) -> bytes:
+    """Build the bundle of a run file from its task's files. Without ``[code]``, Flower leaves some out, such as tests.
+
+    Raises:
+        ValueError: If Flower refuses the files.
+    """
+    from fl.flower.wire import bundles
+
+    described = project_manifest.of_files(files)
+    if described is None:
+        return bundles.pack({**files, PYPROJECT: _TASK_PYPROJECT.encode()})
+    project = parse_toml(_TASK_PYPROJECT, PYPROJECT)
+    project["project"]["dependencies"] = list(described.requirements)
+    return bundles._pack_every_file({**files, PYPROJECT: tomli_w.dumps(project).encode()})
 
 
 def read_bundle(bundle: bytes) -> dict[str, bytes]:
@@ -91,7 +126,10 @@ def signers(files: Mapping[str, bytes], task: str | None) -> list[str]:
             return list(_valid_signatures(files, APP_SIGNATURE))
         project = project_of(files)
         clientapp = project["tool"]["flwr"]["app"]["components"]["clientapp"]
-        if clientapp == _RUN_FILE_APP and not project["project"].get("dependencies"):
+        described = project_manifest.of_files(files)
+        signed_requirements = list(described.requirements) if described else []
+        dependencies = project["project"].get("dependencies") or []
+        if clientapp == _RUN_FILE_APP and dependencies == signed_requirements:
             return list(_valid_signatures(files, package_of(task) + plugins.SIGNATURE_SUFFIX))
     return []
 
@@ -117,16 +155,16 @@ def sign_app(directory: Path, publisher: Identity) -> tuple[Path, list[str]]:
     return signed
 
 
-def sign_task(task: str, directory: Path, publisher: Identity) -> tuple[Path, list[str]]:
-    """Sign the module or package of a custom task, and return the signature file and the paths that it covers.
+def sign_task(
+    task: str, directory: Path, publisher: Identity, *, code: CodeSection | None = None
+) -> tuple[Path, list[str]]:
+    """Sign a custom task, or with ``code`` its project, and return the signature file and the paths that it covers.
 
     Raises:
         ConfigError: If the module is not in the directory, or cannot be bundled.
     """
-    from fl.flower.wire import bundles
-
-    try:  # Flower leaves some files out of a bundle, such as tests
-        bundle = bundles.pack({PYPROJECT: _TASK_PYPROJECT.encode(), **plugins.module_files(task, directory)})
+    try:
+        bundle = task_bundle(plugins.module_files(task, directory, code=code))
     except ValueError as err:
         raise ConfigError(f"the task {task} cannot be bundled: {err}") from err
     return _sign(read_bundle(bundle), directory / (package_of(task) + plugins.SIGNATURE_SUFFIX), publisher)

@@ -13,6 +13,7 @@ from typing import Any
 
 from fl.config import _keys, check_range, load, read_toml, to_dict
 from fl.config._fields import field_values
+from fl.config._project.section import CodeSection
 from fl.config._run_kinds import RunKind, kind_of
 from fl.config._task_specs import analysis_spec, spec_of
 from fl.data.holdout import Holdout
@@ -60,6 +61,10 @@ class RunConfig(_written.RemembersKeys):
 
     task: dict[str, Any]
     """The learning problem: the task's ``name`` and its options."""
+
+    code: CodeSection | None = None
+    """Sends a custom task's project to the sites. Even an empty table sends the local modules that the task imports.
+    Without the table, only the task's own module or package is sent."""
 
     run: RunSection = dataclasses.field(default_factory=RunSection)
     """The run's name, number of rounds and seed."""
@@ -124,6 +129,12 @@ class RunConfig(_written.RemembersKeys):
             object.__setattr__(self, "labels", None)
         elif self.task["name"] in registry.ANALYSES and not self.analysis:
             object.__setattr__(self, "analysis", AnalysisSection())
+        if self.code not in (None, CodeSection()) and ":" not in self.task["name"]:
+            raise ConfigError(
+                f"[code] lists files or requirements, but the task {self.task['name']} is built in",
+                hint="leave the table out",
+                key="code",
+            )
         if self.labels and not self.analysis:
             raise ConfigError("[labels] is set, but the task is not an analysis", hint="leave it out", key="labels")
         if self.analysis:

@@ -86,6 +86,7 @@ def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
             for path, content in files.items()
             if path.endswith(".py")
         }
+        trees = {module.removeprefix("src."): tree for module, tree in trees.items()} | trees
         module, _, class_name = name.partition(":")
         nodes = list(_class_and_bases(trees, module, class_name, set()))
     except (SyntaxError, ValueError, ImportError, RecursionError, MemoryError):  # the sites report invalid code

@@ -23,6 +23,7 @@ from sqlalchemy.orm import Session
 from fl.aggregation import data_checks
 from fl.arrays import ArrayFile
 from fl.config import plugins, uploads
+from fl.config._project import manifest
 from fl.config.toml import parse_toml
 from fl.errors import BusyError, ConfigError, JournalError
 from fl.journal import stored_paths
@@ -106,9 +107,11 @@ class RunActions:
         config = self.validate(actor, wanted, row.project, beside=beside, upload=upload)
         config = self.select_sites(config, row.project, labels)
         task = str(config.task["name"])
+        code = config.code
         if config.measure and config.measure.models and not beside and not upload:
+            code = None  # the model's code is complete, and a remote user must not name files at the centre
             beside, upload = self._code_of(Path(config.measure.models[0]), task)
-        files = modules or (plugins.module_files(task, beside) if ":" in task and not upload else {})
+        files = modules or (plugins.module_files(task, beside, code=code) if ":" in task and not upload else {})
         if ":" in task and not files and not upload:
             raise ConfigError(
                 f"task.name is {task!r}, and its module was not submitted",
@@ -448,6 +451,11 @@ class RunActions:
         self._check_may_upload(actor, "task", config=config)
         task, strategy = str(config.task["name"]), str(config.strategy["name"])
         uploads.check(task, upload)
+        if config.code and (config.code.files or config.code.requirements) and manifest.FILE not in upload:
+            raise ConfigError(
+                f"[code] lists files or requirements, but the upload has no {manifest.FILE}",
+                hint="submit the run with fl run start or fl.connect().submit, which collect the project",
+            )
         if config.kind.runs_task_at_centre:
             raise ConfigError(
                 f"task.name is {task[:200]!r}, but {config.kind.noun} cannot be uploaded, because it runs unconfined",

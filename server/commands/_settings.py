@@ -14,7 +14,7 @@ from fl.tasks._outline import of_source
 def review(config: RunConfig, path: Path) -> list[str]:
     """Print the notes and warnings about a run file as it was loaded, and return the printed lines."""
     name, written = config.task["name"], written_of(config)
-    task = of_source(name, plugins.local_module_files(name, path.resolve().parent))
+    task = of_source(name, plugins._task_files(name, path.resolve().parent, config.code))
     lines = [f"note: {note}"] if (note := privacy_defaults._describe(config.to_dict(), written)) else []
     lines += [f"warning: {warning}" for warning in _effects.warnings(config, task, written)]
     for line in lines:

@@ -9,8 +9,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fl.config import plugins, uploads
+from fl.config import load, plugins, uploads
+from fl.config._project.section import CodeSection
 from fl.errors import ConfigError
+from fl.flower import signing
 from fl.journal.app_run import AppRun
 from fl.journal.event_log import load_config
 from fl.system import state_directory
@@ -19,29 +21,7 @@ from server.flower import fab
 if TYPE_CHECKING:
     from fl.flower.wire.control import Control, FlowerRun
 
-PYPROJECT = """\
-[build-system]
-requires = ["setuptools"]
-build-backend = "setuptools.build_meta"
-
-[project]
-name = "fedfleet-run"
-version = "1.0.0"
-description = "A run of fedfleet"
-license = "Apache-2.0"
-dependencies = []
-
-[tool.flwr.app]
-publisher = "fedfleet"
-
-[tool.flwr.app.components]
-serverapp = "fl.flower.server_app:app"
-clientapp = "fl.flower.client_app:app"
-
-[tool.flwr.app.config]
-journal = ""
-secagg = ""
-"""
+PYPROJECT = signing._TASK_PYPROJECT
 JOURNAL_KEY = "journal"
 
 
@@ -62,10 +42,11 @@ def build_app(journal: Path, beside: Path | None = None) -> bytes:
     if uploaded := uploads.load(journal):  # never written to the journal as modules, which a process could import
         files |= uploaded
     elif ":" in task:
-        files |= plugins.module_files(task, source)
+        code = load(CodeSection, tables["code"]) if "code" in tables and source == beside else None
+        files |= plugins.module_files(task, source, code=code)
         plugins.write_files(files, saved_modules)
     plugins.write_files(plugins.local_module_files(strategy, source), saved_modules)
-    return fab.from_files(files)
+    return signing.task_bundle(files)
 
 
 def submit_run(

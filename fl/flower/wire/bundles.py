@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import hashlib
 import io
 import os
 import re
@@ -16,7 +17,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import click
-from flwr.cli.build import build_fab_from_files
+from flwr.cli.build import build_fab_from_files, write_to_zip
 from flwr.cli.config_utils import load_and_validate
 from flwr.cli.install import install_from_fab
 from flwr.cli.utils import collect_files
@@ -33,6 +34,23 @@ def pack(files: Mapping[str, bytes] | Mapping[str, Path]) -> bytes:
     """
     bundle, _ = build_fab_from_files(files)
     return bundle
+
+
+def _pack_every_file(files: Mapping[str, bytes]) -> bytes:
+    """As ``pack``, but also with the files that Flower's fixed patterns drop, such as ``lib/`` and ``*.txt``.
+
+    Flower 1.41 and 1.42 apply the patterns only when they build a bundle, and install any file that its list names.
+    """
+    with zipfile.ZipFile(io.BytesIO(pack({"pyproject.toml": files["pyproject.toml"]}))) as minimal:
+        members = {"pyproject.toml": minimal.read("pyproject.toml")}
+    members |= {path: files[path] for path in sorted(files) if path not in members}
+    listed = [f"{path},{hashlib.sha256(content).hexdigest()},{len(content) * 8}" for path, content in members.items()]
+    bundle = io.BytesIO()
+    with zipfile.ZipFile(bundle, "w") as archive:
+        for path, content in members.items():
+            write_to_zip(archive, path, content)
+        write_to_zip(archive, ".info/CONTENT", "\n".join(listed))
+    return bundle.getvalue()
 
 
 def pack_directory(directory: Path) -> bytes:

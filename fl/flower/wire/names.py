@@ -10,6 +10,7 @@ PRIVATE: Mapping[str, str] = {
     "flwr.app.message.arraychunk:ArrayChunk": "(data)",
     "flwr.app.message:make_message": "(metadata, content, error)",
     "flwr.cli.build:build_fab_from_files": "(files)",
+    "flwr.cli.build:write_to_zip": "(zipfile_obj, filename, contents)",
     "flwr.cli.config_utils:load_and_validate": "(path, check_module)",
     "flwr.cli.install:install_from_fab": "(fab_file, install_dir, skip_prompt)",
     "flwr.cli.utils:collect_files": "(root)",

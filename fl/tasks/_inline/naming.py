@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.config import _task_specs, load, plugins, to_dict
+from fl.config._project.section import CodeSection
 from fl.errors import TaskError
 from fl.tasks._outline import of_source
 from fl.tasks.base import Task
@@ -105,9 +106,9 @@ def check_deployable(task: Task) -> None:
         raise not_deployable()
 
 
-def check_module(name: str, directory: Path | None) -> None:
+def check_module(name: str, directory: Path | None, *, code: CodeSection | None = None) -> None:
     """As ``check_deployable``, for the user's own module before it is sent. Never call it on an upload."""
-    files, task = plugins.local_module_files(name, directory), None
+    files, task = plugins._task_files(name, directory, code), None
     is_built = any(b"from_datasets" in content for content in files.values())
     if (is_built or of_source(name, files).may_hold_data) and importlib.util.find_spec("torch"):
         with contextlib.suppress(TaskError):  # its libraries may be installed only at the sites

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.config import located, names, plugins, uploads
+from fl.config._project.section import CodeSection
 from fl.config._spelling import british
 from fl.config.toml import read_toml
 from fl.errors import ConfigError, InputError, TaskError
@@ -19,6 +20,7 @@ from fl.runfile import RunConfig, _tables, options
 from fl.system._file_errors import reading
 from fl.tasks import registry
 from fl.tasks._inline.naming import check_source
+from server.commands._code import report
 from server.settings.gate import Gate
 from server.settings.pipeline import MAX_SOURCE, PipelineConfig, to_json
 
@@ -123,7 +125,9 @@ def _inlined(tables: dict[str, Any], directory: Path, referenced: list[Path]) ->
     if "task" in tables:
         raise ConfigError("[task] belongs in a run file", hint='set run = "FILE", or write [run.task]')
     if "code" in tables:
-        raise ConfigError("code is not a key of a pipeline file", hint="put the task's module next to the run file")
+        raise ConfigError(
+            "code is not a key of a pipeline file", hint="put the task's module next to the run file, and [code] in it"
+        )
     definition = dict(tables)
     for key in ("run", "gate"):
         value, location, base = tables.get(key), key, directory
@@ -137,11 +141,13 @@ def _inlined(tables: dict[str, Any], directory: Path, referenced: list[Path]) ->
                     Gate.from_dict(value)
                 definition[key] = _with_absolute_paths(value, base) if key == "run" else value
                 if key == "run" and ":" in (task := value["task"]["name"]):
-                    files = _read_code(task, base)
+                    files = _read_code(task, base, RunConfig.from_dict(_tables.deployed(value)).code)
                     try:
                         check_source(task, files)  # no import: a dry run may read an unreviewed pull request
                     except TaskError as err:
                         raise ConfigError(err.message, hint=err.hint, code=err.code) from err
+                    report.check(value["task"], files, base, may_import=False)
+                    report.list_contents(files)
                     definition["code"] = uploads.encode(files)
                     referenced += [base / name for name in files]
     config = PipelineConfig.from_dict(definition)
@@ -150,11 +156,11 @@ def _inlined(tables: dict[str, Any], directory: Path, referenced: list[Path]) ->
     return plain
 
 
-def _read_code(task: str, directory: Path) -> dict[str, bytes]:
+def _read_code(task: str, directory: Path, code: CodeSection | None = None) -> dict[str, bytes]:
     """Read a custom task's files without importing them."""
     uploads.check(task, {f"{re.split('[.:]', task)[0]}.py": b""})  # the name must not lead out of the directory
     with reading(directory, ConfigError):
-        files = plugins.module_files(task, directory)
+        files = plugins.module_files(task, directory, code=code)
     uploads.check(task, files)
     return files
 

@@ -210,7 +210,7 @@ def _verified_code(config: PipelineConfig, directory: Path | None) -> Iterator[P
             f"its task is {run.task['name']}, and exporting it runs that code on this computer",
             hint="review the module, and add --code DIR with the directory that holds it",
         )
-    files = pipeline_files._read_code(run.task["name"], directory)
+    files = pipeline_files._read_code(run.task["name"], directory, run.code)
     if differing := dict(uploads._file_digests(uploads.encode(files)).items() ^ config.code.items()):
         raise RefusedError(
             f"its code differs from {directory} in {', '.join(sorted(differing)[:10])}",

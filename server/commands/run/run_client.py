@@ -86,17 +86,23 @@ def task_code(client: Client, config: RunConfig, directory: Path) -> dict[str, A
     """Return the fields of a submission that provide a custom task: its directory, or from elsewhere its files.
 
     Raises:
-        ConfigError: If the module is not in the directory, or exceeds the limits of an upload.
+        ConfigError: If the module is missing, the upload exceeds a limit, or a project cannot work at the sites.
     """
-    check_module(str(config.task["name"]), directory)
-    if client.me().name == "local":
-        return {"beside": str(directory)}
     task = str(config.task["name"])
+    is_local = client.me().name == "local"
+    fields: dict[str, Any] = {"beside": str(directory)} if is_local else {}
     if ":" not in task:
-        return {}
-    files = plugins.module_files(task, directory)
-    uploads.check(task, files)
-    return {"upload": uploads.encode(files)}
+        return fields
+    from server.commands._code import report
+
+    check_module(task, directory, code=config.code)
+    files = plugins.module_files(task, directory, code=config.code)
+    if not is_local:
+        uploads.check(task, files)
+        fields["upload"] = uploads.encode(files)
+    report.check(config.task, files, directory)
+    report.list_contents(files)
+    return fields
 
 
 def given(**fields: object) -> dict[str, Any]:

@@ -1,0 +1,59 @@
+"""Collects a project from a user's directory, or reads it back from a copy."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from fl.config._project import limits, listing, manifest, requirements
+from fl.config._project.manifest import Manifest
+from fl.config._project.modules import Modules
+from fl.config._project.section import CodeSection
+from fl.errors import ConfigError
+from fl.system._file_errors import reading
+
+
+def read(task: str, directory: Path, code: CodeSection | None) -> dict[str, bytes] | None:
+    """Return a project's files by relative path, with its manifest and any signature.
+
+    Returns:
+        ``None`` if the run has no ``[code]``, and the directory is not the copy of a project either.
+
+    Raises:
+        ConfigError: If a file is missing or cannot be sent.
+    """
+    module = task.partition(":")[0]
+    signature = module.partition(".")[0] + limits.SIGNATURE_SUFFIX
+    described = manifest.of_directory(directory)
+    if described is None:
+        if code is None:
+            return None
+        try:
+            described = _describe(task, directory, code, signature)
+        except OSError as err:
+            raise ConfigError(f"cannot read {err.filename}: {err.strerror}") from err
+    files = {manifest.FILE: described.encode()}
+    signatures = [signature] if (directory / signature).is_file() else []
+    for path in (*described.files, *signatures):
+        with reading(directory / path):
+            files[path] = (directory / path).read_bytes()
+    limits.check(module, files)
+    return files
+
+
+def _describe(task: str, directory: Path, code: CodeSection, signature: str) -> Manifest:
+    module = task.partition(":")[0]
+    modules = Modules(directory)
+    modules.add_module(module)
+    if not modules.files:
+        raise ConfigError(f"task.name is {task!r}, but there is no {module.replace('.', '/')}.py in {directory}")
+    listed = listing.expand(code.files, directory) - {signature}
+    for path in sorted(listed):
+        limits.check_path(path)
+        if path.endswith(".py"):
+            modules.add_file(path)
+    paths = sorted(listed | modules.files.keys())
+    limits.check_size({path: (directory / path).stat().st_size for path in paths})
+    for path in modules.files:
+        limits.check_path(path)
+    libraries = requirements.resolve(code.requirements, directory)
+    return Manifest(files=tuple(paths), requirements=libraries, uses_src=modules.uses_src)

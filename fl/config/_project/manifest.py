@@ -1,0 +1,89 @@
+"""The file that describes a collected project, in its upload, its bundle and its journal's copy.
+
+It is an ordinary file of the bundle, so approvals and signatures cover it. A copy with this file is complete: it is
+never collected again, and so keeps its digest.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Mapping
+from pathlib import Path
+
+from fl.errors import ConfigError
+
+FILE = "fedfleet-project.json"
+FORMAT = 1
+SOURCE_DIRECTORY = "src"
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Manifest:
+    """A project's description.
+
+    Attributes:
+        files: The paths of its files, without the manifest and the signature.
+        requirements: Its libraries, which are also the ``dependencies`` of the bundle's ``pyproject.toml``.
+        uses_src: Whether ``src/`` is on the import path.
+    """
+
+    files: tuple[str, ...]
+    requirements: tuple[str, ...] = ()
+    uses_src: bool = False
+
+    @property
+    def resources(self) -> tuple[str, ...]:
+        """The files that are not modules."""
+        return tuple(path for path in self.files if not path.endswith(".py"))
+
+    @property
+    def needs_site_support(self) -> bool:
+        """Whether a site must know this file to run the project. Any release can import plain modules."""
+        return bool(self.requirements or self.uses_src or self.resources)
+
+    def encode(self) -> bytes:
+        """Return the file's content."""
+        fields = {"format": FORMAT, **dataclasses.asdict(self)}
+        return json.dumps(fields, indent=2).encode() + b"\n"
+
+
+def of_files(files: Mapping[str, bytes]) -> Manifest | None:
+    """Return the manifest among a task's files; ``None`` if they were sent without ``[code]``.
+
+    Raises:
+        ConfigError: If it is invalid.
+    """
+    return _decode(files[FILE]) if FILE in files else None
+
+
+def of_directory(directory: Path) -> Manifest | None:
+    """As ``of_files``, for an unpacked bundle or a journal's copy."""
+    path = directory / FILE
+    return _decode(path.read_bytes()) if path.is_file() else None
+
+
+def is_plain_path(path: str) -> bool:
+    """Return whether a relative path has one spelling, and stays within its directory."""
+    return path.isprintable() and "\\" not in path and not {"", ".", ".."} & set(path.split("/"))
+
+
+def _decode(content: bytes) -> Manifest:
+    damaged = ConfigError(f"the project's {FILE} is damaged", hint="submit the run again with fl run start")
+    try:
+        fields = json.loads(content)
+        if fields["format"] != FORMAT:
+            raise ConfigError(f"the project's {FILE} has a newer format than {FORMAT}", hint="upgrade fedfleet")
+        files = fields["files"]
+        requirements = fields["requirements"]
+        uses_src = fields["uses_src"]
+    except (ValueError, LookupError, TypeError, RecursionError) as err:
+        raise damaged from err
+    has_types = _is_text_list(files) and _is_text_list(requirements) and isinstance(uses_src, bool)
+    if not has_types or not all(map(is_plain_path, files)):
+        raise damaged
+    return Manifest(files=tuple(files), requirements=tuple(requirements), uses_src=uses_src)
+
+
+def _is_text_list(value: object) -> bool:
+    return isinstance(value, list) and all(isinstance(entry, str) for entry in value)

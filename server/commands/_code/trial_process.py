@@ -1,0 +1,91 @@
+"""The program that creates a task from its bundle alone. ``trial`` runs it in the unpacked bundle."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import traceback
+from pathlib import Path
+from typing import Any
+
+
+class _Watcher:
+    """Notes each file of the user's directory that the task opens, although the bundle lacks it."""
+
+    def __init__(self, original: Path, bundle: Path) -> None:
+        self.missing: list[str] = []
+        self.outside: list[str] = []
+        self._original = original
+        self._bundle = bundle
+        # An environment or a cache may be within the user's directory.
+        places = [Path(entry) for entry in (*sys.path, sys.prefix)]
+        self._libraries = [place for place in places if not original.is_relative_to(place)]
+        self._libraries += [Path(__file__).resolve().parents[3] / name for name in ("fl", "simulations", "server")]
+
+    def __call__(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event != "open" or not isinstance(arguments[0], str | os.PathLike):
+            return
+        if arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            return
+        path = Path(os.path.abspath(arguments[0]))
+        if "__pycache__" in path.parts:
+            return
+        if path.is_relative_to(self._bundle):
+            self._lend(path.relative_to(self._bundle))
+        elif path.is_relative_to(self._original) and not any(map(path.is_relative_to, self._libraries)):
+            relative = path.relative_to(self._original)
+            is_generated = any(part.startswith(".") or part.endswith(".egg-info") for part in relative.parts)
+            if path.is_file() and not is_generated:
+                self.outside.append(relative.as_posix())
+
+    def _lend(self, relative: Path) -> None:
+        """Link a missing file, so that the import goes on and one check finds them all."""
+        link = self._bundle / relative
+        if os.path.lexists(link) or not (self._original / relative).is_file():
+            return
+        self.missing.append(relative.as_posix())
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(self._original / relative)
+
+
+def _describe(err: BaseException, bundle: Path) -> dict[str, str]:
+    from fl.errors import FLError
+
+    if isinstance(err, FLError) and err.__cause__:
+        err = err.__cause__
+    places = [(frame.filename, frame.lineno) for frame in traceback.extract_tb(err.__traceback__)]
+    if isinstance(err, SyntaxError):
+        places.append((err.filename or "", err.lineno))
+    own = [f"{Path(file).relative_to(bundle)}:{line}" for file, line in places if Path(file).is_relative_to(bundle)]
+    text = err.message if isinstance(err, FLError) else f"{type(err).__name__}: {err}"
+    return {
+        "text": text.replace(f"{bundle}{os.sep}", ""),
+        "hint": (err.hint or "") if isinstance(err, FLError) else "",
+        "location": own[-1] if own else "",
+        "module": (err.name or "") if isinstance(err, ModuleNotFoundError) else "",
+    }
+
+
+def _main() -> None:
+    order = json.load(sys.stdin)
+    sys.path[:] = order["path"]
+    from fl.tasks import registry
+    from fl.tasks._inline import check_deployable
+
+    bundle = Path.cwd()
+    watcher = _Watcher(Path(order["directory"]), bundle)
+    sys.addaudithook(watcher)
+    options = order["task"]
+    error = None
+    try:
+        check_deployable(registry.create(options.pop("name"), options, search_path=bundle))
+    except (Exception, SystemExit) as err:  # a script may parse its arguments while it is imported
+        error = _describe(err, bundle)
+    result = {"missing": watcher.missing, "outside": sorted(set(watcher.outside)), "error": error}
+    Path(order["result"]).write_text(json.dumps(result), encoding="utf-8")
+    os._exit(0)  # without waiting for the task's threads
+
+
+if __name__ == "__main__":
+    _main()
