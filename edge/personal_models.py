@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
 
 from edge import datasets
+from edge.approvals.scope import ID_LENGTH
 from edge.home import Home
 from edge.runner.site_state import StoredRun, stored_runs
 from fl.arrays import Arrays, Layout, flat_blocks, write_arrays
@@ -84,14 +87,16 @@ class PersonalModel:
         if ":" in table["name"] and code is None:
             raise TaskError(
                 f"the model's task is {printable(table['name'])}, and this command runs that code on this computer",
-                hint="if you trust the code, add --code DIR with the directory that holds its module",
+                hint="if you trust the code, add --code DIR with its module's directory or its study's id",
             )
         check_exists(code)
         return registry.create(table["name"], options(table), search_path=code.resolve() if code else None)
 
     def evaluate(self, code: Path | None) -> EvaluationResult:
         """Evaluate the model on the site's evaluation set, with the split and metrics of its run."""
-        result = evaluate_at_site(self.task(code), self.arrays(), self._site(), self.description().training)
+        with self._using(code) as (model, directory):
+            task = model.task(directory)
+            result = evaluate_at_site(task, model.arrays(), model._site(), model.description().training)
         if not result.num_examples:
             raise InputError("the site's evaluation set is empty", hint="export the model, and use fl model predict")
         return result
@@ -105,6 +110,29 @@ class PersonalModel:
             return
         if out.suffix.lower() != ".onnx":
             raise ConfigError(f"cannot choose a format for {out}", hint="end the name with .onnx or .safetensors")
+        out = out.absolute()
+        with self._using(code) as (model, directory):
+            model._export_onnx(arrays, out, directory)
+
+    @contextlib.contextmanager
+    def _using(self, code: Path | None) -> Iterator[tuple[PersonalModel, Path | None]]:
+        """Yield the model and its code's directory. A study's id selects stored code, and changes the directory."""
+        if (
+            self.home is None
+            or code is None
+            or code.exists()
+            or not re.fullmatch(f"[0-9a-f]{{{ID_LENGTH}}}", str(code))
+        ):
+            yield self, code
+            return
+        from edge.runner import _stored_code  # it imports Flower
+
+        home = Home(self.home.path.absolute())
+        stored = dataclasses.replace(self.stored, path=self.stored.path.absolute())
+        with _stored_code.unpacked(home, str(code), self.description().task["name"]) as directory:
+            yield dataclasses.replace(self, home=home, stored=stored), directory
+
+    def _export_onnx(self, arrays: Arrays, out: Path, code: Path | None) -> None:
         task, description = self.task(code), self.description()
         require("torch", "onnx", "onnxscript", "onnxruntime", extra="export")
         from fl.tasks._export.site_statistics import with_site_statistics

@@ -28,7 +28,10 @@ SimulationOption = Annotated[
     Path | None, typer.Option(metavar="JOURNAL", help="Use the sites of this simulation instead of a real site.")
 ]
 CodeOption = Annotated[
-    Path | None, typer.Option(metavar="DIR", help="The directory with a custom task's module, which is then run.")
+    Path | None,
+    typer.Option(
+        metavar="DIR", help="The directory with a custom task's module, or its study's id. That code is then run."
+    ),
 ]
 
 

@@ -71,11 +71,15 @@ def show(
     """Show a study, with the people it sets apart and its custom code."""
     from edge.approvals import _people, review, store
     from edge.approvals._summary import study_summary
+    from edge.runner import _requirements_review
 
     site, policy = _open(home)
     entry = store.find(site, study)
     facts = study_summary(entry, policy, time.time())
     code = review.code(site, entry, policy) if entry.scope.app else None
+    requirements = _requirements_review.review(site, entry) if code else None
+    if code and requirements:
+        code["requirements"] = dataclasses.asdict(requirements)
     people = _people.count(site, policy, entry)
     if as_json:
         _print_json({**dataclasses.asdict(facts), "code": code, "people": people, "warning": people.warning})
@@ -85,6 +89,8 @@ def show(
         _print_lines(people.describe())
     if code:
         _print_lines(review.describe_code(code, changes_only=diff))
+    if requirements:
+        _print_lines(requirements.describe())
     if facts.needs_decision:
         option = " --accept-risk" if people.warning and policy.controls_selections else ""
         console.say(f"to approve: fl site study approve {entry.id} --until DATE{option}")

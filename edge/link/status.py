@@ -293,6 +293,7 @@ class Status:
             datasets=self._datasets(),
             has_approvals=policy.approvals.enabled,
             checks_requirements=True,
+            runs_projects=True,
             pending=tuple(sorted({entry.study.run for entry in pending}))[:PENDING_REPORTED],
             pending_studies=tuple(sorted(entry.id for entry in pending)),
             policy_changed_s=self._policy_changed_s(),

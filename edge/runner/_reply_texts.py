@@ -27,7 +27,7 @@ from fl.protocol.port import Failure, Reply, Request
 _FAILURE_KEYS = {"reply": "failure_reason", STAGE_RECORD: "failure"}
 """The records in which a run file's task and the mods reply, each with the key of its failure."""
 NOT_FROM_RECORDS = (
-    *("columns", "min_cell", "output-control", "row-rule", "max_clip", "buffers"),
+    *("columns", "min_cell", "output-control", "row-rule", "max_clip", "buffers", "requirements"),
     *("device", "precision", "micro_batch_size", "out_of_memory", "peak_memory_bytes", "wall_s", "cpu_s", "energy_j"),
 )
 """The keys of ``Reply.report`` that describe the run file, the policy or the machine. Any other key is logged."""

@@ -39,7 +39,7 @@ from fl.flower.wire.messages import CRASHED
 from fl.flower.wire.task import Task, ids_of, replied_id
 from fl.link import task_file
 from fl.link.files import DIGEST
-from fl.protocol.port import Request
+from fl.protocol.port import Reply, Request
 from fl.protocol.release import Release
 from fl.protocol.requirements import REPORT_KEY, Report
 from fl.system._bundle_source import write_manifest
@@ -336,10 +336,13 @@ def write_empty(path: Path, task: Task) -> None:
     _write_reply(path, messages.empty_reply(task.message), None)
 
 
-def write_requirements(path: Path, task: Task, report: Report) -> None:
-    """Write the site's report on the app's requirements on behalf of the app."""
+def write_requirements(path: Path, task: Task, report: Report, *, job: Job | None = None) -> None:
+    """Write the site's report on the app's requirements on behalf of the app, or of a run file's ``job``."""
     reply = messages.empty_reply(task.message)
-    reply.content[REPORT_KEY] = ConfigRecord({REPORT_KEY: report.encode()})
+    if job:
+        reply.content = records.encode_reply(Reply(site="", request=job.request, report={REPORT_KEY: report.encode()}))
+    else:
+        reply.content[REPORT_KEY] = ConfigRecord({REPORT_KEY: report.encode()})
     _write_reply(path, reply, None)
 
 

@@ -35,6 +35,8 @@ class RunStep:
     """False for a stage of secure aggregation that only handles keys, and so needs neither a GPU nor kept data."""
     is_ping: bool = False
     """Whether it only asks for the site's capabilities."""
+    asks_requirements: bool = False
+    """Whether it is a ping that the runner answers, with the bundle's unmet requirements."""
     is_cpu_only: bool = False
     """Whether it runs built-in code that never uses a GPU, such as a data check or a query without a model."""
 
@@ -55,6 +57,7 @@ class RunStep:
             trains=is_training_round and stage in _TRAINING_STAGES,
             is_secure=bool(stage),
             is_ping=isinstance(operation, operations.Ping),
+            asks_requirements=isinstance(operation, operations.Ping) and operation.with_requirements,
             is_cpu_only=request.is_builtin and _runs_no_model(operation),
             needs_data=stage not in _KEY_STAGES or bool(request.job and operations.computes(request.job.request)),
         )

@@ -306,9 +306,9 @@ class Runner:
         if task.kind == PROBE_MESSAGE_TYPE:
             clientapp.write_empty(self._answered, task)
             return "answered that the app may run"
-        if task.kind == REQUIREMENTS_MESSAGE_TYPE:
+        if task.kind == REQUIREMENTS_MESSAGE_TYPE or step.asks_requirements:
             report = self._executor.check_requirements(app, self._received, beat=source.beat, dataset_path=mount)
-            clientapp.write_requirements(self._answered, task, report)
+            clientapp.write_requirements(self._answered, task, report, job=job if step.asks_requirements else None)
             return f"answered that {len(report.unmet)} of the app's requirements are not met"
         if digest := messages.attachment_digest(task.message):
             model = task_file.attachment_path(self._received)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +42,8 @@ class Request:
 
     timeout_s: float
     checks_gpu: bool = True
+    study: str = ""
+    """A study whose requirements a task pod checks, instead of the test."""
 
 
 def work_directory(home: Home) -> Path:
@@ -81,20 +84,38 @@ def run(home: Home, request: Request) -> list[Check]:
     site = home.site()
     if site.pods is None and is_short_of_memory(home):
         return [Check("task", "skipped", NO_MEMORY, TRY_WHEN_IDLE)]
-    work = work_directory(home)
     execute = _run_in_processes if site.pods is None else _ask_runner
-    with Lock(home.path / "conformance.lock", hint="wait for the other conformance test to end"):
-        shutil.rmtree(work, ignore_errors=True)
-        with writing(work):
-            work.mkdir(mode=0o700)
+    with _exclusive_work(home):
         try:
             results = json.loads(execute(home, request))
         except (OSError, ValueError, subprocess.TimeoutExpired) as err:
             log = home.path / (LOG if site.pods is None else PRIVATE_LOG)
             raise ProcessError("the conformance test ended without results", hint=f"see {log}") from err
+    return [Check(**result) for result in results]
+
+
+def check_study(home: Home, request: Request) -> str:
+    """Return a task pod's encoded report on the requirements of ``request.study``.
+
+    Raises:
+        FLError: If a test is running, or the runner is not.
+        OSError: If the runner does not answer.
+    """
+    with _exclusive_work(home):
+        return _ask_runner(home, request, runner_within_s=0.0).decode()
+
+
+@contextlib.contextmanager
+def _exclusive_work(home: Home) -> Iterator[None]:
+    work = work_directory(home)
+    with Lock(home.path / "conformance.lock", hint="wait for the other conformance test to end"):
+        shutil.rmtree(work, ignore_errors=True)
+        with writing(work):
+            work.mkdir(mode=0o700)
+        try:
+            yield
         finally:
             shutil.rmtree(work, ignore_errors=True)
-    return [Check(**result) for result in results]
 
 
 def _run_in_processes(home: Home, request: Request) -> bytes:
@@ -106,8 +127,8 @@ def _run_in_processes(home: Home, request: Request) -> bytes:
     return (work_directory(home) / RESULTS).read_bytes()
 
 
-def _ask_runner(home: Home, request: Request) -> bytes:
-    deadline = time.monotonic() + min(RUNNER_WITHIN_S, request.timeout_s)
+def _ask_runner(home: Home, request: Request, *, runner_within_s: float = RUNNER_WITHIN_S) -> bytes:
+    deadline = time.monotonic() + min(runner_within_s, request.timeout_s)
     with socket.socket(socket.AF_UNIX) as connection, socket_name(home.path / SOCKET) as name:
         while connection.connect_ex(name) != 0:
             if time.monotonic() > deadline:

@@ -120,6 +120,10 @@ class GatewayClient:
         """Return, for each site that has sent its status, whether it can check an app's requirements."""
         return self._query("requirements")
 
+    def runs_projects(self) -> Mapping[str, bool]:
+        """Return, for each site that has sent its status, whether it can run a ``[code]`` project."""
+        return self._query("projects")
+
     def files(self) -> tuple[Path | None, Mapping[int, bool]]:
         """Return the gateway's file directory and, for each node that has connected, whether it supports files."""
         if (support := self.file_support()) is None:

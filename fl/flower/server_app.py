@@ -12,7 +12,7 @@ import logging
 import os
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -25,8 +25,10 @@ from fl.aggregation.encoding import rounding_for
 from fl.aggregation.secure import Credentials
 from fl.aggregation.site_state import state_ref_for
 from fl.config import plugins, to_dict, uploads
+from fl.config._project import manifest
 from fl.errors import BudgetError, ConfigError, InputError, RunError, TaskError
 from fl.flower import capacity
+from fl.flower._project_sites import ProjectSites
 from fl.flower.grid import GridSites
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import _live, checkpoint, events, spool
@@ -64,9 +66,12 @@ def main(grid: Grid, context: Context) -> None:
         tables = config.to_dict()
         if warning := scaling_warning(tables):  # also for runs that were submitted in the dashboard or through the API
             log.warning("%s", warning)
-        outline = _outline_of(config, directory)
+        files = _task_files(config, directory)
+        outline = of_source(config.task["name"], files)
         _warn_about_settings(config, outline, journal)
-        sites = GridSites(
+        project = manifest.of_files(files)
+        sites_type = ProjectSites if project and project.needs_site_support else GridSites
+        sites = sites_type(
             grid,
             tables["task"],
             to_dict(config.training),
@@ -89,14 +94,15 @@ def main(grid: Grid, context: Context) -> None:
             credentials=_credentials(config, str(run_config.get("secagg", ""))),
         )
         engine.exchange.task_methods = outline.opted_in
+        if project and isinstance(sites, ProjectSites):
+            engine.preflight = partial(sites.check, engine.exchange, config, project)
         engine.run()
     sites.close()
 
 
-def _outline_of(config: RunConfig, directory: Path) -> Outline:
+def _task_files(config: RunConfig, directory: Path) -> Mapping[str, bytes]:
     name = config.task["name"]
-    files = uploads.load(directory) or plugins._task_files(name, directory / plugins.MODULES_DIRECTORY)
-    return of_source(name, files)
+    return uploads.load(directory) or plugins._task_files(name, directory / plugins.MODULES_DIRECTORY)
 
 
 def _warn_about_settings(config: RunConfig, outline: Outline, journal: Journal) -> None:

@@ -128,6 +128,8 @@ class SiteReport:
     """Whether the owner has enabled study approval."""
     checks_requirements: bool = False
     """Whether the site's runner answers the message of ``fl.protocol.requirements``."""
+    runs_projects: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether the site has the capability ``projects``, which the centre needs before any request is admitted."""
     pending: tuple[str, ...] = ()
     """The names of the runs that wait for the owner's approval."""
     ledger_marks: Mapping[str, str] = dataclasses.field(default_factory=dict)
@@ -203,6 +205,7 @@ def from_json(text: str) -> SiteReport:
         values["ledger_marks"] = {str(budget): str(mark) for budget, mark in values.get("ledger_marks", {}).items()}
         values["has_approvals"] = bool(values.get("has_approvals"))
         values["lacks_task_isolation"] = bool(values.get("lacks_task_isolation"))
+        values["runs_projects"] = bool(values.get("runs_projects"))
         values["checks_requirements"] = bool(values.get("checks_requirements"))
         if values.get("has_policy_file") is not None:
             values["has_policy_file"] = bool(values["has_policy_file"])

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
 from fl.errors import ConfigError
+from fl.protocol import requirements
 from fl.protocol.port import Phase, Request
 from fl.secagg._flags import MAX_CLIP
 
@@ -186,11 +187,14 @@ class Ping(Operation):
 
     with_max_clip: bool = False
     """Also report the policy's ``secagg.max_clip``. Sites before 0.3.0 ignore this."""
+    with_requirements: bool = False
+    """Have the runner reply instead, with the bundle's unmet requirements. It needs the capability ``projects``."""
 
     phase: ClassVar[Phase] = "measure"
 
     def options(self) -> dict[str, Any]:  # noqa: D102
-        return {KNOWN: True} | ({MAX_CLIP: True} if self.with_max_clip else {})
+        flags = {KNOWN: True, MAX_CLIP: self.with_max_clip, requirements.REPORT_KEY: self.with_requirements}
+        return {key: True for key, is_set in flags.items() if is_set}
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -238,7 +242,7 @@ def operation_of(request: Request) -> Operation:
         case "measure" if PERSONALISED in options:
             return EvaluatePersonalised()
         case "measure" if options.get(KNOWN):
-            return Ping(with_max_clip=MAX_CLIP in options)
+            return Ping(with_max_clip=MAX_CLIP in options, with_requirements=requirements.REPORT_KEY in options)
         case "measure":
             return CheckData(with_counts=bool(options.get(NUMBERS)))
         case "initialise" | "secagg" if COUNT in options:

@@ -33,8 +33,11 @@ _ROW_RULE = "row-rule"
 """A site can drop a formula's rows as R does, and count sites without data. In a data check: the rule it may apply."""
 _TASK_METHODS = "task-methods"
 """A site calls a task's ``evaluate`` and ``site_weight``."""
+_PROJECTS = "projects"
+"""A site runs a ``[code]`` project with listed files, requirements or a ``src/`` layout."""
 CAPABILITIES = frozenset(
     {
+        _PROJECTS,
         _TASK_METHODS,
         HASH_SPLIT,
         _VERBATIM_TEXTS,

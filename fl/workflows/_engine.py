@@ -57,6 +57,8 @@ class BaseEngine(abc.ABC):
     ) -> None:
         self.journal, self.config, self.strategy = journal, config, strategy
         self.evaluate_centre = evaluate_centre
+        self.preflight: Callable[[], None] = lambda: None
+        """Checks the sites before any other request. It may wait for them, and so suspend the run."""
         self.credentials: Credentials | None = None
         self.exchange = Exchange(journal, sites, config.round, minimum=strategy.minimum_updates())
         self.exchange._reads_texts = _adapters.is_text_task(config.task)
@@ -85,6 +87,7 @@ class BaseEngine(abc.ABC):
         self._recover()
         self.journal.append(events.RunStarted(pid=os.getpid(), host=socket.gethostname()))
         try:
+            self.preflight()
             self._execute()
         except SuspendedError:
             return self.state

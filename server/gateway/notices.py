@@ -60,6 +60,7 @@ class Notices:
         self._runs: Counter[int] = Counter()
         self._hours: dict[str, Spans] = {}
         self._approvals: dict[str, bool] = {}
+        self._runs_projects: dict[str, bool] = {}
         self._checks_requirements: dict[str, bool] = {}
 
     def is_noticed(self, run_id: int) -> bool:
@@ -81,6 +82,10 @@ class Notices:
     def set_checks_requirements(self, site: str, checks_requirements: bool) -> None:
         """Store whether a site can check a Flower app's requirements."""
         self._checks_requirements[site] = checks_requirements
+
+    def set_runs_projects(self, site: str, runs_projects: bool) -> None:
+        """Store whether a site can run a ``[code]`` project."""
+        self._runs_projects[site] = runs_projects
 
     def landed(self, run_id: int, message_id: str) -> None:
         """Notify a run's ServerApp that the reply to one of its messages is complete."""
@@ -137,6 +142,8 @@ class Notices:
                 writer.write(json.dumps({"approvals": self._approvals}).encode() + b"\n")
             case {"requirements": True}:
                 writer.write(json.dumps({"requirements": self._checks_requirements}).encode() + b"\n")
+            case {"projects": True}:
+                writer.write(json.dumps({"projects": self._runs_projects}).encode() + b"\n")
             case {"files": True}:
                 writer.write(json.dumps({"files": self._files()}).encode() + b"\n")
             case {"changed": True}:

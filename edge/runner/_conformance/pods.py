@@ -1,4 +1,7 @@
-"""Runs the conformance test in task pods, beside the runner's own, for a client of the runner's Unix socket."""
+"""Runs the conformance test in task pods, beside the runner's own, for a client of the runner's Unix socket.
+
+The owner's review of a study's requirements uses such a pod too.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,14 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from edge.approvals import store
 from edge.home import PRIVATE_LOG, Home
 from edge.runner._conformance import gpu_scheduling, task
 from edge.runner._conformance.checks import Conformance, NoReplyError
+from edge.runner._requirements_review import stored_app
 from edge.runner.clientapp import App
 from edge.runner.outcome import Outcome
-from edge.runner.pods import spec
+from edge.runner.pods import datasets, spec
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.devices import DeviceWatch
@@ -26,7 +31,8 @@ from edge.runner.pods.executor import PodExecutor
 from edge.status import _conformance, _isolation
 from edge.status._conformance import TRY_WHEN_IDLE
 from edge.status.selftest import Check
-from fl.errors import FLError
+from fl.errors import FLError, RefusedError
+from fl.protocol.requirements import Report
 from fl.system._file_errors import writing
 from fl.system.portable import socket_name
 
@@ -45,6 +51,10 @@ def serve(home: Home, runner_executor: PodExecutor, config: PodConfig) -> None:
                 pod_config = dataclasses.replace(config, runtime_class="")
             with contextlib.closing(Cluster(config.namespace)) as cluster:
                 target = PodTarget(home, runner_executor, pod_config, cluster, self.connection)
+                if request.study:
+                    with contextlib.suppress(ConnectionError):
+                        self.wfile.write(target.check_study(request.study, request.timeout_s).encode().encode())
+                    return
                 checks = Conformance(home, target, request.timeout_s).run(checks_gpu=request.checks_gpu)
                 with contextlib.suppress(ConnectionError):
                     results = [dataclasses.asdict(check) for check in checks]
@@ -95,16 +105,7 @@ class PodTarget:
             config = config.without_gpu()
         if not question.mounts_data:
             config = dataclasses.replace(config, volumes=(), mounts={})
-        config = dataclasses.replace(
-            config,
-            idle_s=0.0,
-            retries=0,
-            require_network_policy=False,  # network_checks reports it, and the other checks can still run
-            start_within_s=min(config.start_within_s, within_s),
-        )
-        self._executor = self._runner_executor.sibling(
-            self._cluster, config, received.parent, is_isolated=self._is_isolated
-        )
+        self._create_executor(config, received.parent, within_s)
         began = time.monotonic()
 
         def give_way() -> None:
@@ -119,6 +120,43 @@ class PodTarget:
             self._executor.settle()
             if self._is_isolated is not False:  # one open pod counts, because nodes can differ
                 self._is_isolated = self._executor.is_isolated
+
+    def check_study(self, study: str, within_s: float) -> Report:
+        """Check a study's requirements in a pod with its image, which mounts only the wheelhouse and runs no code."""
+        config = self._config.without_gpu()
+        wheelhouse = self._home.site().wheelhouse
+        try:
+            datasets.mounts_for(config.mounts, wheelhouse)
+        except RefusedError:  # the wheelhouse is in the image
+            wheelhouse = None
+        if wheelhouse is None:
+            config = dataclasses.replace(config, volumes=(), mounts={})
+        received = _conformance.work_directory(self._home) / "received.parcel"
+        question = task.Question()
+        task.write_input(received, question)
+        self._create_executor(config, received.parent, within_s)
+        app = stored_app(self._home, store.find(self._home, study))
+        began = time.monotonic()
+
+        def give_way() -> None:
+            self._give_way(question, time.monotonic() - began)
+
+        try:
+            return self._executor.check_requirements(app, received, beat=give_way, dataset_path=wheelhouse)
+        except NoReplyError as err:
+            return Report(unchecked=str(err))
+        finally:
+            self._executor.settle()
+
+    def _create_executor(self, config: PodConfig, work: Path, within_s: float) -> None:
+        config = dataclasses.replace(
+            config,
+            idle_s=0.0,
+            retries=0,
+            require_network_policy=False,  # network_checks reports it, and the other checks can still run
+            start_within_s=min(config.start_within_s, within_s),
+        )
+        self._executor = self._runner_executor.sibling(self._cluster, config, work, is_isolated=self._is_isolated)
 
     def _check_devices(self) -> None:
         """Tell a missing GPU from a busy one, which the scheduler describes in the same words."""

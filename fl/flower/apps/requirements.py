@@ -16,7 +16,10 @@ from fl import console
 from fl.aggregation.approvals import FIRST_REPLY_TIMEOUT_S
 from fl.config.names import printable
 from fl.errors import RunError
-from fl.flower.apps import environment
+from fl.flower.apps import _unmet, environment
+from fl.flower.apps._unmet import MAX_NAMES as MAX_NAMES
+from fl.flower.apps._unmet import MAX_WARNINGS as MAX_WARNINGS
+from fl.flower.apps._unmet import SITE_FIX as SITE_FIX
 from fl.flower.apps.environment import Declaration
 from fl.flower.apps.grid import AppGrid
 from fl.flower.gateway_client import GatewayClient
@@ -24,14 +27,10 @@ from fl.journal import events
 from fl.journal.event_log import Journal
 from fl.protocol.requirements import MAX_DETAIL_CHARS, REPORT_KEY, REQUIREMENTS_MESSAGE_TYPE, Report
 from fl.system._formatting import join_names
-from fl.system.text import counted
 
 STRAGGLER_TIMEOUT_S = 10.0
 """How long the other sites are awaited once one site can run the app, because their reports only add warnings."""
 WAIT_SLICE_S = 0.5
-MAX_NAMES = 8
-MAX_WARNINGS = 20
-SITE_FIX = "the site's owner must install them, add their wheels to the wheelhouse, or choose a task image for the app"
 CENTRE_FIX = "install them in the centre's Python environment"
 WITHOUT_REPLY = {
     True: "no reply in time; the site may be busy",
@@ -66,7 +65,7 @@ def _check(
 ) -> None:
     warnings = [f"requirements not checked: {problem}" for problem in declaration.problems]
     unmet = environment.compare(declaration)
-    if lacking := _describe(declaration, Report(unmet)):
+    if lacking := _unmet.describe(declaration, Report(unmet)):
         is_missing = any(entry.kind == "missing" for entry in unmet)
         if is_missing and (modules := declaration.missing_modules("serverapp")):
             raise RunError(
@@ -75,20 +74,12 @@ def _check(
         warnings.append(f"the centre lacks {lacking}: if the ServerApp needs them, {CENTRE_FIX}")
     if declaration.requirements:
         reports = _ask_sites(grid, online, is_capable)
-        groups: dict[tuple[str, bool, str], list[str]] = {}
-        for site, report in sorted(reports.items()):
-            groups.setdefault((_describe(declaration, report), report.cannot_start, report.unchecked), []).append(site)
-        if reports and journal.state.sessions <= 1 and all(report.cannot_start for report in reports.values()):
-            where = [f"{lacking} at {join_names(sites, MAX_NAMES)}" for (lacking, _, _), sites in groups.items()]
-            missing = "; ".join(where[:MAX_NAMES])
-            raise RunError(f"no online site can import the ClientApp; missing: {missing}: {SITE_FIX}")
-        warnings += [_site_warning(sites, *key) for key, sites in groups.items() if any(key)]
+        if journal.state.sessions <= 1:
+            _unmet.require_one_site(declaration, reports, "ClientApp")
+        warnings += _unmet.site_warnings(declaration, reports, "ClientApp")
         if not reports:
             warnings.append("requirements not checked at the sites: none is online yet")
-    if len(warnings) > MAX_WARNINGS:
-        warnings[MAX_WARNINGS:] = [
-            f"{counted(len(warnings) - MAX_WARNINGS, 'more warning')} about requirements are not shown"
-        ]
+    warnings = _unmet.limited(warnings)
     for warning in warnings:
         console.warn(warning)
     if new := tuple(warning for warning in warnings if warning not in journal.state.warnings):
@@ -99,7 +90,7 @@ def check_locally(bundle: bytes) -> list[str]:
     """Return the warnings about an app's requirements that this computer can give, for ``fl run check``."""
     declaration = Declaration.of(bundle)
     warnings = [f"requirements not checked: {problem}" for problem in declaration.problems]
-    if lacking := _describe(declaration, Report(environment.compare(declaration))):
+    if lacking := _unmet.describe(declaration, Report(environment.compare(declaration))):
         warnings.append(f"this computer lacks {lacking}; the centre and the sites are checked when a run starts")
     for component, title in (("serverapp", "ServerApp"), ("clientapp", "ClientApp")):
         if modules := declaration.missing_modules(component):
@@ -132,24 +123,3 @@ def _report_in(reply: Message) -> Report:
         return Report(unchecked=printable(reply.error.reason or "no reason given", MAX_DETAIL_CHARS))
     record = reply.content.config_records.get(REPORT_KEY)
     return Report.decode(None if record is None else record.get(REPORT_KEY))
-
-
-def _describe(declaration: Declaration, report: Report) -> str:
-    """List a report's unmet requirements, the missing distributions first."""
-    return join_names(
-        [
-            environment.describe(requirement) + (f" ({entry.detail})" if entry.detail else "")
-            for entry in sorted(report.unmet, key=lambda entry: entry.kind != "missing")
-            if (requirement := declaration.requirements.get(entry.index))
-        ],
-        MAX_NAMES,
-    )
-
-
-def _site_warning(sites: list[str], lacking: str, cannot_start: bool, unchecked: str) -> str:
-    if unchecked:
-        return f"requirements not checked at {join_names(sites, MAX_NAMES)}: {unchecked}"
-    subject = f"{join_names(sites, MAX_NAMES)} {'lacks' if len(sites) == 1 else 'lack'} {lacking}"
-    if cannot_start:
-        return f"{subject}, so the ClientApp will fail there: {SITE_FIX}"
-    return f"{subject}: if the ClientApp needs them, {SITE_FIX}"
