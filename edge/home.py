@@ -17,6 +17,7 @@
     inbox/               the direct route's messages, runs, apps and contexts; emptied at every start (edge.spool.inbox)
     outbox/              replies waiting to be uploaded
     files/               downloaded models, and updates waiting to be uploaded
+    bases/               base models that runs have sent (edge.runner._sent_bases)
     runs/                output of Flower apps, one directory per run, named after its first Flower run id
     app-state/           context.state and the last replies of Flower apps (edge.runner.app_state_store)
     kept-replies/        the last slow replies to unfinished runs (edge.spool._kept_replies)
@@ -305,6 +306,7 @@ class Home:
     app_state = _Entry("app-state")
     kept_replies = _Entry("kept-replies")
     """Directory of the stored state and replies of Flower apps."""
+    _bases = _Entry("bases")
     site_state = _Entry("site-state")
     """Directory of the state that the tasks of run files keep between rounds."""
     inbox = _Entry("inbox")

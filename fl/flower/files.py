@@ -25,6 +25,7 @@ from fl.protocol.rounding import Rounding
 from fl.secagg.errors import SecAggError
 from fl.system._file_errors import writing
 from fl.system.digests import file_digest
+from fl.tasks import _sent_base
 from fl.updates.half_precision import DTYPES, HalfArrays
 from fl.worker.error_feedback import DIRECTORY, ErrorFeedback
 from fl.worker.state_store import DirectoryStore
@@ -70,6 +71,14 @@ class ServerBlobStore:
                 _link(model.path, destination)
         self._published.add(digest)
         return digest
+
+    def _offer_base(self, directory: Path, archive: Path, digest: str) -> None:
+        """Publish a sent base until ``close``; raises ``StorageError`` if the write fails."""
+        self._directory = directory
+        with writing(directory / digest):
+            directory.mkdir(mode=0o700, exist_ok=True)
+            if not (directory / digest).exists():
+                _link(archive, directory / digest)
 
     def recycle(self, updates: Sequence[Path]) -> None:
         """Move large updates that are no longer needed to where the next round's uploads overwrite them.
@@ -169,6 +178,12 @@ def attached_model() -> Arrays:
     if _store is None:
         raise JournalError("no model came with the message")
     return FileArrays(_store.model, "")
+
+
+def _attached_base() -> Path | None:
+    """Return the folder of the current message's sent base, if the runner has provided one."""
+    link = _sent_base.link_beside(_store.model) if _store else None
+    return link.resolve() if link and link.is_dir() else None
 
 
 def state_store() -> DirectoryStore | None:

@@ -26,11 +26,12 @@ from fl.aggregation.approvals import PROBE
 from fl.aggregation.deadlines import Deadline
 from fl.arrays import F32, ArrayFile, Layout, LazyArrays
 from fl.config import SITE_NAME
-from fl.flower import capacity, records
+from fl.flower import _sent_base, capacity, records
 from fl.flower.direct.grid import DirectGrid
 from fl.flower.direct.replies import Reply as GridReply
 from fl.flower.files import UPDATE, VECTOR, ServerBlobStore, read_chunks, read_update
 from fl.flower.wire import deadlines
+from fl.flower.wire._base import with_base
 from fl.flower.wire.messages import FAILURES, REFUSED, file_named, split_retry_time, with_file, with_sizes
 from fl.flower.wire.superlink_route import grid as wire
 from fl.journal.spool import UnusableError
@@ -100,6 +101,7 @@ class GridSites:
         num_rounds: The run's number of rounds, sent with each request.
         keep_loaded: The run file's ``run.keep_loaded``, sent with each request.
         await_space: Calls the check of the centre's disk space, and may repeat it while it fails.
+        base: The base model that the run sends.
     """
 
     mixes_releases = True
@@ -118,11 +120,13 @@ class GridSites:
         num_rounds: int = 0,
         keep_loaded: bool | None = None,
         await_space: Callable[[Callable[[], None]], None] = lambda check: check(),
+        base: _sent_base.SentBase | None = None,
     ) -> None:
         self._state_of, self._min_cell, self._await_space = state_of, min_cell, await_space
         self._rounding, self._digest_of, self._deadline_of = rounding, digest_of, deadline_of
         self.grid, self._task, self._training = DirectGrid.of(grid), task, training
         self._num_rounds = num_rounds
+        self._base = base
         self._keep_loaded = keep_loaded
         self._owns_grid = self.grid is not grid
         self._table, self._split = task, "hash"
@@ -214,6 +218,8 @@ class GridSites:
                     failure = Failure(code="reply_lost", reason=str(err)[:256])
                     reply = Reply(site=message.site, request=message.request, failure=failure)
                 del self._outstanding[received.reply_to]
+                if self._base:
+                    reply = _sent_base.unless_outdated(reply)
                 yield _unless_outdated(reply) if self._state_of else reply
                 received.confirm()
             finally:
@@ -267,6 +273,10 @@ class GridSites:
         request, deadline = sent.request, self._deadline_of(sent.request)
         file_capable_nodes = set(self.grid.file_capable_nodes([self._nodes[site] for site in sites]))
         group = file_group = str(request.round)
+        if self._base and file_capable_nodes:
+            assert self.grid.directory is not None
+            self._blob_store._offer_base(self.grid.directory, self._base.path, self._base.description.digest)
+            file_group = with_base(file_group, self._base.description.digest)
         if model is not None and file_capable_nodes:
             assert self.grid.directory is not None
             digest = self._publish(model)
@@ -304,6 +314,7 @@ class GridSites:
                     num_rounds=self._num_rounds,
                     keep_loaded=self._keep_loaded,
                     state=state,
+                    sent_base=self._base.description.encode() if self._base else "",
                 )
             group_id = file_group if uses_files else group
             messages.append(

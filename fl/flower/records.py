@@ -44,6 +44,7 @@ _SPLIT_CATEGORIES = "split_categories"
 """In a request: this option of ``tabular``. It is outside the job, where sites before 0.3.0 would refuse it."""
 _MIN_CELL = "min_cell"
 _NUM_ROUNDS = "num_rounds"
+_SENT_BASE = "sent_base"
 _KEEP_LOADED = "keep_loaded"
 MAX_WARNING_LENGTH = 500
 PACK_BYTES = 4 << 20
@@ -84,6 +85,7 @@ def encode_job(
     min_cell: int | None = None,
     num_rounds: int = 0,
     keep_loaded: bool | None = None,
+    sent_base: str = "",
 ) -> RecordDict:
     """Encode a job as the content of a message.
 
@@ -98,6 +100,7 @@ def encode_job(
         min_cell: The output control of an analysis, for approvals. Sites before 0.3.0 ignore it.
         num_rounds: The run's number of rounds. Sites before 0.4.0 ignore it.
         keep_loaded: The run file's ``run.keep_loaded``. Sites before 0.4.0 ignore it.
+        sent_base: The description of the base model that the run sends, if any.
     """
     fields = dataclasses.asdict(job)
     split_categories = fields["task"].pop(_SPLIT_CATEGORIES, None) if spec_of(job.task).has_split_categories else None
@@ -110,6 +113,8 @@ def encode_job(
         request[_NUM_ROUNDS] = num_rounds
     if keep_loaded is not None:
         request[_KEEP_LOADED] = keep_loaded
+    if sent_base:
+        request[_SENT_BASE] = sent_base
     if files:
         request[FILES] = request[BRIEF] = True
     if rounding:

@@ -32,6 +32,9 @@ class AppsPolicy:
     trusted_keys: tuple[str, ...] = field(default=(), metadata={"since": 2})
     """Version 2: Ed25519 public keys, 64 hexadecimal digits each. An app that one of them has signed may run."""
 
+    sent_bases: bool = False
+    """Whether a run may send any base model (`run.send_base`) without an approval. Its chat template is code."""
+
     def __post_init__(self) -> None:
         hint = "the error for a refused app shows its digest"
         _check_digests("apps.allow", self.allow or (), "{!r}, must be a SHA-256 in lower-case hexadecimal", hint)
@@ -45,8 +48,11 @@ class AppsPolicy:
             count = "any; custom code can bypass all rules about data and privacy below"
         elif listed:
             count += "; the rules about data and privacy below hold only if that code follows them"
+        bases = []
+        if self.sent_bases:
+            bases.append(("sent base models", "any; a chat template is code that runs on the records"))
         if not is_strict:
-            return [("apps", count), *listed]
+            return [("apps", count), *listed, *bases]
         if not listed and not allows_any_code and (self.trusted_keys or approvals.enabled):
             ways = " or ".join(["signed"] * bool(self.trusted_keys) + ["approved"] * approvals.enabled)
             count = f"only if {ways}; the rules about data and privacy below hold only if that code follows them"
@@ -57,6 +63,7 @@ class AppsPolicy:
             ("custom code", count),
             *listed,
             *(("trusted key", key) for key in self.trusted_keys),
+            *bases,
             ("approvals", f"needed for {pending}" if approvals.enabled else "off"),
         ]
 

@@ -35,8 +35,11 @@ _TASK_METHODS = "task-methods"
 """A site calls a task's ``evaluate`` and ``site_weight``."""
 _PROJECTS = "projects"
 """A site runs a ``[code]`` project with listed files, requirements or a ``src/`` layout."""
+_SENT_BASE = "sent-base"
+"""A site's tasks can use the base model of ``run.send_base``."""
 CAPABILITIES = frozenset(
     {
+        _SENT_BASE,
         _PROJECTS,
         _TASK_METHODS,
         HASH_SPLIT,

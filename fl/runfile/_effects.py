@@ -301,7 +301,7 @@ RULES = (
 """The first rule that applies to a key gives its warning."""
 
 ALWAYS = {
-    "run": "name rounds seed initial_model send_frozen purpose site_state",
+    "run": "name rounds seed initial_model send_frozen send_base purpose site_state",
     "training": "device metrics personalisation",
     "personalisation": "method",
     "round": "deadline_grows cohort min_online quorum attempts wait_s owner_wait_s work encoding sites",

@@ -46,6 +46,10 @@ class RunSection:
     ``true``: every round sends them, and every checkpoint is complete. ``false``: they are never sent.
     Tensors that a task's own ``role`` or ``is_shared`` excludes are never sent."""
 
+    send_base: bool | None = None
+    """Whether ``task.base`` is on the submitter's computer, and is sent to each site once. A site needs an approval or
+    ``apps.sent_bases`` for it. Unset: ``task.base`` is a path at the sites."""
+
     dataset: str | None = None
     """The dataset to use, by the name under which sites offer it. Unset: each site's default dataset."""
 

@@ -22,7 +22,7 @@ from fl.errors import TaskError
 from fl.system._formatting import one_line
 from fl.system.extras import require
 from fl.system.files import write_atomic
-from fl.tasks import registry
+from fl.tasks import _sent_base, registry
 from fl.tasks.site import Site
 
 FILES = (
@@ -43,7 +43,7 @@ FILES = (
     "spiece.model",
     "sentencepiece.bpe.model",
 )
-"""The top-level files that are downloaded. None is code or a pickle."""
+"""The top-level files that are downloaded, or sent to sites. None is Python code or a pickle."""
 
 TIMEOUT_S = 30
 """The time limit for looking up a model."""
@@ -90,7 +90,7 @@ def warn_of_names(table: Mapping[str, Any], directory: Path) -> None:
     for key, name in model_names(table, directory).items() if table["name"] in registry.BUILT_IN else ():
         console.warn(
             f"task.{key} is {name}, but deployed sites never download a model; at each site, run "
-            f"{download_command(name, Path('DIR'))}, and set task.{key} to DIR"
+            f"{download_command(name, Path('DIR'))}, and set task.{key} to DIR; or set run.send_base = true"
         )
 
 
@@ -153,6 +153,8 @@ def _check_declared(base: Path, site: Site, *, is_uploaded: bool = False) -> Non
 
     Only a version 2 policy has ``data.model_dirs``, so version 1 restricts only a base whose weights leave the site.
     """
+    if _sent_base.is_admitted(base):
+        return
     roots = [*map(Path, site.access.model_dirs), *filter(None, [site.data_dir])]
     is_confined = site.access.is_confined and (site.access.is_strict or is_uploaded)
     if is_confined and not any(is_inside(root, base) for root in roots):

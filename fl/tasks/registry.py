@@ -12,7 +12,7 @@ from typing import Any
 from fl.config import _keys, _keys_of, _task_specs, load, plugins, unknown
 from fl.config._keys import closest
 from fl.errors import ConfigError, TaskError
-from fl.tasks import _adapters, _unsupported
+from fl.tasks import _adapters, _sent_base, _unsupported
 from fl.tasks._inline import naming
 from fl.tasks.base import Task
 
@@ -71,6 +71,6 @@ def _resolve_paths(task: Task, directory: Path) -> Task:
     paths = {
         field.name: directory / value
         for field in dataclasses.fields(task)
-        if field.init and isinstance(value := getattr(task, field.name), Path)
+        if field.init and isinstance(value := getattr(task, field.name), Path) and not _sent_base.is_reference(value)
     }
     return dataclasses.replace(task, **paths) if paths else task

@@ -15,6 +15,7 @@ from contextlib import suppress
 
 from fl.errors import RefusedError
 from fl.flower.wire import fleet, messages, node_auth
+from fl.flower.wire._base import base_digest
 from fl.link import link_pb2 as link
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.protocol._causes import Cause, with_cause
@@ -167,7 +168,8 @@ class Node:
                 return run_id
         message = self.unanswered(message_id)
         named = message.downloads if isinstance(message, DirectMessage) else [messages.attachment_digest(message.head)]
-        if not digest or digest not in named:
+        head = message.envelope.head if isinstance(message, DirectMessage) else message.head
+        if not digest or digest not in (*named, base_digest(head)):
             raise RefusedError(f"file {digest[:16]} belongs to no message of site {self.site}")
         return message.run_id
 

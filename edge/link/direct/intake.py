@@ -33,6 +33,7 @@ from edge.spool import _kept_replies, _standby, datagrams, studies
 from edge.spool.inbox import Inbox
 from fl.errors import FLError, RefusedError, StorageError
 from fl.flower.wire import fleet, heads, messages
+from fl.flower.wire._base import base_digest
 from fl.flower.wire._work import work_of
 from fl.link import link_pb2 as link
 from fl.link.files import DIGEST, DamagedError
@@ -277,7 +278,11 @@ class Intake:
         return is_continuing
 
     def _protect(self, envelope: link.Envelope) -> None:
-        self._files.protect(filter(None, [*_required_digests(envelope), envelope.prefetch.digest]))
+        digests = [*_required_digests(envelope), envelope.prefetch.digest]
+        base = base_digest(envelope.head)
+        if base and not (self._status.home._bases / base).is_dir():  # its download can outlast a message
+            digests.append(base)
+        self._files.protect(filter(None, digests))
 
     def _download(self, pending: fleet.PendingMessage, envelope: link.Envelope) -> None:
         """Move the envelope's inline files into the cache, and start downloading its other files."""

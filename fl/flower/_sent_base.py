@@ -1,0 +1,62 @@
+"""The ServerApp's side of a base model that a run sends; see ``fl.tasks._sent_base``."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import shutil
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from fl.errors import ConfigError
+from fl.protocol._causes import Cause, with_cause
+from fl.protocol.port import _SENT_BASE, Failure, Reply
+from fl.runfile import RunConfig
+from fl.system._file_errors import reading
+from fl.tasks import _sent_base
+from fl.tasks._sent_base import archive, local
+from fl.tasks._sent_base.cache import Cache
+from fl.tasks._sent_base.description import Description
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class SentBase:
+    """A verified archive at the centre."""
+
+    path: Path
+    description: Description
+
+    @classmethod
+    def of(cls, config: RunConfig, journal: Path) -> SentBase | None:
+        """Return a run's base, if it sends one; raises ``ConfigError`` if the archive is missing or damaged."""
+        digest = _sent_base.digest_of(config.task)
+        if not digest:
+            return None
+        for path in local.uploaded_archives(journal, digest):
+            with contextlib.suppress(ConfigError), reading("the base model"):
+                description = archive.describe(archive.members_of(path))
+                if description.digest == digest:
+                    return cls(path, description)
+        raise ConfigError(
+            f"task.base: the centre's copy of the base model {digest[:16]} is missing or damaged",
+            hint="restore it in models/uploads from a backup, and resume the run",
+        )
+
+    @contextlib.contextmanager
+    def unpacked(self, journal: Path) -> Iterator[Path]:
+        """Yield a folder with the files, for centralised evaluation."""
+        cache = Cache(journal / "sent-base")
+        try:
+            cache.add(self.description.digest, partial(archive.unpack, self.path))
+            yield cache.directory / self.description.digest
+        finally:
+            shutil.rmtree(cache.directory, ignore_errors=True)
+
+
+def unless_outdated(reply: Reply) -> Reply:
+    """Turn the reply of a site that took the reference for a path into a failure that says so."""
+    if _SENT_BASE in reply.capabilities:
+        return reply
+    failure = Failure(code="refused", reason=with_cause(_sent_base.OUTDATED, Cause.OLD_SITE))
+    return Reply(site=reply.site, request=reply.request, failure=failure, capabilities=reply.capabilities)
