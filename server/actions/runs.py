@@ -40,6 +40,7 @@ from fl.tasks._outline import of_source
 from fl.tasks.builtin import _filter
 from fl.tasks.frozen import check_complete
 from server import journals
+from server.actions import _uploaded_files
 from server.actions.authorisation import (
     MissingPermissionError,
     Permissions,
@@ -128,6 +129,7 @@ class RunActions:
                 journal / plugins.MODULES_DIRECTORY,
             )
             facts: dict[str, Any] = {"sites": dict(labels)}
+            facts |= _uploaded_files.audit_facts(self._context.home, config.run.initial_model)
             if upload:
                 uploads.save(upload, journal)
                 facts["upload"] = {"sha256": uploads.digest(upload), "files": len(upload)}
@@ -157,6 +159,7 @@ class RunActions:
         config = journals.validate_config(config, beside or self._context.home.path.resolve())
         if config.kind.has_rounds and ":" not in config.task["name"]:
             _filter.refuse_network(config.task.get("filter"))
+        _uploaded_files.check_model(self._context.home, config.run.initial_model)
         self._check_app_models(config)
         _check_models_are_complete(config)
         return config

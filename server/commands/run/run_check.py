@@ -15,6 +15,7 @@ from fl.runfile import RunConfig, _tables, options
 from fl.tasks import registry
 from fl.tasks._inline import check_deployable
 from server import journals
+from server.commands import _weights
 from server.commands._code import report
 from server.commands._settings import review
 from server.flower import fab
@@ -35,13 +36,16 @@ def _run_file(path: Path, overrides: Sequence[str]) -> dict[str, Any]:
     config, base_dir = journals._prepare(loaded, path), path.resolve().parent
     _preview_warnings(config, base_dir)
     name = config.task["name"]
+    task = None
     if ":" in name:
         files = plugins.module_files(name, base_dir, code=config.code)
         # Without [code], the report only warns. Without torch, as at a centre, only the sites check the task.
         if not config.code and importlib.util.find_spec("torch"):
-            check_deployable(registry.create(name, options(config.task), search_path=base_dir))
+            task = registry.create(name, options(config.task), search_path=base_dir)
+            check_deployable(task)
         report.check(config.task, files, base_dir)
         report.list_contents(files)
+    _weights.check(config, task)
     review(loaded, path)
     return {"task": name, "strategy": config.strategy["name"], "rounds": config.run.rounds}
 

@@ -26,7 +26,7 @@ from fl.report.condition import headline
 from fl.report.scaling import scaling_warning
 from fl.report.summary import NewWarnings, RunSummary, summarise
 from fl.tasks._inline.naming import check_module
-from server.commands import progress, query_result
+from server.commands import _weights, progress, query_result
 from server.commands.run import _activity, first_round, run_tables
 from server.scheduler.states import FINISHED
 from server.views.run.run_log import readable
@@ -73,7 +73,8 @@ def start(client: Client, file: Path, config: RunConfig, *, submission: AppField
     """Submit a run file and return the run's name."""
     labels, code = submission.get("sites") or {}, task_code(client, config, file.resolve().parent)
     first_round.announce(client, config, labels, start_s=submission.get("start_s", 0.0))
-    name = client.start_run(config=config.to_dict(), **submission, **code)
+    tables = _weights.with_uploads(client, config.to_dict(), project=submission.get("project"))
+    name = client.start_run(config=tables, **submission, **code)
     _report_submission(name, submission.get("idempotency_key"))
     if warning := scaling_warning(config.to_dict()):
         has_several = config.round.min_online > 1 or len(dict(first_round.hours_by_site(client, config, labels))) > 1
