@@ -118,6 +118,12 @@ def count_zombies(pids: Iterable[int]) -> int:
     return sum(b"\nState:\tZ" in _read(pid, "status") for pid in pids)
 
 
+def any_alive(pids: Iterable[int]) -> bool:
+    """Return whether any has not finished exiting. Until then it holds memory, although it may report none."""
+    statuses = (_read(pid, "status") for pid in pids)
+    return any(status and b"\nState:\tZ" not in status for status in statuses)
+
+
 def kill(pids: Iterable[int]) -> None:
     """Kill the processes that still exist."""
     for pid in pids:

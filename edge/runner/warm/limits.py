@@ -86,6 +86,8 @@ class Watch:
         self.memory_failure = ""
         """Why ``kill_for_memory`` has ended the task; empty if it has not."""
         self._freed_at = 0.0
+        self._killed_loaders: list[int] = []
+        self._floor_bytes: int | None = None
         self._follow(0)
 
     def _follow(self, pid: int) -> None:
@@ -107,8 +109,17 @@ class Watch:
     def kill_for_memory(self, limit: _cgroup.MemoryLimit) -> None:
         """Kill processes, because the container is nearly full. Called repeatedly from the memory guard's thread."""
         pid = self._pid
-        if time.monotonic() < self._freed_at and limit.free_bytes() > limit.margin_bytes // 4:
+        is_freeing = time.monotonic() < self._freed_at or _family.any_alive(self._killed_loaders)
+        free_bytes = limit.free_bytes()
+        if free_bytes >= limit.margin_bytes:  # freed since the guard looked
             return
+        if is_freeing:
+            # A late kill leaves little. Only further growth shows that it was not enough.
+            if self._floor_bytes is None:
+                self._floor_bytes = min(limit.margin_bytes // 4, free_bytes // 2)
+            if free_bytes >= self._floor_bytes:
+                return
+        self._floor_bytes = None
         if self._others and self._others.kill_for_memory():
             self._freed_at = time.monotonic() + _FREED_WITHIN_S
             return
@@ -124,6 +135,7 @@ class Watch:
         loaders = _family.loaders(descendants(pid))
         if loaders:
             _family.kill(loaders)
+            self._killed_loaders = loaders
             self._freed_at = time.monotonic() + _FREED_WITHIN_S
         return bool(loaders)
 

@@ -1,10 +1,15 @@
 """A real runner under the conditions of an ordinary container: an OOM score, a memory limit and a smaller kernel."""
 
 import contextlib
+import subprocess
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from edge.runner.config import Limits
+from edge.runner.warm import limits
 from tests.support import cgroups
 from tests.support.runner import sites
 from tests.support.supernode import app_of
@@ -132,3 +137,33 @@ def test_a_loader_that_fills_the_container_is_killed_without_its_task(container)
     assert os.wait()[1] == 9"""
     assert answer(site, MEMORY.format(at_import="", in_task=in_task))["pid"] > 0
     assert cgroup.oom_kills() == 0
+
+
+@pytest.mark.parametrize(("later_free_mib", "survives"), [(8, True), (3, False), (500, True)])
+def test_after_a_late_kill_of_its_loader_a_task_is_ended_only_if_memory_still_grows(
+    later_free_mib, survives, monkeypatch
+):
+    monkeypatch.setattr(limits, "_FREED_WITHIN_S", 600.0)
+    program = """import os, time
+if os.fork() == 0:
+    open("/proc/self/comm", "w").write("fl-loader")
+    print(flush=True)
+    time.sleep(600)
+print(os.wait()[1], flush=True)
+input()"""
+    watch = limits.Watch(Limits())
+
+    def report(free_mib):
+        limit = SimpleNamespace(margin_bytes=64 * MIB, max_bytes=1024 * MIB, free_bytes=lambda: free_mib * MIB)
+        watch.kill_for_memory(limit)
+
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as task:
+        task.stdout.readline()
+        watch.check_limits(task.pid, 0.0)
+        report(8)
+        assert task.stdout.readline() == b"9\n"
+        report(8)
+        report(later_free_mib)
+        task.communicate(b"\n")
+    assert (task.returncode == 0) == survives
+    assert bool(watch.memory_failure) != survives
