@@ -133,7 +133,16 @@ def _import_custom_analysis(config: RunConfig, directory: Path) -> None:
     if config.kind.runs_task_at_centre and ":" in (name := config.task["name"]):
         if uploads.load(directory):
             raise ConfigError(f"the analysis {name} was uploaded, and the centre does not import uploaded code")
-        plugins.import_module(name, "task", directory / plugins.MODULES_DIRECTORY, TaskError)
+        _import_task(name, directory)
+
+
+def _import_task(name: str, directory: Path) -> None:
+    """Import the local operator's task. As at a site, a project finds its files by relative paths."""
+    modules = directory / plugins.MODULES_DIRECTORY
+    project = manifest.of_directory(modules)
+    if project and project.resources:
+        os.chdir(modules)
+    plugins.import_module(name, "task", modules, TaskError)
 
 
 def _centre_evaluation(config: RunConfig, directory: Path) -> CentreEvaluation | None:
@@ -145,7 +154,7 @@ def _centre_evaluation(config: RunConfig, directory: Path) -> CentreEvaluation |
 
         return ConfinedEvaluator(config, files, directory)
     if ":" in config.task["name"]:
-        plugins.import_module(config.task["name"], "task", directory / plugins.MODULES_DIRECTORY, TaskError)
+        _import_task(config.task["name"], directory)
     return centre_evaluation(config, private_log=directory / PRIVATE_LOG)
 
 

@@ -11,6 +11,7 @@ import dataclasses
 import json
 import logging
 import logging.handlers
+import os
 import traceback
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -18,6 +19,7 @@ from typing import Any
 
 from fl.arrays import Arrays
 from fl.config import load, plugins, to_dict
+from fl.config._project import manifest
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError, JournalError, ProcessError, RunError
 from fl.metrics.diagnostic import MAX_MATRIX_CLASSES, RISK_GROUPS, Tables
@@ -194,6 +196,8 @@ def _evaluate(request: _Request) -> bytes:
     reply: dict[str, Any] = {}
     try:
         plugins.write_files(request.files, modules)
+        if manifest.FILE in request.files:
+            os.chdir(modules)
         config = RunConfig.from_dict(request.tables)
         task = registry.create(config.task["name"], options(config.task), search_path=modules)
         task = task.with_options(request.agreed) if request.agreed else task

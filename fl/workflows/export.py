@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Mapping
 from pathlib import Path
@@ -100,8 +101,17 @@ def export(trained: TrainedModel, out: Path, options: ExportOptions) -> Exported
         if "base" not in table:
             raise ConfigError(f"--base is set, but the task {table['name']} has no base model", hint="leave it out")
         table["base"] = str(options.base.resolve())
-    task = registry.create(table["name"], task_options(table), search_path=search_path)
-    return _export_task(trained, task, out, name=table["name"])
+    if search_path and "code" in (trained.config or {}):
+        trained = dataclasses.replace(trained, path=trained.path.absolute())
+        out = out.absolute()
+    with _in_project(trained.config or {}, search_path):
+        task = registry.create(table["name"], task_options(table), search_path=search_path)
+        return _export_task(trained, task, out, name=table["name"])
+
+
+def _in_project(config: Mapping[str, Any], directory: Path | None) -> contextlib.AbstractContextManager[None]:
+    """Work in a project's directory, as a site does, so that the task finds its files by relative paths."""
+    return contextlib.chdir(directory) if directory and "code" in config else contextlib.nullcontext()
 
 
 def _export_task(

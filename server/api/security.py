@@ -40,6 +40,8 @@ MIB = 1024 * 1024
 MAX_BODY_BYTES = 2 * MIB
 UPLOAD_BODY_BYTES = {"/api/v1/apps": 16 * MIB, "/v1/control/start-run": 11 * MIB}
 """Limits of the routes that accept a Flower app bundle of up to 10 MiB, as Base64 and as binary data."""
+_PROJECT_BODY_BYTES = {"/api/v1/runs": 16 * MIB, "/api/v1/pipelines": 16 * MIB}
+"""Limits with ``?large=true``, for a task's project of up to 8 MiB as Base64."""
 ARTIFACT_PATH = re.compile(r"/api/v1/releases/[^/]+/artifacts/[0-9a-f]{64}")
 """The route that streams an ONNX file to disk, and reads nothing before it has authorised the user."""
 
@@ -62,6 +64,8 @@ class Security:
             await self._app(scope, receive, send)
             return
         limit_bytes = UPLOAD_BODY_BYTES.get(scope["path"], MAX_BODY_BYTES)
+        if b"large=true" in scope.get("query_string", b"").split(b"&"):
+            limit_bytes = _PROJECT_BODY_BYTES.get(scope["path"], limit_bytes)
         if scope["method"] == "PUT" and ARTIFACT_PATH.fullmatch(scope["path"]):
             limit_bytes = MAX_MODEL_BYTES
         received_bytes = 0

@@ -8,12 +8,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
 
+import httpx
+
 from fl.errors import ConfigError, InputError
 from fl.protocol._causes import Cause, has_cause
 from server import views
 from server.client._connection import Connection, segment
 from server.client._parameters import AppFields, FacetQuery, RunFields, RunQuery, TimelineQuery, UsageQuery
-from server.client._submission import portable
+from server.client._submission import explaining_old_centre, portable, size_query
 from server.client.errors import CentreTooOldError
 
 if TYPE_CHECKING:
@@ -138,7 +140,9 @@ class RunMethods(Connection):
 
         With ``idempotency_key``, repeating the call returns the same run.
         """
-        return str(self._change("POST", "/runs", portable(wanted))["name"])
+        path = str(httpx.URL("/runs", params=size_query(wanted.get("upload"))))
+        with explaining_old_centre():
+            return str(self._change("POST", path, portable(wanted))["name"])
 
     def start_app(
         self,

@@ -8,6 +8,7 @@ from typing import Any
 from fl.config import names
 from server import views
 from server.client._connection import OptionalConnection, T
+from server.client._submission import size_query
 from server.settings._submission import check_idempotency_key
 
 APPLY_TIMEOUT_S = 300.0
@@ -67,7 +68,8 @@ class PipelineMethods(OptionalConnection):
         """
         body: dict[str, Any] = {"pipelines": definitions, "project": project or "", "files": files or {}}
         body |= {"source": source, "revision": revision, "prune": prune, "dry_run": dry_run}
-        return self._pipeline_request(views.pipelines.Applied, "POST", "/pipelines", body=body)
+        query = size_query(*(tables.get("code") for tables in definitions.values() if isinstance(tables, Mapping)))
+        return self._pipeline_request(views.pipelines.Applied, "POST", "/pipelines", body=body, **query)
 
     def delete_pipeline(self, name: str, *, project: str | None = None) -> None:
         """Delete a pipeline. An unfinished execution continues."""

@@ -51,7 +51,7 @@ def execute_runs_on_ray(
         [create_task(scenario.config, run.search_path), scenario.population, scenario.config.run.initial_model]
         for run, scenario in zip(runs, scenarios, strict=True)
     ]
-    environment = Environment.capture(names, runs[0].search_path, settings)
+    environment = Environment.capture(names, runs[0].search_path, settings, runs=[it.config for it in scenarios])
     cpus = max(scenario.config.training.cpu_threads * (scenario.engine.workers or 1) for scenario in scenarios)
     with connected(options.address) as ray:
         devices = [scenario.config.training.device for scenario in scenarios]

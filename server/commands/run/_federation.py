@@ -251,8 +251,10 @@ class DeployedRun:
         ``example`` is one input without the batch axis, for a task that does not describe its export. It and the other
         arguments are those of ``ServingModule.from_example``.
         """
+        directory = Path.cwd()
         with self._trained() as (trained, task):
-            return workflow._export_task(trained, task, Path(path), example=example, classes=classes, **description)
+            out = Path(path) if Path.cwd() == directory else directory / path
+            return workflow._export_task(trained, task, out, example=example, classes=classes, **description)
 
     @contextlib.contextmanager
     def _trained(self) -> Iterator[tuple[workflow.TrainedModel, Task]]:
@@ -270,10 +272,11 @@ class DeployedRun:
                 f"the run's task is {table['name']}, and building its model runs that code on this computer",
                 hint="if you trust the code, call attach with code=DIR, the directory that holds its module",
             )
-        task = registry.create(table["name"], options(table), search_path=self._code)
         with tempfile.TemporaryDirectory(prefix="fl-model-") as directory:
             # The final model is registered after that of the best round.
-            yield _download(self._client, str(max(run.models)), None, Path(directory, "model.safetensors")), task
+            trained = _download(self._client, str(max(run.models)), None, Path(directory, "model.safetensors"))
+            with workflow._in_project(run.config, self._code):
+                yield trained, registry.create(table["name"], options(table), search_path=self._code)
 
     def __repr__(self) -> str:
         return f"<DeployedRun {self.name} at {self._client.url}>"

@@ -6,7 +6,6 @@ path, which the worker checks before it accepts work.
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import dataclasses
 import hashlib
@@ -23,8 +22,10 @@ from pathlib import Path
 
 import fl
 from fl.config import plugins
+from fl.config._project import collection, imports, manifest
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
+from fl.runfile import RunConfig
 from fl.tasks._inline.naming import MEMORY
 
 PACKAGES = ("torch", "numpy")
@@ -47,7 +48,7 @@ class Environment:
         directory: The working directory.
         module_root: The directory that contains the user's modules, if there are any.
         is_search_path: Whether that is the run file's directory, and not a directory on ``sys.path``.
-        modules: Their source files, by path relative to ``module_root``.
+        modules: Their source files and the files of ``[code]``, by path relative to ``module_root``.
         data: The fingerprint of each data path.
     """
 
@@ -59,13 +60,16 @@ class Environment:
     data: Mapping[Path, str]
 
     @classmethod
-    def capture(cls, plugin_names: Iterable[str], search_path: Path | None, settings: object) -> Environment:
+    def capture(
+        cls, plugin_names: Iterable[str], search_path: Path | None, settings: object, *, runs: Iterable[RunConfig] = ()
+    ) -> Environment:
         """Describe this process.
 
         Args:
             plugin_names: The names of the tasks and strategies that workers create.
             search_path: The run file's directory.
             settings: Tasks, tables and lists of them, in which every existing path counts as data.
+            runs: The run files, whose ``[code]`` tables add files.
 
         Raises:
             ConfigError: If a class is not defined in an importable module, or the modules are too large.
@@ -77,14 +81,18 @@ class Environment:
                 hint="move it to a file, and name it as my_module:MyClass",
             )
         root = next(filter(None, (_module_root(package, search_path) for package in packages)), None)
-        modules = imported_files(packages, root) if root else {}
+        projects = _project_files(runs, search_path) if search_path else {}
+        if search_path and projects:
+            root = search_path.resolve()
+        modules = imported_files(packages, root) | projects if root else {}
         if (size_bytes := sum(map(len, modules.values()))) > MAX_MODULES_BYTES:
             raise ConfigError(
                 f"the modules in {root} have {size_bytes >> 20} MiB, but at most {MAX_MODULES_BYTES >> 20} MiB are "
                 "copied to Ray workers",
                 hint="install them as a package on every node",
             )
-        data = {path: fingerprint(path) for path in sorted(set(_paths(settings)))}
+        copied = {root / name for name in projects} if root else set()
+        data = {path: fingerprint(path) for path in sorted(set(_paths(settings)) - copied)}
         is_search_path = search_path is not None and root == search_path.resolve()
         return cls(_versions(), Path.cwd(), root, is_search_path, modules, data)
 
@@ -122,7 +130,11 @@ class Environment:
             plugins.write_files(self.modules, scratch)
             _link_missing(root, scratch)
             # Ray puts the driver's working directory on the path, where this node may have older modules.
-            sys.path[:] = [str(scratch) if Path(entry).resolve() == root else entry for entry in sys.path]
+            moved = {root / name: str(scratch / name) for name in ("", manifest.SOURCE_DIRECTORY)}
+            sys.path[:] = [moved.get(Path(entry).resolve(), entry) for entry in sys.path]
+            has_resources = not all(name.endswith((".py", plugins.SIGNATURE_SUFFIX)) for name in self.modules)
+            if has_resources and self.directory == root:
+                os.chdir(scratch)
             root = scratch
         if self.is_search_path:
             return root
@@ -143,7 +155,17 @@ def imported_files(packages: Iterable[str], root: Path) -> dict[str, bytes]:
         found = plugins.local_module_files(f"{package}:", root)
         files |= found
         for name, source in found.items():
-            todo.update(_imports(source) if name.endswith(".py") else ())
+            if name.endswith(".py"):
+                todo.update(entry.name.partition(".")[0] for entry in imports.find(source))
+    return files
+
+
+def _project_files(runs: Iterable[RunConfig], directory: Path) -> dict[str, bytes]:
+    files: dict[str, bytes] = {}
+    for task, code in {(run.task["name"], run.code) for run in runs if ":" in run.task["name"]}:
+        files |= collection.read(task, directory, code) or {}
+    if not manifest.of_directory(directory):  # the runs of a sweep may have different ones
+        files.pop(manifest.FILE, None)
     return files
 
 
@@ -196,16 +218,6 @@ def _module_root(package: str, search_path: Path | None) -> Path | None:
     if not location or {"site-packages", "dist-packages"} & set(Path(location).parts):
         return None
     return Path(location).resolve().parent
-
-
-def _imports(source: bytes) -> Iterator[str]:
-    """Yield the top-level names that a module imports."""
-    with contextlib.suppress(SyntaxError, ValueError):  # reported if the file is ever imported
-        for node in ast.walk(ast.parse(source)):
-            if isinstance(node, ast.Import):
-                yield from (alias.name.partition(".")[0] for alias in node.names)
-            elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-                yield node.module.partition(".")[0]
 
 
 def _paths(value: object) -> Iterator[Path]:

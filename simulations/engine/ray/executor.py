@@ -66,7 +66,7 @@ def site_actors(options: RayOptions, scenario: Scenario, spec: WorkerSpec, sites
             hint="remove --ray-address, or distribute whole runs: fl sim sweep FILE --seeds 1-5 --ray-address ADDRESS",
         )
     settings = [dataclasses.replace(spec, attackers=None).create_task(), scenario.population.data]
-    environment = Environment.capture([config.task["name"]], spec.search_path, settings)
+    environment = Environment.capture([config.task["name"]], spec.search_path, settings, runs=[config])
     with connected(options.address) as ray:
         resources = Resources.for_training(ray, options, [training.device], training.cpu_threads)
         with contextlib.closing(Actors(ray, SiteActor, environment, resources, scenario.engine.workers)) as actors:
