@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from edge import approvals, datasets
+from edge.approvals import _base
 from edge.approvals.gate import Approval
 from edge.datasets import Dataset
 from edge.egress import ledger_guard
@@ -82,7 +83,9 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
     gap = code_gap(policy, request)
     if gap and policy.apps.trusted_keys and approvals.is_signed(request, policy.apps.trusted_keys):
         gap = code_gap(policy, request, is_signed=True)
+    base_gap = _base.gap(policy, request)
     if not has_approvals:
+        gap = gap or base_gap
         if gap:
             approvals.keep_for_review(home, request, dataset.name, gap)
             raise RefusedError(gap)
@@ -90,6 +93,8 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
         return Admission(dataset, access, shares_progress=shares_progress)
 
     gaps = [gap] if gap else []
+    if base_gap:
+        gaps.append(base_gap)
     if not dataset.allows(study.project):
         gaps.append(f"the project {study.project or '(none)'} is not among the dataset's projects")
     if unlisted := access.unlisted(columns_of(request.job.task) or () if request.job else (), dataset.task):

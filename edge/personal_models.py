@@ -20,7 +20,7 @@ from fl.errors import ConfigError, InputError, TaskError
 from fl.runfile import options
 from fl.system.extras import require
 from fl.system.files import check_exists
-from fl.tasks import Site, Task, registry
+from fl.tasks import Site, Task, _sent_base, registry
 from fl.tasks.personalisation.description import Description, read_description
 from fl.tasks.personalisation.site import RESULT, stored_model
 from fl.tasks.state import SiteState
@@ -90,6 +90,8 @@ class PersonalModel:
                 hint="if you trust the code, add --code DIR with its module's directory or its study's id",
             )
         check_exists(code)
+        if self.home:
+            table = _sent_base.relocated(table, self.home._bases)
         return registry.create(table["name"], options(table), search_path=code.resolve() if code else None)
 
     def evaluate(self, code: Path | None) -> EvaluationResult:

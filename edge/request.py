@@ -38,5 +38,7 @@ class SiteRequest:
     """The run file's ``analysis.min_cell``, if the centre states it."""
     keep_loaded: bool | None = None
     """The run file's ``run.keep_loaded``."""
+    sent_base: str = dataclasses.field(default="", repr=False)
+    """The centre's description of the base model that the run sends, if any."""
     job: Job | None = None
     """The request and the run file's ``[task]`` and ``[training]`` tables, if the app is a run file's."""

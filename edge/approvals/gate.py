@@ -10,7 +10,7 @@ import time
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Literal
 
-from edge.approvals import store
+from edge.approvals import _base, store
 from edge.approvals.scope import Scope, task_settings
 from edge.approvals.store import Entry, Standing, StoreFullError
 from fl.config import to_dict
@@ -170,6 +170,8 @@ def scope_of(request: SiteRequest, dataset: str) -> Scope:
                 protection=json.dumps(to_dict(protection), sort_keys=True),
                 row_rule=_row_rule.BY_TERM if _row_rule.nullable_in_task(job.task) else None,
             )
+            if base := _base.of_request(request):
+                scope = dataclasses.replace(scope, base=dataclasses.asdict(base))
         is_too_large = len(scope.text) > store.MAX_SCOPE_BYTES
     except ConfigError as err:
         raise RefusedError(f"the request is invalid: {err.message}") from err

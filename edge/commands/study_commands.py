@@ -69,7 +69,7 @@ def show(
     as_json: AsJson = False,
 ) -> None:
     """Show a study, with the people it sets apart and its custom code."""
-    from edge.approvals import _people, review, store
+    from edge.approvals import _base, _people, review, store
     from edge.approvals._summary import study_summary
     from edge.runner import _requirements_review
 
@@ -82,11 +82,14 @@ def show(
         code["requirements"] = dataclasses.asdict(requirements)
     people = _people.count(site, policy, entry)
     if as_json:
-        _print_json({**dataclasses.asdict(facts), "code": code, "people": people, "warning": people.warning})
+        base = {"base": entry.scope.base} if entry.scope.base else {}
+        _print_json({**dataclasses.asdict(facts), **base, "code": code, "people": people, "warning": people.warning})
         return
     _print_lines(review.describe(facts))
     if people.warning or people.counts[0].groups:
         _print_lines(people.describe())
+    if entry.scope.base:
+        _print_lines(_base.describe(entry.scope.base))
     if code:
         _print_lines(review.describe_code(code, changes_only=diff))
     if requirements:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from edge import datasets, egress
 from edge.admission import Admission, admit
+from edge.approvals import _base
 from edge.approvals import store as approvals
 from edge.approvals.scope import Scope
 from edge.home import Home, SiteFile
@@ -27,7 +28,7 @@ from edge.spool import datagrams, studies
 from edge.status.usage import Usage
 from fl import disclosure
 from fl.errors import FLError, InputError, NotNowError, RefusedError
-from fl.flower.records import Job, _read_keep_loaded, _read_min_cell, read_split, request_content
+from fl.flower.records import Job, _read_keep_loaded, _read_min_cell, _read_sent_base, read_split, request_content
 from fl.flower.wire import messages
 from fl.flower.wire._work import work_of
 from fl.flower.wire.task import Task
@@ -36,6 +37,8 @@ from fl.privacy.ledger import note_unprotected
 from fl.protocol.approval import is_pending
 from fl.protocol.release import Release
 from fl.protocol.study import DEFAULT_DATASET, Study
+from fl.tasks import _sent_base
+from fl.tasks._sent_base.description import Description
 
 NO_AGENTS = "this site runs client apps only"
 MAX_FAILURE_CHARS = 600
@@ -144,6 +147,7 @@ class Oversight:
                 split=read_split(content),
                 min_cell=_read_min_cell(content),
                 keep_loaded=_read_keep_loaded(content),
+                sent_base=_read_sent_base(content),
             )
         policy = reloading.current(self._home.policy)
         self._admission = admit(self._home, self._site, policy, self._request)
@@ -195,6 +199,13 @@ class Oversight:
         dataset, budget = self._admission.dataset.name, self._admission.access.budget
         job, name = self._request.job, self._request.study.run
         return site_state.for_task(self._home, dataset, budget, job, self._task.message_id, configs, name)
+
+    def needed_base(self) -> Description | None:
+        """Return the sent base that an admitted task needs, if any."""
+        assert self._admission
+        job = self._request.job
+        description = _base.of_request(self._request)
+        return description if description and job and _sent_base.is_needed(job.request) else None
 
     def run_step(self, configs: Mapping[str, bytes]) -> RunStep:
         """Return an admitted task's place in its run."""

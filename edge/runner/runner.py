@@ -34,6 +34,7 @@ from edge.runner import clientapp
 from edge.runner._idleness import Idleness
 from edge.runner._kept_reply import KeptReply
 from edge.runner._kept_runs import KeptRuns
+from edge.runner._sent_bases import SentBases
 from edge.runner._task_timer import TaskTimer
 from edge.runner.app_state import AppState, without_stored_state
 from edge.runner.app_state_store import MIB, Store
@@ -156,6 +157,7 @@ class Runner:
         self._notifications = Notifications(home)
         self._heartbeat = self._notifications.heartbeat
         self._kept_runs = KeptRuns(home, executor, self._notifications, self._say)
+        self._bases = SentBases(home, self._notifications, self._received)
         self._inbox = InboxSource(home, self._site, self._notifications)
         self._supernode = SuperNodeSource(home, runtime_api, self._notifications, self._record, self._say)
 
@@ -188,6 +190,7 @@ class Runner:
         while True:
             self._states.sweep_if_due()
             self._sweeper.sweep_if_due()
+            self._bases.sweep_if_due()
             pause_s = 0.0
             for source in sources:  # in turn, so that neither route starves the other
                 if (task := source.claim()) is not None:
@@ -266,6 +269,7 @@ class Runner:
         self._say(f"run {task.run_id}, {task.kind or 'no message'}: {summary}; {took_s:.2f} s in all")
         self._record.clear()
         self._executor.settle()
+        self._bases.end_task()
         for path in (self._received, self._answered):
             for file in (path, task_file.attachment_path(path), clientapp.objects_path(path)):
                 file.unlink(missing_ok=True)
@@ -310,19 +314,8 @@ class Runner:
             report = self._executor.check_requirements(app, self._received, beat=source.beat, dataset_path=mount)
             clientapp.write_requirements(self._answered, task, report, job=job if step.asks_requirements else None)
             return f"answered that {len(report.unmet)} of the app's requirements are not met"
-        if digest := messages.attachment_digest(task.message):
-            model = task_file.attachment_path(self._received)
-
-            def while_downloading() -> None:
-                source.check_waiting(task)
-                if self._executor.holds_gpu:  # a download can take hours
-                    self._review()
-
-            try:
-                with self._timer.downloading():
-                    self._notifications.await_file(task.message_id, digest, model, while_downloading)
-            except DownloadError as err:
-                return self._answer_error(task, messages.UNAVAILABLE, f"the model could not be downloaded: {err}")
+        if failure := self._await_files(source, task, oversight, site_state):
+            return failure
         self._heartbeat.shares_progress = oversight.shares_progress
         self._heartbeat.is_resumable = bool(self._kept or state) and not step.is_secure
         gpu_left_s = self._kept_runs.gpu_left_s(gpu_left_s)
@@ -345,6 +338,29 @@ class Runner:
             self._kept_runs.explain(step.run, oversight.reuse.obstacle or outcome.not_kept)
         self._timer.note_execution(outcome, step, oversight.reuse)
         return self._accept(source, task, outcome, oversight, state)
+
+    def _await_files(self, source: TaskSource, task: Task, oversight: Oversight, state: TaskState | None) -> str:
+        """Wait for an admitted task's model and base. If one fails, write the error reply and return its summary."""
+
+        def while_downloading() -> None:
+            source.check_waiting(task)
+            if self._executor.holds_gpu:  # a download can take hours
+                self._review()
+
+        if digest := messages.attachment_digest(task.message):
+            model = task_file.attachment_path(self._received)
+            try:
+                with self._timer.downloading():
+                    self._notifications.await_file(task.message_id, digest, model, while_downloading)
+            except DownloadError as err:
+                return self._answer_error(task, messages.UNAVAILABLE, f"the model could not be downloaded: {err}")
+        if base := oversight.needed_base():
+            try:
+                with self._timer.downloading():
+                    self._bases.provide(base, task.message_id, state, while_downloading)
+            except DownloadError as err:  # not UNAVAILABLE, which would make the centre send it again at once
+                return self._answer_error(task, messages.CRASHED, f"the base model could not be received: {err}")
+        return ""
 
     def _repeat_reply(self, task: Task, oversight: Oversight, state: AppState | None) -> bool:
         """Write the stored reply to the output file if the request was answered before, and return whether it was."""

@@ -17,12 +17,13 @@ from fl.flower import files, records
 from fl.flower._error_location import allows_locations
 from fl.flower.node import fingerprint_key, run_of, secure_site_of, site_of, store_release
 from fl.flower.wire.messages import file_named, with_file
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol.operations import computes, privacy_terms
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.runfile import options
 from fl.system._task_times import timed
-from fl.tasks import _kept, registry
+from fl.tasks import _kept, _sent_base, registry
 from fl.tasks._inline import check_deployable
 from fl.tasks._kept.run import KeptRun, for_request
 from fl.tasks._unloaded import UnloadedTask
@@ -96,7 +97,8 @@ def _answer(message: Message, context: Context) -> Reply:
         run=run_of(context),
         store=files.state_store(),
     )
-    with _ranks.allowed(int(context.node_config.get("fedfleet-ranks", 1))), _kept.using(kept):
+    ranks = int(context.node_config.get("fedfleet-ranks", 1))
+    with _ranks.allowed(ranks), _kept.using(kept), _sent_base.admitting(files._attached_base()):
         return worker.answer(job.request, arrays, payload, state)
 
 
@@ -109,6 +111,13 @@ def _load_task(job: records.Job, site: Site, context: Context) -> tuple[Task, Ke
         check_deployable(task)
         return task
 
+    if _sent_base.digest_of(job.task):
+        if not _sent_base.is_needed(job.request):  # a custom task's constructor may read the base
+            return UnloadedTask() if ":" in name else create(), None
+        folder = files._attached_base()
+        if folder is None:  # an older runner, or a plain SuperNode
+            raise ConfigError(with_cause(_sent_base.OUTDATED, Cause.OLD_SITE))
+        job = dataclasses.replace(job, task=_sent_base.with_folder(job.task, folder))
     if not computes(job.request):
         is_checked = ":" not in name or (job.request.stage == "advertise" and _FAILED in context.state)
         return create() if is_checked else UnloadedTask(), None

@@ -174,6 +174,11 @@ def _read_keep_loaded(content: RecordDict) -> bool | None:
     return keep_loaded if isinstance(keep_loaded, bool) else None
 
 
+def _read_sent_base(content: RecordDict) -> str:
+    """Return the description of the base model that the run sends; empty if there is none."""
+    return str(content.config_records["request"].get(_SENT_BASE, ""))
+
+
 def _read_num_rounds(content: RecordDict) -> int:
     """The run's number of rounds; 0 from a centre before 0.4.0."""
     num_rounds = content.config_records["request"].get(_NUM_ROUNDS)

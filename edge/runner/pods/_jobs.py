@@ -11,7 +11,7 @@ from pathlib import Path
 from edge.runner import clientapp
 from edge.runner.config import Limits
 from edge.runner.outcome import Outcome
-from edge.runner.pods import secagg_files, state_files
+from edge.runner.pods import _base_files, secagg_files, state_files
 from edge.runner.pods._pod import PodTask
 from edge.runner.pods.endpoint import Job
 from fl.data.access import DataAccess
@@ -50,6 +50,7 @@ class Jobs:
         if task.state:
             inputs["state"] = self.work / "state.out"
             state_files.pack(task.state, inputs["state"])
+        base = _base_files.offer(task.received, inputs)
         outputs = {
             "answered": task.answered,
             "file": task_file.attachment_path(task.answered),
@@ -68,6 +69,7 @@ class Jobs:
             "check": task.is_check,
             "model": "model" in inputs,
             "state": "state" in inputs,
+            "base": base,
             "reuse_key": task.reuse_key,
             "keep_loaded": task.keep_loaded,
             "step": dataclasses.asdict(task.step) if task.step else None,

@@ -28,7 +28,7 @@ from edge.runner import clientapp  # noqa: E402
 from edge.runner.clientapp import App, AppError  # noqa: E402
 from edge.runner.config import PRELOAD, Limits  # noqa: E402
 from edge.runner.outcome import Outcome  # noqa: E402
-from edge.runner.pods import secagg_files, state_files  # noqa: E402
+from edge.runner.pods import _base_files, secagg_files, state_files  # noqa: E402
 from edge.runner.pods.agent_log import AgentLog  # noqa: E402
 from edge.runner.pods.client import OrphanedError, RunnerClient, TaskCancelledError  # noqa: E402
 from edge.runner.pods.meter import Meter  # noqa: E402
@@ -39,10 +39,11 @@ from edge.runner.warm.executor import Executor  # noqa: E402
 from edge.runner.warm.zygote import fork_and_serve  # noqa: E402
 from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
 from edge.runner.wheelhouse.supply import Supply  # noqa: E402
-from fl import console  # noqa: E402
-from fl.errors import StorageError  # noqa: E402
+from fl import console, disclosure  # noqa: E402
+from fl.errors import ConfigError, StorageError  # noqa: E402
 from fl.link import task_file  # noqa: E402
 from fl.privacy.ledger import ANSWERS  # noqa: E402
+from fl.tasks._sent_base.cache import Cache  # noqa: E402
 from fl.worker.state_store import DirectoryStore  # noqa: E402
 
 HEARTBEAT_S = 2.0
@@ -64,6 +65,7 @@ class Agent:
         self._base = base
         self._zygotes = Zygotes(base, PRELOAD, 1, console.say)
         self._work = work
+        self._bases = Cache(work / "bases")
         (work / "apps").mkdir(parents=True, exist_ok=True)
         self._beat_at = 0.0
         self._sequence = itertools.count(1)
@@ -119,6 +121,8 @@ class Agent:
         try:
             if order.get("model"):  # first, because fetching the message starts the task's clock
                 self._runner.fetch(number, "model", model)
+            fetch = functools.partial(self._runner.fetch, number)
+            _base_files.receive(order.get("base"), self._bases, message_file, fetch)
             state_keys = self._fetch_state(number, state_file, state_directory) if state else []
             if self._app is None:
                 self._runner.fetch(number, "bundle", bundle)
@@ -178,6 +182,8 @@ class Agent:
             }
             self._runner.post_status(number, "outcome", report)
             self._log.task_ended(number, outcome)
+        except ConfigError as err:
+            self._runner.post_status(number, "outcome", {"failure": f"in the task's pod: {disclosure.public(err)}"})
         except (OSError, StorageError) as err:
             cause = err.__cause__ if isinstance(err, StorageError) else err
             report = {"failure": f"the task's pod could not write or send: {getattr(cause, 'strerror', None) or cause}"}

@@ -5,6 +5,7 @@
     GET  /v1/task                       long poll of up to 20 s; 200 a task, 204 none yet, 410 exit
     GET  /v1/task/N/{bundle,received,secagg}     the app, the message, the secure aggregation state
     GET  /v1/task/N/model               the model attached to the message, if the task has one
+    GET  /v1/task/N/base-NAME           a file of the base model that the run sends, unless the pod has it
     GET  /v1/task/N/state               the run's site state, if the task uses any
     POST /v1/task/N/alive               heartbeat with progress and output, every 2 s; 200 continue, 410 cancel
     PUT  /v1/task/N/{answered,secagg}   the reply; the changed secure aggregation state

@@ -13,6 +13,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from fl.errors import ConfigError
+from fl.protocol.operations import Ping, computes, operation_of
+from fl.protocol.port import Request
+
 SINGLE_FILE = "model.safetensors"
 """The name in the archive of a base that is one file. The reference then ends with it."""
 
@@ -45,6 +49,14 @@ def with_folder(table: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     return {**table, "base": str(folder / file_name)}
 
 
+def is_needed(request: Request) -> bool:
+    """Return whether a request gets the base. Probes and the exchange of keys must not wait for a download."""
+    try:
+        return computes(request) and not isinstance(operation_of(request), Ping)
+    except (ConfigError, TypeError, ValueError, AttributeError):  # the task reports an invalid request
+        return False
+
+
 def link_beside(task_input: Path) -> Path:
     """Return the symbolic link through which a task finds its base, given its input file or attachment."""
     return task_input.with_suffix(".base")
@@ -64,3 +76,11 @@ def admitting(folder: Path | None) -> Iterator[None]:
 def is_admitted(base: Path) -> bool:
     """Return whether ``task.base`` is that folder, or still a reference because the request builds no model."""
     return base == _admitted or is_reference(base)
+
+
+def relocated(table: dict[str, Any], bases: Path) -> dict[str, Any]:
+    """Return the options that a task has saved, possibly in a pod, with the site's own copy of their sent base."""
+    match = re.search(r"/bases/([0-9a-f]{64}(?:/model\.safetensors)?)$", str(table.get("base")))
+    if match and (bases / match[1]).exists():
+        return {**table, "base": str(bases.absolute() / match[1])}
+    return table
