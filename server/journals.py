@@ -23,6 +23,7 @@ from fl.report.summary import summarise
 from fl.runfile import RunConfig, _tables, options
 from fl.system.files import storage_error, timestamped_path
 from fl.tasks import _adapters, hub, registry
+from fl.tasks._sent_base.local import with_source
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -103,7 +104,13 @@ def _prepare(config: RunConfig, path: Path, *, for_centre: bool = False, is_loca
     directory = path.resolve().parent
     if warning := hidden_task_warning(config.task["name"], directory):
         console.warn(warning)
-    if is_local:
+    if config.run.send_base:
+        task = with_source(hub.with_downloaded_models(config.task, directory), directory)
+        run = (
+            dataclasses.replace(config.run, send_base=None) if is_local else config.run
+        )  # local sites read it in place
+        config = dataclasses.replace(config, task=task, run=run)
+    elif is_local:
         config = dataclasses.replace(config, task=hub.with_downloaded_models(config.task, directory))
     else:
         hub.warn_of_names(config.task, directory)

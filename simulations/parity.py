@@ -23,6 +23,7 @@ from fl.journal.state import RunState
 from fl.protocol.port import _SPLIT_CATEGORIES, Reply
 from fl.runfile import RunConfig
 from fl.system.text import counted
+from fl.tasks._sent_base.local import with_local_base
 from fl.tasks.base import Site
 from fl.worker.worker import Worker
 from fl.workflows.training import Engine
@@ -137,14 +138,15 @@ def prove(
         )
     modules = run / MODULES_DIRECTORY
     search_path = search_path or (modules if modules.is_dir() else None)
-    task = create_task(deployed.config, search_path)
+    config = dataclasses.replace(deployed.config, task=with_local_base(deployed.config.task, run))
+    task = create_task(config, search_path)
 
     def worker_of(site: Site) -> Worker:
         return Worker(task, deployed.config.training, dataclasses.replace(site, num_rounds=deployed.config.run.rounds))
 
     def amend(agreed: Mapping[str, Any]) -> None:
         nonlocal task
-        task = create_task(deployed.config, search_path, agreed)
+        task = create_task(config, search_path, agreed)
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(deduplicated_logs())

@@ -8,6 +8,7 @@ may start with ``$STATE_DIR`` (``fl.system.state_directory``).
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import logging
 import os
 import sys
@@ -29,6 +30,7 @@ from fl.config._project import manifest
 from fl.errors import BudgetError, ConfigError, InputError, RunError, TaskError
 from fl.flower import capacity
 from fl.flower._project_sites import ProjectSites
+from fl.flower._sent_base import SentBase, refuse_old_sites
 from fl.flower.grid import GridSites
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import _live, checkpoint, events, spool
@@ -37,6 +39,7 @@ from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig, _effects
 from fl.system import state_directory
 from fl.system.logs import log_records
+from fl.tasks import _sent_base
 from fl.tasks._outline import Outline, of_source
 from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import PRIVATE_LOG, centre_evaluation
@@ -59,6 +62,7 @@ def main(grid: Grid, context: Context) -> None:
         Journal(directory) as journal,
         _record_failure(journal),
         _complete_if_budget_spent(),
+        contextlib.ExitStack() as stack,
     ):
         config = RunConfig.from_dict(load_config(directory))
         _check_models_exist(config, journal)
@@ -71,6 +75,10 @@ def main(grid: Grid, context: Context) -> None:
         _warn_about_settings(config, outline, journal)
         project = manifest.of_files(files)
         sites_type = ProjectSites if project and project.needs_site_support else GridSites
+        base = SentBase.of(config, directory)
+        base_folder = None
+        if base and _effects.evaluates_at_centre(config):
+            base_folder = stack.enter_context(base.unpacked(directory))
         sites = sites_type(
             grid,
             tables["task"],
@@ -83,6 +91,7 @@ def main(grid: Grid, context: Context) -> None:
             num_rounds=config.run.rounds if config.kind.has_rounds else 0,
             keep_loaded=config.run.keep_loaded,
             await_space=partial(capacity._await_space, directory, config.round.wait_s),
+            base=base,
         )
         journal.recycle = sites.recycle
         engine = ENGINES.get(config.kind, Engine)(
@@ -90,12 +99,14 @@ def main(grid: Grid, context: Context) -> None:
             config,
             sites,
             create_aggregator(config.strategy, plugin_directory if plugin_directory.is_dir() else None),
-            evaluate_centre=_centre_evaluation(config, directory),
+            evaluate_centre=_centre_evaluation(config, directory, base_folder),
             credentials=_credentials(config, str(run_config.get("secagg", ""))),
         )
         engine.exchange.task_methods = outline.opted_in
         if project and isinstance(sites, ProjectSites):
             engine.preflight = partial(sites.check, engine.exchange, config, project)
+        if base and config.kind.has_rounds and not journal.state.initialised:
+            refuse_old_sites(sites.grid.gateway, engine.exchange.online())
         engine.run()
     sites.close()
 
@@ -145,14 +156,16 @@ def _import_task(name: str, directory: Path) -> None:
     plugins.import_module(name, "task", modules, TaskError)
 
 
-def _centre_evaluation(config: RunConfig, directory: Path) -> CentreEvaluation | None:
+def _centre_evaluation(config: RunConfig, directory: Path, base: Path | None = None) -> CentreEvaluation | None:
     """Return the run's centralised evaluation, if it has one. An uploaded task is never imported in this process."""
     if not _effects.evaluates_at_centre(config):
         return None
+    if base:
+        config = dataclasses.replace(config, task=_sent_base.with_folder(config.task, base))
     if files := uploads.load(directory):
         from fl.workflows.confined import ConfinedEvaluator
 
-        return ConfinedEvaluator(config, files, directory)
+        return ConfinedEvaluator(config, files, directory, base=base)
     if ":" in config.task["name"]:
         _import_task(config.task["name"], directory)
     return centre_evaluation(config, private_log=directory / PRIVATE_LOG)

@@ -101,15 +101,20 @@ class ConfinedEvaluator:
         config: The run's configuration.
         files: The uploaded module.
         journal: The run's directory.
+        base: The folder of the run's sent base model, which the task may read.
 
     Raises:
         RunError: If the task fails, here or in an evaluation.
     """
 
-    def __init__(self, config: RunConfig, files: Mapping[str, bytes], journal: Path) -> None:
+    def __init__(
+        self, config: RunConfig, files: Mapping[str, bytes], journal: Path, *, base: Path | None = None
+    ) -> None:
         self._request, self._journal = _Request(files, config.to_dict(), {}, None), journal
         self._warnings: set[str] = set()
         self._readable, self._cpu_limit_s = load_grants(journal), _load_cpu_limit(journal)
+        if base:
+            self._readable.append(base)
         self._run(None)
 
     def amend(self, agreed: Mapping[str, Any]) -> None:

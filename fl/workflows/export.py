@@ -22,6 +22,7 @@ from fl.system.digests import is_intact
 from fl.system.extras import require
 from fl.system.files import check_exists
 from fl.tasks import Task, registry
+from fl.tasks._sent_base.local import with_local_base
 from fl.tasks.frozen import check_complete
 from fl.tasks.serving import ServingModule
 from fl.workflows import standardisation
@@ -101,6 +102,7 @@ def export(trained: TrainedModel, out: Path, options: ExportOptions) -> Exported
         if "base" not in table:
             raise ConfigError(f"--base is set, but the task {table['name']} has no base model", hint="leave it out")
         table["base"] = str(options.base.resolve())
+    table = with_local_base(table, trained.path)
     if search_path and "code" in (trained.config or {}):
         trained = dataclasses.replace(trained, path=trained.path.absolute())
         out = out.absolute()

@@ -21,10 +21,11 @@ from fl.metrics.risk_scores import TOO_NOISY
 from fl.protocol import private_sum
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol.operations import Ping
-from fl.protocol.port import _TASK_METHODS, EVALUATION, HOLDOUT, PRIVATE_CLASSES, MixesReleases
+from fl.protocol.port import _SENT_BASE, _TASK_METHODS, EVALUATION, HOLDOUT, PRIVATE_CLASSES, MixesReleases
 from fl.protocol.site_state import SITE_STATE
 from fl.runfile import RunConfig
 from fl.system._formatting import join_names
+from fl.tasks import _sent_base
 from fl.workflows import private_evaluation
 
 if TYPE_CHECKING:
@@ -88,6 +89,8 @@ class Mode:
         """
         if self.exchange.needs_holdout:
             self._require(HOLDOUT, "[holdout]")
+        if _sent_base.digest_of(self.config.task):
+            self._require(_SENT_BASE, "run.send_base")
         if methods := self.exchange.task_methods:
             self._require(_TASK_METHODS, f"the task's {methods[0]} method")
 

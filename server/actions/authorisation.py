@@ -34,7 +34,7 @@ from fl.journal.checkpoint import MODEL
 from fl.runfile import RunConfig, options
 from fl.strategies.registry import STRATEGIES
 from fl.system import state_directory
-from fl.tasks import registry
+from fl.tasks import _sent_base, registry
 from server.actions.path_settings import PathSetting, map_paths, setting_types
 from server.actions.users import person
 from server.home import Home
@@ -190,6 +190,8 @@ class RunAuthoriser:
         return True
 
     def _check(self, setting: PathSetting) -> str:
+        if setting.key == "task.base" and _sent_base.is_reference(setting.value):  # see ``_base_check``
+            return setting.value
         path = resolve(self._home, setting.value)
         if path is None:
             raise ConfigError(

@@ -41,6 +41,7 @@ from fl.tasks.builtin import _filter
 from fl.tasks.frozen import check_complete
 from server import journals
 from server.actions import _uploaded_files
+from server.actions._base_check import check_base
 from server.actions.authorisation import (
     MissingPermissionError,
     Permissions,
@@ -106,6 +107,7 @@ class RunActions:
         """
         row, labels = _new_run(**submission), submission.get("sites") or {}
         config = self.validate(actor, wanted, row.project, beside=beside, upload=upload)
+        check_base(self._context.home, row.project, config)
         config = self.select_sites(config, row.project, labels)
         task = str(config.task["name"])
         code = config.code

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from fl import console
 from fl.config.names import printable
 from fl.errors import TaskError
+from server.commands._base_upload import with_uploaded_base
 
 if TYPE_CHECKING:
     from fl.runfile import RunConfig
@@ -25,7 +26,7 @@ def with_uploads(
     Raises:
         InputError: If a file cannot be converted, or the centre does not accept it.
     """
-    tables = dict(tables)
+    tables = with_uploaded_base(client, tables, project=project, dry_run=dry_run)
     model = tables.get("run", {}).get("initial_model")
     if model and os.path.isfile(model):  # any other path is left to the centre
         tables["run"] = {

@@ -20,6 +20,7 @@ from fl.report import data, result
 from fl.runfile import MeasureSection, RunConfig
 from fl.system.files import write_atomic
 from server import journals
+from server.commands._base_upload import with_uploaded_base
 from server.commands.query_result import print_notes, print_statistics, print_table, print_warnings
 from server.commands.run.run_client import as_plain, given, last_state, task_code
 from server.gates.queries import QUERY_PRIORITY as QUERY_PRIORITY
@@ -166,7 +167,8 @@ def run_query(
         RunError: If the run does not complete.
     """
     code = task_code(client, config, beside) if beside else {}
-    name = client.start_run(config=config.to_dict(), priority=QUERY_PRIORITY, **given(project=project), **code)
+    tables = with_uploaded_base(client, config.to_dict(), project=project)
+    name = client.start_run(config=tables, priority=QUERY_PRIORITY, **given(project=project), **code)
     with console.busy("querying the sites"):
         row = last_state(client, name)
     if row.state != "completed":

@@ -13,7 +13,7 @@ from typing import Any
 from fl.errors import ConfigError
 from fl.system._file_errors import reading, writing
 from fl.system.files import write_atomic
-from fl.tasks import _sent_base, hub
+from fl.tasks import _sent_base
 from fl.tasks._sent_base import archive
 from fl.tasks._sent_base.cache import Cache
 from fl.tasks._sent_base.description import Description, invalid
@@ -23,7 +23,7 @@ def with_source(table: Mapping[str, Any], directory: Path) -> dict[str, Any]:
     """Return the ``[task]`` of a run with ``run.send_base``, with the absolute path of a base that can be sent.
 
     Raises:
-        InputError: If it has no such base, or its name on the Hub cannot be downloaded.
+        ConfigError: If it has no such base.
     """
     if _sent_base.digest_of(table):
         return dict(table)
@@ -33,7 +33,6 @@ def with_source(table: Mapping[str, Any], directory: Path) -> dict[str, Any]:
             hint="name the base model there; a custom task declares base: Path, and loads it in model()",
             key="run.send_base",
         )
-    table = hub.with_downloaded_models(table, directory)
     source = Path(os.path.abspath(directory / table["base"]))
     if not (os.path.isdir(source) or (os.path.isfile(source) and source.suffix == ".safetensors")):
         raise invalid(

@@ -20,6 +20,7 @@ from fl.runfile import RunConfig, _tables, options
 from fl.system._file_errors import reading
 from fl.tasks import registry
 from fl.tasks._inline.naming import check_source
+from fl.tasks._sent_base.local import with_source
 from server.commands._code import report
 from server.settings.gate import Gate
 from server.settings.pipeline import MAX_SOURCE, PipelineConfig, to_json
@@ -171,6 +172,8 @@ def _with_absolute_paths(tables: dict[str, Any], directory: Path) -> dict[str, A
     tables = _tables.deployed(tables)  # so that a change to the simulation does not update the pipeline
     if model := config.run.initial_model:
         tables = {**tables, "run": {**tables["run"], "initial_model": os.path.normpath(base / model)}}
+    if config.run.send_base:
+        tables = {**tables, "task": with_source(config.task, base)}
     if ":" in config.task["name"]:  # it is validated where it runs
         return tables
     try:

@@ -19,6 +19,7 @@ from fl.protocol.port import EVALUATION
 from fl.report import _history
 from fl.runfile import RunConfig, _tables, options
 from fl.tasks import Task, _inline, registry
+from fl.tasks._sent_base.local import with_local_base
 from fl.workflows import export as workflow
 from server import journals
 from server.client import Client
@@ -276,7 +277,7 @@ class DeployedRun:
             # The final model is registered after that of the best round.
             trained = _download(self._client, str(max(run.models)), None, Path(directory, "model.safetensors"))
             with workflow._in_project(run.config, self._code):
-                yield trained, registry.create(table["name"], options(table), search_path=self._code)
+                yield trained, registry.create(table["name"], options(with_local_base(table)), search_path=self._code)
 
     def __repr__(self) -> str:
         return f"<DeployedRun {self.name} at {self._client.url}>"
