@@ -1,7 +1,7 @@
-"""Adds the Helm charts and examples to the built package. All other settings are in pyproject.toml."""
+"""Adds the Helm charts, examples and pinned versions to the built package. All other settings are in pyproject.toml."""
 
 from pathlib import Path
-from shutil import copytree, ignore_patterns
+from shutil import copy, copytree, ignore_patterns
 
 from setuptools import setup
 from setuptools.command.build_py import build_py
@@ -18,6 +18,7 @@ class BuildWithFolders(build_py):
         for name in ("helm/fl-server", "helm/fl-site", "examples"):
             to = Path(self.build_lib, "fl", "carried_folders", name)
             copytree(name, to, ignore=ignore_patterns("ci", "minilm", "__pycache__", "*.py[cod]"), dirs_exist_ok=True)
+        copy("constraints.txt", Path(self.build_lib, "fl", "carried_folders"))
 
 
 setup(cmdclass={"build_py": BuildWithFolders})

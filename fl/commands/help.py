@@ -27,7 +27,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "For operators": ("server", "fleet"),
     },
     "run": {
-        "Prepare a run": ("check", "forecast", "privacy", "sign"),
+        "Prepare a run": ("check", "forecast", "privacy", "sign", "wheels"),
         "Control runs": ("start", "stop", "resume", "tag", "delete"),
         "Read results": ("list", "show", "log", "report", "compare", "export", "download", "verify"),
     },

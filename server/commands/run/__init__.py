@@ -17,6 +17,7 @@ import typer
 
 from fl import console
 from fl.commands._options import AsJson, Overrides
+from fl.commands._wheels.command import wheels
 from fl.config._run_kinds import CATEGORY_TITLES
 from fl.config.overrides import parse_overrides
 from fl.errors import ConfigError, InputError
@@ -449,3 +450,4 @@ def _compatible_exit_status(centre: Centre) -> contextlib.AbstractContextManager
 app.command()(run_forecast.forecast)
 app.command("delete")(retention.delete_runs)
 app.command()(retention.retention)
+app.command()(wheels)
