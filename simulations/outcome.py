@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from fl.tasks.export_file import Exported
+    from fl.workflows.export import TrainedModel
 
 PERSONALISED = "personalised_"
 """Prefix of the results that are metrics of the sites' personalised models."""
@@ -117,10 +118,8 @@ class SimulatedRun(RunState):
         Raises:
             InputError: If the run is an analysis or a query, or some tensors of the model stayed at the sites.
         """
-        from fl.workflows.export import from_journal
-
         self._check_training("PyTorch model")
-        with ArrayFile(from_journal(self.directory).path) as file:
+        with ArrayFile(self._trained().path) as file:
             task, agreed = self._own_task(), standardisation.of_model(file)
             return load_model(task.with_options(agreed) if agreed else task, file.arrays()).eval()
 
@@ -137,9 +136,9 @@ class SimulatedRun(RunState):
         Raises:
             InputError: If the model cannot be exported; the file is then unchanged.
         """
-        from fl.workflows.export import _export_task, from_journal
+        from fl.workflows.export import _export_task
 
-        trained = from_journal(self.directory)
+        trained = self._trained()
         return _export_task(trained, self._own_task(), Path(path), example=example, classes=classes, **options)
 
     def query_result(self) -> dict[str, Any]:
@@ -157,6 +156,17 @@ class SimulatedRun(RunState):
             ConfigError: If the run is not an analysis.
         """
         return AnalysisResult.from_dict(read_result(self.directory, self))
+
+    def _trained(self) -> TrainedModel:
+        from fl.workflows.export import from_journal
+
+        trained = from_journal(self.directory)
+        if self._task and self.planned_rounds and trained.lineage["round"] > self.committed_rounds:
+            raise ConfigError(
+                f"this result is of round {self.committed_rounds}, but the run in {self.directory} has continued",
+                hint="use the result of the later call of fl.simulate",
+            )
+        return trained
 
     def _config(self) -> RunConfig:
         return RunConfig.from_dict(load_config(self.directory))
@@ -186,7 +196,7 @@ class SimulatedRun(RunState):
             raise ConfigError(f"{kind.noun} has no {wanted}", hint=f"use {method}()")
 
     def __repr__(self) -> str:
-        parts = [self.status]
+        parts = ["unfinished" if self.status == "running" else self.status]
         if self.planned_rounds:
             parts += [counted(self.committed_rounds, "round"), counted(len(self.trained), "site")]
         with contextlib.suppress(FLError):  # the journal with a query's result may have been deleted

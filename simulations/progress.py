@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from fl import console
-from fl.report import formatting
 from fl.report.summary import NewWarnings, group_by_message
 from fl.system.text import counted
+from simulations._progress_line import facts as _facts
 from simulations.run import Progress
 
 if TYPE_CHECKING:
@@ -143,14 +143,3 @@ class _Lines:
     def _print_line(self, progress: Progress) -> None:
         console.say(f"round {progress.round} of {progress.rounds}: {', '.join(_facts(progress))}")
         self._printed_round, self._printed_s = progress.round, time.monotonic()
-
-
-def _facts(progress: Progress) -> list[str]:
-    """Return the speed, the main metric and the simulated time, where available."""
-    facts = [f"{progress.rounds_per_s:.3g} rounds/s"]
-    if name := next((name for name in ("accuracy", "loss") if name in progress.metrics), None):
-        label = formatting.labelled(name, is_training=name not in progress.evaluated)
-        facts.append(f"{label} {formatting.metric(name, progress.metrics[name])}")
-    if progress.simulated_s:
-        facts.append(f"{console.human_seconds(progress.simulated_s)} simulated")
-    return facts

@@ -11,7 +11,7 @@ import json
 import logging
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -20,7 +20,7 @@ from fl.aggregation.encoding import encoding_of
 from fl.errors import ConfigError, JournalError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
-from fl.journal.event_log import EVENTS, Journal, load_config, read
+from fl.journal.event_log import EVENTS, Journal, load_config, load_state, read
 from fl.journal.state import Record, RunState
 from fl.policy.owner_policy import SIMULATED
 from fl.queries.evaluation import SelfEvaluating
@@ -38,7 +38,7 @@ from fl.worker.worker import Worker
 from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import centre_evaluation
 from fl.workflows.training import Engine
-from simulations import _arguments, _effects, _site_count
+from simulations import _arguments, _effects, _interrupt, _more_rounds, _progress_line, _site_count
 from simulations._inputs import Inputs
 from simulations.engine._task_errors import as_failed_round
 from simulations.engine.choose import choose, recorded, write
@@ -51,7 +51,7 @@ from simulations.engine.work import Executor, Job, Model
 from simulations.engine.worker_spec import WorkerSpec
 from simulations.engine.worker_spec import create_task as create_task
 from simulations.outcome import SimulatedRun
-from simulations.scenario import Scenario, _with_stored_keys
+from simulations.scenario import Scenario, _with_stored_keys, is_simulation
 from simulations.world.clock import NO_DEADLINE_S, VirtualTime
 from simulations.world.pooled import PooledTask
 from simulations.world.population import PopulationConfig
@@ -105,6 +105,7 @@ class Progress:
         return (self.rounds - self.round) / self.rounds_per_s if self.rounds_per_s else 0.0
 
 
+@_interrupt.quiet
 def simulate(
     what: Task | type[Task] | Path | str | Mapping[str, Any] | Scenario | RunConfig,
     directory: Path | str | None = None,
@@ -130,7 +131,7 @@ def simulate(
             tables, whose ``task`` may be a task; a ``Scenario``; or a ``RunConfig``.
         directory: The journal directory. It is created if it does not exist, and resumed if it does. By default it is
             temporary, and deleted when Python exits.
-        rounds: Overrides ``run.rounds``.
+        rounds: Overrides ``run.rounds``. If the run in ``directory`` has fewer, it continues up to this number.
         overrides: Values by dotted key, as for ``--set``: ``{"secagg": {}, "training.batch_size": 8}``.
         sites: The number of sites. By default ``population.sites``; 3 for a ``RunConfig``, and for a task that does
             not hold each site's data.
@@ -139,7 +140,7 @@ def simulate(
         search_path: Where to look for a task or a strategy that is named by an import path. It is also the base of
             the relative paths in a run file or a dictionary.
         exact: Give results that are bit-identical to deployed sites with the same kind of CPU.
-        progress: Called after each round, or after each sum of an analysis.
+        progress: Called after each round, or after each sum of an analysis. By default a notebook shows a line.
         noise: If false, a run with ``[privacy]`` takes the same steps without noise, and so without any privacy. Use
             it to measure the utility cost of the noise.
         ray_address: Train the sites on a Ray cluster: ``HOST:6379``, ``ray://HOST:10001``, ``auto`` or ``local``. The
@@ -153,7 +154,8 @@ def simulate(
 
     Raises:
         ConfigError: If the scenario cannot be simulated.
-        JournalError: If the directory is the journal of another run.
+        JournalError: If the directory is the journal of another run, or its run cannot take more rounds.
+        KeyboardInterrupt: After Ctrl-C; ``fl.simulation.interrupted_run()`` then returns the finished rounds.
         UnreachableError: If the Ray cluster cannot be reached, or has no free resources.
         TooFewSitesError: With the task's exception, if it raised at too many sites.
         FLError: As ``Engine.run`` does.
@@ -163,6 +165,8 @@ def simulate(
         raise ConfigError(f"overrides is {overrides!r}, must be a dictionary", hint='{"training.batch_size": 8}')
     changes = {**(overrides or {}), **({} if rounds is None else {"run.rounds": rounds})}
     count, search_path = None if sites is _DEFAULT_SITES else sites, Path(search_path) if search_path else None
+    if directory is not None:
+        _more_rounds.recover(Path(directory))
     if isinstance(what, Scenario | RunConfig):
         scenario = _scenario_of(what, count, Path(data) if data else None)
         scenario = scenario.changed(plain(changes)) if changes else scenario
@@ -212,6 +216,7 @@ def simulate(
     warnings += _effects.about_sites(scenario, world)
     if note := _effects.privacy_note(scenario):
         _log.warning("note: %s", note)  # Python shows no lower level by default
+    result_of = partial(_result, directory, config, own_task, search_path)
     with contextlib.ExitStack() as stack:
         stack.enter_context(deduplicated_logs())
         actors = None
@@ -219,10 +224,17 @@ def simulate(
             from simulations.engine.ray.executor import choose_on_ray, site_actors
 
             actors = stack.enter_context(site_actors(ray, scenario, spec, len(world.population)))
+        if _differs_only_in_rounds(directory, config):
+            attribute = _more_rounds.find_length_attribute(own_task, world.site(world.population.names[0]), search_path)
+            warnings += _more_rounds.extend(directory, config, inputs, length_attribute=attribute)
         virtual = VirtualTime(_resumes_at_s(directory)) if world.is_timed else None
         journal = stack.enter_context(_open(directory, config, virtual, own_task))
         config = _with_stored_keys(config, RunConfig.from_dict(load_config(directory)))
         _warn(journal, inputs, warnings)
+        stack.enter_context(_keeping_finished_rounds(directory, result_of))
+        has_steps = config.kind.has_rounds or config.kind.step == "sum"
+        if progress is None and has_steps and journal.state.status != "completed" and _progress_line.is_notebook():
+            progress = stack.enter_context(_progress_line.in_notebook(config.run.name))
         if progress:
             journal.listener = ProgressReporter(journal, progress, virtual)
         credentials, secure = _with_keys(config, world.population.names, stack)
@@ -290,18 +302,34 @@ def simulate(
             engine.collect = cohort = private_cohort.BatchedCohort(engine, lambda: task, world, noise=noise)
         engine.exchange._is_retry_futile = lambda: port._errors.all_raised(config.round.sites or world.population.names)
         try:
-            result = SimulatedRun.in_directory(engine.run(), directory)
+            state = engine.run()
         except TooFewSitesError as err:
             err.hint = err.hint and err.hint.replace("fl run resume", "fl sim run JOURNAL")
             is_in_round = bool(engine.state.round(engine.state.committed_rounds + 1).opened)
             port._errors.explain(err, config.round.sites or world.population.names, is_in_round=is_in_round)
             raise
-        # Only a task that cannot be created again is kept, because a task may hold caches and open files.
-        if config.task["name"].startswith(MEMORY):
-            result._keep(own_task)
-        else:
-            result._task = partial(create_task, config, search_path)
-        return result
+        return result_of(state)
+
+
+def _result(directory: Path, config: RunConfig, task: Task, search_path: Path | None, state: RunState) -> SimulatedRun:
+    result = SimulatedRun.in_directory(state, directory)
+    # Only a task that cannot be created again is kept, because a task may hold caches and open files.
+    if config.task["name"].startswith(MEMORY):
+        result._keep(task)
+    else:
+        result._task = partial(create_task, config, search_path)
+    return result
+
+
+@contextlib.contextmanager
+def _keeping_finished_rounds(directory: Path, result_of: Callable[[RunState], SimulatedRun]) -> Iterator[None]:
+    try:
+        yield
+    except KeyboardInterrupt as interrupt:
+        state = load_state(directory)  # the state in memory may have been interrupted within an event
+        if state.committed_rounds:
+            _interrupt.attach(interrupt, result_of(state))
+        raise
 
 
 def _scenario_of(what: Scenario | RunConfig, sites: int | None, data: Path | None) -> Scenario:
@@ -356,6 +384,16 @@ def _open(directory: Path, config: RunConfig, virtual: VirtualTime | None, task:
     if _run_identity(known) != _run_identity(config):
         raise JournalError(f"{directory} is the journal of another run", hint="choose another directory")
     return Journal(directory, **keep)
+
+
+def _differs_only_in_rounds(directory: Path, config: RunConfig) -> bool:
+    """Whether a directory holds a simulation of this configuration with another number of rounds."""
+    if not (config.kind.has_rounds and (directory / EVENTS).exists() and is_simulation(directory)):
+        return False
+    known = RunConfig.from_dict(load_config(directory))
+    identity = _run_identity(_with_stored_keys(config, known))
+    identity["run"]["rounds"] = known.run.rounds
+    return config.run.rounds != known.run.rounds and identity == _run_identity(known)
 
 
 def _run_identity(config: RunConfig) -> dict[str, Any]:

@@ -23,15 +23,15 @@ from fl.journal.event_log import EVENTS, load_state
 from fl.report.summary import NewWarnings, group_by_message
 from fl.system.files import check_exists
 from fl.workflows.analytics import RESULT
+from simulations import _more_rounds, sources
 from simulations import scenario as scenarios
-from simulations import sources
 from simulations.commands._options import scenario_names
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_arguments, ray_options
 from simulations.engine._task_errors import SiteError, one_line_errors
 from simulations.engine.ray.connection import RayOptions, ray_output
 from simulations.outcome import ExpectationError, Outcome
 from simulations.progress import show_progress, without_site_warnings
-from simulations.run import simulate
+from simulations.run import _differs_only_in_rounds, simulate
 from simulations.scenario import Scenario, is_simulation
 
 
@@ -102,6 +102,9 @@ def run(
     data: Annotated[
         Path | None, typer.Option(metavar="DIR", help="One directory or table per site (population.data).")
     ] = None,
+    rounds: Annotated[
+        int | None, typer.Option(min=1, help="Total rounds (run.rounds). A simulation's journal continues in place.")
+    ] = None,
 ) -> None:
     """Run a scenario or Flower app on simulated sites.
 
@@ -113,6 +116,7 @@ def run(
         from simulations.commands.flower_app import run_app
 
         others = {"--mode": mode, "--exact": exact or None, "--fresh": None if resume else True, "--data": data}
+        others["--rounds"] = rounds is not None or None
         if wrong := [name for name, value in others.items() if value is not None]:
             raise ConfigError(f"{wrong[0]} is for scenarios, and {what} is a Flower app", hint=f"remove {wrong[0]}")
         run_app(
@@ -129,6 +133,7 @@ def run(
             ray_gpus=ray_gpus,
         )
         return
+    _more_rounds.recover(out or Path(what))
     source = sources.find(what)
     if backend is not None:
         raise ConfigError("--backend is for Flower apps", hint="--mode and --ray-address apply to scenarios")
@@ -138,7 +143,7 @@ def run(
     has_sweep = source.scenario.sweep and Path(what).is_file()
     source = dataclasses.replace(source, scenario=source.scenario.unswept())
     engine = {"engine.mode": mode.value if mode else None, "engine.workers": workers}
-    overrides = {"run.seed": seed, "population.sites": sites, **engine}
+    overrides = {"run.seed": seed, "run.rounds": rounds, "population.sites": sites, **engine}
     changes |= {key: value for key, value in overrides.items() if value is not None}
     if data is not None:
         check_exists(data)
@@ -147,7 +152,12 @@ def run(
         replaced = (key for key in ("column", "examples", "label_alpha") if getattr(source.scenario.population, key))
         changes = {f"population.{key}": None for key in replaced} | changes | {"population.data": str(data.resolve())}
     scenario = source.scenario.changed(changes).with_resolved_paths(source.directory) if changes else source.scenario
-    directory = sources.destination(source, scenario, out, resume=resume)
+    if rounds and resume and out is None and not source.is_deployed:
+        out = source.journal
+    if out and resume and _differs_only_in_rounds(out, scenario.run_config()):
+        directory = out
+    else:
+        directory = sources.destination(source, scenario, out, resume=resume)
     repeats = source.journal if directory != source.journal and not changes and source.is_complete else None
     exact = exact or (source.is_deployed and not changes)
     if has_sweep:
@@ -220,7 +230,8 @@ def execute(
             last = load_state(directory)
             for line in new_warnings.lines(group_by_message(last.data_warnings)):
                 console.warn(line)
-            if last.committed_rounds or not isinstance(err.__cause__, SiteError):  # the journal has the faulty code
+            has_faulty_code = not last.committed_rounds and isinstance(err.__cause__, SiteError)
+            if last.status != "completed" and not has_faulty_code:
                 console.say(f"to resume: fl sim run {shlex.join([str(directory), *ray_arguments(ray)])}")
         raise
     outcome = Outcome.of(directory, state, scenario)

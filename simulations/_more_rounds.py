@@ -1,0 +1,150 @@
+"""Adds rounds to a simulation, by turning its journal into that of a longer run that was interrupted.
+
+The steps that only a run's end has are undone: the last evaluation, personalisation, and the frozen parameters in the
+model files. The engine then resumes as usual. If the longer run would have had other rounds so far, it is refused.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+
+from fl.arrays import ArrayFile
+from fl.errors import JournalError
+from fl.journal import _rewrite, checkpoint, events, spool
+from fl.journal.best_round import best_round
+from fl.journal.event_log import Journal, read
+from fl.journal.state import Record, RunState
+from fl.runfile import RunConfig
+from fl.system.files import Lock
+from fl.system.text import counted
+from fl.tasks import _outline
+from fl.tasks.base import Task
+from fl.tasks.site import Site, use_site
+from fl.workflows import complete_model
+from simulations import _inputs
+
+NEW_RUN_HINT = "use a new directory; run.initial_model can start that run from this one's model"
+
+
+def recover(directory: Path) -> None:
+    """Finish an extension during which the process was killed."""
+    if _rewrite.is_pending(directory):
+        with Lock(directory / "lock"):
+            _rewrite.finish(directory)
+
+
+def extend(directory: Path, config: RunConfig, inputs: _inputs.Inputs, *, length_attribute: str) -> list[str]:
+    """Give a journal the number of rounds of ``config``, which is otherwise its own, and return warnings.
+
+    Args:
+        directory: The journal.
+        config: The configuration of the longer run.
+        inputs: The digests of the current code and data.
+        length_attribute: The result of ``find_length_attribute``.
+
+    Raises:
+        JournalError: If the result would not be that of an uninterrupted run. The journal is then unchanged.
+    """
+    with Journal(directory) as journal:
+        state = journal.state
+        obstacle = _obstacle(config, state, length_attribute)
+        if not obstacle and state.initialised and inputs.changes(directory):
+            obstacle = "its code or data is not the same as when it started"
+        if obstacle:
+            change = f"from {counted(state.planned_rounds, 'round')} to {config.run.rounds}"
+            raise JournalError(f"cannot change the run in {directory} {change}: {obstacle}", hint=NEW_RUN_HINT)
+        complete_model.install_pending(journal)
+        checkpoint.verify(journal)
+        records = _without_ending(read(directory), state.planned_rounds)
+        with _rewrite.staging(directory) as staged:
+            for number in state.completed_models:
+                _separate_base(journal, number, staged)
+            _rewrite.stage_rounds(directory, staged, records, config.run.rounds)
+    return _about_best_model(directory, config, RunState.of(records))
+
+
+def _obstacle(config: RunConfig, state: RunState, length_attribute: str) -> str:
+    """Return why the journal's rounds are not the first ones of the longer run; empty if they are."""
+    before = state.planned_rounds
+    if config.run.rounds < before:
+        return "rounds can only be added"
+    if config.privacy:
+        return "[privacy] has divided the budget among the original rounds"
+    if config.round.count_late:
+        return "round.count_late would count updates that were still on their way when the run ended"
+    rate_in = config.training.learning_rate_in
+    started = [number for number, entry in state.rounds.items() if entry.opened]
+    if any(rate_in(number, before) != rate_in(number, config.run.rounds) for number in started):
+        return f"the {config.training.schedule} schedule would have given the earlier rounds other learning rates"
+    if length_attribute:
+        return f"the task reads {length_attribute}, so the earlier rounds may depend on their number"
+    return ""
+
+
+def find_length_attribute(task: Task, site: Site, search_path: Path | None) -> str:
+    """Return an attribute through which a task's code may read the number of rounds; empty if it names none."""
+    classes = _outline.custom_classes(task)
+    if not classes:
+        return ""
+    from fl.tasks._data import seeds
+    from fl.tasks.trainer import _lightning
+
+    with use_site(site), seeds.unchanged():
+        model = task.model()
+    roots = [member for cls in classes for member in vars(cls).values()]
+    roots += [type(getattr(root, "__func__", root)) for root in roots]  # a loss may be an object
+    roots += [*map(type, model.modules()), *_lightning._own_methods(model).values()]
+    names: set[object] = set()
+    sources: dict[str, bytes] = {}
+    for function in filter(inspect.isfunction, [*roots, *_outline.definitions(roots)]):
+        if str(function.__module__).partition(".")[0] in _outline.OWN_PACKAGES:
+            continue
+        names.update(function.__code__.co_consts)  # for getattr
+        for name in _outline.names_in(function.__code__):
+            names.add(name)
+            for module in (name, f"{function.__globals__.get('__package__')}.{name}"):  # imported in the function
+                _inputs._add_sources(search_path or Path.cwd(), module, sources)
+    for source in sources.values():
+        names.update(re.findall(r"\.(\w+)", source.decode(errors="replace")))
+    attributes = ["num_rounds"]
+    if _lightning.trains(task, model) and "trainer" in names:
+        attributes += ["max_epochs", "estimated_stepping_batches"]
+    return next((name for name in attributes if name in names), "")
+
+
+def _without_ending(records: Sequence[Record], last_round: int) -> Sequence[Record]:
+    for index, record in enumerate(records):
+        if isinstance(record.event, events.RoundCommitted) and record.event.round == last_round:
+            return records[: index + 1]
+    return records
+
+
+def _separate_base(journal: Journal, number: int, staged: Path) -> None:
+    """Undo ``complete_model.complete`` for one round."""
+    path = checkpoint.model_path(journal.directory, number)
+    target = checkpoint.model_path(staged, number)
+    target.parent.mkdir(parents=True)
+    with ArrayFile(path) as model:
+        header = {key: value for key, value in model.metadata.items() if key != complete_model.HEADER}
+        _, digest = spool.spool(target, complete_model.trained_arrays(model) or {}, None, metadata=header)
+    committed = journal.state.round(number).committed
+    if committed is None or digest != committed.model_digest:
+        raise JournalError(f"the trained parameters in {path} do not match the journal", hint=NEW_RUN_HINT)
+    if number == journal.state.committed_rounds:
+        shutil.copyfile(path, staged / complete_model.BASE_FILE)
+
+
+def _about_best_model(directory: Path, config: RunConfig, state: RunState) -> list[str]:
+    """Warn if the best model was deleted in favour of the last one, which the longer run does not evaluate."""
+    evaluation = config.evaluation
+    best = best_round(state, evaluation.best_by, directions=evaluation.directions)
+    if not (config.journal.keep_best and best) or checkpoint.model_path(directory, best.round).exists():
+        return []
+    every = evaluation.sites_every if best.at == "sites" else evaluation.centre_every
+    if not every or state.committed_rounds % every == 0:
+        return []
+    return [f"journal.keep_best cannot keep the model of round {best.round}, which the shorter run deleted"]

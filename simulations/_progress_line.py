@@ -1,0 +1,67 @@
+"""A simulation's progress as text, and as one line that a notebook updates in place."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import sys
+import time
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING
+
+from fl import console
+from fl.report import formatting
+from fl.system.text import counted
+
+if TYPE_CHECKING:
+    from simulations.run import Progress
+
+UPDATE_EVERY_S = 0.25
+"""Faster rounds are not all shown, because Jupyter limits the rate of messages."""
+
+
+def facts(progress: Progress) -> list[str]:
+    """Return the speed, the main metric and the simulated time, where available."""
+    parts = [f"{progress.rounds_per_s:.3g} rounds/s"]
+    if name := next((name for name in ("accuracy", "loss") if name in progress.metrics), None):
+        label = formatting.labelled(name, is_training=name not in progress.evaluated)
+        parts.append(f"{label} {formatting.metric(name, progress.metrics[name])}")
+    if progress.simulated_s:
+        parts.append(f"{console.human_seconds(progress.simulated_s)} simulated")
+    return parts
+
+
+def is_notebook() -> bool:
+    """Whether this process is a Jupyter kernel."""
+    ipython = sys.modules.get("IPython")
+    return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
+
+
+@contextlib.contextmanager
+def in_notebook(name: str) -> Iterator[Callable[[Progress], None]]:
+    """Yield a progress callback for ``simulate`` in a Jupyter kernel."""
+    text = f"{name}: started"
+    handle = importlib.import_module("IPython.display").display({"text/plain": text}, raw=True, display_id=True)
+    shown_s = 0.0
+
+    def report(progress: Progress) -> None:
+        nonlocal text, shown_s
+        text = f"{name}: {_line(progress)}"
+        is_slow = 0 < progress.rounds_per_s < 1 / UPDATE_EVERY_S
+        if is_slow or time.monotonic() - shown_s >= UPDATE_EVERY_S:
+            handle.update({"text/plain": text}, raw=True)
+            shown_s = time.monotonic()
+
+    try:
+        yield report
+    finally:
+        handle.update({"text/plain": text}, raw=True)
+
+
+def _line(progress: Progress) -> str:
+    if not progress.rounds:
+        return f"{counted(progress.sums, 'sum')} completed"
+    parts = [f"round {progress.round} of {progress.rounds}", *facts(progress)]
+    if progress.left_s:
+        parts.append(f"{console.human_seconds(progress.left_s)} left")
+    return ", ".join(parts)
