@@ -2,8 +2,8 @@
 
 A backup contains the store as a SQLite file (a SQLite online backup, or a single-transaction snapshot of PostgreSQL),
 ``server.toml``, the certificate authority, the gateway's key, the roster and its signing key, the models that have
-an alias, and the released artifacts. It can be restored into either database backend. Journals are large, so by default
-the backup only lists them.
+an alias, the released artifacts and uploaded weights. It can be restored into either database backend. Journals are
+large, so by default the backup only lists them.
 Included journals are read after the store (``fl.journal.snapshot``), so none is older than its run's rows.
 The log of a run whose journal is not included goes to ``run-logs/``, so that ``runs/`` can be copied back as a whole.
 A Flower app's secret seed and recorded replies are never included.

@@ -12,7 +12,7 @@
     control/         the control plane's certificate and log
     control.json     the control plane's address while it runs
     run-logs/        after a restore, the logs of the runs whose journals were not in the backup
-    runs/, models/   one journal per run; promoted models, deleted runs' models, and the released artifacts
+    runs/, models/   one journal per run; promoted models, deleted runs' models, released artifacts, uploaded weights
     gateway.sock     the gateway's socket for local processes
 """
 

@@ -170,11 +170,14 @@ def simulate(
     if isinstance(what, Scenario | RunConfig):
         scenario = _scenario_of(what, count, Path(data) if data else None)
         scenario = scenario.changed(plain(changes)) if changes else scenario
+        scenario = scenario._with_converted_model()
     else:
         given = {"population.sites": count, "population.data": Path(data).absolute() if data else None}
         changes |= {key: value for key, value in given.items() if value is not None}
         scenario, search_path = _arguments.load(what, changes, search_path)
-    config = what if isinstance(what, RunConfig) and not changes else scenario.run_config()
+    config = scenario.run_config()
+    if isinstance(what, RunConfig) and not changes and what.run.initial_model == config.run.initial_model:
+        config = what
     directory = _arguments.temporary_directory() if directory is None else Path(directory)
     if config.kind.runs_task_at_centre and ray:
         raise ConfigError(

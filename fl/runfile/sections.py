@@ -39,7 +39,8 @@ class RunSection:
     """The seed from which every random choice of the run is derived."""
 
     initial_model: ModelPath | None = None
-    """Path of a safetensors file to start from. Unset: one site generates the initial parameters from the seed."""
+    """Path of a safetensors file or a PyTorch state dictionary to start from; a local file is uploaded.
+    Unset: one site generates the initial parameters from the seed."""
 
     send_frozen: bool | None = None
     """Whether frozen parameters are sent. Unset: one site sends them once, so that the final model file is complete.

@@ -50,7 +50,8 @@ class Upload:
         while True:
             try:
                 with self.connection._errors():
-                    response = self._send("PATCH", len(part), params=params, content=part, timeout=timeout_s)
+                    # httpx keeps a request in a reference cycle. Unlike bytes, an exhausted iterator frees the part.
+                    response = self._send("PATCH", len(part), params=params, content=iter([part]), timeout=timeout_s)
                     if response.status_code == 405:
                         return None
                     return int(self.connection._check(response).json()["received_bytes"])

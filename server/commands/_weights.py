@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -14,7 +15,6 @@ from server.commands._base_upload import with_uploaded_base
 
 if TYPE_CHECKING:
     from fl.runfile import RunConfig
-    from fl.tasks import Task
     from server.client import Client
 
 
@@ -36,7 +36,7 @@ def with_uploads(
     return tables
 
 
-def check(config: RunConfig, task: Task | None) -> None:
+def check(config: RunConfig, directory: Path) -> None:
     """Convert the initial model as a submission would, and warn if it does not fit the model of a custom task.
 
     Raises:
@@ -53,21 +53,24 @@ def check(config: RunConfig, task: Task | None) -> None:
         return
     converted = _weight_files.converted(path)
     data_checks.check_initial_model(converted)
-    if task is not None and config.data is None:  # [data] can change the model's shape
-        _warn_of_mismatch(task, converted)
+    has_fixed_shape = config.data is None
+    if ":" in config.task["name"] and has_fixed_shape and importlib.util.find_spec("torch"):
+        _warn_of_mismatch(config, directory, converted)
 
 
-def _warn_of_mismatch(task: Task, path: Path) -> None:
+def _warn_of_mismatch(config: RunConfig, directory: Path, path: Path) -> None:
     from fl.arrays import ArrayFile
-    from fl.tasks import load_model
+    from fl.runfile import options
+    from fl.tasks import load_model, registry
     from fl.workflows import standardisation
 
     with ArrayFile(path) as file:
         overrides = standardisation.of_model(file)
     try:
+        task = registry.create(config.task["name"], options(config.task), search_path=directory)
         load_model(task.with_options(overrides) if overrides else task, path, {})
     except TaskError as err:
-        console.warn(printable(f"run.initial_model: {err.message}; save the state_dict() of the task's model()"))
+        console.warn(printable(f"the task cannot load run.initial_model here: {err.message}"))
     except Exception as err:  # model() may need files that only the sites have
         console.warn(f"run.initial_model was not compared with the task's model(), which raised {type(err).__name__}")
 

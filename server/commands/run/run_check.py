@@ -36,16 +36,14 @@ def _run_file(path: Path, overrides: Sequence[str]) -> dict[str, Any]:
     config, base_dir = journals._prepare(loaded, path), path.resolve().parent
     _preview_warnings(config, base_dir)
     name = config.task["name"]
-    task = None
     if ":" in name:
         files = plugins.module_files(name, base_dir, code=config.code)
         # Without [code], the report only warns. Without torch, as at a centre, only the sites check the task.
         if not config.code and importlib.util.find_spec("torch"):
-            task = registry.create(name, options(config.task), search_path=base_dir)
-            check_deployable(task)
+            check_deployable(registry.create(name, options(config.task), search_path=base_dir))
         report.check(config.task, files, base_dir)
         report.list_contents(files)
-    _weights.check(config, task)
+    _weights.check(config, base_dir)
     review(loaded, path)
     return {"task": name, "strategy": config.strategy["name"], "rounds": config.run.rounds}
 
