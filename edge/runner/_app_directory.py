@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import functools
 import os
-import sys
 from pathlib import Path
 
+from fl.config import _import_path
 from fl.config._project import manifest
+from fl.errors import TaskError
 from fl.protocol._causes import Cause, with_cause
 from fl.system._file_errors import lacks_space
 
@@ -24,7 +25,7 @@ def import_roots(directory: Path) -> list[Path]:
 def enter_project(directory: Path) -> None:
     """Make a project's modules importable, and its files readable by relative paths. Other apps are unaffected."""
     if manifest.of_directory(directory) is not None:
-        sys.path[:0] = map(str, import_roots(directory))
+        _import_path.put_first(directory, package="", error=TaskError)
         os.chdir(directory)
 
 
