@@ -24,6 +24,7 @@ from fl.metrics import pooled
 from fl.queries.evaluation import SelfEvaluating
 from fl.report import formatting
 from fl.runfile import RunConfig, _tables, options
+from fl.system import _user_packages
 from fl.system.files import check_exists
 from fl.system.text import counted
 from fl.tasks import Site, Task, TrainingConfig, available, create, hub
@@ -261,6 +262,7 @@ def _short(value: Any) -> str:
 def _read(name: str, used_table: str = "") -> tuple[Task, TrainingConfig, Site]:
     """The task, ``[training]`` and a site with the split method of a run file or scenario; for a name, the defaults."""
     path = Path(name)
+    _user_packages.add_project(path.parent)
     if not name.endswith(".toml") and "/" not in name:
         return _checked(create(name, {}, search_path=Path.cwd())), TrainingConfig(), Site("local")
     config = RunConfig.from_dict({key: table for key, table in read_toml(path).items() if key != used_table})

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from fl.config import plugins
+from fl.journal.event_log import EVENTS
 from tests.support import failing_project
 from tests.support.up import Up, fl
 
@@ -53,6 +54,16 @@ def test_the_researcher_sees_the_class_and_line_but_not_the_text(
         assert failing_project.RECORD not in output
 
 
+def test_a_projects_file_is_named_by_its_path_in_the_project(running: Up, tmp_path: Path) -> None:
+    files = {name: text.encode() for name, text in failing_project.FILES.items()}
+    needed = {name: files[name] for name in ("scans/task.py", "scans/data.py")}
+    plugins.write_files({**needed, "absent.py": b""}, tmp_path / "src")
+    task = 'name = "scans.task:Scans"\nfails_in = "own loader"'
+    (tmp_path / "run.toml").write_text(f"[task]\n{task}{RUN}[secagg]\n[code]\n")
+    started = fl("run", "start", tmp_path / "run.toml", home=running.home)
+    assert failing_project.line_of("look up").replace("scans/", "src/scans/") in started.stderr
+
+
 def test_a_task_in_edge_is_refused_at_submission_and_one_in_server_runs(running: Up, tmp_path: Path) -> None:
     for module, status, said in (("edge", 2, "rename it"), ("server", 0, "completed")):
         (tmp_path / f"{module}.py").write_text(WORKING_TASK)
@@ -60,3 +71,16 @@ def test_a_task_in_edge_is_refused_at_submission_and_one_in_server_runs(running:
         done = fl("run", "start", tmp_path / "run.toml", home=running.home)
         assert done.returncode == status, done.stderr
         assert said in done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("task", ['name = "scans.needs_library:Task"', 'name = "scans.task:Scans"\nfails_in = "data"'])
+def test_a_private_run_records_no_line(running: Up, tmp_path: Path, task: str) -> None:
+    plugins.write_files({name: text.encode() for name, text in failing_project.FILES.items()}, tmp_path)
+    (tmp_path / "run.toml").write_text(f"[task]\n{task}{RUN}[secagg]\n[privacy]\nepsilon = 4.0\n")
+    started = fl("run", "start", tmp_path / "run.toml", home=running.home)
+    assert started.returncode == 1, started.stderr
+    (name,) = re.findall(r"run (\S+) is in the queue", started.stderr)
+    events = next(running.home.glob(f"**/runs/{name}/{EVENTS}")).read_text()
+    assert "see the site's log" in events
+    assert "(at scans/" not in events
+    assert "is not installed" not in events
