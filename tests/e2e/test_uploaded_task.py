@@ -9,6 +9,7 @@ import pytest
 
 from fl import connect
 from fl.journal.event_log import load_state
+from tests.support import task_projects
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.uploads import needs_confinement
@@ -105,6 +106,7 @@ def check(centre, folder):
         ca = str(home.path / control["ca"])
         remote = {"FEDFLEET_SERVER": control["url"], "FEDFLEET_TOKEN_FILE": "token", "FEDFLEET_CA_FILE": ca}
         env = {**os.environ, **({key: value for key, value in remote.items() if value} if as_bob else {})}
+        env["TMPDIR"] = str(laptop)  # where the submitter's own check imports the task
         argv = [sys.executable, "-P", "-m", "fl.cli", *arguments, *([] if as_bob else ["--home", str(home.path)])]
         done = subprocess.run(argv, cwd=laptop, env=env, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
@@ -143,6 +145,18 @@ def check(centre, folder):
     name = json.loads(fl("run", "start", "run.toml", "--json"))["run"]
     assert load_state(home.runs / name).round(2).evaluated["centre"].num_examples == 5
     assert "server" in importers()
+
+    # A project finds its files at the sites, at the centre and in an export, none of which runs in its directory.
+    task_projects.write(laptop / "project", task_projects.FILES)
+    for as_bob in (True, False):
+        options = ["--set", "evaluation.centre_every=2", "--set", "secagg={}", "--json"]
+        started = json.loads(fl("run", "start", "project/run.toml", *options, as_bob=as_bob))
+        evaluated = load_state(home.runs / started["run"]).round(2).evaluated
+        assert max(evaluated[place].metrics["loss"] for place in ("centre", "sites")) < 1e-3
+        assert json.loads(fl("model", "evaluate", str(started["model"]), "--json"))["rows"] == 180
+    fl("model", "export", str(started["model"]), "--code", "project", "--out", "slopes.onnx")
+    assert (laptop / "slopes.onnx").is_file()
+
     (laptop / "server.py").touch()  # as in many Flower projects
     program = "import fl, sys; print(fl.connect(home=sys.argv[1]).attach(sys.argv[2]).wait().metrics['accuracy'])"
     assert subprocess.check_output([sys.executable, "-c", program, home.path, name], cwd=laptop) == b"1.0\n"

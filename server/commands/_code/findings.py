@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from fl.config._project import imports, manifest
+from fl.config._project import imports, limits, manifest
 from fl.config._project.imports import Need
 from fl.config._project.modules import Modules
 from fl.errors import ConfigError
@@ -75,6 +75,14 @@ class Source:
         listed = json.dumps(values, ensure_ascii=False)
         return f"add {listed[1:-1]} to code.{key}" if self.manifest else f"add a [code] table with {key} = {listed}"
 
+    def how_to_send(self, path: str) -> str:
+        """Describe how a file's content can reach the sites."""
+        try:
+            limits.check_path(path)
+        except ConfigError as err:
+            return str(err.hint)
+        return self.add_to("files", [path])
+
     def _omitted_modules(self) -> Iterator[Finding]:
         omitted = sorted(self._modules.files.keys() - self.files.keys())
         if omitted:
@@ -115,7 +123,7 @@ class Source:
             for path in self._files_named(text, location.rpartition(":")[0]):
                 if path not in reported:
                     reported.add(path)
-                    fix = f"if the sites need it and it holds no records, {self.add_to('files', [path])}"
+                    fix = f"if the sites need it and it holds no records, {self.how_to_send(path)}"
                     cause = f"{location} names {path}, which is not sent"
                     yield Finding(frozenset({path}), cause, fix, is_certain=False)
 

@@ -35,10 +35,10 @@ def findings(source: Source) -> Iterator[Finding]:
             return
         result = json.loads(result_file.read_bytes())
     for path in result["missing"]:
-        cause = f"importing the task reads {path}, which is not sent"
-        yield Finding(frozenset({path}), cause, source.add_to("files", [path]))
+        cause = f"the task reads {path}, which is not sent"
+        yield Finding(frozenset({path}), cause, source.how_to_send(path))
     for path in result["outside"]:
-        cause = f"importing the task reads {source.directory / path}, a path of this computer"
+        cause = f"the task reads {source.directory / path}, a path of this computer"
         yield Finding(frozenset({path}), cause, "list it in code.files, and open it relative to Path(__file__).parent")
     if result["error"]:
         yield from _of_error(result["error"], source)
@@ -53,6 +53,7 @@ def _run(source: Source, bundle: Path, result_file: Path) -> int:
         "path": [str(entry) for entry in entries if entry not in hidden],
         "directory": str(directory),
         "task": dict(source.task),
+        "builds_model": source.manifest is not None and "base" not in source.task,  # a base is sent separately
         "result": str(result_file),
     }
     return subprocess.run(

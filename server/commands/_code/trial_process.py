@@ -49,6 +49,21 @@ class _Watcher:
         link.symlink_to(self._original / relative)
 
 
+def _build_model(task: Any) -> None:
+    """Run ``model`` to find the files and modules that it needs. Other errors may be due to the meta device."""
+    if "torch" not in sys.modules:
+        return
+    try:
+        with sys.modules["torch"].device("meta"):
+            task.model()
+    except Exception as err:
+        cause: BaseException | None = err
+        while cause and not isinstance(cause, ModuleNotFoundError):  # Hydra wraps it
+            cause = cause.__cause__
+        if cause:
+            raise cause from None
+
+
 def _describe(err: BaseException, bundle: Path) -> dict[str, str]:
     from fl.errors import FLError
 
@@ -79,7 +94,10 @@ def _main() -> None:
     options = order["task"]
     error = None
     try:
-        check_deployable(registry.create(options.pop("name"), options, search_path=bundle))
+        task = registry.create(options.pop("name"), options, search_path=bundle)
+        check_deployable(task)
+        if order["builds_model"]:
+            _build_model(task)
     except (Exception, SystemExit) as err:  # a script may parse its arguments while it is imported
         error = _describe(err, bundle)
     result = {"missing": watcher.missing, "outside": sorted(set(watcher.outside)), "error": error}

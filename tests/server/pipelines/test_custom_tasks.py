@@ -12,20 +12,24 @@ import torch
 from sqlalchemy import select
 
 import fl
-from fl.config import uploads
+from fl.config import plugins, uploads
 from fl.errors import BusyError, ConfigError, RefusedError, RunError, TaskError, UnreachableError
+from fl.flower import signing
+from fl.runfile import RunConfig
 from server import backup
 from server.actions import Actions
 from server.commands.model.release_client import Source
 from server.commands.pipeline import pipeline_files
 from server.commands.pipeline.pipeline_releaser import Releaser, Scope, _verified_code
+from server.flower.runs import build_app
 from server.home import Home
 from server.registry.registrar import Registrar
 from server.settings.pipeline import PipelineConfig
 from server.store.tables import Execution
-from tests.support import control_planes, members
+from tests.support import control_planes, members, task_projects
 from tests.support.pipelines import ADA, PROJECT, ROOT
 from tests.support.releases import KEY
+from tests.support.task_projects import own_imports as own_imports
 from tests.support.uploads import needs_confinement
 
 pytestmark = needs_confinement
@@ -293,3 +297,42 @@ def test_the_local_operators_module_is_trusted_as_in_a_run(centre, laptop):
 def test_invalid_code_is_refused(centre, laptop, code):
     with pytest.raises(ConfigError):
         centre.apply(actor=ROOT, **definitions(laptop)["p"] | {"code": code})
+
+
+def test_a_project_is_gated_and_released_by_a_pipeline(centre, ada, laptop, own_imports, monkeypatch, tmp_path):
+    task_projects.write(laptop, task_projects.FILES | {"settings/atlas.npy": bytes(3 << 20)})
+    monkeypatch.syspath_prepend(laptop / "src")  # for the in-process sites
+    ada.apply_pipelines(definitions(laptop))
+    assert "gradients" not in sys.modules
+    assert centre.execute().state == "waiting_for_release", centre.last().reason
+    sent = {*task_projects.SENT, "settings/atlas.npy", "fedfleet-project.json"}
+    assert [set(uploads.load(centre.home.runs / run.name)) for run in centre.runs()] == [sent] * 3
+
+    monkeypatch.chdir(tmp_path)
+    releaser = Releaser(ada, KEY, Scope(project=PROJECT, aliases=("production",)), Source(code=laptop))
+    (laptop / "settings/slope.yaml").write_text("slope: 4")
+    with pytest.raises(RefusedError, match=r"differs from .* in settings/slope.yaml"):
+        releaser.release_waiting()
+    task_projects.write(laptop, task_projects.SENT)
+    assert [row.model for row in releaser.release_waiting()] == [centre.alias()]
+
+
+@pytest.mark.parametrize("is_uploaded", [True, False])
+def test_a_project_keeps_its_bundle_after_edits_and_a_restore(centre, ada, laptop, tmp_path, is_uploaded):
+    task_projects.write(laptop, task_projects.FILES | {"settings/atlas.npy": bytes(3 << 20)})
+    config = RunConfig.from_file("run.toml")
+    files = plugins.module_files(config.task["name"], laptop, code=config.code)
+    if is_uploaded:
+        name = ada.start_run(config=config.to_dict(), upload=uploads.encode(files))
+    else:
+        name = centre.actions.runs.submit(ROOT, config.to_dict(), beside=laptop)
+    (laptop / "settings/slope.yaml").unlink()
+    assert build_app(centre.home.runs / name) == signing.task_bundle(files)
+    backup.write(centre.home, tmp_path / "backup", journals="all")
+    backup.restore(tmp_path / "backup", restored := Home(tmp_path / "restored"))
+    assert build_app(restored.runs / name) == signing.task_bundle(files)
+
+
+def test_requirements_are_not_dropped_from_an_upload_without_a_manifest(ada):
+    with pytest.raises(ConfigError, match=r"has no fedfleet-project\.json"):
+        ada.start_run(file=RUN + 'code.requirements = ["einops"]', upload=uploads.encode({"slopes.py": b""}))

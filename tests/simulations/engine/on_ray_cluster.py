@@ -27,6 +27,7 @@ from fl.simulation import Scenario, simulate, simulate_app
 from simulations.engine.ray.actors import WAIT_VARIABLE
 from simulations.engine.ray.connection import connected
 from simulations.engine.site_stores import DIRECTORY
+from tests.support import task_projects
 from tests.support.ray_cluster import ADDRESS, BOOTSTRAP, CLIENT_ADDRESS, Cluster, check_isolated
 from tests.support.waiting import wait_until
 
@@ -359,6 +360,18 @@ def test_a_flower_app_runs_on_an_existing_cluster(cluster, app, monkeypatch):
     (app / "ray_test_app" / "main.py").write_text(APP.replace("client = ", "client: object = "))
     result = simulate_app(app, sites=2, run_config={"step": 2}, workers=2, backend="ray")
     np.testing.assert_array_equal(result.state["model"]["0"].numpy(), [(2 + 4) * 1.5] * 3)
+
+
+def test_a_project_brings_its_source_directory_and_its_files(cluster, work, monkeypatch):
+    project = task_projects.write(cluster.private / "project", task_projects.FILES)
+    monkeypatch.chdir(project)
+    arguments = ["run.toml", "--set", "population.sites=2", "--set", "engine.mode=pool"]
+    assert cli.run(["sim", "run", *arguments, "--out", str(work / "local")]) == 0
+    assert cli.run(["sim", "run", *arguments, "--out", str(work / "ray"), "--ray-address", ADDRESS]) == 0
+    assert load_state(work / "ray").model_digest == load_state(work / "local").model_digest
+    assert cli.run(["sim", "sweep", *arguments, "--seeds", "1", "--out", "sweep", "--ray-address", ADDRESS]) == 0
+    (journal,) = project.glob("sweep/**/events.jsonl")
+    assert load_state(journal.parent).model_digest == load_state(work / "local").model_digest
 
 
 def test_the_jobs_of_a_dead_node_are_repeated_and_each_worker_sees_its_own_gpu(cluster, work, caplog):

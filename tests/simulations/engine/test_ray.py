@@ -8,12 +8,14 @@ import pytest
 
 from fl import cli
 from fl.errors import ConfigError
+from fl.runfile import RunConfig
 from simulations._sweep import ray as sweep_ray
 from simulations.engine.ray.actors import Resources
 from simulations.engine.ray.connection import RayOptions
 from simulations.engine.ray.environment import Environment, fingerprint, imported_files
-from tests.support import ray_cluster
+from tests.support import ray_cluster, task_projects
 from tests.support.suite import tiers
+from tests.support.task_projects import write
 
 
 @pytest.mark.extended
@@ -35,13 +37,6 @@ def isolated_process(request, monkeypatch, tmp_path):
         monkeypatch.setitem(sys.modules, "ray", None)
         monkeypatch.setattr(sys, "path", list(sys.path))
         monkeypatch.chdir(tmp_path)
-
-
-def write(directory, files):
-    for name, text in files.items():
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_text(text)
-    return directory
 
 
 @pytest.mark.parametrize(
@@ -154,3 +149,13 @@ def test_a_journal_is_transferred_in_blocks_of_limited_size(tmp_path, monkeypatc
         assert sum(len(part) for _, part in block) < 8
         sweep_ray._write_block(block, tmp_path / "to")
     assert {name: (tmp_path / "to" / name).read_text() for name in files} == files
+
+
+def test_a_node_without_the_project_gets_its_listed_files(tmp_path, monkeypatch):
+    project = write(tmp_path / "project", task_projects.FILES)
+    monkeypatch.chdir(project)
+    config = RunConfig.from_file("run.toml")
+    environment = Environment.capture([config.task["name"]], project, ["settings/slope.yaml"], runs=[config])
+    project.rename(tmp_path / "elsewhere")
+    assert environment.reproduce(tmp_path / "copy") == Path.cwd()
+    assert {str(path): path.read_text() for path in Path().rglob("*.*")} == task_projects.SENT
