@@ -123,12 +123,15 @@ def _read_checkpoint(path: Path, warnings: list[str]) -> tuple[dict[str, Tensor]
     candidates = dict(_state_dictionaries(_unpickle(path), ()))
     if not candidates:
         raise _refusal(path, "holds no state dictionary", _SAVE_HINT)
-    choices = [keys for keys in candidates if all(key in MODEL_KEYS for key in keys)] or list(candidates)
+    usual = [keys for keys in candidates if all(key in MODEL_KEYS for key in keys)]
+    choices = usual or list(candidates)
     listed = join_names([".".join(keys) for keys in candidates])
     if len(choices) > 1:
         raise _refusal(path, f"holds several state dictionaries ({listed})", _SAVE_HINT)
     if len(candidates) > 1:
         warnings.append(f"holds several state dictionaries ({listed}); the run uses {'.'.join(choices[0])}")
+    elif not usual:  # it may be an averaged copy beside a pickled model
+        warnings.append(f"has its only state dictionary under {listed}, which the run uses")
     return _without_wrappers(candidates[choices[0]]), {}
 
 

@@ -80,7 +80,8 @@ def test_a_new_model_gets_exactly_the_saved_weights(file, form, capsys):
         assert not tensor.is_floating_point() or torch.equal(loaded.state_dict()[name], tensor.float())
     assert b"private-directory" not in converted.read_bytes()
     assert _weight_files.converted(converted) == converted
-    assert not capsys.readouterr().err
+    printed = capsys.readouterr().err
+    assert "best.unet" in printed if form == "own key" else not printed
 
 
 @pytest.mark.parametrize(
