@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from fl.runfile import RunConfig
     from server.client import Client
 
+MIN_FROZEN_BYTES = 1 << 20
+"""Fewer frozen parameters in an initial model are not worth a warning."""
+
 
 def with_uploads(
     client: Client, tables: Mapping[str, Any], *, project: str | None, dry_run: bool = False
@@ -62,17 +65,26 @@ def _warn_of_mismatch(config: RunConfig, directory: Path, path: Path) -> None:
     from fl.arrays import ArrayFile
     from fl.runfile import options
     from fl.tasks import load_model, registry
-    from fl.workflows import standardisation
+    from fl.tasks.frozen import base_of
+    from fl.workflows import complete_model, standardisation
 
     with ArrayFile(path) as file:
         overrides = standardisation.of_model(file)
+        is_sent_whole = complete_model.HEADER not in file.metadata and not base_of(dict(file.layout.entries))
     try:
         task = registry.create(config.task["name"], options(config.task), search_path=directory)
-        load_model(task.with_options(overrides) if overrides else task, path, {})
+        model = load_model(task.with_options(overrides) if overrides else task, path, {})
     except TaskError as err:
         console.warn(printable(f"the task cannot load run.initial_model here: {err.message}"))
     except Exception as err:  # model() may need files that only the sites have
         console.warn(f"run.initial_model was not compared with the task's model(), which raised {type(err).__name__}")
+    else:
+        frozen_bytes = sum(4 * tensor.numel() for tensor in model.parameters() if not tensor.requires_grad)
+        if is_sent_whole and frozen_bytes >= MIN_FROZEN_BYTES:
+            console.warn(
+                f"run.initial_model has {console.human_bytes(frozen_bytes)} of frozen parameters, which every round "
+                "sends; to send them once, load them from task.base in model(), and set run.send_base = true"
+            )
 
 
 def _initial_model(client: Client, path: Path, project: str | None, *, dry_run: bool) -> str:

@@ -65,7 +65,15 @@ class Description:
     @classmethod
     def decode(cls, text: str) -> Description:
         """Parse an untrusted description; raises ``ConfigError`` if it is invalid."""
-        return load(cls, _json_object("description", text[: MAX_DESCRIPTION_CHARS + 1]))
+        fields = _json_object("description", text[: MAX_DESCRIPTION_CHARS + 1])
+        try:
+            return cls(
+                digest=str(fields["digest"]),
+                files={name: load(File, file) for name, file in fields["files"].items()},
+                templates={name: str(template) for name, template in fields["templates"].items()},
+            )
+        except (KeyError, TypeError, AttributeError, ValueError, RecursionError):
+            raise invalid("has an invalid description") from None
 
 
 def invalid(fault: str, hint: str = "submit the run again, with run.send_base = true") -> ConfigError:
