@@ -45,7 +45,7 @@ class Probe(Task):
     base: Path
 
     def __post_init__(self):
-        assert self.base.exists()
+        assert self.base.read_bytes()
     def model(self):
         encoder = torch.nn.Linear(300, 300).requires_grad_(False)
         encoder.load_state_dict(load_file(self.base))
@@ -195,6 +195,7 @@ def test_private_runs_personalised_models_and_pipelines_share_one_download(centr
     assert "accuracy" in fl(
         "site", "personal", "evaluate", name, "--code", tmp_path, "--home", centre.folder / "site-2"
     )
+    set_policies(centre, "[apps]\nsent_bases = true\n")  # version 2 would need source_rows for privacy
     finish(centre, submit(probe, secagg={}, privacy={"epsilon": 4.0}))
     run = {"run": {"rounds": 1, "send_base": True, "keep_loaded": True}, "task": probe}
     gate = {"sites": {"accuracy": {"at_least": 0.1}}}

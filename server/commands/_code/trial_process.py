@@ -23,6 +23,10 @@ class _Watcher:
         self._libraries = [place for place in places if not original.is_relative_to(place)]
         self._libraries += [Path(__file__).resolve().parents[3] / name for name in ("fl", "simulations", "server")]
 
+    def ignore(self, path: Path) -> None:
+        """Let the task read below an absolute path."""
+        self._libraries.append(path)
+
     def __call__(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event != "open" or not isinstance(arguments[0], str | os.PathLike):
             return
@@ -90,6 +94,8 @@ def _main() -> None:
 
     bundle = Path.cwd()
     watcher = _Watcher(Path(order["directory"]), bundle)
+    if isinstance(order["task"].get("base"), str):  # it is sent separately, or is at the sites
+        watcher.ignore(Path(order["task"]["base"]))
     sys.addaudithook(watcher)
     options = order["task"]
     error = None

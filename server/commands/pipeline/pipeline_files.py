@@ -147,7 +147,7 @@ def _inlined(tables: dict[str, Any], directory: Path, referenced: list[Path]) ->
                         check_source(task, files)  # no import: a dry run may read an unreviewed pull request
                     except TaskError as err:
                         raise ConfigError(err.message, hint=err.hint, code=err.code) from err
-                    report.check(value["task"], files, base, may_import=False)
+                    report.check(definition[key]["task"], files, base, may_import=False)
                     report.list_contents(files)
                     definition["code"] = uploads.encode(files)
                     referenced += [base / name for name in files]
