@@ -7,6 +7,7 @@ function. Three layers are needed (see ``docs/design/trust.md``):
   and working directories. It also prevents signals to other processes, and access to their memory and environment.
 * A seccomp allowlist removes what Landlock does not cover: every socket but a pair within the process, new
   processes, System V IPC, symbolic links, and changes to a file's metadata or to the limits of another process.
+  Before Linux 6.12, it also replaces the rights that Landlock lacks (``fl.system._confined.older_landlock``).
 * It drops all capabilities, because the centre may run as root.
 
 The caller receives only bytes, from files or pipes that it opened itself. It never reads the scratch directory.
@@ -35,10 +36,11 @@ from pathlib import Path
 from typing import IO, Any
 
 from fl.errors import ProcessError
+from fl.system._confined import older_landlock
 from fl.system._confined_memory import BOOTSTRAP, ContainerGuard
 
-MIN_LANDLOCK_ABI = 6
-"""The first ABI that restricts signals; Linux 6.12."""
+MIN_LANDLOCK_ABI = 2
+"""Linux 5.19; the oldest ABI that is tested on a real kernel. ABI 1 cannot allow moving files between directories."""
 MAX_RESULT_BYTES = 1024 * 1024
 MAX_FILE_BYTES = 1024**3
 """Limit of each file that the process writes."""
@@ -60,7 +62,6 @@ _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
 _QUERY_VERSION = _RULE_PATH_BENEATH = 1
 _WRITE_FILE, _READ_FILE, _READ_DIR, _REMOVE_DIR, _REMOVE_FILE = (1 << bit for bit in (1, 2, 3, 4, 5))
 _MAKE_DIR, _MAKE_REG, _MAKE_SYM, _REFER, _TRUNCATE = (1 << bit for bit in (7, 8, 12, 13, 14))
-_ALL_FILE_RIGHTS, _ALL_TCP_RIGHTS, _ALL_SCOPES = (1 << 16) - 1, 0b11, 0b11
 _READ = _READ_FILE | _READ_DIR
 # _MAKE_SYM only lets the process move the links of ``_create_link``, because seccomp refuses ``symlink``.
 _WRITE = _READ | _WRITE_FILE | _TRUNCATE | _MAKE_DIR | _MAKE_REG | _MAKE_SYM | _REMOVE_DIR | _REMOVE_FILE | _REFER
@@ -101,7 +102,7 @@ def unavailable_reason(private: Path) -> str:
         return f"confinement needs Linux on {' or '.join(_MACHINES)}"
     if (abi := landlock_abi()) < MIN_LANDLOCK_ABI:
         found = f"has ABI {abi}" if abi else "does not provide it"
-        return f"confinement needs Landlock ABI {MIN_LANDLOCK_ABI} (Linux 6.12), and the kernel {found}"
+        return f"confinement needs Landlock ABI {MIN_LANDLOCK_ABI} (Linux 5.19) or newer, and the kernel {found}"
     try:
         seccomp = ctypes.CDLL(_LIBSECCOMP)
     except OSError:
@@ -191,8 +192,9 @@ def start(
     home = str(scratch.resolve())
     env = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
     env |= {"HOME": home, "TMPDIR": home, "USER": "confined", "PYTHONUSERBASE": site.getuserbase(), **(variables or {})}
+    paths = [str(path) for path in (*_libraries(), *readable)]
     with tempfile.TemporaryFile() as request:
-        pickle.dump((function, [str(path) for path in (*_libraries(), *readable)], os.getpid(), cpu_limit_s), request)
+        pickle.dump((function, paths, os.getpid(), cpu_limit_s, landlock_abi()), request)
         pickle.dump(argument, request)
         request.seek(0)
         process = subprocess.Popen(
@@ -254,16 +256,18 @@ def _main() -> None:
 
     result = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # so that a print statement does not corrupt the result
-    function, readable, parent, cpu_limit_s = pickle.load(sys.stdin.buffer)  # noqa: S301  # from the parent
+    function, readable, parent, cpu_limit_s, abi = pickle.load(sys.stdin.buffer)  # noqa: S301  # from the parent
     try:
         if cpu_limit_s:
             _lower_limit(resource.RLIMIT_CPU, cpu_limit_s, cpu_limit_s + 1)
-        _confine(readable)
+        _confine(readable, abi)
     except OSError:
         os._exit(os.EX_OSERR)
     if os.getppid() != parent:  # it died before the parent death signal was set
         os._exit(1)
     stdlib.install([Path.home(), Path.cwd()])
+    if abi < older_landlock.TRUNCATE_ABI:
+        stdlib.replace_truncate()
     result.write(pkgutil.resolve_name(function)(pickle.load(sys.stdin.buffer)))  # noqa: S301
     result.flush()
     os._exit(0)  # without waiting for threads that the function left behind
@@ -275,7 +279,9 @@ def _lower_limit(kind: int, soft: int, hard: int) -> None:
     resource.setrlimit(kind, (soft, hard))
 
 
-def _confine(readable: Sequence[str]) -> None:
+def _confine(readable: Sequence[str], abi: int) -> None:
+    if abi < MIN_LANDLOCK_ABI:
+        raise OSError(errno.EOPNOTSUPP, "Landlock is missing or too old")
     if len(os.listdir("/proc/self/task")) != 1:
         raise OSError(errno.EBUSY, "another thread would stay unconfined")
     libc, seccomp = ctypes.CDLL(None, use_errno=True), ctypes.CDLL(_LIBSECCOMP)
@@ -284,14 +290,15 @@ def _confine(readable: Sequence[str]) -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (MAX_FILE_BYTES, MAX_FILE_BYTES))
     _lower_limit(resource.RLIMIT_NOFILE, _MAX_OPEN_FILES, _MAX_OPEN_FILES)
     _check(libc.prctl(*map(ctypes.c_ulong, (_SET_NO_NEW_PRIVS, 1, 0, 0, 0))))
-    _restrict_files(dict.fromkeys(readable, _READ) | dict.fromkeys((os.devnull, os.environ["HOME"], "."), _WRITE))
+    _restrict_files(dict.fromkeys(readable, _READ) | dict.fromkeys((os.devnull, os.environ["HOME"], "."), _WRITE), abi)
     _check(libc.capset(ctypes.create_string_buffer(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0)), bytes(24)))
     _check(libc.prctl(*map(ctypes.c_ulong, (_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0))))
-    _restrict_system_calls(seccomp)
+    _restrict_system_calls(seccomp, abi)
 
 
-def _restrict_files(rights: dict[str, int]) -> None:
-    handled = struct.pack("=QQQ", _ALL_FILE_RIGHTS, _ALL_TCP_RIGHTS, _ALL_SCOPES)
+def _restrict_files(rights: dict[str, int], abi: int) -> None:
+    file_rights, tcp_rights, scopes = older_landlock.handled_rights(abi)
+    handled = struct.pack("=QQQ", file_rights, tcp_rights, scopes)  # an older kernel accepts unknown fields that are 0
     ruleset = _syscall(_CREATE_RULESET, handled, len(handled), 0)
     for path, allowed in rights.items():
         try:
@@ -299,18 +306,18 @@ def _restrict_files(rights: dict[str, int]) -> None:
         except (FileNotFoundError, NotADirectoryError, PermissionError):
             continue
         applicable = allowed if os.path.isdir(descriptor) else allowed & (_READ_FILE | _WRITE_FILE | _TRUNCATE)
+        applicable &= file_rights
         _syscall(_ADD_RULE, ruleset, _RULE_PATH_BENEATH, struct.pack("=Qi", applicable, descriptor), 0)
         os.close(descriptor)
     _syscall(_RESTRICT_SELF, ruleset, 0)
     os.close(ruleset)
 
 
-def _restrict_system_calls(seccomp: ctypes.CDLL) -> None:
+def _restrict_system_calls(seccomp: ctypes.CDLL, abi: int) -> None:
     seccomp.seccomp_init.restype = ctypes.c_void_p
     rules = ctypes.c_void_p(seccomp.seccomp_init(ctypes.c_uint32(_ERRNO | errno.EPERM)))
 
-    def add(name: str, action: int = _ALLOW, *conditions: tuple[int, int, int, int]) -> None:
-        """Add a rule; a condition is an argument's index, a comparison and its two operands."""
+    def add(name: str, action: int = _ALLOW, *conditions: older_landlock.Condition) -> None:
         number = seccomp.seccomp_syscall_resolve_name(name.encode())
         if number < 0:  # not on this architecture
             return
@@ -318,8 +325,13 @@ def _restrict_system_calls(seccomp: ctypes.CDLL) -> None:
         if failure := seccomp.seccomp_rule_add_array(rules, ctypes.c_uint32(action), number, len(conditions), packed):
             raise OSError(-failure, f"cannot add a seccomp rule for {name}")
 
+    narrowed = older_landlock.narrowed_calls(abi)
     for name in _SYSTEM_CALLS.split():
-        add(name)
+        if name in narrowed:
+            for conditions in narrowed[name]:
+                add(name, _ALLOW, *conditions)
+        else:
+            add(name)
     for error, names in _SKIPPED_CALLS.items():
         for name in names.split():
             add(name, _ERRNO | error)

@@ -40,7 +40,7 @@ from server.notifications.notifier import Notifier
 from server.pipelines.executor import Executor
 from server.registry.registrar import Registrar
 from server.retention.worker import RetentionWorker
-from server.scheduler import model_cards, recover, summaries, traces
+from server.scheduler import model_cards, recover, summaries, traces, uploaded_tasks
 from server.scheduler.loop import Controller
 from server.settings.control_plane import ControlPlaneConfig
 from server.store import Store
@@ -85,6 +85,7 @@ def run(home: Home) -> None:
         for name in recover.adopt(services.store, home.runs):
             log.info("adopted run %s, which was missing from the store", name)
         model_cards.backfill(services.store, home.runs)
+        uploaded_tasks._log_refusals(home)
         while home._starting.exists():  # clients take an answer to mean that the whole centre is up
             stopped.wait(0.05)
         earlier = _read_previous(home.path / CONTROL)

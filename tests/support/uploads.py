@@ -8,3 +8,18 @@ from fl.system import confinement
 
 _REASON = confinement.unavailable_reason(Path(__file__))
 needs_confinement = pytest.mark.skipif(bool(_REASON), reason=_REASON)
+on_older_landlock_too = pytest.mark.parametrize(
+    "abi",
+    [
+        pytest.param(0 if _REASON else confinement.landlock_abi(), id="native"),
+        pytest.param(2, id="debian-12", marks=pytest.mark.extended),
+        pytest.param(4, id="ubuntu-24.04", marks=pytest.mark.extended),
+    ],
+)
+
+
+def use_landlock_abi(monkeypatch, abi):
+    """Confine processes with only the rights of this ABI."""
+    if confinement.landlock_abi() < abi:
+        pytest.skip(f"the kernel lacks Landlock ABI {abi}")
+    monkeypatch.setattr(confinement, "landlock_abi", lambda: abi)

@@ -58,6 +58,20 @@ def install(own: Sequence[Path]) -> None:
     mimetypes.knownfiles = []  # they exist, but cannot be read
 
 
+def replace_truncate() -> None:
+    """Make ``os.truncate`` open the file for writing, on a kernel where seccomp refuses ``truncate``."""
+
+    @functools.wraps(os.truncate)
+    def truncate(path: Any, length: int) -> None:
+        descriptor = os.dup(path) if isinstance(path, int) else os.open(path, os.O_WRONLY)
+        try:
+            os.ftruncate(descriptor, length)
+        finally:
+            os.close(descriptor)
+
+    vars(os).update(truncate=truncate)
+
+
 def delegate_symlinks(create: Callable[[str], str | None]) -> None:
     """Make ``os.symlink`` use a function that runs ``fl.system.confinement._create_link`` in the parent."""
 

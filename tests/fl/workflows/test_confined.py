@@ -10,7 +10,7 @@ from fl.errors import RunError
 from fl.runfile import RunConfig
 from fl.workflows import confined
 from fl.workflows.central_evaluation import PRIVATE_LOG
-from tests.support.uploads import needs_confinement
+from tests.support.uploads import needs_confinement, on_older_landlock_too, use_landlock_abi
 
 pytestmark = needs_confinement
 
@@ -43,7 +43,9 @@ def evaluator(folder, source, granted=()):
     return confined.ConfinedEvaluator(config, {"uploaded_line.py": source}, folder)
 
 
-def test_a_task_is_evaluated_on_granted_data_with_amended_options_and_never_imported_here(tmp_path):
+@on_older_landlock_too
+def test_a_task_is_evaluated_on_granted_data_with_amended_options_and_never_imported_here(tmp_path, monkeypatch, abi):
+    use_landlock_abi(monkeypatch, abi)
     (other := tmp_path / "other.txt").write_text("1 1\n2 1\n3 0\n")
     evaluate = evaluator(tmp_path, TASK, [tmp_path / "held-out.txt", other])
     evaluate.amend({"table": str(other)})

@@ -378,15 +378,26 @@ def test_without_confinement_evaluation_at_the_centre_is_refused_at_submission_a
     command = "run start custom.toml --detach --set evaluation.centre_every=1"
     centre.fl("bob", command)
     journal = centre.home.runs / centre.newest().row.name
-    monkeypatch.setattr(confinement, "landlock_abi", lambda: 5)
-    with pytest.raises(ConfigError, match=r"refuses uploaded tasks with .*Landlock ABI 6 .* has ABI 5") as refusal:
+    monkeypatch.setattr(confinement, "landlock_abi", lambda: 1)
+    with pytest.raises(ConfigError, match=r"refuses uploaded tasks with .*Landlock ABI 2 .* has ABI 1") as refusal:
         centre.fl("bob", command)
     assert "set evaluation.centre_every = 0" in refusal.value.hint
     with pytest.raises(ConfigError, match="refuses uploaded tasks"):
         uploaded_tasks.prepare(centre.home, journal, "xray")
 
 
-@pytest.mark.parametrize("abi", [0, 2])
+@needs_confinement
+def test_apps_and_evaluation_at_the_centre_are_accepted_with_the_landlock_of_debian_12(centre, monkeypatch):
+    monkeypatch.setattr(confinement, "landlock_abi", lambda: 2)
+    app = upload_app(centre)
+    centre.fl("bob", "run start custom.toml --detach --set evaluation.centre_every=1")
+    for accepted in (app, centre.newest()):
+        journal = centre.home.runs / accepted.row.name
+        uploaded_tasks.prepare(centre.home, journal, "xray")
+        assert (journal / GRANTS_FILE).exists()
+
+
+@pytest.mark.parametrize("abi", [0, 1])
 def test_a_task_that_only_the_sites_run_is_accepted_resumed_and_evaluated_on_any_kernel(centre, monkeypatch, abi):
     monkeypatch.setattr(confinement, "landlock_abi", lambda: abi)
     name = upload(centre)
@@ -462,7 +473,7 @@ def test_an_uploaded_app_needs_the_permission_to_resume_and_confinement_at_each_
     centre.fl("local", "user revoke bob submit-code")
     with pytest.raises(RefusedError, match="bob does not have the permission"):
         centre.fl("bob", f"run resume {name} --detach")
-    monkeypatch.setattr(confinement, "landlock_abi", lambda: 5)
+    monkeypatch.setattr(confinement, "landlock_abi", lambda: 1)
     with pytest.raises(ConfigError, match="refuses uploaded apps"):
         upload_app(centre)
     with pytest.raises(ConfigError, match="refuses uploaded apps"):

@@ -14,7 +14,7 @@ from fl.system import confinement, quotas
 from fl.workflows.confined import _load_cpu_limit, _save_cpu_limit
 from server.settings.projects import grants_of
 from tests.fl.flower.apps.test_confined import SEED, Sites, bundle_of, context_with, new_run, run
-from tests.support.uploads import needs_confinement
+from tests.support.uploads import needs_confinement, on_older_landlock_too, use_landlock_abi
 
 pytestmark = needs_confinement
 
@@ -60,7 +60,9 @@ for number in range(1100):  # longer than Python's recursion limit
 """
 
 
-def test_ordinary_programs_work_and_a_download_fails_with_the_way_to_grant_data(tmp_path):
+@on_older_landlock_too
+def test_ordinary_programs_work_and_a_download_fails_with_the_way_to_grant_data(tmp_path, monkeypatch, abi):
+    use_landlock_abi(monkeypatch, abi)
     with (
         identity(7, 1),
         socket.create_server(("127.0.0.1", 0)) as listener,
