@@ -40,7 +40,7 @@ else:
 SUBMIT_UPLOADS = """
 import json, subprocess
 from pathlib import Path
-from fl.errors import ConfigError
+from fl.system import confinement
 from server.commands.local_actions import open_actions
 from server.scheduler import uploaded_tasks
 from server.store.audit import Actor
@@ -52,13 +52,18 @@ with open_actions(home) as (actions, admin):
     actions.users.set_permission(admin, "rita", "submit-code", is_granted=True)
     rita = Actor(who="rita", via="api")
     upload = {"own.py": b"from fl import Task\\nclass Own(Task): ...\\n"}
-    run_file = {"run": {"name": "own"}, "task": {"name": "own:Own"}}
+    run_file = {"run": {"name": "own"}, "task": {"name": "own:Own"}, "evaluation": {"centre_every": 1}}
     outcome = {"run": actions.runs.submit(rita, run_file, upload=upload)}
     uploaded_tasks.prepare(actions.home, actions.home.runs / outcome["run"], "default")  # as before each start
-    try:
-        actions.runs.submit(rita, run_file | {"evaluation": {"centre_every": 1}}, upload=upload)
-    except ConfigError as error:
-        outcome["refusal"] = error.message
+read_settings = f'''
+import os
+try:
+    open("{home}/server.toml")
+except OSError as error:
+    os.write(3, error.strerror.encode())
+os._exit(0)
+'''
+outcome["error"] = confinement.call("builtins:exec", read_settings, timeout_s=600).decode()
 print(json.dumps(outcome))
 """
 
@@ -109,7 +114,7 @@ def test_the_kernel_kills_a_whole_container_if_one_process_exceeds_its_memory(ku
     assert state["exitCode"] == 137
 
 
-def test_the_centre_accepts_an_uploaded_task_unless_it_would_have_to_run_it(kube):
+def test_the_centre_accepts_a_task_that_it_must_run_and_can_confine_code_in_its_container(kube):
     outcome = result_of(kube, "submit", SUBMIT_UPLOADS)
     assert outcome["run"].endswith("-own")
-    assert "Landlock" in outcome["refusal"]
+    assert outcome["error"] == "Permission denied"
