@@ -257,7 +257,10 @@ def _values_digest(values: list[Any]) -> str:
 
 def _name(value: Any) -> str:
     """Identify a class or function, which may belong to a library."""
-    return str(getattr(value, "__qualname__", type(value).__qualname__))
+    try:
+        return str(value.__qualname__)
+    except Exception:  # the placeholder of MONAI's optional_import raises ImportError for every attribute
+        return type(value).__qualname__
 
 
 def _add_sources(root: Path, module: str, sources: dict[str, bytes]) -> None:

@@ -255,3 +255,22 @@ def test_a_setting_that_matches_nothing_is_logged_once_also_for_a_stored_run(not
         assert [line.partition(":")[0] for line in missing] == (["without site-03"] if "site-03" in named else [])
         assert warning.startswith(f"{named} has no effect")
         assert [line for line in caplog.messages if warning in line] == [f"warning: {warning}"]
+
+
+OPTIONAL_IMPORT = """
+class Absent:
+    def __getattr__(self, name):
+        raise ImportError("no cupy")
+    def __call__(self): ...
+
+cupy = Absent()
+
+class Accelerated(Signs):
+    def model(self):
+        return cupy() if WIDTH > 2 else super().model()
+"""
+
+
+def test_a_task_may_refer_to_the_placeholder_of_an_optional_import(notebook, tmp_path):
+    exec(OPTIONAL_IMPORT, notebook)
+    assert simulate(scenario_of("Accelerated", run={"rounds": 1}), tmp_path / "run").status == "completed"
