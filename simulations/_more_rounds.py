@@ -37,7 +37,9 @@ def recover(directory: Path) -> None:
             _rewrite.finish(directory)
 
 
-def extend(directory: Path, config: RunConfig, inputs: _inputs.Inputs, *, length_attribute: str) -> list[str]:
+def extend(
+    directory: Path, config: RunConfig, inputs: _inputs.Inputs, *, length_attribute: str, is_timed: bool
+) -> list[str]:
     """Give a journal the number of rounds of ``config``, which is otherwise its own, and return warnings.
 
     Args:
@@ -45,13 +47,16 @@ def extend(directory: Path, config: RunConfig, inputs: _inputs.Inputs, *, length
         config: The configuration of the longer run.
         inputs: The digests of the current code and data.
         length_attribute: The result of ``find_length_attribute``.
+        is_timed: Whether time is simulated.
 
     Raises:
         JournalError: If the result would not be that of an uninterrupted run. The journal is then unchanged.
     """
     with Journal(directory) as journal:
         state = journal.state
-        obstacle = _obstacle(config, state, length_attribute)
+        records = _without_ending(read(directory), state.planned_rounds)
+        resumed = RunState.of(records)
+        obstacle = _obstacle(config, resumed, length_attribute, is_timed=is_timed)
         if not obstacle and state.initialised and inputs.changes(directory):
             obstacle = "its code or data is not the same as when it started"
         if obstacle:
@@ -59,15 +64,14 @@ def extend(directory: Path, config: RunConfig, inputs: _inputs.Inputs, *, length
             raise JournalError(f"cannot change the run in {directory} {change}: {obstacle}", hint=NEW_RUN_HINT)
         complete_model.install_pending(journal)
         checkpoint.verify(journal)
-        records = _without_ending(read(directory), state.planned_rounds)
         with _rewrite.staging(directory) as staged:
             for number in state.completed_models:
                 _separate_base(journal, number, staged)
             _rewrite.stage_rounds(directory, staged, records, config.run.rounds)
-    return _about_best_model(directory, config, RunState.of(records))
+    return _about_best_model(directory, config, resumed)
 
 
-def _obstacle(config: RunConfig, state: RunState, length_attribute: str) -> str:
+def _obstacle(config: RunConfig, state: RunState, length_attribute: str, *, is_timed: bool) -> str:
     """Return why the journal's rounds are not the first ones of the longer run; empty if they are."""
     before = state.planned_rounds
     if config.run.rounds < before:
@@ -76,6 +80,8 @@ def _obstacle(config: RunConfig, state: RunState, length_attribute: str) -> str:
         return "[privacy] has divided the budget among the original rounds"
     if config.round.count_late:
         return "round.count_late would count updates that were still on their way when the run ended"
+    if is_timed and config.round.deadline_s == "auto" and _has_stragglers(state):
+        return "automatic deadlines would adapt to replies that were still missing when the run ended"
     rate_in = config.training.learning_rate_in
     started = [number for number, entry in state.rounds.items() if entry.opened]
     if any(rate_in(number, before) != rate_in(number, config.run.rounds) for number in started):
@@ -148,3 +154,13 @@ def _about_best_model(directory: Path, config: RunConfig, state: RunState) -> li
     if not every or state.committed_rounds % every == 0:
         return []
     return [f"journal.keep_best cannot keep the model of round {best.round}, which the shorter run deleted"]
+
+
+def _has_stragglers(state: RunState) -> bool:
+    """Whether a site's reply to its latest round may be on its way. A resumed simulation never receives it."""
+    stragglers: set[str] = set()
+    for _, entry in sorted(state.rounds.items()):
+        if entry.closed:
+            stragglers.update(set(entry.closed.missing).difference(entry.late, entry.failed))
+            stragglers.difference_update(entry.closed.survivors)
+    return bool(stragglers)

@@ -229,7 +229,9 @@ def simulate(
             actors = stack.enter_context(site_actors(ray, scenario, spec, len(world.population)))
         if _differs_only_in_rounds(directory, config):
             attribute = _more_rounds.find_length_attribute(own_task, world.site(world.population.names[0]), search_path)
-            warnings += _more_rounds.extend(directory, config, inputs, length_attribute=attribute)
+            warnings += _more_rounds.extend(
+                directory, config, inputs, length_attribute=attribute, is_timed=world.is_timed
+            )
         virtual = VirtualTime(_resumes_at_s(directory)) if world.is_timed else None
         journal = stack.enter_context(_open(directory, config, virtual, own_task))
         config = _with_stored_keys(config, RunConfig.from_dict(load_config(directory)))

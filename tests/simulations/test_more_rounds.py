@@ -41,14 +41,13 @@ def files(directory):
     ("task", "overrides"),
     [
         (TASK, {"strategy.name": "fedadam", "evaluation.sites_every": 3}),
-        (TASK, {"strategy.name": "scaffold"}),
+        pytest.param(TASK, {"strategy.name": "scaffold"}, marks=pytest.mark.extended),
         (TASK, {"personalisation.method": "ditto"}),
-        (TASK, {"personalisation.method": "finetune"}),
+        pytest.param(TASK, {"personalisation.method": "finetune"}, marks=pytest.mark.extended),
         (TASK, {"training.schedule": "step", "training.decay_rounds": 1, "training.warmup_rounds": 1}),
         (FROZEN, {"journal.keep_best": True}),
-        pytest.param("slow-hospitals", {}, marks=pytest.mark.extended),
-        pytest.param("slow-hospitals", {"round.deadline_s": "auto"}, marks=pytest.mark.extended),
-        pytest.param("flaky-links", {}, marks=pytest.mark.extended),
+        pytest.param("slow-hospitals", {"round.deadline_s": 600}, marks=pytest.mark.extended),
+        pytest.param("flaky-links", {"round.deadline_s": 600}, marks=pytest.mark.extended),
     ],
 )
 def test_more_rounds_give_the_longer_run(tmp_path, task, overrides):
@@ -63,6 +62,7 @@ def test_more_rounds_give_the_longer_run(tmp_path, task, overrides):
         shorter.model()
 
 
+@pytest.mark.extended
 def test_more_secure_rounds_give_the_longer_run_up_to_rounding(tmp_path):
     simulate(tmp_path, 1, {"secagg": {}})
     extended = simulate(tmp_path, 2, {"secagg": {}})
@@ -82,6 +82,7 @@ def annealed(outputs, targets):
         (TASK, {"training.schedule": "cosine"}, 4, "cosine schedule"),
         (TASK, {"privacy": {"epsilon": 8.0, "mode": "local"}}, 4, "budget"),
         (TASK, {"round.count_late": True}, 4, "count_late"),
+        pytest.param("slow-hospitals", {"round.deadline_s": "auto"}, 4, "still missing", marks=pytest.mark.extended),
         (fl.Task.from_datasets(network, (X, Y), loss=annealed), {}, 4, "reads num_rounds"),
     ],
 )
@@ -129,6 +130,7 @@ def test_an_extension_that_fails_between_two_files_is_finished_later(tmp_path, m
     assert simulate(tmp_path, 2, task=FROZEN).model_digest == simulate(None, 2, task=FROZEN).model_digest
 
 
+@pytest.mark.extended
 def test_the_command_continues_a_journal(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     start = ["sim", "run", "run.toml", "--mode", "sequential", "--sites", "2"]
