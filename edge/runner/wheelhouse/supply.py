@@ -114,7 +114,9 @@ class Supply:
     def _install(self, app: App, wheels: Collection[Wheel], beat: Callable[[], None]) -> None:
         """Make these wheels the app's installation. Its directory appears complete or not at all."""
         contents = sorted((path, member.CRC) for wheel in wheels for path, member in wheel.members.items())
-        directory = self._work / f"{app.digest}-{hashlib.sha256(repr(contents).encode()).hexdigest()[:16]}"
+        selection = hashlib.sha256(repr(contents).encode()).hexdigest()[:16]
+        # As in site-packages, the suffix is how fl.tasks distinguishes a library from the task's own code.
+        directory = self._work / f"{app.digest}-{selection}-packages"
         wanted = _Installation(directory, sum(wheel.size_bytes for wheel in wheels)) if wheels else _Installation()
         if self._installations.get(app.digest) == wanted and (not wheels or directory.is_dir()):
             return

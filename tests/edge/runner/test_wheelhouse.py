@@ -1,6 +1,7 @@
 """Installing an app's requirements from the owner's wheels."""
 
 import hashlib
+import importlib
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 from edge.runner.clientapp import App
 from edge.runner.wheelhouse.supply import Supply
 from fl.protocol.requirements import Report, Unmet
+from fl.tasks._data import code
 from tests.support.wheels import app_requiring, build_wheel, install
 
 
@@ -56,6 +58,16 @@ def test_only_what_the_app_needs_and_the_environment_lacks_is_installed(supply, 
     wanted = app("My.Tool[plots]", "base", client="import my_tool")
     assert supply.check(wanted, beat) == Report()
     assert installed(supply, wanted) == ["leaf-1.0", "my_tool-1.0", "plot-1.0"]
+
+
+def test_a_supplied_library_is_not_taken_for_the_tasks_own_code(supply, wheels, monkeypatch):
+    build_wheel(wheels, "supplied", files={"supplied.py": "def transform(): ..."})
+    monkeypatch.syspath_prepend(supply.directory(app("supplied"), beat))
+    library = importlib.import_module("supplied")
+    try:
+        assert list(code.definitions([library.transform, beat])) == [beat]
+    finally:
+        del sys.modules["supplied"]
 
 
 def test_the_extra_of_an_installed_distribution_is_supplied(supply, wheels, owned):
