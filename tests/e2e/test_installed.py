@@ -9,6 +9,7 @@ import pytest
 from tests.support.installed import installed, run
 from tests.support.pages import ROOT
 from tests.support.sessions import Beside
+from tests.support.wheels import build_wheel
 
 pytestmark = [pytest.mark.federation, pytest.mark.cold]
 
@@ -53,6 +54,11 @@ def test_the_package_includes_the_charts_and_examples(install, folder):
         theirs = {path.relative_to(folder) for path in (folder / "examples" / name).rglob("*") if path.is_file()}
         tracked = run("git", "ls-files", f"examples/{name}", cwd=ROOT).splitlines()
         assert theirs >= set(map(Path, tracked))
+
+
+def test_the_package_includes_the_versions_of_the_task_image(install, folder):
+    wheel = build_wheel(folder / "built", "scans", requires=["torch>=2"])
+    assert run(install / "fl", "run", "wheels", "scans", "--no-index", "--find-links", "built") == f"{wheel.name}\n"
 
 
 def test_user_files_do_not_shadow_modules(install, folder):

@@ -88,6 +88,7 @@ def _write_placeholder(directory: Path, name: str, version: str) -> Path:
     path = directory / f"{stem}-py3-none-any.whl"
     with zipfile.ZipFile(path, "w") as archive:
         archive.writestr(f"{stem}.dist-info/METADATA", "\n".join(fields) + "\n")
+        archive.writestr(f"{stem}.dist-info/RECORD", "")
     return path
 
 
