@@ -17,12 +17,15 @@ PEERS = {"Ingress": "from", "Egress": "to"}
 
 
 @contextlib.contextmanager
-def enforced(kube):
-    """Enforce all NetworkPolicies of a cluster until the block ends, also for pods that start meanwhile."""
+def enforced(kube, *, namespaces=()):
+    """Enforce all NetworkPolicies of a cluster until the block ends, also for pods that start meanwhile.
+
+    With ``namespaces``, the pods of parallel tests are unaffected. A new pod is then open until the next sync.
+    """
     stopped = threading.Event()
 
     def sync():
-        kube.on_node_network("iptables-restore", "--noflush", stdin=_table(kube))
+        kube.on_node_network("iptables-restore", "--noflush", stdin=_table(kube, namespaces))
 
     def keep_in_sync():
         while not stopped.wait(SYNC_INTERVAL_S):
@@ -66,7 +69,7 @@ def allowed_matches(policies, pod, direction, pods, namespace_labels):
     return matches
 
 
-def _table(kube):
+def _table(kube, namespaces):
     policies = kube.list("NetworkPolicy", version="networking.k8s.io/v1")
     namespace_labels = {namespace["metadata"]["name"]: _labels(namespace) for namespace in kube.list("Namespace")}
     pods = [pod for pod in kube.list("Pod") if pod["status"].get("podIP")]
@@ -74,6 +77,8 @@ def _table(kube):
     for direction, own_address in OWN_ADDRESS.items():
         lines.append(f"-A {direction} -m conntrack --ctstate ESTABLISHED,RELATED -j RETURN")
         for pod in pods:
+            if namespaces and pod["metadata"]["namespace"] not in namespaces:
+                continue
             prefix = f"-A {direction} {own_address} {pod['status']['podIP']}"
             matches = allowed_matches(policies, pod, direction, pods, namespace_labels)
             if matches is None:
@@ -81,8 +86,9 @@ def _table(kube):
             else:
                 lines += [f"{prefix} {match} -j RETURN" for match in matches]
                 lines.append(f"{prefix} -j REJECT")
-        # A new pod has no rules yet. TCP repeats its dropped packets after the next sync.
-        lines.append(f"-A {direction} {own_address} {kube.pod_cidr} -j DROP")
+        if not namespaces:
+            # A new pod has no rules yet. TCP repeats its dropped packets after the next sync.
+            lines.append(f"-A {direction} {own_address} {kube.pod_cidr} -j DROP")
     return "\n".join([*lines, "COMMIT", ""])
 
 

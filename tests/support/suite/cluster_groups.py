@@ -21,11 +21,12 @@ GROUPS = {
         "test_serving",
         "test_restore",
         "test_sites",
+        "test_project",
     ),
     "fleet": ("test_fleet",),
     "pods": ("test_pods", "test_gpus", "test_apis", "test_upgrades"),
 }
-"""The files of each worker, in order. The first group shares one federation, of which its last test removes a site."""
+"""The files of each worker, in order. The first group shares one federation, of which test_sites removes a site."""
 GROUP_OF = {file: group for group, files in GROUPS.items() for file in files}
 
 
