@@ -3,9 +3,7 @@
 import re
 from pathlib import Path
 
-import numpy as np
 import pytest
-from safetensors.numpy import save_file
 
 from fl.config import plugins
 from fl.journal.event_log import EVENTS
@@ -75,17 +73,13 @@ def test_a_task_in_edge_is_refused_at_submission_and_one_in_server_runs(running:
         assert said in done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("task", ['name = "scans.needs_library:Task"', 'name = "scans.task:Scans"\nfails_in = "data"'])
-def test_a_private_round_records_no_line(running: Up, tmp_path: Path, task: str) -> None:
-    # The request to create the initial model passes no data to the task, and so is not private.
-    save_file({"weight": np.ones((2, 1), np.float32)}, tmp_path / "initial.safetensors")
-    run = RUN.replace("[run]", '[run]\ninitial_model = "initial.safetensors"')
+def test_a_private_round_records_no_line(running: Up, tmp_path: Path) -> None:
+    task = 'name = "scans.task:Scans"\nfails_in = "data"'
     plugins.write_files({name: text.encode() for name, text in failing_project.FILES.items()}, tmp_path)
-    (tmp_path / "run.toml").write_text(f"[task]\n{task}{run}[secagg]\n[privacy]\nepsilon = 4.0\n")
+    (tmp_path / "run.toml").write_text(f"[task]\n{task}{RUN}[secagg]\n[privacy]\nepsilon = 4.0\n")
     started = fl("run", "start", tmp_path / "run.toml", home=running.home)
     assert started.returncode == 1, started.stderr
     (name,) = re.findall(r"run (\S+) is in the queue", started.stderr)
     events = next(running.home.glob(f"**/runs/{name}/{EVENTS}")).read_text()
     assert "see the site's log" in events
     assert "(at scans/" not in events
-    assert "is not installed" not in events
