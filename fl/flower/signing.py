@@ -60,7 +60,7 @@ secagg = ""
 """
 
 
-def task_bundle(files: Mapping[str, bytes]) -> bytes:
+def _task_bundle(files: Mapping[str, bytes]) -> bytes:
     """Build the bundle of a run file from its task's files. Without ``[code]``, Flower leaves some out, such as tests.
 
     Raises:
@@ -164,7 +164,7 @@ def sign_task(
         ConfigError: If the module is not in the directory, or cannot be bundled.
     """
     try:
-        bundle = task_bundle(plugins.module_files(task, directory, code=code))
+        bundle = _task_bundle(plugins.module_files(task, directory, code=code))
     except ValueError as err:
         raise ConfigError(f"the task {task} cannot be bundled: {err}") from err
     return _sign(read_bundle(bundle), directory / (package_of(task) + plugins.SIGNATURE_SUFFIX), publisher)

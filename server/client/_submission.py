@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -33,7 +32,7 @@ def explaining_old_centre() -> Iterator[None]:
     try:
         yield
     except InputError as err:
-        if not re.match(r"unknown (key|table) \[?code\b(?!\.)", err.message):
+        if (err.code, err.key) != ("unknown_key", "code"):
             raise
         hint = "ask its admin to upgrade it; without the table, only the task's own module is sent"
         raise ConfigError("the centre's release is too old for [code]", hint=hint) from err

@@ -46,7 +46,7 @@ def build_app(journal: Path, beside: Path | None = None) -> bytes:
         files |= plugins.module_files(task, source, code=code)
         plugins.write_files(files, saved_modules)
     plugins.write_files(plugins.local_module_files(strategy, source), saved_modules)
-    return signing.task_bundle(files)
+    return signing._task_bundle(files)
 
 
 def submit_run(

@@ -149,7 +149,7 @@ def check(centre, folder):
     # A project finds its files at the sites, at the centre and in an export, none of which runs in its directory.
     task_projects.write(laptop / "project", task_projects.FILES)
     for as_bob in (True, False):
-        options = ["--set", "evaluation.centre_every=2", "--set", "secagg={}", "--json"]
+        options = ["--set", "evaluation.centre_every=2", "--set", "secagg.clip=8.0", "--json"]
         started = json.loads(fl("run", "start", "project/run.toml", *options, as_bob=as_bob))
         evaluated = load_state(home.runs / started["run"]).round(2).evaluated
         assert max(evaluated[place].metrics["loss"] for place in ("centre", "sites")) < 1e-3

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fl.config import plugins
+from fl.config import load, plugins
 from fl.config._project.section import CodeSection
 from fl.errors import ConfigError
 from fl.runfile import RunConfig
@@ -86,10 +86,8 @@ def test_what_a_function_may_need_is_a_warning(tmp_path, capsys):
 
 
 def test_only_an_unknown_code_table_is_blamed_on_the_centres_release():
-    with pytest.raises(ConfigError) as unknown:
-        RunConfig.from_dict({"task": {"name": "t:T"}, "cod": {}})
     with pytest.raises(ConfigError, match="too old"), explaining_old_centre():
-        raise ConfigError(unknown.value.message.replace("cod", "code"))
+        load(CodeSection, {"code": {}})  # any table without that key
     with pytest.raises(ConfigError, match=r"code\.file"), explaining_old_centre():
         RunConfig.from_dict({"task": {"name": "t:T"}, "code": {"file": []}})
 

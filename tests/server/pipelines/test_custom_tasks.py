@@ -327,10 +327,10 @@ def test_a_project_keeps_its_bundle_after_edits_and_a_restore(centre, ada, lapto
     else:
         name = centre.actions.runs.submit(ROOT, config.to_dict(), beside=laptop)
     (laptop / "settings/slope.yaml").unlink()
-    assert build_app(centre.home.runs / name) == signing.task_bundle(files)
+    assert build_app(centre.home.runs / name) == signing._task_bundle(files)
     backup.write(centre.home, tmp_path / "backup", journals="all")
     backup.restore(tmp_path / "backup", restored := Home(tmp_path / "restored"))
-    assert build_app(restored.runs / name) == signing.task_bundle(files)
+    assert build_app(restored.runs / name) == signing._task_bundle(files)
 
 
 def test_requirements_are_not_dropped_from_an_upload_without_a_manifest(ada):
