@@ -1,5 +1,6 @@
 """Packing, checking and finding the base model of ``run.send_base``."""
 
+import dataclasses
 import hashlib
 import io
 import json
@@ -152,13 +153,18 @@ def test_the_result_of_an_older_task_image_is_not_used():
     assert "needs a newer release" in unless_outdated(older).failure.reason
 
 
+@dataclasses.dataclass(frozen=True)
+class Probe(Digits):
+    is_frozen: bool = False
+
+    def model(self):
+        return nn.Sequential(nn.Linear(512, 512).requires_grad_(not self.is_frozen), nn.Linear(512, 2))
+
+
 @pytest.mark.parametrize("is_frozen", [True, False])
 def test_the_check_of_an_initial_model_with_large_frozen_layers_suggests_sending_a_base(tmp_path, capsys, is_frozen):
-    class Probe(Digits):
-        def model(self):
-            return nn.Sequential(nn.Linear(512, 512).requires_grad_(not is_frozen), nn.Linear(512, 2))
-
     path = tmp_path / "whole.safetensors"
     save_file(Probe().model().state_dict(), path)
-    _weights.check(RunConfig.from_dict({"run": {"initial_model": str(path)}, "task": {"name": "mine:Probe"}}), Probe())
+    task = {"name": f"{__name__}:Probe", "is_frozen": is_frozen}
+    _weights.check(RunConfig.from_dict({"run": {"initial_model": str(path)}, "task": task}), tmp_path)
     assert ("run.send_base" in capsys.readouterr().err) is is_frozen
