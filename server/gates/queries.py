@@ -107,6 +107,7 @@ def as_query(
         privacy=config.privacy,
         data=config.data,
         measure=measure,
+        code=config.code,
     )
 
 
