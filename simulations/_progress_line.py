@@ -3,21 +3,48 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import importlib
 import sys
 import time
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from fl import console
 from fl.report import formatting
 from fl.system.text import counted
 
-if TYPE_CHECKING:
-    from simulations.run import Progress
-
 UPDATE_EVERY_S = 0.25
 """Faster rounds are not all shown, because Jupyter limits the rate of messages."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Progress:
+    """A simulation's progress.
+
+    Attributes:
+        round: The last committed round.
+        rounds: The planned number of rounds.
+        metrics: The last evaluation's metrics, or the last round's training metrics.
+        rounds_per_s: The rate since this process started or resumed the run.
+        simulated_s: Simulated seconds since the run began; ``None`` without simulated time.
+        evaluated: The names in ``metrics`` that come from an evaluation; the others were measured on training data.
+        data_warnings: The sites' warnings about their data so far, by site.
+        sums: The completed sums of an analysis, which has no rounds.
+    """
+
+    round: int
+    rounds: int
+    metrics: Mapping[str, float]
+    rounds_per_s: float
+    simulated_s: float | None
+    evaluated: frozenset[str] = frozenset()
+    data_warnings: Mapping[str, Sequence[str]] = dataclasses.field(default_factory=dict)
+    sums: int = 0
+
+    @property
+    def left_s(self) -> float:
+        """Estimated remaining seconds at the current rate."""
+        return (self.rounds - self.round) / self.rounds_per_s if self.rounds_per_s else 0.0
 
 
 def facts(progress: Progress) -> list[str]:

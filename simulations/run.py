@@ -40,6 +40,7 @@ from fl.workflows.central_evaluation import centre_evaluation
 from fl.workflows.training import Engine
 from simulations import _arguments, _effects, _interrupt, _more_rounds, _progress_line, _site_count
 from simulations._inputs import Inputs
+from simulations._progress_line import Progress as Progress
 from simulations.engine._task_errors import as_failed_round
 from simulations.engine.choose import choose, recorded, write
 from simulations.engine.executors import ExecutorFactory
@@ -73,36 +74,6 @@ class _Default(int):
 
 
 _DEFAULT_SITES = _Default(_arguments.DEFAULT_SITES)
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Progress:
-    """A simulation's progress.
-
-    Attributes:
-        round: The last committed round.
-        rounds: The planned number of rounds.
-        metrics: The last evaluation's metrics, or the last round's training metrics.
-        rounds_per_s: The rate since this process started or resumed the run.
-        simulated_s: Simulated seconds since the run began; ``None`` without simulated time.
-        evaluated: The names in ``metrics`` that come from an evaluation; the others were measured on training data.
-        data_warnings: The sites' warnings about their data so far, by site.
-        sums: The completed sums of an analysis, which has no rounds.
-    """
-
-    round: int
-    rounds: int
-    metrics: Mapping[str, float]
-    rounds_per_s: float
-    simulated_s: float | None
-    evaluated: frozenset[str] = frozenset()
-    data_warnings: Mapping[str, Sequence[str]] = dataclasses.field(default_factory=dict)
-    sums: int = 0
-
-    @property
-    def left_s(self) -> float:
-        """Estimated remaining seconds at the current rate."""
-        return (self.rounds - self.round) / self.rounds_per_s if self.rounds_per_s else 0.0
 
 
 @_interrupt.quiet

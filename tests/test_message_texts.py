@@ -27,7 +27,7 @@ EXEMPT = {
     "fl/flower/wire/bundles.py": 1,
     "fl/tasks/_data/dtypes.py": 1,
     "fl/tasks/trainer/_ranks.py": 1,
-    "fl/tasks/trainer/batches.py": 1,
+    "fl/tasks/_data/structure.py": 1,
     "fl/tasks/trainer/device.py": 1,
     "fl/tasks/trainer/loop.py": 1,
     "fl/tasks/trainer/measurements.py": 2,
