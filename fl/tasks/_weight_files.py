@@ -93,7 +93,7 @@ def converted(path: Path) -> Path:
         return path
     read = _read_checkpoint if is_pickle(path) else _read_safetensors
     cache = Path(os.environ.get("FEDFLEET_CACHE") or Path.home() / ".cache/fedfleet").resolve()
-    target = cache / "weights" / f"{file_digest(path)}.safetensors"
+    target = cache / "weights" / f"{path.stem[:40]}-{file_digest(path)[:32]}.safetensors"
     if not is_usable(target):
         extras.import_torch()
         warnings: list[str] = []
