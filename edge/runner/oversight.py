@@ -34,10 +34,10 @@ from fl.flower.wire._work import work_of
 from fl.flower.wire.task import Task
 from fl.policy import reloading, site_checks
 from fl.privacy.ledger import note_unprotected
+from fl.protocol._sent_base import needs_base
 from fl.protocol.approval import is_pending
 from fl.protocol.release import Release
 from fl.protocol.study import DEFAULT_DATASET, Study
-from fl.tasks import _sent_base
 from fl.tasks._sent_base.description import Description
 
 NO_AGENTS = "this site runs client apps only"
@@ -205,7 +205,7 @@ class Oversight:
         assert self._admission
         job = self._request.job
         description = _base.of_request(self._request)
-        return description if description and job and _sent_base.is_needed(job.request) else None
+        return description if description and job and needs_base(job.request) else None
 
     def run_step(self, configs: Mapping[str, bytes]) -> RunStep:
         """Return an admitted task's place in its run."""

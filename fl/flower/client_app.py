@@ -18,6 +18,7 @@ from fl.flower._error_location import allows_locations
 from fl.flower.node import fingerprint_key, run_of, secure_site_of, site_of, store_release
 from fl.flower.wire.messages import file_named, with_file
 from fl.protocol._causes import Cause, with_cause
+from fl.protocol._sent_base import needs_base
 from fl.protocol.operations import computes, privacy_terms
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
@@ -112,7 +113,7 @@ def _load_task(job: records.Job, site: Site, context: Context) -> tuple[Task, Ke
         return task
 
     if _sent_base.digest_of(job.task):
-        if not _sent_base.is_needed(job.request):  # a custom task's constructor may read the base
+        if not needs_base(job.request):  # a custom task's constructor may read the base
             return UnloadedTask() if ":" in name else create(), None
         folder = files._attached_base()
         if folder is None:  # an older runner, or a plain SuperNode

@@ -13,10 +13,6 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.errors import ConfigError
-from fl.protocol.operations import Ping, computes, operation_of
-from fl.protocol.port import Request
-
 SINGLE_FILE = "model.safetensors"
 """The name in the archive of a base that is one file. The reference then ends with it."""
 
@@ -47,14 +43,6 @@ def with_folder(table: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     """Return a ``[task]`` table whose reference is replaced by a path in the unpacked archive."""
     file_name = str(table["base"]).partition("/")[2]
     return {**table, "base": str(folder / file_name)}
-
-
-def is_needed(request: Request) -> bool:
-    """Return whether a request gets the base. Probes and the exchange of keys must not wait for a download."""
-    try:
-        return computes(request) and not isinstance(operation_of(request), Ping)
-    except (ConfigError, TypeError, ValueError, AttributeError):  # the task reports an invalid request
-        return False
 
 
 def link_beside(task_input: Path) -> Path:
