@@ -16,7 +16,7 @@ from fl.config._bounds import NonNegative, Positive, check_bounds
 from fl.errors import ConfigError
 from fl.privacy.section import PrivacySection
 from fl.privacy.terms import UNITS, Terms, Unit
-from fl.protocol.operations import CheckData, FetchBase, Initialise, Ping, operation_of, privacy_terms
+from fl.protocol.operations import CheckData, FetchBase, Initialise, Personalise, Ping, operation_of, privacy_terms
 from fl.protocol.port import Request
 
 
@@ -66,7 +66,8 @@ class MinimumProtection:
             return True
         is_check = isinstance(operation, CheckData)
         has_no_counts = isinstance(operation, CheckData) and (not operation.with_counts or privacy is not None)
-        if self.masked and request.phase != "secagg" and not has_no_counts:
+        has_nothing_to_mask = has_no_counts or isinstance(operation, Personalise)  # whose model stays at the site
+        if self.masked and request.phase != "secagg" and not has_nothing_to_mask:
             return False
         if self.epsilon is None:
             return True
