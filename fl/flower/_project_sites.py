@@ -80,8 +80,9 @@ class ProjectSites(GridSites):
             return
         if project.requirements:
             declaration = Declaration(requirements=dict(enumerate(map(Requirement, project.requirements))))
-            hint = "then fl run resume; the approvals remain valid"
-            _unmet.require_one_site(declaration, reports, "task", hint=hint)
+            _unmet.require_one_site(
+                declaration, reports, "task", then="; then fl run resume, which needs no new approval"
+            )
             for warning in _unmet.limited(_unmet.site_warnings(declaration, reports, "task")):
                 exchange.warn(warning)
 
@@ -101,8 +102,8 @@ def _refusal(site: str, request: Request) -> Reply:
 
 
 def _refuse_outdated(sites: Collection[str]) -> None:
-    if sites:
+    if names := join_names(sorted(sites)):  # the journal records no hint
         raise RunError(
-            f"[code] with files, requirements or src/ needs a newer release of fedfleet at {join_names(sorted(sites))}",
-            hint="upgrade these sites and their task images, then fl run resume; or list the others in round.sites",
+            f"[code] with files, requirements or src/ needs a newer release of fedfleet at {names}: "
+            "upgrade these sites and their task images, then fl run resume; or list the others in round.sites"
         )

@@ -29,14 +29,14 @@ def describe(declaration: Declaration, report: Report) -> str:
 
 
 def require_one_site(
-    declaration: Declaration, reports: Mapping[str, Report], component: str, *, hint: str | None = None
+    declaration: Declaration, reports: Mapping[str, Report], component: str, *, then: str = ""
 ) -> None:
     """Raise ``RunError`` if importing the ``ClientApp`` or the ``task`` is certain to fail at each of these sites."""
     if reports and all(report.cannot_start for report in reports.values()):
         groups = _group(declaration, reports)
         where = [f"{lacking} at {join_names(sites, MAX_NAMES)}" for (lacking, _, _), sites in groups.items()]
         missing = "; ".join(where[:MAX_NAMES])
-        raise RunError(f"no online site can import the {component}; missing: {missing}: {SITE_FIX}", hint=hint)
+        raise RunError(f"no online site can import the {component}; missing: {missing}: {SITE_FIX}{then}")
 
 
 def site_warnings(declaration: Declaration, reports: Mapping[str, Report], component: str) -> list[str]:
