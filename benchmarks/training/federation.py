@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
+import shutil
 import statistics
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -26,7 +27,6 @@ from tests.support.local_pods import LocalPods
 GPU = "nvidia.com/gpu"
 SHARED_GPU = {"limits": {GPU: "1", "memory": "4Gi"}}
 DEDICATED_GPU = SHARED_GPU | {"idle_s": 600}
-WORKLOAD_IMPORT = "from workload import Net, loader\n"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -80,11 +80,12 @@ class Federation:
 
     def _write_project(self, *, is_secure: bool, is_kept: bool) -> Path:
         directory = self.centre.directory
-        source = (APP / "task.py").read_text().replace(WORKLOAD_IMPORT, (APP / "workload.py").read_text())
-        (directory / "photo_task.py").write_text(source)
+        shutil.copyfile(APP / "task.py", directory / "photo_task.py")
+        shutil.copyfile(APP / "workload.py", directory / "workload.py")
         config: dict[str, Any] = {
             "run": {"name": "photos", "rounds": self.work.rounds},
             "task": {"name": "photo_task:PhotoTask", "wait_s": self.work.wait_s},
+            "code": {},
             "round": {"min_online": self.sites},
             "training": {"learning_rate": 0.01, "batch_size": BATCH_SIZE},
         }

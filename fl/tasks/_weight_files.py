@@ -192,7 +192,9 @@ def _floating(path: Path, tensors: Mapping[str, Tensor], warnings: list[str]) ->
 def _write(target: Path, weights: Mapping[str, Tensor], metadata: Mapping[str, str]) -> None:
     def blocks() -> Iterator[F32]:
         for tensor in weights.values():
-            for block in tensor.detach().reshape(-1).split(BLOCK):
+            flat = tensor.detach().reshape(-1)
+            for start in range(0, len(flat), BLOCK):
+                block = flat[start : start + BLOCK]
                 yield block.float().contiguous().numpy()
 
     layout = Layout(tuple((name, tuple(tensor.shape)) for name, tensor in weights.items()))
