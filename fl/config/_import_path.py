@@ -26,7 +26,10 @@ def put_first(directory: Path, package: str, error: type[InputError]) -> None:
     roots = [source, directory] if has_source else [directory]
     if _added[-len(roots) :] != roots:
         _leave_earlier_projects(roots)
-    if has_source and (described or (_provides(source, package) and not _provides(directory, package))):
+    is_in_source = _provides(source, package) and not _provides(directory, package)
+    if described:
+        is_in_source = described.task_in_src
+    if has_source and is_in_source:
         _move_to_front(source)
     elif has_source and str(source) not in sys.path:
         sys.path.append(str(source))  # it may be a package itself, whose modules must not shadow libraries

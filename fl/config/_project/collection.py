@@ -56,4 +56,5 @@ def _describe(task: str, directory: Path, code: CodeSection, signature: str) -> 
     for path in modules.files:
         limits.check_path(path)
     libraries = requirements.resolve(code.requirements, directory)
-    return Manifest(files=tuple(paths), requirements=libraries, uses_src=modules.uses_src)
+    task_root, _ = modules.locate(module)
+    return Manifest(files=tuple(paths), requirements=libraries, uses_src=modules.uses_src, task_in_src=bool(task_root))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Mapping
 from pathlib import PurePosixPath
@@ -18,6 +19,8 @@ SIGNATURE_SUFFIX = ".signature.json"
 RESERVED_MODULES = frozenset({"fl", "server", "edge", "simulations", "flwr", "numpy", "torch"})
 
 _PICKLES = (".pt", ".pth", ".ckpt", ".pkl", ".pickle", ".joblib")
+_PICKLE_CONTENT = re.compile(rb"PK\x03\x04.{26,300}/data\.pkl|\x80\x02\x8a\x0a|\x80[\x02-\x05][^\0].*\.\Z", re.DOTALL)
+"""The two formats of ``torch.save``, and a plain pickle, under names such as ``model.bin`` or ``best.pth.tar``."""
 _COMPILED = (".pyc", ".pyo", ".pyd", ".so", ".dylib", ".dll", ".whl", ".egg")
 _SMALLER = "send weights with run.initial_model and libraries with code.requirements, and leave data out of code.files"
 
@@ -39,6 +42,8 @@ def check(module: str, files: Mapping[str, bytes]) -> None:
         )
     for path in described.files:
         check_path(path)
+        if _PICKLE_CONTENT.match(files[path]):
+            raise _pickle_error(path)
         _check_module_name(path)
         if described.uses_src:
             _check_module_name(path.removeprefix(f"{manifest.SOURCE_DIRECTORY}/"))
@@ -84,14 +89,18 @@ def check_path(path: str) -> None:
             hint='leave it out of code.files; code.requirements = "pyproject.toml" sends its dependencies',
         )
     if path.lower().endswith(_PICKLES):
-        raise ConfigError(
-            f"{refused}: a pickle can run code that an owner cannot review",
-            hint="name weights in run.initial_model, and save other values as safetensors, .npy or JSON",
-        )
+        raise _pickle_error(path)
     if path.lower().endswith(_COMPILED):
         raise ConfigError(
             f"{refused}: an owner cannot review compiled code", hint="declare its library in code.requirements"
         )
+
+
+def _pickle_error(path: str) -> ConfigError:
+    return ConfigError(
+        f"cannot send {path!r}: a pickle can run code that an owner cannot review",
+        hint="name weights in run.initial_model, and save other values as safetensors, .npy or JSON",
+    )
 
 
 def _check_module_name(path: str) -> None:

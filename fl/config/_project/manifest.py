@@ -26,11 +26,13 @@ class Manifest:
         files: The paths of its files, without the manifest and the signature.
         requirements: Its libraries, which are also the ``dependencies`` of the bundle's ``pyproject.toml``.
         uses_src: Whether ``src/`` is on the import path.
+        task_in_src: Whether the task is there. Only then does ``src/`` come before the libraries, as in a simulation.
     """
 
     files: tuple[str, ...]
     requirements: tuple[str, ...] = ()
     uses_src: bool = False
+    task_in_src: bool = False
 
     @property
     def resources(self) -> tuple[str, ...]:
@@ -76,13 +78,13 @@ def _decode(content: bytes) -> Manifest:
             raise ConfigError(f"the project's {FILE} has a newer format than {FORMAT}", hint="upgrade fedfleet")
         files = fields["files"]
         requirements = fields["requirements"]
-        uses_src = fields["uses_src"]
+        flags = {key: fields[key] for key in ("uses_src", "task_in_src")}
     except (ValueError, LookupError, TypeError, RecursionError) as err:
         raise damaged from err
-    has_types = _is_text_list(files) and _is_text_list(requirements) and isinstance(uses_src, bool)
+    has_types = _is_text_list(files) and _is_text_list(requirements) and set(map(type, flags.values())) == {bool}
     if not has_types or not all(map(is_plain_path, files)):
         raise damaged
-    return Manifest(files=tuple(files), requirements=tuple(requirements), uses_src=uses_src)
+    return Manifest(files=tuple(files), requirements=tuple(requirements), **flags)
 
 
 def _is_text_list(value: object) -> bool:

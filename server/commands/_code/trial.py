@@ -40,6 +40,17 @@ def findings(source: Source) -> Iterator[Finding]:
     for path in result["outside"]:
         cause = f"the task reads {source.directory / path}, a path of this computer"
         yield Finding(frozenset({path}), cause, "list it in code.files, and open it relative to Path(__file__).parent")
+    for path in result["sought"]:
+        cause = f"the task looks for {path}, which is not sent"
+        fix = f"if the sites need it and it holds no records, {source.how_to_send(path)}"
+        if (source.directory / path).is_dir():
+            cause = f"the task looks in {path}/, which has files that are not sent"
+            fix = "list those that the sites need in code.files"
+        yield Finding(frozenset({path}), cause, fix, is_certain=False)
+    if unchecked := result["unchecked"]:
+        location = unchecked["location"] or "its start"
+        cause = f"the model was not checked beyond {location}: {one_line(unchecked['text'], 500)}"
+        yield Finding(frozenset(), cause, "correct it, unless it works at the sites", is_certain=False)
     if result["error"]:
         yield from _of_error(result["error"], source)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import sys
@@ -16,6 +17,8 @@ class _Watcher:
     def __init__(self, original: Path, bundle: Path) -> None:
         self.missing: list[str] = []
         self.outside: list[str] = []
+        self.sought: set[str] = set()
+        self._stat = os.stat
         self._original = original
         self._bundle = bundle
         # An environment or a cache may be within the user's directory.
@@ -28,6 +31,8 @@ class _Watcher:
         self._libraries.append(path)
 
     def __call__(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event in ("os.scandir", "os.listdir") and "importlib" not in sys._getframe(1).f_code.co_filename:
+            self._note_listing(arguments[0] or ".")
         if event != "open" or not isinstance(arguments[0], str | os.PathLike):
             return
         if arguments[2] & (os.O_WRONLY | os.O_RDWR):
@@ -43,6 +48,30 @@ class _Watcher:
             if path.is_file() and not is_generated:
                 self.outside.append(relative.as_posix())
 
+    def stat(self, path: Any, **options: Any) -> os.stat_result:
+        """As ``os.stat``. Code that tests for a file would silently go on without it."""
+        try:
+            return self._stat(path, **options)
+        except FileNotFoundError:
+            relative = self._in_bundle(path)
+            if relative and os.path.lexists(self._original / relative):
+                self.sought.add(relative.as_posix())
+            raise
+
+    def _note_listing(self, path: object) -> None:
+        relative = self._in_bundle(path)
+        if relative is None or not (self._original / relative).is_dir():
+            return
+        names = (name for name in os.listdir(self._original / relative) if not name.startswith((".", "__pycache__")))
+        if any(not os.path.lexists(self._bundle / relative / name) for name in names):
+            self.sought.add(relative.as_posix())
+
+    def _in_bundle(self, path: object) -> Path | None:
+        if not isinstance(path, str | Path):
+            return None
+        absolute = Path(os.path.abspath(path))
+        return absolute.relative_to(self._bundle) if absolute.is_relative_to(self._bundle) else None
+
     def _lend(self, relative: Path) -> None:
         """Link a missing file, so that the import goes on and one check finds them all."""
         link = self._bundle / relative
@@ -53,19 +82,36 @@ class _Watcher:
         link.symlink_to(self._original / relative)
 
 
-def _build_model(task: Any) -> None:
-    """Run ``model`` to find the files and modules that it needs. Other errors may be due to the meta device."""
-    if "torch" not in sys.modules:
-        return
-    try:
-        with sys.modules["torch"].device("meta"):
+def _build_model(task: Any, bundle: Path) -> Exception | None:
+    """Run ``model``. Raise the error if the bundle lacks something, and return any other: a site may not have it."""
+    from fl.analyses import Analysis
+
+    if isinstance(task, Analysis):
+        return None
+    with contextlib.suppress(Exception):  # not every model can be built without its memory
+        import torch
+
+        with torch.device("meta"):
             task.model()
+        return None
+    try:
+        task.model()
     except Exception as err:
         cause: BaseException | None = err
-        while cause and not isinstance(cause, ModuleNotFoundError):  # Hydra wraps it
+        while cause and not _is_lacking(cause, bundle):  # Hydra wraps it
             cause = cause.__cause__
         if cause:
             raise cause from None
+        return err
+    return None
+
+
+def _is_lacking(err: BaseException, bundle: Path) -> bool:
+    if not isinstance(err, FileNotFoundError):
+        return isinstance(err, ModuleNotFoundError)
+    # Native code, such as that of safetensors, has the path only at the end of its text.
+    path = err.filename or str(err).rpartition(": ")[2].strip("\"'")
+    return os.path.splitext(path)[1] != "" and (bundle / os.fsdecode(path)).is_relative_to(bundle)
 
 
 def _describe(err: BaseException, bundle: Path) -> dict[str, str]:
@@ -97,16 +143,19 @@ def _main() -> None:
     if isinstance(order["task"].get("base"), str):  # it is sent separately, or is at the sites
         watcher.ignore(Path(order["task"]["base"]))
     sys.addaudithook(watcher)
+    os.stat = watcher.stat  # it raises no audit event
     options = order["task"]
     error = None
+    unchecked = None
     try:
         task = registry.create(options.pop("name"), options, search_path=bundle)
         check_deployable(task)
-        if order["builds_model"]:
-            _build_model(task)
+        if order["builds_model"] and (failure := _build_model(task, bundle)):
+            unchecked = _describe(failure, bundle)
     except (Exception, SystemExit) as err:  # a script may parse its arguments while it is imported
         error = _describe(err, bundle)
-    result = {"missing": watcher.missing, "outside": sorted(set(watcher.outside)), "error": error}
+    result: dict[str, object] = {"missing": watcher.missing, "outside": sorted(set(watcher.outside)), "error": error}
+    result |= {"sought": sorted(watcher.sought), "unchecked": unchecked}
     Path(order["result"]).write_text(json.dumps(result), encoding="utf-8")
     os._exit(0)  # without waiting for the task's threads
 

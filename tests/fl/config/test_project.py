@@ -1,10 +1,14 @@
 """What ``[code]`` collects, and that exactly those files arrive."""
 
+import contextlib
 import json
 import os
+import pickle
+import sys
 
 import pytest
 
+from edge.runner._app_directory import enter_project
 from fl.config import plugins, uploads
 from fl.config._project import limits, manifest, requirements
 from fl.config._project.section import CodeSection
@@ -192,3 +196,29 @@ def test_a_second_project_in_one_process_gets_its_own_modules(tmp_path, own_impo
     for name in ("first", "second", "first"):
         project = write(tmp_path / name, {"two_tasks.py": "from shared_name import NAME", path: f"NAME = {name!r}"})
         assert name == plugins.import_module("two_tasks:T", "task", project, TaskError).NAME
+
+
+def test_a_pickle_is_recognised_under_any_name(tmp_path):
+    import torch
+
+    torch.save({"w": torch.ones(2)}, tmp_path / "model.bin")
+    torch.save({"w": torch.ones(2)}, tmp_path / "best.pth.tar", _use_new_zipfile_serialization=False)
+    (tmp_path / "scaler.sav").write_bytes(pickle.dumps({"mean": 1.0}))
+    for name in ("model.bin", "best.pth.tar", "scaler.sav"):
+        with pytest.raises(ConfigError, match=f"{name}': a pickle"):
+            listing(tmp_path, [], name)
+
+
+def test_a_module_of_the_package_src_shadows_no_library_in_a_copy(tmp_path, own_imports):
+    sys.path.append(str(write(tmp_path / "installed", {"some_library.py": "NAME = 'library'"})))
+    files = {"t.py": "from src.some_library import NAME", "src/some_library.py": "from some_library import NAME"}
+    copy = write(tmp_path / "copy", collect(tmp_path / "project", files))
+    assert plugins.import_module("t:T", "task", copy, TaskError).NAME == "library"
+
+
+def test_a_task_in_src_has_its_neighbours_before_the_libraries_of_a_site(tmp_path, own_imports):
+    sys.path.append(str(write(tmp_path / "installed", {"some_library.py": "NAME = 'library'"})))
+    files = {"src/t.py": "from some_library import NAME", "src/some_library.py": "NAME = 'own'"}
+    with contextlib.chdir(tmp_path):
+        enter_project(write(tmp_path / "copy", collect(tmp_path / "project", files)))
+    assert plugins.import_module("t:T", "task", None, TaskError).NAME == "own"

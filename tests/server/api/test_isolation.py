@@ -530,6 +530,7 @@ REQUIRED = {
 CONFINED = {
     *(("task:images", "task.classes"), ("task:images", "task.label_file")),
     *(("holdout", "holdout.file"), ("holdout", "holdout.folder")),  # single names, which only sites open
+    ("code", "code.files"),  # the centre opens these only within the local operator's directory
 }
 """Text settings that name something inside a data directory; the directory is authorised and they cannot leave it."""
 

@@ -92,10 +92,10 @@ def test_only_an_unknown_code_table_is_blamed_on_the_centres_release():
         RunConfig.from_dict({"task": {"name": "t:T"}, "code": {"file": []}})
 
 
-def test_what_the_model_needs_is_found_without_allocating_it(tmp_path):
+def test_what_the_model_needs_is_found(tmp_path):
     source = """import fl, torch
 def build():
-    torch.nn.Linear(1 << 20, 1 << 20)
+    torch.ones(1).item()  # fails on the meta device
     open("pre" + ".pt")
     __import__(open("kind" + ".txt").read())
 task = fl.Task.from_datasets(build, lambda site: None)
@@ -104,3 +104,18 @@ task = fl.Task.from_datasets(build, lambda site: None)
     with pytest.raises(ConfigError, match=r"reads pre.pt.*reads kind.txt.*t.py:5 imports deep.py") as caught:
         report.check({"name": "t:task"}, plugins.module_files("t:task", tmp_path, code=EMPTY), tmp_path)
     assert "run.initial_model" in caught.value.hint
+
+
+def test_files_that_are_sought_or_opened_by_native_code_are_named(tmp_path, capsys):
+    source = """import fl, os, pathlib, safetensors.numpy
+list(pathlib.Path("conf").glob("*"))
+os.listdir("part")
+os.path.exists("local" + ".ini")
+task = fl.Task.from_datasets(lambda: safetensors.numpy.load_file("w" + ".safetensors"), lambda site: None)
+"""
+    write(tmp_path, dict.fromkeys(("conf/a", "part/a", "part/b", "local.ini", "w.safetensors"), "") | {"t.py": source})
+    files = plugins.module_files("t:task", tmp_path, code=CodeSection(files=("part/a",)))
+    with pytest.raises(ConfigError, match=r"t.py:5: FileNotFoundError.*w.safetensors"):
+        report.check({"name": "t:task"}, files, tmp_path)
+    warnings = [line.partition(",")[0] for line in capsys.readouterr().err.splitlines()]
+    assert warnings == [f"warning: the task looks {what}" for what in ("in conf/", "for local.ini", "in part/")]

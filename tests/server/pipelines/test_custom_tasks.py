@@ -336,3 +336,13 @@ def test_a_project_keeps_its_bundle_after_edits_and_a_restore(centre, ada, lapto
 def test_requirements_are_not_dropped_from_an_upload_without_a_manifest(ada):
     with pytest.raises(ConfigError, match=r"has no fedfleet-project\.json"):
         ada.start_run(file=RUN + 'code.requirements = ["einops"]', upload=uploads.encode({"slopes.py": b""}))
+
+
+def test_an_evaluation_cannot_make_the_centre_read_the_files_of_its_code_table(centre, ada, laptop):
+    trained = centre.actions.runs.submit(ROOT, RUN, beside=laptop, project=PROJECT)
+    centre.serve()
+    (laptop / "secret").write_text("password")
+    tables = {"task": {"name": "slopes:task"}, "code": {"files": ["*"], "requirements": str(laptop / "secret")}}
+    tables["measure"] = {"question": "evaluation", "models": [f"runs/{trained}/rounds/0002/model.safetensors"]}
+    name = ada.start_run(config=tables)
+    assert build_app(centre.home.runs / name) == build_app(centre.home.runs / trained)
