@@ -20,7 +20,7 @@ from fl.commands._wheels.image import Image
 from fl.system import processes
 from tests.support import pages
 from tests.support.cluster import network_policies
-from tests.support.cluster.kube import OUTER, STATE
+from tests.support.cluster.kube import OUTER, STATE, Kube
 from tests.support.cluster.sites import Fleet
 from tests.support.sessions import steps
 
@@ -147,14 +147,15 @@ def check_image_is_as_the_collector_assumes(fleet):
     assert installed == Image.of("site-torch", "3.11", "x86_64").versions | {"setuptools": installed["setuptools"]}
 
 
-def test_a_simulated_project_gives_the_same_model_in_task_pods_after_one_approval(kube, centre, researcher, hospitals):
+def test_a_simulated_project_gives_the_same_model_in_task_pods_after_one_approval(centre, researcher, hospitals):
     simulation = json.loads(researcher.run(*documented("fl sim run"), "--json"))
     assert simulation["figures"]["dice"] > 0.85
     researcher.run(*documented("fl run check"))
     researcher.sign_in(centre)
 
     only_hospitals = ("--set", f"round.sites={json.dumps(SITES)}")  # the centre has the other tests' sites too
-    with network_policies.enforced(kube, namespaces=[f"fl-tasks-{site}" for site in SITES]):
+    # The controller's thread needs its own client, because a command in a pod switches a client to WebSockets.
+    with network_policies.enforced(Kube(), namespaces=[f"fl-tasks-{site}" for site in SITES]):
         submission = researcher.start(*documented("fl run start"), *only_hospitals, "--json", stdout=subprocess.PIPE)
         try:
             for site in SITES:
@@ -180,6 +181,7 @@ def test_a_simulated_project_gives_the_same_model_in_task_pods_after_one_approva
     trained = load_file(project / "lesions.safetensors")
     simulated = load_file(project / f"runs/simulated/rounds/{ROUNDS:04}/model.safetensors")
     pretrained = torch.load(project / "pretrained.pt", weights_only=True)
+    print("largest difference:", max((trained[name] - simulated[name]).abs().max() for name in trained))
     torch.testing.assert_close(trained, simulated, rtol=0, atol=1e-5)
     assert max((trained[name] - pretrained[name]).abs().max() for name in pretrained) > 1e-2
 
