@@ -23,6 +23,7 @@ from types import CodeType, SimpleNamespace
 from typing import Any
 
 from fl.config import plugins
+from fl.config._project import manifest
 from fl.data import data_warnings
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
@@ -50,6 +51,7 @@ MAX_READ_BYTES = 64 << 20
 SUBJECTS = {
     "task": "the task's code",
     "object": "the task's code",
+    "project": "the task's code",
     "strategy": "the strategy's code",
     "files": "the data",
     "datasets": "the data",
@@ -86,6 +88,8 @@ class Inputs:
             digests["sites"] = str(population.sites)
         if config.run.initial_model and (model := Path(config.run.initial_model)).exists():
             digests["initial_model"] = _path_digest(model)
+        if config.code and search_path and not config.task["name"].startswith(MEMORY):
+            digests["project"] = _project_digest(plugins._task_files(config.task["name"], search_path, config.code))
         if ":" in (strategy := config.strategy["name"]):
             module = plugins.import_module(strategy, "strategy", search_path, ConfigError)
             if isinstance(found := getattr(module, strategy.partition(":")[2], None), type):
@@ -217,6 +221,18 @@ def _dataset_digest(dataset: Any) -> str:
 
 
 # ---- code ----
+
+
+def _project_digest(files: Mapping[str, bytes]) -> str:
+    """Digest the files of ``[code]``. A task that opens one by a relative path gets the working directory's."""
+    project = manifest.of_files(files)
+    if project is None:
+        return ""
+    versions = {(path, files[path]) for path in project.files}
+    for path in filter(os.path.isfile, project.resources):
+        with contextlib.suppress(OSError), open(path, "rb") as file:
+            versions.add((path, file.read(len(files[path]) + 1)))
+    return _digest(sorted((path, hashlib.sha256(content).digest()) for path, content in versions))
 
 
 def _code_digest(cls: type, warnings: list[str]) -> str:

@@ -11,6 +11,8 @@ import fl
 from fl import cli
 from fl.errors import ConfigError, JournalError, StorageError
 from fl.journal import _rewrite
+from tests.support import task_projects
+from tests.support.task_projects import own_imports as own_imports
 
 X = torch.randn(120, 6, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
@@ -154,3 +156,15 @@ def test_an_interrupt_is_short_and_keeps_the_finished_rounds():
     result = fl.simulation.interrupted_run()
     assert torch.equal(result.model()(X), simulate(None, 2, task=FROZEN).model()(X))
     assert simulate(result.directory, 4, task=FROZEN).model_digest == simulate(None, 4, task=FROZEN).model_digest
+
+
+def test_a_project_gets_more_rounds_only_with_unchanged_files(tmp_path, monkeypatch, own_imports, capsys):
+    monkeypatch.chdir(task_projects.write(tmp_path, task_projects.FILES | {"settings/dropout.yaml": "0"}))
+    command = ["sim", "run", "run.toml", "--out", "j", "--set", "engine.mode=sequential", "--set", "population.sites=2"]
+    assert cli.run(command) == 0
+    assert cli.run(["sim", "run", "j", "--rounds", "3"]) == 0
+    Path("settings/dropout.yaml").write_text("0.9")
+    for again in (command, ["sim", "run", "j"]):
+        capsys.readouterr()
+        assert cli.run([*again, "--rounds", "4"]) == 2
+        assert "the same as when it started" in capsys.readouterr().err

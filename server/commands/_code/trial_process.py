@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import sys
@@ -85,14 +84,9 @@ class _Watcher:
 def _build_model(task: Any, bundle: Path) -> Exception | None:
     """Run ``model``. Raise the error if the bundle lacks something, and return any other: a site may not have it."""
     from fl.analyses import Analysis
+    from fl.tasks import _meta_model
 
-    if isinstance(task, Analysis):
-        return None
-    with contextlib.suppress(Exception):  # not every model can be built without its memory
-        import torch
-
-        with torch.device("meta"):
-            task.model()
+    if isinstance(task, Analysis) or _meta_model.can_build(task):
         return None
     try:
         task.model()
