@@ -94,7 +94,7 @@ def _write_placeholder(directory: Path, name: str, version: str) -> Path:
 
 def _run_uv(scratch: Path, image: Image, index_options: Sequence[str]) -> str:
     """Write ``pylock.toml``, and return uv's messages as one line."""
-    command = [processes.program("uv"), "pip", "compile", "requirements.in", "--constraints=constraints.txt"]
+    command = processes.python("uv", "pip", "compile", "requirements.in", "--constraints=constraints.txt")
     command += ["--output-file=pylock.toml", "--only-binary=:all:", "--no-cache", "--color=never", *index_options]
     command += [f"--python={sys.executable}", "--no-python-downloads", f"--python-version={image.python}"]
     command.append(f"--python-platform={image.architecture}-manylinux_2_{GLIBC_MINOR}")
