@@ -95,7 +95,7 @@ properties:
         common: image
         description: Image of the task pods, with torch and everything else that apps import. `fl-site-torch` trains on CPUs; NVIDIA GPUs need `fl-site-cuda`, `fl-site-cuda12` (older drivers and GPUs) or `fl-site-jetson`.
         defaults: {repository: localhost/fl-site-torch}
-      appImages: {type: object, additionalProperties: {type: string}, default: {}, description: "Images for particular Flower apps, instead of `image`: an app's `publisher/name` or SHA-256, mapped to a reference with a tag or digest. They are not pulled in advance."}
+      appImages: {type: object, additionalProperties: {type: string}, default: {}, description: "Images for particular apps or tasks, instead of `image`: `publisher/name`, `task/module:Class` or a SHA-256, mapped to a reference with a tag or digest. They are not pulled in advance."}
       imagePullSecrets: {common: imagePullSecrets, description: "Names of image pull Secrets in the task namespace."}
       prePull: {type: boolean, default: false, description: "Pull the image in advance on every eligible node, with a DaemonSet. Its pods count towards `tasks.quota`: raise `pods` by the number of nodes."}
       idleSeconds: {type: [number, "null"], minimum: 0, default: null, description: "How long a pod waits for the next task of the same app and dataset. With a GPU, a positive value dedicates it to a run, also in mode `warm`; unset: 0. Without a GPU, unset: 60, or until the run ends if the pod keeps its process."}

@@ -152,8 +152,8 @@ tasks:
     digest: ""
     # Image pull policy. Use `Never` if images are imported into the node.
     pullPolicy: "IfNotPresent"
-  # Images for particular Flower apps, instead of `image`: an app's `publisher/name` or SHA-256, mapped to a reference
-  # with a tag or digest. They are not pulled in advance.
+  # Images for particular apps or tasks, instead of `image`: `publisher/name`, `task/module:Class` or a SHA-256,
+  # mapped to a reference with a tag or digest. They are not pulled in advance.
   appImages: {}
   # Names of image pull Secrets in the task namespace.
   imagePullSecrets: []

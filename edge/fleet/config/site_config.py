@@ -323,8 +323,8 @@ class Site:
     requirements are installed. Empty installs nothing."""
 
     app_images: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """Task images for particular Flower apps: an app's ``publisher/name`` or SHA-256, mapped to a reference with a tag
-    or digest. For a site without access to the registry, add the image to the bundle."""
+    """Task images for particular apps or tasks: ``publisher/name``, ``task/module:Class`` or a SHA-256, mapped to a
+    reference with a tag or digest. For a site without access to the registry, add the image to the bundle."""
 
     auto_size: bool = False
     """Give task pods the requests that ``fl site status`` recommends, after three rounds of a run."""
