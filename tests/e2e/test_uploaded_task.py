@@ -154,7 +154,7 @@ def check(centre, folder):
         evaluated = load_state(home.runs / started["run"]).round(2).evaluated
         assert max(evaluated[place].metrics["loss"] for place in ("centre", "sites")) < 1e-3
         assert json.loads(fl("model", "evaluate", str(started["model"]), "--json"))["rows"] == 180
-    fl("model", "export", str(started["model"]), "--code", "project", "--out", "slopes.onnx")
+    fl("model", "export", str(started["model"]), "slopes.onnx", "--code", "project")
     assert (laptop / "slopes.onnx").is_file()
 
     (laptop / "server.py").touch()  # as in many Flower projects

@@ -34,7 +34,7 @@ class Runner:
         self.kept = _kept_runs.KeptRuns(site.home, site.executor, self, print)
 
     def train(self, beat=list):
-        app = SimpleNamespace(digest="a" * 64, bundle=b"")
+        app = SimpleNamespace(task="", project=None, digest="a" * 64, bundle=b"")
         folder = self.site.home.path
         oversight = SimpleNamespace(reuse_key="", reuse=Reuse(), is_withdrawn=bool)
         with self.kept.running(SimpleNamespace(run_id=RUN_ID, token="token"), training(1), oversight):
