@@ -35,7 +35,7 @@ def test_the_type_stub_has_the_same_objects():
 def test_importing_the_package_imports_no_dependency():
     code = "import sys, fl; print(sorted(m for m in sys.modules if m.split('.')[0] in ('fl', 'numpy', 'server')))"
     printed = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout
-    assert printed == "['fl', 'fl.system', 'fl.system.deprecation']\n"
+    assert printed == "['fl', 'fl.system', 'fl.system._user_packages', 'fl.system.deprecation']\n"
 
 
 def documented_functions():

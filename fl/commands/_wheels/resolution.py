@@ -13,7 +13,6 @@ import re
 import subprocess
 import sys
 import tempfile
-import tomllib
 import urllib.parse
 import zipfile
 from collections.abc import Collection, Mapping, Sequence
@@ -24,6 +23,7 @@ from packaging.utils import parse_wheel_filename
 from packaging.version import Version
 
 from fl.commands._wheels.image import GLIBC_MINOR, Image
+from fl.config.toml import read_toml
 from fl.errors import ConfigError, ProcessError
 from fl.flower.apps.environment import UNNEEDED_EXTRAS
 from fl.system import processes
@@ -62,7 +62,7 @@ def resolve(requirements: Sequence[str], image: Image, index_options: Sequence[s
             if requested <= with_extras:
                 break
             with_extras |= requested
-        lock = tomllib.loads((scratch / "pylock.toml").read_text(encoding="utf-8"))
+        lock = read_toml(scratch / "pylock.toml")
         missing = [package for package in lock.get("packages", ()) if package["name"] not in image.versions]
         for package in missing:
             _check_torch_build(package, image)
