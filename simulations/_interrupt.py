@@ -1,7 +1,7 @@
 """Makes Ctrl-C in ``simulate`` quiet, and keeps the finished rounds.
 
-The ``KeyboardInterrupt`` still propagates. Otherwise a loop of simulations would go on, and would take a partial result
-for a complete one.
+The ``KeyboardInterrupt`` still propagates. Otherwise a loop of simulations would continue, and would take a partial
+result for a complete one.
 """
 
 from __future__ import annotations

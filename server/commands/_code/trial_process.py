@@ -48,7 +48,7 @@ class _Watcher:
                 self.outside.append(relative.as_posix())
 
     def stat(self, path: Any, **options: Any) -> os.stat_result:
-        """As ``os.stat``. Code that tests for a file would silently go on without it."""
+        """As ``os.stat``. Code that tests for a file would silently continue without it."""
         try:
             return self._stat(path, **options)
         except FileNotFoundError:
@@ -72,7 +72,7 @@ class _Watcher:
         return absolute.relative_to(self._bundle) if absolute.is_relative_to(self._bundle) else None
 
     def _lend(self, relative: Path) -> None:
-        """Link a missing file, so that the import goes on and one check finds them all."""
+        """Link a missing file, so that the import continues and one check finds them all."""
         link = self._bundle / relative
         if os.path.lexists(link) or not (self._original / relative).is_file():
             return
