@@ -19,7 +19,7 @@ def expand(entries: Iterable[str], directory: Path) -> set[str]:
     """Return the relative paths of the files that the entries name.
 
     Raises:
-        ConfigError: If an entry matches nothing or leads out of the directory, or there are too many files.
+        ConfigError: If an entry matches nothing or a link out of the directory, or there are too many files.
     """
     paths: set[str] = set()
     for entry in entries:
@@ -53,11 +53,6 @@ def matches(directory: Path, parts: Sequence[str]) -> Iterator[Path]:
 
 def _expand_entry(entry: str, directory: Path) -> set[str]:
     pattern = posixpath.normpath(entry)
-    if not entry or pattern.partition("/")[0] in ("", "..", "~"):
-        raise ConfigError(
-            f"code.files: {entry!r} is outside the run file's directory",
-            hint="copy it into that directory, or move the run file up",
-        )
     paths = set()
     for file in matches(directory, pattern.split("/")):
         path = file.relative_to(directory).as_posix()

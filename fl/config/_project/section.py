@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import posixpath
+
+from fl.errors import ConfigError
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -15,3 +18,13 @@ class CodeSection:
     requirements: tuple[str, ...] | str = ()
     """The libraries that the task needs: a list such as ``["monai>=1.4"]``, or the path of a ``pyproject.toml`` or
     ``requirements.txt``."""
+
+    def __post_init__(self) -> None:
+        for entry in self.files:
+            first_part = posixpath.normpath(entry).partition("/")[0]
+            if not entry or first_part in ("", "..", "~"):
+                raise ConfigError(
+                    f"code.files has {entry!r}, must be a path inside the run file's directory",
+                    hint="copy it into that directory, or move the run file up",
+                    key="code.files",
+                )

@@ -92,8 +92,8 @@ def test_wildcards_skip_hidden_files_environments_and_journals(tmp_path):
     ("path", "entry", "message"),
     [
         ("a.yaml", "*.yml", "matches no file"),
-        ("a.yaml", "../a.yaml", "outside the run file"),
-        ("a.yaml", "/etc/hostname", "outside the run file"),
+        ("a.yaml", "../a.yaml", "must be a path inside"),
+        ("a.yaml", "/etc/hostname", "must be a path inside"),
         ("w/pre.PT", "w", "'w/pre.PT': a pickle"),
         ("fast.so", "*.so", "'fast.so': an owner cannot review"),
         ("a,b.txt", "*.txt", "'a,b.txt': its path has a comma"),

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.guarantee
 NEUTRAL_TABLES = {
     "code": "files requirements",
     "labels": "title analyses columns units levels terms",
-    "run": "name rounds seed initial_model send_frozen dataset purpose site_state keep_loaded",
+    "run": "name rounds seed initial_model send_frozen send_base dataset purpose site_state keep_loaded",
     "training": "epochs batch_size learning_rate momentum weight_decay optimiser device precision cpu_threads"
     " proximal_mu max_batches schedule warmup_rounds final_learning_rate decay_factor "
     "decay_rounds max_gradient_norm class_weights metrics personalisation",
