@@ -19,6 +19,7 @@ from fl.commands._output import print_rows
 from fl.config import to_dict
 from fl.config.overrides import parse_overrides
 from fl.errors import ConfigError, FLError
+from fl.journal.app_run import AppRun
 from fl.journal.event_log import EVENTS, load_state
 from fl.report.summary import NewWarnings, group_by_message
 from fl.system.files import check_exists
@@ -154,7 +155,8 @@ def run(
     scenario = source.scenario.changed(changes).with_resolved_paths(source.directory) if changes else source.scenario
     if rounds and resume and out is None and not source.is_deployed:
         out = source.journal
-    if out and resume and _differs_only_in_rounds(out, scenario.run_config()):
+    may_continue = resume and out is not None and (out / EVENTS).exists() and not AppRun.load(out)
+    if out and may_continue and _differs_only_in_rounds(out, scenario.run_config()):
         directory = out
     else:
         directory = sources.destination(source, scenario, out, resume=resume)
