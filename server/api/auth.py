@@ -60,6 +60,13 @@ class CurrentUser:
         """Whether the user may manage sites, which are shared by all projects."""
         return self.may("operator") and self.visible is None
 
+    @property
+    def _token_owners(self) -> tuple[str, ...] | None:
+        """The users whose access tokens this user may see; ``None`` for all."""
+        if self.is_anonymous:
+            return ()
+        return None if self.may("admin") else (self.name,)
+
     def check(self, role: Role) -> None:
         """Require a role.
 

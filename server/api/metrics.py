@@ -44,7 +44,7 @@ from server.notifications.conditions import budgets
 from server.scheduler.ingest import MAX_INTEGER
 from server.scheduler.states import DELETED, FINISHED, TRANSITIONS
 from server.store.tables import Certificate, Counter, Metric, Round, RoundReply, Run, Site
-from server.views import _requests
+from server.views import _expiry, _requests
 from server.views.disk import DiskSpace, disk_space
 from server.views.health import current_runs
 from server.views.run.queue import CAUSES, cause_of, queue
@@ -139,6 +139,7 @@ class _Collector:
             yield from _sites(session, now_s)
             yield from _runs(session, now_s)
             yield from _disks(disk_space(session, self._context.home))
+            yield _expiring(_expiry.current(session, now_s, self._context.home), now_s)
             yield from release_metrics.collect(session, now_s)
             yield from pipeline_metrics.collect(session, now_s)
             ending = sum(1 for _ in budgets(session, now_s))
@@ -278,6 +279,12 @@ def _sites(session: Session, now_s: float) -> Iterator[Family]:
     traffic.add_metric(["down"], int(down or 0))
     yield traffic
     yield _counter("link_calls", "RPCs from sites to the gateway.", int(calls or 0))
+
+
+def _expiring(expiries: Iterable[_expiry.Expiry], now_s: float) -> Family:
+    help_text = "Time left for each credential or backup that a person must renew now."
+    left_s = {expiry.subject: expiry.ends_s - now_s for expiry in expiries}
+    return _gauges("expiring_left_seconds", help_text, "subject", left_s)
 
 
 def _disks(volumes: Sequence[DiskSpace]) -> Iterator[Family]:

@@ -311,3 +311,23 @@ tests:
             exp_annotations:
               summary: The model that pipeline d monitors no longer passes its gate
               action: fl pipeline show d --project p
+
+  - interval: 1m
+    input_series:
+      - {series: 'fedfleet_expiring_left_seconds{subject="token 3f9c2a71b0de"}', values: '1209600-60x20'}
+      - {series: 'fedfleet_expiring_left_seconds{subject="backup"}', values: '0-60x20'}
+    alert_rule_test:
+      - eval_time: 11m
+        alertname: FedfleetExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning, subject: token 3f9c2a71b0de}
+            exp_annotations:
+              summary: "Renewal is due: token 3f9c2a71b0de"
+              action: As an admin, run fl server status for the date and the command
+      - eval_time: 11m
+        alertname: FedfleetBackupOverdue
+        exp_alerts:
+          - exp_labels: {severity: warning, subject: backup}
+            exp_annotations:
+              summary: The scheduled backups have stopped
+              action: Check the backup job's log and the space on its volume

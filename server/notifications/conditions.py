@@ -17,12 +17,12 @@ from server.home import Home
 from server.registry.ca import DAY_S
 from server.settings.notify import Kind
 from server.store.tables import Certificate, RoundReply, Site
-from server.views import health
+from server.views import _expiry, health
 from server.views.disk import disk_space
 from server.views.site.condition import OVERDUE, clock
 
 BUDGETS = ("bytes_left", "gpu_left_s")
-EXPIRY_WARNING_S = 14 * DAY_S
+EXPIRY_WARNING_S = _expiry.WARNING_S
 """How long before its expiry a long-lived certificate of the centre is reported."""
 
 MAX_SUBJECTS = 1000
@@ -60,7 +60,7 @@ def current_conditions(
         session: A read transaction.
         now_s: The current Unix time.
         certificates: Name and path of each of the centre's own certificates.
-        home: The centre's state directory, if its disk space is to be checked.
+        home: The centre's state directory, if its disk space, credentials and backups are to be checked.
     """
     for problem in health.status(session, now_s, most=MAX_SUBJECTS).troubles:
         kind = KINDS.get(problem.kind)
@@ -83,9 +83,24 @@ def current_conditions(
                 action=problem.command,
             )
     yield from _low_disks(session, now_s, home) if home else ()
+    yield from _expiries(session, now_s, home) if home else ()
     yield from _certificates_of_sites(session, now_s)
     yield from budgets(session, now_s)
     yield from _certificates_of_the_centre(certificates, now_s)
+
+
+def _expiries(session: Session, now_s: float, home: Home) -> Iterator[Condition]:
+    """Yield a condition for all that needs renewal: when it is due, and again when it has expired."""
+    for expiry in _expiry.current(session, now_s, home):
+        if expiry.subject == _expiry.API_CERTIFICATE:  # one of the centre's own certificates
+            continue
+        yield Condition(
+            kind="backup.overdue" if expiry.kind == "backup_overdue" else "certificate.ends",
+            subject=expiry.subject,
+            since_s=expiry.due_s if now_s < expiry.ends_s else expiry.ends_s,
+            summary=expiry.cause,
+            action=expiry.command,
+        )
 
 
 def _low_disks(session: Session, now_s: float, home: Home) -> Iterator[Condition]:
@@ -174,7 +189,7 @@ def _certificates_of_the_centre(files: Sequence[tuple[str, Path]], now_s: float)
         except (OSError, ValueError):  # the server that uses the certificate reports this error
             continue
         ends_s, begins_s = found.not_valid_after_utc.timestamp(), found.not_valid_before_utc.timestamp()
-        due_s = ends_s - min(OVERDUE * (ends_s - begins_s), EXPIRY_WARNING_S)
+        due_s = _expiry.warning_time_s(begins_s, ends_s)
         if due_s < now_s:
             owner = "control plane" if name == "control room" else name  # the stored subject is a fixed value
             verb = "expires" if ends_s > now_s else "expired"

@@ -32,10 +32,11 @@ Kind = Literal[
     "pipeline.rejected",
     "pipeline.suspended",
     "model.promoted",
+    "backup.overdue",
 ]
 KINDS: tuple[Kind, ...] = get_args(Kind)
 DEFAULT_KINDS: tuple[Kind, ...] = tuple(
-    kind for kind in KINDS if not kind.startswith(("release.", "model.", "disk.", "pipeline."))
+    kind for kind in KINDS if not kind.startswith(("release.", "model.", "disk.", "pipeline.", "backup."))
 )
 """The kinds of 0.1.0, so that an existing webhook receives no event that it does not know."""
 
@@ -225,7 +226,7 @@ class NotifyConfig:
     """Unique name, under which undelivered notifications are stored. Default: ``webhook`` or ``email``."""
 
     about: tuple[Kind, ...] = DEFAULT_KINDS
-    """The kinds of notification to send. Default: all except those about releases, models, pipelines and disks."""
+    """The kinds to send. Default: all except those about releases, models, pipelines, disks and backups."""
 
     run_waits_minutes: Annotated[float, Range(at_least=1)] = 60.0
     """Minutes that a run waits for sites before ``run.waits`` is sent. Waits for a training window do not count."""

@@ -10,7 +10,7 @@ import dataclasses
 import os
 import re
 from collections import Counter as Count
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from sqlalchemy import exists, func, select
 from sqlalchemy.orm import Session, aliased
@@ -21,6 +21,7 @@ from server.home import Home
 from server.scheduler.states import ACTIVE
 from server.store import Store
 from server.store.tables import Run
+from server.views import _expiry
 from server.views._advice import action_of, advise
 from server.views.disk import disk_space
 from server.views.model import releases, serving_status
@@ -59,7 +60,12 @@ RUN_PROBLEMS = {
 }
 """The kind of problem for each run condition that is listed as one."""
 
-CENTRE_PHRASES = {"gateway_down": "the gateway is down", "disk_low": "the centre's disk space is low"}
+CENTRE_PHRASES = {
+    "gateway_down": "the gateway is down",
+    "disk_low": "the centre's disk space is low",
+    "expiring": "a credential needs renewal",
+    "backup_overdue": "a backup is overdue",
+}
 
 _WAITS_CAUSED_BY = {"gateway_down": "waiting_for_sites", "disk_low": "waiting_for_space"}
 
@@ -74,11 +80,12 @@ class Problem:
     """A site's condition, such as ``away``, ``failing`` or ``expired``; ``run_failed``, ``run_interrupted``,
     ``run_waits``, ``run_delayed``, ``run_without_sites`` or ``run_warning``; ``release_halted``, ``release_failed``,
     ``release_withdrawn``, ``release_stranded``, ``release_behind``, ``release_waits``, ``release_warning`` or
-    ``release_drift``; ``disk_low`` or ``gateway_down``."""
+    ``release_drift``; ``expiring``, ``backup_overdue``, ``disk_low`` or ``gateway_down``."""
     level: Level
     """``bad`` needs action, ``warn`` should be checked, ``idle`` is informational."""
     subject: str
-    """A site, a run, an alias (``PROJECT/ALIAS`` outside the default project), a volume, or ``gateway``."""
+    """A site, a run, an alias (``PROJECT/ALIAS`` outside the default project), a volume, a credential, ``backup`` or
+    ``gateway``."""
     since_s: float | None
     """Unix time at which the problem began."""
     count: int
@@ -173,6 +180,7 @@ def status(
     most: int = MAX_LISTED,
     weights: Mapping[str, float] | None = None,
     home: Home | None = None,
+    token_owners: Collection[str] | None = (),
 ) -> Status:
     """Return the overall health.
 
@@ -182,7 +190,8 @@ def status(
         visible: Projects whose runs and releases may be seen.
         most: Maximum number of sites, and of runs, to list.
         weights: Each project's fair-share weight, which decides the order of the queue.
-        home: The centre's state directory, if its disk space and the sites' policies are to be checked.
+        home: The centre's state directory, if its disk space, credentials and the sites' policies are to be checked.
+        token_owners: The users whose expiring access tokens may be seen; ``None`` for all.
     """
     conditions, levels = fleet.count_unhealthy(session, now_s)
     rows = fleet.worst(session, now_s, most=most, visible=visible)
@@ -194,11 +203,13 @@ def status(
     of_runs = [_of_run(run) for run in runs if run.condition in RUN_PROBLEMS]
     of_releases = sorted(_of_releases(session, now_s, visible), key=_severity_key)[:most]
     of_centre = list(_of_centre(session, now_s, home))
-    found = sorted([*of_centre, *map(_of_site, rows), *of_runs, *of_releases], key=_severity_key)
+    expiries = _expiry.current(session, now_s, home, token_owners=token_owners) if home else []
+    of_expiries = [_of_expiry(expiry, now_s) for expiry in expiries]
+    found = sorted([*of_centre, *of_expiries, *map(_of_site, rows), *of_runs, *of_releases], key=_severity_key)
     # A run that waits because of the centre has no row of its own; the lists of runs show its wait.
     explained = {_WAITS_CAUSED_BY[problem.kind] for problem in of_centre if problem.level == "bad"}
     others = [*of_centre, *(_of_run(run) for run in runs if run.condition in RUN_PROBLEMS.keys() - explained)]
-    others += of_releases
+    others += [*of_releases, *of_expiries]
     kinds = Count[str]()  # counts all sites, not only the listed ones
     for condition, number in conditions.items():
         kinds[_groups.kind_of(condition)] += number
@@ -305,6 +316,18 @@ def _of_centre(session: Session, now_s: float, home: Home | None) -> Iterator[Pr
                 cause=volume.words,
                 command=volume.advice,
             )
+
+
+def _of_expiry(expiry: _expiry.Expiry, now_s: float) -> Problem:
+    return Problem(
+        kind=expiry.kind,
+        level="bad" if expiry.is_critical and expiry.ends_s <= now_s else "warn",
+        subject=expiry.subject,
+        since_s=expiry.due_s,
+        count=1,
+        cause=expiry.cause,
+        command=expiry.command,
+    )
 
 
 def _of_releases(session: Session, now_s: float, visible: Visible) -> Iterator[Problem]:

@@ -65,7 +65,14 @@ def show_fleet(request: Request, text: str = "", state: str = "", label: str = "
             after=after[:63],
             visible=current.visible,
         )
-        overview = health.status(session, now_s, visible=current.visible, weights=context.weights, home=context.home)
+        overview = health.status(
+            session,
+            now_s,
+            visible=current.visible,
+            weights=context.weights,
+            home=context.home,
+            token_owners=current._token_owners,
+        )
         selection = select_range(request.query_params, now_s)
         recorded = history.history(session, now_s, selection.span, visible=current.visible)
     return render(

@@ -76,6 +76,22 @@ groups:
           summary: "The {{ $labels.of }}'s certificate expires in {{ $value | humanizeDuration }}"
           action: Restart fl server up to issue a new certificate
 
+      - alert: FedfleetExpiring
+        expr: fedfleet_expiring_left_seconds{subject!="backup"}
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Renewal is due: {{ $labels.subject }}"
+          action: As an admin, run fl server status for the date and the command
+
+      - alert: FedfleetBackupOverdue
+        expr: fedfleet_expiring_left_seconds{subject="backup"}
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The scheduled backups have stopped
+          action: Check the backup job's log and the space on its volume
+
       - alert: FedfleetRunFailed
         expr: delta(fedfleet_runs{state="failed"}[15m]) > 0
         labels: {severity: warning}

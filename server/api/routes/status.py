@@ -18,4 +18,11 @@ def show_status(request: Request, current: Viewer) -> health.Status:
     """Get the overall health: a summary, the problems by severity, and the active and queued runs."""
     context = context_of(request)
     with context.store.read() as session:
-        return health.status(session, time.time(), visible=current.visible, weights=context.weights, home=context.home)
+        return health.status(
+            session,
+            time.time(),
+            visible=current.visible,
+            weights=context.weights,
+            home=context.home,
+            token_owners=current._token_owners,
+        )

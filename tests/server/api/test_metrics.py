@@ -139,7 +139,7 @@ WITHOUT_PANEL = {
     *("gateway_up", "disk_low", "disk_size_bytes", "budgets_ending_sites", "release_state_seconds", "queue_runs"),
     *("run_attempts", "run_lives", "run_missing_sites", "run_rounds_wanted", "run_waits_seconds"),
     *("run_waits_until_seconds", "serving_site_problem", "rounds", "received_bytes", "link_calls"),
-    *("info", "scrape_seconds"),
+    *("info", "scrape_seconds", "expiring_left_seconds"),
 }
 """Families for alerts and queries. A new family needs a panel, or an entry here."""
 
