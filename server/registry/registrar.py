@@ -1,7 +1,7 @@
 """One interface to the site registry, the CA, the roster and SuperLink's nodes, for the gateway and for commands.
 
-The gateway uses a ``Registrar`` as a context manager. A background thread then flushes traffic counts, reconciles
-SuperLink's nodes and renews certificates. A command creates a ``Registrar``, makes its change, and calls ``apply``.
+The gateway uses a ``Registrar`` as a context manager. Background threads then flush traffic counts, reconcile
+SuperLink's nodes and renew certificates. A command creates a ``Registrar``, makes its change, and calls ``apply``.
 """
 
 from __future__ import annotations
@@ -95,7 +95,10 @@ class Registrar(Closing):
         self._lock = threading.Lock()
         self._roster: tuple[bytes, int] = (b"", 0)
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._maintain, name="centre", daemon=True)
+        self._threads = [
+            threading.Thread(target=self._maintain, name="centre", daemon=True),
+            threading.Thread(target=self._flush_periodically, name="flush", daemon=True),
+        ]
         self._last_sync_messages: list[str] = []
         self._is_roster_outdated = False
 
@@ -203,22 +206,33 @@ class Registrar(Closing):
     def close(self) -> None:
         """Flush the traffic counts and close the store."""
         self._ended.set()
-        if self._thread.is_alive():
-            self._thread.join()
+        for thread in self._threads:
+            if thread.is_alive():
+                thread.join()
         self.registry.flush()
         self.registry.store.close()
 
     def __enter__(self) -> Registrar:
         self.refresh()
-        self._thread.start()
+        for thread in self._threads:
+            thread.start()
         return self
+
+    def _flush_periodically(self) -> None:
+        """Store the reports and the gateway's heartbeat, which must not wait for a call to SuperLink."""
+        delay_s = TICK_S
+        while not self._ended.wait(delay_s):
+            delay_s = FLUSH_EVERY_S
+            try:
+                self.registry.flush()
+            except FLError as err:  # such as a full disk; the data stays buffered
+                log.error("%s", err.message)
 
     def _maintain(self) -> None:
         """Run the periodic maintenance jobs until closed."""
         # Check often enough to renew the gateway's certificate in time, however short its lifetime is.
         refresh_s = min(REFRESH_EVERY_S, self.config.enrolment.certificate_days * DAY_S / REFRESHES_PER_LIFETIME)
         table = [  # job, interval, initial delay
-            (self.registry.flush, FLUSH_EVERY_S, 0.0),
             (self._periodic_sync, SYNC_EVERY_S, 0.0),
             (self.refresh, refresh_s, refresh_s),
             (self.registry.tidy, TIDY_EVERY_S, 60.0),
