@@ -36,6 +36,8 @@ class Timing:
     """The last attempts of the newest round."""
     masked_s: dict[str, float] = dataclasses.field(default_factory=dict)
     """How long each site needed for its last masked update."""
+    summed_s: float = 0.0
+    """When the latest sum was recorded."""
 
     @classmethod
     def of(cls, summary: str | None) -> Timing:
@@ -60,6 +62,8 @@ class Timing:
                 last.stages[event.stage] = record.time.timestamp()
                 if event.stage == "mask":
                     self.masked_s.update(event.each_s)
+            case events.SumRecorded():
+                self.summed_s = record.time.timestamp()
             case events.SiteWaits() if last and last.ended_s is None:
                 last.is_postponed = True
             case events.RoundClosed() if last:

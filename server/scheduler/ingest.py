@@ -13,7 +13,7 @@ import dataclasses
 import json
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
@@ -208,6 +208,17 @@ class Ingest:
         self._changes += map(self._apply, self._waiting[len(self._changes) : BATCH_LINES])
         return self._waiting[:BATCH_LINES]
 
+    def batches(self) -> Iterator[Sequence[Record]]:
+        """Yield the batches of ``more`` up to the journal's present end. Call ``done`` after each.
+
+        Later lines are left for the next call, because a run may append them as fast as they are stored.
+        """
+        while self._waiting:  # left by a failed transaction
+            yield self.more()
+        self.more()
+        while self._waiting:
+            yield self.more()
+
     def write(self, session: Session, records: Sequence[Record]) -> None:
         """Write records from ``more`` in this transaction. Then call ``done`` on commit, or ``forget`` on rollback."""
         run = session.get_one(Run, self.run)
@@ -237,6 +248,7 @@ class Ingest:
             run.category = "query" if self.seen.phases == {"query"} else "training"
         elif run.run_kind.step == "sum":  # every further sum needs the sites of the first
             summary["cohort"] = next((sums[0].survivors for sums in self._state.sums.values() if sums), ())
+            summary["summed_s"] = self._timing.summed_s
         run.summary = json.dumps(summary | self._timing.for_summary())
         run.lines = records[-1].seq + 1
         session.flush()

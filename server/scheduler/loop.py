@@ -487,7 +487,7 @@ class Controller:
 
     def _ingest(self, run: Run, watched: _Watched) -> None:
         ingest = watched.ingest
-        while records := ingest.more():
+        for records in ingest.batches():
             try:
                 with self.store.write() as session:
                     if session.get_one(Run, run.number).lines != ingest.lines:

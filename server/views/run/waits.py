@@ -404,7 +404,8 @@ def _for_sites(session: Session, now_s: float, run: Run, newest: Round | None, r
 
     config = load(RoundConfig, run.run_file.get("round", {}), table="round")
     online = set(session.scalars(select(Site.id).where(_is_available(session, now_s))))
-    cohort = json.loads(run.summary or "{}").get("cohort", ())  # of an analysis
+    summary = json.loads(run.summary or "{}")
+    cohort = summary.get("cohort", ())  # of an analysis
     online.intersection_update(cohort or config.sites or online)
     count = len(online - full)
     needed = min_sites_online(config, count, minimum=MIN_SITES if run.run_file.get("secagg") is not None else 1)
@@ -413,6 +414,10 @@ def _for_sites(session: Session, now_s: float, run: Run, newest: Round | None, r
         return None
     if len(online | full) < needed:  # no request is sent, so an earlier failure says nothing about the disks now
         full.clear()
+    if cohort:  # it waits from its last sum, or from the loss of a site during the next one
+        missing = sorted(set(cohort) - online)[:MAX_SITES_IN_QUERY]
+        lost_s = session.scalar(select(func.min(_UNAVAILABLE_SINCE_S)).where(Site.id.in_(missing)))
+        since_s = max(since_s, summary.get("summed_s", 0.0), min(lost_s or 0.0, now_s))
     return _for_offline_sites(now_s, run, since_s, since_s + config.wait_s, full | _without_space(session, now_s, run))
 
 

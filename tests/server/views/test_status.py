@@ -8,10 +8,11 @@ import pytest
 from sqlalchemy import update
 
 from fl.journal import events
-from fl.journal.event_log import Journal
+from fl.journal.event_log import Journal, read
 from fl.link.report import RUN_OVER, SiteReport
 from server.store.tables import Run, Site
 from server.views.health import list_problems, status
+from server.views.run.waits import waits
 from server.views.site.condition import clock
 from server.views.site.fleet import fleet, site_rows
 from tests.support import control_planes, members
@@ -151,6 +152,22 @@ def test_an_analysis_waits_for_any_site_of_its_first_sum(store, journal):
     first = events.SumRecorded(workflow="fit", step=1, query_digest="q", survivors=SITES, digest="d")
     assert change(store, journal, first).condition == "running"
     assert change(store, journal, offline=["oslo"]).condition == "waiting_for_sites"
+
+
+@pytest.mark.parametrize("lost_after_s", [-5, 20])
+def test_an_analysis_waits_from_its_last_sum_or_from_the_later_loss_of_a_site(store, journal, lost_after_s):
+    config = json.dumps({"task": {"name": "glm"}, "analysis": {}})
+    with store.write() as session:
+        session.execute(update(Run).values(config=config, changed_s=time.time() - 180))
+    change(store, journal, events.SumRecorded(workflow="fit", step=1, query_digest="q", survivors=SITES, digest="d"))
+    summed_s = read(journal.directory)[-1].time.timestamp()
+    with store.write() as session:
+        session.execute(update(Site).values(seen_s=summed_s + 25))
+        session.execute(update(Site).where(Site.id == "oslo").values(disconnected_s=summed_s + lost_after_s))
+    with store.read() as session:
+        (wait,) = waits(session, summed_s + 25, session.query(Run).all()).values()
+    since_s = summed_s + max(0, lost_after_s)
+    assert (wait.since_s, wait.until_s) == (since_s, since_s + 300)
 
 
 def test_a_transfer_that_the_owners_limits_delay_is_shown_with_its_end(store, journal):
