@@ -63,6 +63,7 @@ DURABLE_FROM = "agree"
 """The first stage in which a restarted server resumes the attempt instead of starting a new one."""
 _PUBLISH_EVERY_S = 0.25
 """The least interval between two saves of a stage's replies for the status. A shorter stage is never saved."""
+_RUN_RESTARTED = "the run has restarted at the centre since the round began"
 
 
 def check_strategy(strategy: BlockAggregator, name: str) -> None:
@@ -130,7 +131,7 @@ class SecureCollector:
         self._ranges = store.ranges() if resumed else self._negotiate(opened)
         self._broadcast.use_ranges(self._ranges.grown)
         session = self._session(opened)
-        attempt = _Attempt(self, opened, session, store)
+        attempt = _Attempt(self, opened, session, store, is_resumed=resumed)
         open_model = self._broadcast.open
         transport = PortTransport(self.exchange.sites, partial(self.request, opened), attempt.replies, open_model)
         try:
@@ -355,8 +356,15 @@ class _Attempt(SessionCallbacks):
     """One attempt of a round: reads the sites' replies, journals their failures, and stores the accepted messages."""
 
     def __init__(
-        self, collecting: SecureCollector, opened: events.RoundOpened, session: AggregatorSession, store: SessionStore
+        self,
+        collecting: SecureCollector,
+        opened: events.RoundOpened,
+        session: AggregatorSession,
+        store: SessionStore,
+        *,
+        is_resumed: bool,
     ) -> None:
+        self._is_resumed = is_resumed
         self._collector, self._opened, self._session, self._store = collecting, opened, session, store
         self._reply: tuple[Reply, float] | None = None
         """The reply that the session is processing, with its latency in seconds."""
@@ -378,7 +386,7 @@ class _Attempt(SessionCallbacks):
         self.stage, self._published_at, self._published_waiting = request.stage, exchange.journal.clock.monotonic(), 0
         for reply, waited_s in window.replies(request, asked, on_poll=self._publish):
             if reply.failure:
-                self._collector._record_failure(reply, reply.failure, waited_s)
+                self._collector._record_failure(reply, self._with_cause(reply.failure), waited_s)
             else:
                 self._collector._withheld.update(_flags.metric_names(reply.report.get(_flags.WITHHELD)))
                 self._reply = reply, waited_s
@@ -393,6 +401,12 @@ class _Attempt(SessionCallbacks):
         self._reply = None  # its vector is as large as the model
         if self._published_waiting:
             _live.save_stage(exchange.journal.directory, None)
+
+    def _with_cause(self, failure: Failure) -> Failure:
+        """A site keeps a session for one Flower run, and cannot distinguish a resumed run from its own restart."""
+        if self._is_resumed and failure.code == "session_lost":
+            return dataclasses.replace(failure, reason=_RUN_RESTARTED)
+        return failure
 
     def _window(self, stage: str) -> ReplyWindow:
         exchange = self._collector.exchange

@@ -570,6 +570,18 @@ def test_a_stored_session_that_no_longer_matches_is_abandoned(tmp_path: Path, st
     assert state.spent == (stage == "unmask")
 
 
+@pytest.mark.parametrize("stage", ["agree", "unmask"])
+def test_sessions_that_end_with_a_crash_at_the_centre_are_not_blamed_on_the_sites(tmp_path: Path, stage: str) -> None:
+    config = secure_config(2, journal=KEEP)
+    credentials, again = interrupted(tmp_path, stage, config)
+    for site in again.secure.values():
+        site.memory.clear()  # the resumed run is a new Flower run, with a new context
+    state = run_securely(tmp_path / "run", again, config, credentials)
+    assert (state.status, state.training.absent) == ("completed", {})
+    reason = "the run has restarted at the centre since the round began"
+    assert set(reasons(tmp_path / "run").values()) == {("session_lost", reason)}
+
+
 def test_an_incomplete_message_in_the_store_is_requested_again(tmp_path: Path) -> None:
     config = secure_config(2, journal=KEEP)
     credentials, again = interrupted(tmp_path, "unmask", config)
