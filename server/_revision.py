@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fl.system.files import Lock
 
-REVISION = "0011"
+REVISION = "0012"
 """The latest schema revision in ``server/store/migrations/versions``."""
 
 

@@ -30,6 +30,7 @@ from server.registry.sites import Registry
 from server.scheduler.ingest import ingest_all
 from server.scheduler.states import ACTIVE, DELETED, FINISHED
 from server.store import Store, audit
+from server.store._totals import count_run_failure
 from server.store.audit import Actor
 from server.store.rows import find, record_site_event
 from server.store.tables import AccessToken, Audit, Key, Run, Site, Token, Use, User, WebSession
@@ -197,6 +198,7 @@ def _end_started_apps(home: Home, store: Store, actor: Actor) -> None:
                     session, actor, "run.fail", run.name, before={"state": run.state}, after={"state": "failed"}
                 )
                 run.state, run.reason, run.flower_run = "failed", snapshot.RESTORED, None
+                count_run_failure(session)
                 run.changed_s = run.finished_s = time.time()
 
 

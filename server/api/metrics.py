@@ -1,30 +1,23 @@
 """``/metrics`` for Prometheus, read from the store at each scrape so that it matches the dashboard.
 
 Label cardinality is bounded: sites are counted by condition, only sites with a problem are named (``MAX_NAMED``), and
-only unfinished runs and runs with a problem have their own series. Totals that grow with history (rounds, replies,
-durations) are cached, so a scrape does not read completed rounds again.
+only runs that are unfinished, have just ended or have a problem have their own series. Counters are stored totals
+(``server.store._totals``), so a scrape reads no rounds or replies of earlier runs.
 """
 
 from __future__ import annotations
 
-import bisect
-import copy
-import dataclasses
 import hmac
-import math
-import threading
 import time
 from collections import Counter as Count
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, get_args
+from typing import get_args
 
 from cryptography import x509
 from fastapi import FastAPI, Request, Response
 from prometheus_client import GC_COLLECTOR, PLATFORM_COLLECTOR, PROCESS_COLLECTOR, CollectorRegistry, generate_latest
 from prometheus_client.core import (
-    CounterMetricFamily,
     GaugeMetricFamily,
-    HistogramMetricFamily,
     InfoMetricFamily,
 )
 from prometheus_client.core import (
@@ -36,14 +29,14 @@ from sqlalchemy.orm import Session
 from fl import __version__
 from fl.protocol._activity import State
 from fl.system.files import read_secret
-from server.api import pipeline_metrics, release_metrics
+from server.api import _counters, pipeline_metrics, release_metrics
 from server.api.auth import address_of, bearer_of, current_user
 from server.api.context import Context, context_of
 from server.api.errors import ForbiddenError
 from server.notifications.conditions import budgets
-from server.scheduler.ingest import MAX_INTEGER
-from server.scheduler.states import DELETED, FINISHED, TRANSITIONS
-from server.store.tables import Certificate, Counter, Metric, Round, RoundReply, Run, Site
+from server.scheduler.states import FINISHED, TRANSITIONS
+from server.store import _totals
+from server.store.tables import Certificate, MetricSummary, Round, Run, Site
 from server.views import _expiry, _requests
 from server.views.disk import DiskSpace, disk_space
 from server.views.health import current_runs
@@ -55,15 +48,15 @@ from server.views.site.fleet import gateway_down_since, problems
 
 LOOPBACK = frozenset({"127.0.0.1", "::1", "::ffff:127.0.0.1"})
 MAX_NAMED = 50
-"""Maximum number of problem sites, active runs, projects and error codes that get their own series."""
+"""Maximum number of problem sites, active runs, ended runs and projects that get their own series."""
 MAX_METRICS = 20
 """Maximum number of model metrics per run."""
 DISK_LEVELS = {"good": 0, "warn": 1, "bad": 2}
 SOON_S = 2 * 86_400.0
-BUCKETS_S = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 3000.0, 10_000.0)
-STEPS = ("wait", "fold", "round")
-"""``wait``: from the start of a round until enough sites replied; ``fold``: aggregation of their updates;
-``round``: from the start to the commit."""
+BUCKETS_S = _totals.BUCKETS_S
+STEPS = _totals.STEPS
+_FINAL_VALUES_S = 3600.0
+"""How long a run keeps its series after it has ended or paused, so that Prometheus scrapes the final values."""
 
 
 def install(app: FastAPI) -> None:
@@ -99,33 +92,11 @@ def _check(request: Request, secret: str) -> None:
         raise ForbiddenError(f"{current.name} needs access to all projects to read metrics")
 
 
-@dataclasses.dataclass(slots=True)
-class _History:
-    """Totals over a run's completed rounds."""
-
-    until: int = 0
-    """The last round included."""
-    is_whole: bool = False
-    """Whether the run had finished when the totals were computed."""
-    rounds: int = 0
-    received_bytes: int = 0
-    replies: Count[tuple[str, str]] = dataclasses.field(default_factory=Count)
-    codes: Count[str] = dataclasses.field(default_factory=Count)
-    buckets: dict[str, list[int]] = dataclasses.field(
-        default_factory=lambda: {step: [0] * (len(BUCKETS_S) + 1) for step in STEPS}
-    )
-    seconds: dict[str, float] = dataclasses.field(default_factory=lambda: dict.fromkeys(STEPS, 0.0))
-
-
 class _Collector:
     """A Prometheus collector that reads the store on each scrape."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._history: dict[int, _History] = {}
-        self._completed, self._completed_runs = _History(), set[int]()
-        """The totals of all completed runs. They never change, so a scrape does not sum them again."""
-        self._lock = threading.Lock()
 
     def describe(self) -> list[Family]:
         """Return no descriptions, so that registration does not read the store."""
@@ -144,8 +115,7 @@ class _Collector:
             yield from pipeline_metrics.collect(session, now_s)
             ending = sum(1 for _ in budgets(session, now_s))
             yield _gauge("budgets_ending_sites", "Sites with too little daily budget left for a round.", ending)
-            with self._lock:
-                yield from self._totals(session)
+            yield from _counters.collect(session)
         yield from self._certificates(now_s)
         yield _gauge("live_viewers", "Open event streams.", self._context.live.watching)
         took = time.perf_counter() - started
@@ -157,88 +127,6 @@ class _Collector:
             expires_s = x509.load_pem_x509_certificate(chain.read_bytes()).not_valid_after_utc.timestamp()
             left_s["gateway"] = expires_s - now_s
         yield _gauges("centre_certificate_left_seconds", "Time until the centre's certificates expire.", "of", left_s)
-
-    def _totals(self, session: Session) -> Iterator[Family]:
-        rows = session.execute(select(Run.number, Run.state, Run.rounds_done)).all()
-        for number, state, done in rows:
-            if number in self._completed_runs:
-                continue
-            if state == "completed":
-                # Into a copy, so that a failed read counts nothing twice.
-                total = copy.deepcopy(self._completed)
-                total.until = 0
-                _add(session, total, number, MAX_INTEGER)
-                self._completed = total
-                self._completed_runs.add(number)
-                self._history.pop(number, None)
-                continue
-            known = self._history.get(number, _History())
-            if state == DELETED or (known.is_whole and state in FINISHED):  # deleting must not decrease a counter
-                continue
-            # Late replies change completed rounds, so recompute a run's totals when it finishes or resumes.
-            fresh = _History() if state in FINISHED or known.is_whole else known
-            _add(session, fresh, number, done if state not in FINISHED else MAX_INTEGER)
-            fresh.is_whole = state in FINISHED
-            self._history[number] = fresh
-        yield from _families([self._completed, *self._history.values()])
-
-
-def _add(session: Session, to: _History, run: int, until: int) -> None:
-    """Add the run's rounds up to ``until`` that the totals do not include yet."""
-    if until <= to.until:
-        return
-    span = (to.until + 1, until)
-    for round_ in session.execute(
-        select(
-            Round.number, Round.opened_s, Round.closed_s, Round.committed_s, Round.fold_s, Round.received_bytes
-        ).where(Round.run == run, Round.number.between(*span), Round.committed_s.is_not(None))
-    ):
-        to.rounds += 1
-        to.received_bytes += round_.received_bytes
-        wait_s = None if round_.closed_s is None else round_.closed_s - round_.opened_s
-        for step, value in zip(STEPS, (wait_s, round_.fold_s, round_.committed_s - round_.opened_s), strict=True):
-            if value is not None:
-                to.buckets[step][bisect.bisect_left(BUCKETS_S, value)] += 1
-                to.seconds[step] += value
-    for phase, outcome, code, count in session.execute(
-        select(RoundReply.phase, RoundReply.outcome, RoundReply.code, func.count())
-        .where(RoundReply.run == run, RoundReply.round.between(*span))
-        .group_by(RoundReply.phase, RoundReply.outcome, RoundReply.code)
-    ):
-        to.replies[phase, outcome] += count
-        if code:
-            to.codes[code] += count
-    to.until = until
-
-
-def _families(histories: list[_History]) -> Iterator[Family]:
-    yield _counter("rounds", "Committed rounds.", sum(history.rounds for history in histories))
-    yield _counter("received_bytes", "Bytes of updates received.", sum(history.received_bytes for history in histories))
-    replies: Count[tuple[str, str]] = Count()
-    codes: Count[str] = Count()
-    for history in histories:
-        replies += history.replies
-        codes += history.codes
-    family = CounterMetricFamily(
-        "fedfleet_replies", "Site replies by round phase and outcome.", labels=["phase", "outcome"]
-    )
-    for (phase, outcome), count in sorted(replies.items()):
-        family.add_metric([phase, outcome], count)
-    yield family
-    family = CounterMetricFamily("fedfleet_reply_errors", "Replies that could not be used.", labels=["code"])
-    for code, count in codes.most_common(MAX_NAMED):
-        family.add_metric([code], count)
-    if len(codes) > MAX_NAMED:
-        family.add_metric(["other"], sum(codes.values()) - sum(n for _, n in codes.most_common(MAX_NAMED)))
-    yield family
-    steps = HistogramMetricFamily("fedfleet_step_seconds", "Duration of each step of a round.", labels=["step"])
-    for step in STEPS:
-        total, buckets = 0, []
-        for index, bound in enumerate((*BUCKETS_S, math.inf)):
-            total += sum(history.buckets[step][index] for history in histories)
-            buckets.append(("+Inf" if bound == math.inf else f"{bound:g}", float(total)))
-        steps.add_metric([step], buckets, sum(history.seconds[step] for history in histories))
-    yield steps
 
 
 def _sites(session: Session, now_s: float) -> Iterator[Family]:
@@ -271,14 +159,6 @@ def _sites(session: Session, now_s: float) -> Iterator[Family]:
     )
     if first_s is not None:
         yield _gauge("certificate_soonest_left_seconds", "Time until a site certificate next expires.", first_s - now_s)
-    up, down, calls = session.execute(
-        select(func.sum(Counter.up_bytes), func.sum(Counter.down_bytes), func.sum(Counter.calls))
-    ).one()
-    traffic = CounterMetricFamily("fedfleet_link_bytes", "Bytes that sites uploaded and downloaded.", labels=["way"])
-    traffic.add_metric(["up"], int(up or 0))
-    traffic.add_metric(["down"], int(down or 0))
-    yield traffic
-    yield _counter("link_calls", "RPCs from sites to the gateway.", int(calls or 0))
 
 
 def _expiring(expiries: Iterable[_expiry.Expiry], now_s: float) -> Family:
@@ -305,7 +185,11 @@ def _runs(session: Session, now_s: float) -> Iterator[Family]:
     yield _gauges("runs", "Runs by state.", "state", {state: states.get(state, 0) for state in TRANSITIONS})
     yield from _queue(session, now_s)
     unfinished = select(Run).where(ACTIVE_OR_SUSPENDED, Run.number.in_(current)).order_by(Run.number.desc())
-    yield from _active(session, now_s, session.scalars(unfinished).all(), current)
+    active = session.scalars(unfinished).all()
+    has_just_ended = Run.state.in_([*sorted(FINISHED), "paused"]) & (Run.changed_s > now_s - _FINAL_VALUES_S)
+    ended = session.scalars(select(Run).where(has_just_ended).order_by(Run.changed_s.desc()).limit(MAX_NAMED)).all()
+    yield from _progress(session, now_s, active, ended, current)
+    yield _model_metrics(session, [*active, *ended])
 
 
 def _conditions(session: Session, now_s: float, current: Iterable[RunRow]) -> Iterator[Family]:
@@ -336,12 +220,14 @@ def _queue(session: Session, now_s: float) -> Iterator[Family]:
     yield _gauge("queue_oldest_seconds", "The longest time that a queued run has waited for a slot.", now_s - oldest_s)
 
 
-def _active(session: Session, now_s: float, active: Any, current: Mapping[int, RunRow]) -> Iterator[Family]:
+def _progress(
+    session: Session, now_s: float, active: Sequence[Run], ended: Sequence[Run], current: Mapping[int, RunRow]
+) -> Iterator[Family]:
     labels = ["run", "project"]
     families = {
         name: GaugeMetricFamily(f"fedfleet_run_{name}", help_text, labels=labels)
         for name, help_text in (
-            ("rounds_done", "Rounds that an active run has committed."),
+            ("rounds_done", "Rounds that the run has committed."),
             ("rounds_wanted", "Rounds that the run is configured for; 0 if a Flower app states no total."),
             ("lives", "Submissions of the run to SuperLink; more than 1 after a crash or a pause."),
             ("cohort_sites", "Sites selected for the current round."),
@@ -354,44 +240,66 @@ def _active(session: Session, now_s: float, active: Any, current: Mapping[int, R
             ("fold_bytes_per_second", "Aggregation throughput in the last round."),
         )
     }
-    values = GaugeMetricFamily(
-        "fedfleet_run_metric", "The latest value of a model metric.", labels=[*labels, "place", "metric"]
-    )
-    for run in active:
-        names = [run.name, run.project]
-        wait, condition = current[run.number].waits, current[run.number].condition
-        is_late = condition in ("waiting_for_sites", "waiting_for_space", "waiting_for_approval")
-        families["waits_seconds"].add_metric(names, now_s - wait.since_s if wait and is_late else 0.0)
-        if wait and wait.is_held_up and wait.until_s:
-            families["waits_until_seconds"].add_metric(names, wait.until_s)
-        families["rounds_done"].add_metric(names, run.rounds_done)
-        families["rounds_wanted"].add_metric(names, run.rounds_wanted)
-        families["lives"].add_metric(names, run.lives)
-        last = session.scalars(
-            select(Round).where(Round.run == run.number).order_by(Round.number.desc()).limit(2)
-        ).all()
-        if last:
-            newest = last[0]
-            families["cohort_sites"].add_metric(names, newest.cohort)
-            families["quorum_sites"].add_metric(names, newest.quorum)
-            families["attempts"].add_metric(names, newest.attempts)
-            since = max(newest.opened_s, newest.closed_s or 0, newest.committed_s or 0, run.changed_s)
-            requests = _requests.of_run(session, now_s, run).values()
-            since = max([since, *(request.started_s or 0.0 for request in requests)])
-            is_queued = any(request.state is State.QUEUED for request in requests)
-            is_by_design = is_queued or condition == "waiting_for_hours"
-            families["idle_seconds"].add_metric(names, 0.0 if is_by_design else now_s - since)
-        closed = next((entry for entry in last if entry.closed_s is not None), None)
-        if closed is not None:
-            families["survivor_sites"].add_metric(names, closed.survivors)
-            if closed.fold_s:
-                families["fold_bytes_per_second"].add_metric(names, closed.received_bytes / closed.fold_s)
-        recent = select(Metric).where(Metric.run == run.number, Metric.round >= run.rounds_done - 1)
-        found = {(row.place, row.name): row.value for row in session.scalars(recent.order_by(Metric.round))}
-        for (place, name), value in sorted(found.items())[:MAX_METRICS]:
-            values.add_metric([*names, place, name], value)
+    for run in (*active, *ended):
+        newest_first = select(Round).where(Round.run == run.number).order_by(Round.number.desc())
+        last_rounds = session.scalars(newest_first.limit(2)).all()
+        values = dict(_round_values(run, last_rounds))
+        if run in active:
+            values.update(_alert_values(session, now_s, run, current[run.number], last_rounds))
+        for name, value in values.items():
+            families[name].add_metric([run.name, run.project], value)
     yield from families.values()
-    yield values
+
+
+def _round_values(run: Run, last_rounds: Sequence[Round]) -> Iterator[tuple[str, float]]:
+    yield "rounds_done", run.rounds_done
+    yield "rounds_wanted", run.rounds_wanted
+    if last_rounds:
+        yield "cohort_sites", last_rounds[0].cohort
+        yield "quorum_sites", last_rounds[0].quorum
+    closed = next((entry for entry in last_rounds if entry.closed_s is not None), None)
+    if closed is not None:
+        yield "survivor_sites", closed.survivors
+    for entry in last_rounds:
+        if entry.fold_s:
+            yield "fold_bytes_per_second", entry.received_bytes / entry.fold_s
+            break
+
+
+def _alert_values(
+    session: Session, now_s: float, run: Run, row: RunRow, last_rounds: Sequence[Round]
+) -> Iterator[tuple[str, float]]:
+    """Yield the values that raise alerts, and therefore must end with the run."""
+    wait = row.waits
+    is_late = row.condition in ("waiting_for_sites", "waiting_for_space", "waiting_for_approval")
+    yield "waits_seconds", now_s - wait.since_s if wait and is_late else 0.0
+    if wait and wait.is_held_up and wait.until_s:
+        yield "waits_until_seconds", wait.until_s
+    yield "lives", run.lives
+    if not last_rounds:
+        return
+    newest = last_rounds[0]
+    yield "attempts", newest.attempts
+    since_s = max(newest.opened_s, newest.closed_s or 0, newest.committed_s or 0, run.changed_s)
+    requests = _requests.of_run(session, now_s, run).values()
+    since_s = max([since_s, *(request.started_s or 0.0 for request in requests)])
+    is_queued = any(request.state is State.QUEUED for request in requests)
+    is_by_design = is_queued or row.condition == "waiting_for_hours"
+    yield "idle_seconds", 0.0 if is_by_design else now_s - since_s
+
+
+def _model_metrics(session: Session, runs: Sequence[Run]) -> Family:
+    family = GaugeMetricFamily(
+        "fedfleet_run_metric", "The latest value of a model metric.", labels=["run", "project", "place", "metric"]
+    )
+    by_run: dict[int, list[MetricSummary]] = {run.number: [] for run in runs}
+    for row in session.scalars(select(MetricSummary).where(MetricSummary.run.in_(by_run))):
+        by_run[row.run].append(row)
+    for run in runs:
+        rows = sorted(by_run[run.number], key=lambda row: (row.name not in ("loss", "accuracy"), row.name, row.place))
+        for row in rows[:MAX_METRICS]:
+            family.add_metric([run.name, run.project, row.place, row.name], row.last)
+    return family
 
 
 def _gauge(name: str, help_text: str, value: float) -> Family:
@@ -403,7 +311,3 @@ def _gauges(name: str, help_text: str, label: str, values: Mapping[str, float]) 
     for key, value in values.items():
         family.add_metric([key], value)
     return family
-
-
-def _counter(name: str, help_text: str, value: float) -> Family:
-    return CounterMetricFamily(f"fedfleet_{name}", help_text, value=value)

@@ -93,8 +93,8 @@ groups:
           action: Check the backup job's log and the space on its volume
 
       - alert: FedfleetRunFailed
-        expr: delta(fedfleet_runs{state="failed"}[15m]) > 0
-        labels: {severity: warning}
+        expr: increase(fedfleet_run_failures_total[15m]) > 0
+        labels: {severity: warning, state: failed}
         annotations:
           summary: A run failed
           action: fl run list --state failed
@@ -163,7 +163,7 @@ groups:
       - alert: FedfleetRepliesFail
         expr: >
           sum(increase(fedfleet_replies_total{outcome="failed"}[1h]))
-          > 0.2 * sum(increase(fedfleet_replies_total{outcome=~"landed|failed|late|missing"}[1h]))
+          > 0.2 * sum(increase(fedfleet_replies_total{outcome=~"landed|failed|missing"}[1h]))
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -93,7 +93,7 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'fedfleet_centre_certificate_left_seconds{of="gateway"}', values: '43200x20'}
-      - {series: 'fedfleet_runs{state="failed"}', values: '2x5 3x30'}
+      - {series: 'fedfleet_run_failures_total', values: '2x5 3x30'}
       - {series: 'fedfleet_run_lives{run="r",project="p"}', values: '1x10 6x60'}
       - {series: 'fedfleet_run_attempts{run="r",project="p"}', values: '1x10 3x60'}
       - {series: 'fedfleet_run_waits_seconds{run="r",project="p"}', values: '0+60x90'}

@@ -30,6 +30,7 @@ from fl.secagg.roster import iso
 from server.registry import presence, releases
 from server.registry.marks import KeptMarks
 from server.store import Store, availability_history
+from server.store._totals import Totals
 from server.store.rows import bump_revision, find, live_key, record_site_event
 from server.store.tables import Certificate, Counter, Event, GatewayHeartbeat, Key, Request, Served, Site, Tally, Token
 
@@ -406,11 +407,16 @@ def _add_counts(session: Session, counts: Mapping[tuple[int, str], Sequence[int]
     sites, runs = {site for site, _ in counts}, {run_id for _, run_id in counts}
     stored = select(Counter).where(Counter.site.in_(sites), Counter.run_id.in_(runs))
     rows = {(row.site, row.run_id): row for row in session.scalars(stored)} if counts else {}
+    totals = Totals()
     for (site, run_id), (up, down, calls) in counts.items():
+        totals.add("link_bytes", "up", amount=up)
+        totals.add("link_bytes", "down", amount=down)
+        totals.add("link_calls", amount=calls)
         if row := rows.get((site, run_id)):
             row.up_bytes, row.down_bytes, row.calls = row.up_bytes + up, row.down_bytes + down, row.calls + calls
         else:
             session.add(Counter(site=site, run_id=run_id, up_bytes=up, down_bytes=down, calls=calls))
+    totals.add_to_store(session)
 
 
 def rejoin_hint(site: str) -> str:

@@ -31,6 +31,7 @@ from fl.report.summary import summarise
 from server.scheduler._timing import Timing
 from server.scheduler.breakdown import BreakdownWriter
 from server.store import Store, metric_summaries
+from server.store._totals import Totals
 from server.store.rows import invalidate_standing
 from server.store.tables import Failure, Metric, Round, RoundReply, Run
 
@@ -191,6 +192,7 @@ class Ingest:
         self._rounds: dict[int, Round] = {}
         self._metrics: dict[tuple[str, str, int], float] = {}
         self._streaks: dict[tuple[str, str], _Streak] = defaultdict(_Streak)
+        self._totals = Totals()
 
     def more(self) -> Sequence[Record]:
         """Return up to ``BATCH_LINES`` new records. The same records are returned until ``done`` is called.
@@ -229,11 +231,15 @@ class Ingest:
         self._loaded.clear()
         self._metrics.clear()
         self._streaks.clear()
+        self._totals = Totals()
         for record in records:
             at_s = record.time.timestamp()
             self._record_progress(session, run, record.event, at_s)
             for change in self._changes[record.seq - self.lines]:
                 self._record_change(session, change, record.event, at_s)
+            if record.seq < run.lines:  # another reader of the journal has counted the lines so far
+                self._totals = Totals()
+        self._totals.add_to_store(session)
         self._write_replies(session)
         self._write_streaks(session)
         invalidate_standing(session, {site for _, _, _, site in self._changed})
@@ -250,7 +256,7 @@ class Ingest:
             summary["cohort"] = next((sums[0].survivors for sums in self._state.sums.values() if sums), ())
             summary["summed_s"] = self._timing.summed_s
         run.summary = json.dumps(summary | self._timing.for_summary())
-        run.lines = records[-1].seq + 1
+        run.lines = max(run.lines, records[-1].seq + 1)
         session.flush()
 
     def done(self, records: Sequence[Record]) -> None:
@@ -312,9 +318,19 @@ class Ingest:
                 entry.state, entry.committed_s, entry.fold_s = "committed", at_s, event.fold_s
                 entry.model_digest = event.model_digest[:64]
                 run.rounds_done = event.round
+                self._count_round(entry, event, at_s)
                 self._record_metrics("training", event.round, event.metrics)
+            case events.ReplyFailed():
+                self._totals.add("reply_errors", event.code)
             case events.Evaluated():
                 self._record_metrics(event.at, event.round, event.metrics)
+
+    def _count_round(self, entry: Round, event: events.RoundCommitted, at_s: float) -> None:
+        self._totals.add("rounds")
+        self._totals.add_duration("fold", event.fold_s)
+        self._totals.add_duration("round", at_s - entry.opened_s)
+        if entry.closed_s is not None:
+            self._totals.add_duration("wait", entry.closed_s - entry.opened_s)
 
     def _record_change(self, session: Session, change: Change, event: events.Event, at_s: float) -> None:
         """Update the rows of the requests that an event has changed, and the totals that follow from them."""
@@ -327,7 +343,10 @@ class Ingest:
                 if row["outcome"] == "asked" and key[:3] == (number, change.attempt, phase):
                     row.update(values, waited_s=at_s - row["at_s"])
                     self._changed.add(key)
+                    self._totals.add_replies(phase, STORED_OUTCOME[status], 1)
             return
+        if status not in ("waiting", "dropped"):
+            self._totals.add_replies(phase, STORED_OUTCOME[status], len(change.sites))
         received_bytes = 0
         for site in change.sites:
             attempt = self._newest_attempt(session, number, phase, site) if change.attempt is None else change.attempt
@@ -349,8 +368,10 @@ class Ingest:
                     self._streak(site, phase).end()
                 elif isinstance(event, events.ReplyFailed) and event.code not in OFFLINE_CODES:
                     self._streak(site, phase).add(event, at_s)
-        if received_bytes and phase not in ("evaluate", "other") and (entry := self._find_round(session, number)):
-            entry.received_bytes += received_bytes
+        if received_bytes and phase not in ("evaluate", "other"):
+            self._totals.add("received_bytes", amount=received_bytes)
+            if entry := self._find_round(session, number):
+                entry.received_bytes += received_bytes
 
     def _open(self, session: Session, event: events.RoundOpened, at_s: float) -> None:
         entry = self._find_round(session, event.round)

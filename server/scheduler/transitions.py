@@ -17,6 +17,7 @@ from fl.runfile import RoundConfig
 from server.events.hub import EventHub
 from server.scheduler.states import ACTIVE, FINISHED, TRANSITIONS, State, Trigger
 from server.store import Store, audit
+from server.store._totals import count_run_failure
 from server.store.audit import Actor
 from server.store.rows import invalidate_standing
 from server.store.tables import Round, RoundReply, Run, Site, Use
@@ -94,6 +95,8 @@ class Transitions:
             if before in ACTIVE and to not in ACTIVE:  # the sites that the run was waiting for are now idle
                 outstanding = select(RoundReply.site).where(RoundReply.run == row.number, OUTSTANDING)
                 invalidate_standing(session, session.scalars(outstanding).all())
+            if to == "failed":
+                count_run_failure(session)
             then(session, row)
         run.state, run.reason = to, reason
         for key, value in changes.items():

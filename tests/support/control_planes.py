@@ -10,6 +10,7 @@ import time
 
 import anyio
 from anyio.from_thread import BlockingPortal
+from prometheus_client.parser import text_string_to_metric_families
 from starlette.testclient import TestClient
 
 from fl.system import ports
@@ -170,6 +171,16 @@ class ControlPlane:
         """A client of a new user."""
         self.users.add_user(OPERATOR, name, role, projects)
         return self.client(self.users.add_token(OPERATOR, name).secret, **options)
+
+
+def scrape(control_plane):
+    """Return the samples of ``/metrics`` by name and labels."""
+    text = control_plane.client().get("/metrics").text
+    return {
+        (sample.name, *sorted(sample.labels.items())): sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+    }
 
 
 _PREPARED = {}

@@ -99,7 +99,10 @@ class Run(Base):
     forecast: Mapped[str | None] = mapped_column(Text)
     """The forecast that was made for the run, as JSON."""
 
-    __table_args__ = (Index("ix_runs_idempotency_key", "submitted_by", "idempotency_key", unique=True),)
+    __table_args__ = (
+        Index("ix_runs_idempotency_key", "submitted_by", "idempotency_key", unique=True),
+        Index("ix_runs_state_changed_s", "state", "changed_s"),
+    )
 
     @property
     def run_kind(self) -> RunKind:

@@ -410,7 +410,7 @@ def test_every_get_route_answers_from_postgresql_as_from_sqlite_after_a_run_has_
             run = session.scalar(select(Run).where(Run.name == OWN["run"]))
             run.state = state
             run.finished_s = run.changed_s
-        assert "fedfleet_rounds_total 2.0" in send(backend, "admin", "GET", "/metrics").text
+        assert f'fedfleet_runs{{state="{state}"}} 1.0' in send(backend, "admin", "GET", "/metrics").text
     requests = [request_of(route, rule, OWN) for route in ROUTES if route.startswith("GET") for rule in ROUTES[route]]
     for request, user in itertools.product(requests, ("operator", "admin")):
         expected, response = (send(backend, user, *request) for backend in backends)

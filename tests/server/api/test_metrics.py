@@ -14,19 +14,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from server.store.tables import Site
 from tests.support import control_planes
+from tests.support.control_planes import scrape
 
 FILES = Path(str(resources.files("server.monitoring")))
 WORDS = re.compile(r"\b(fedfleet_\w+)\b")
-
-
-def scrape(control_plane, **options):
-    """Samples by name and labels."""
-    text = control_plane.client().get("/metrics", **options).text
-    return {
-        (sample.name, *sorted(sample.labels.items())): sample.value
-        for family in text_string_to_metric_families(text)
-        for sample in family.samples
-    }
 
 
 def test_metrics_match_the_store(control_plane):
@@ -37,16 +28,9 @@ def test_metrics_match_the_store(control_plane):
     assert found["fedfleet_runs", ("state", "running")] == 1
     assert found["fedfleet_run_waits_seconds", ("project", "default"), ("run", "20261126-digits")] == 0
     assert found["fedfleet_queue_runs", ("project", "radiology")] == 1
-    assert found["fedfleet_rounds_total",] == 1
-    assert found["fedfleet_received_bytes_total",] == 2048
-    assert found["fedfleet_replies_total", ("outcome", "landed"), ("phase", "train")] == 2
-    assert found["fedfleet_step_seconds_sum", ("step", "fold")] == 0.5
-    assert found["fedfleet_step_seconds_bucket", ("le", "0.3"), ("step", "fold")] == 0
-    assert found["fedfleet_step_seconds_bucket", ("le", "1"), ("step", "fold")] == 1
     of_run = (("project", "default"), ("run", "20261126-digits"))
     assert found["fedfleet_run_rounds_done", *of_run] == 1
     assert found["fedfleet_run_fold_bytes_per_second", *of_run] == 4096
-    assert found["fedfleet_run_metric", ("metric", "accuracy"), ("place", "sites"), *of_run] == 0.75
 
 
 def test_the_wait_for_an_offline_site_is_exported(control_plane):
@@ -55,28 +39,6 @@ def test_the_wait_for_an_offline_site_is_exported(control_plane):
     with control_plane.store.write() as session:
         session.get_one(Site, 1).seen_s = time.time() - 600
     assert scrape(control_plane)[series] == pytest.approx(60, abs=30)  # since the round was opened
-
-
-def test_counters_grow_with_the_rounds_and_count_none_twice(control_plane):
-    from server.store.tables import Run
-
-    assert scrape(control_plane)["fedfleet_rounds_total",] == 1
-    with control_plane.store.write() as session:
-        for number in (3, 4):
-            session.add(control_planes.a_round(1, number))
-            session.add(control_planes.a_reply(1, number, "north", outcome="failed", code="nan"))
-        session.get_one(Run, 1).rounds_done = 4
-    for _ in range(2):
-        found = scrape(control_plane)
-        assert found["fedfleet_rounds_total",] == 3
-        assert found["fedfleet_reply_errors_total", ("code", "nan")] == 2
-    with control_plane.store.write() as session:
-        session.get_one(Run, 1).state = "completed"
-        session.add(control_planes.a_reply(1, 4, "south", outcome="late"))
-    for _ in range(2):
-        found = scrape(control_plane)
-        assert found["fedfleet_rounds_total",] == 3
-        assert found["fedfleet_replies_total", ("outcome", "late"), ("phase", "train")] == 1
 
 
 def test_a_thousand_sites_have_no_more_series_than_a_few(control_plane):
@@ -114,10 +76,7 @@ def names(control_plane):
     found |= set(
         re.findall(r"# TYPE (\w+) gauge", control_plane.client().get("/metrics").text)
     )  # without a release, no samples
-    with control_plane.store.write() as session:
-        session.add(control_planes.a_reply(1, 1, "north", outcome="failed", code="nan"))
-    assert found
-    return found | {"fedfleet_reply_errors_total", "fedfleet_centre_certificate_left_seconds"}
+    return found
 
 
 def expressions():
@@ -139,7 +98,7 @@ WITHOUT_PANEL = {
     *("gateway_up", "disk_low", "disk_size_bytes", "budgets_ending_sites", "release_state_seconds", "queue_runs"),
     *("run_attempts", "run_lives", "run_missing_sites", "run_rounds_wanted", "run_waits_seconds"),
     *("run_waits_until_seconds", "serving_site_problem", "rounds", "received_bytes", "link_calls"),
-    *("info", "scrape_seconds", "expiring_left_seconds"),
+    *("info", "scrape_seconds", "run_failures", "expiring_left_seconds"),
 }
 """Families for alerts and queries. A new family needs a panel, or an entry here."""
 
@@ -173,7 +132,8 @@ def promtool(*arguments, **options):
 
 def test_promtool_finds_nothing_wrong_with_metrics_rules_and_dashboard(control_plane, tmp_path):
     assert promtool("check", "metrics", input=control_plane.client().get("/metrics").text) == ""
-    assert "30 rules found" in promtool("check", "rules", str(FILES / "alerts.yaml"))
+    alerts = (FILES / "alerts.yaml").read_text().count("- alert:")
+    assert f"{alerts} rules found" in promtool("check", "rules", str(FILES / "alerts.yaml"))
     assert "SUCCESS" in promtool("test", "rules", str(FILES / "alerts_test.yaml"))
     ready = {"$__rate_interval": "5m", "$project": ".*", "$run": ".*"}
     queries = [

@@ -1,0 +1,57 @@
+"""Lifetime totals for Prometheus, and an index of the runs that changed recently."""
+
+import sqlalchemy as sa
+from alembic import op
+
+revision = "0012"
+down_revision = "0011"
+branch_labels = None
+depends_on = None
+
+_BUCKETS_S = ("0.1", "0.3", "1", "3", "10", "30", "100", "300", "1000", "3000", "10000")
+_DURATIONS = {"wait": "closed_s - opened_s", "fold": "fold_s", "round": "committed_s - opened_s"}
+
+
+def upgrade() -> None:
+    """Apply this migration."""
+    op.create_index("ix_runs_state_changed_s", "runs", ["state", "changed_s"])
+    op.create_table(
+        "totals",
+        sa.Column("name", sa.String(length=32), nullable=False),
+        sa.Column("label", sa.String(length=64), nullable=False),
+        sa.Column("value", sa.Double(), nullable=False),
+        sa.PrimaryKeyConstraint("name", "label", name=op.f("pk_totals")),
+    )
+    _fill_totals()
+
+
+def downgrade() -> None:
+    """Revert this migration."""
+    op.drop_table("totals")
+    op.drop_index("ix_runs_state_changed_s", "runs")
+
+
+def _fill_totals() -> None:
+    """Continue from the sums of the stored rows, which earlier releases exported."""
+    committed = "rounds WHERE committed_s IS NOT NULL"
+    _sum("rounds", committed)
+    _sum("received_bytes", "rounds", amount="received_bytes")
+    _sum("replies", "replies WHERE outcome <> 'asked'", label="phase || ' ' || outcome")
+    _sum("reply_errors", "replies WHERE code <> ''", label="code")
+    _sum("run_failures", "runs WHERE state = 'failed'")
+    _sum("link_bytes", "counters", label="'up'", amount="up_bytes")
+    _sum("link_bytes", "counters", label="'down'", amount="down_bytes")
+    _sum("link_calls", "counters", amount="calls")
+    for step, duration in _DURATIONS.items():
+        cases = " ".join(f"WHEN {duration} <= {bound} THEN '{step} {bound}'" for bound in _BUCKETS_S)
+        _sum("step_bucket", f"{committed} AND {duration} IS NOT NULL", label=f"CASE {cases} ELSE '{step} +Inf' END")
+        _sum("step_seconds", committed, label=f"'{step}'", amount=duration)
+
+
+def _sum(name: str, rows: str, *, label: str = "''", amount: str = "1") -> None:
+    op.execute(
+        f"""
+        INSERT INTO totals (name, label, value) SELECT '{name}', label, sum(amount)
+        FROM (SELECT {label} AS label, {amount} AS amount FROM {rows}) AS amounts WHERE amount > 0 GROUP BY label
+        """  # noqa: S608
+    )
