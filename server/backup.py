@@ -56,6 +56,7 @@ EXCLUDED_SUFFIXES = (".log", ".sock", ".part", "lock", "ledger.db", "ledger.db-w
 """Suffixes of the files that are excluded."""
 APP_BUNDLE = "app.fab"
 """The only file that a Flower app without a journal needs in order to start."""
+_ABANDONED_AFTER_S = 86_400.0
 
 Journals = Literal["none", "unfinished", "all"]
 
@@ -89,10 +90,11 @@ def write(home: Home, file: Path, *, journals: Journals = "none") -> list[Listed
     if file.exists():
         raise ConfigError(f"{file} already exists", hint="choose another file name: a backup is never overwritten")
     backend = select_backend(home.store, config.store.url_file)
+    _remove_abandoned(file.parent)
     part, started_s = file.with_name(f".{file.name}.part"), time.time()
     try:
         with os.fdopen(os.open(part, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as raw:
-            with tempfile.TemporaryDirectory(dir=file.resolve().parent) as folder:
+            with tempfile.TemporaryDirectory(".backup.part", ".fedfleet-", file.resolve().parent) as folder:
                 copy = Path(folder) / STORE
                 revision = _copy_store(backend, copy)
                 listed = _journals(home.runs, journals)
@@ -125,6 +127,18 @@ def write(home: Home, file: Path, *, journals: Journals = "none") -> list[Listed
     finally:
         part.unlink(missing_ok=True)
     return listed
+
+
+def _remove_abandoned(directory: Path) -> None:
+    """Remove what killed backups left. Scheduled backups have unique names, so no later one overwrites it."""
+    for path in directory.glob(".fedfleet-*.backup.part"):
+        with contextlib.suppress(OSError):
+            if time.time() - path.lstat().st_mtime < _ABANDONED_AFTER_S:
+                continue
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
 
 
 def restore(

@@ -125,6 +125,8 @@ class Notices:
         finally:
             if (run := self._listeners.pop(writer)) is not None:
                 self._runs[run] -= 1
+                if not self._runs[run]:
+                    del self._runs[run]
             writer.close()
 
     def _handle_line(self, writer: asyncio.StreamWriter, line: dict[str, object]) -> None:

@@ -22,13 +22,14 @@ from server.scheduler.states import DELETED
 from server.settings.retention import RetentionConfig
 from server.store import Store, audit
 from server.store.audit import Actor
-from server.store.tables import Run, Use
+from server.store.tables import AccessToken, Run, Use
 from server.views.page import NotFoundError
 
 log = logging.getLogger(__name__)
 
 POLICY_ACTOR = Actor(who="the retention policy", via="controller")
 PURGE_EVERY_S, POLICY_EVERY_S = 5.0, 600.0
+_EXPIRED_TOKEN_KEPT_S = 90 * 86_400.0
 
 
 class RetentionWorker:
@@ -62,7 +63,13 @@ class RetentionWorker:
             if time.monotonic() >= due_s:
                 due_s = time.monotonic() + POLICY_EVERY_S
                 reserve.create(self._home)
-                for task in (self.find_copies, self.apply_policy, self.expire_uses, self._delete_uploads):
+                for task in (
+                    self.find_copies,
+                    self.apply_policy,
+                    self.expire_uses,
+                    self._delete_uploads,
+                    self._delete_tokens,
+                ):
                     with self._logged(task.__name__.replace("_", " ").strip()):
                         task()
             with self._logged("complete deletions"):
@@ -127,6 +134,15 @@ class RetentionWorker:
     def _delete_uploads(self) -> None:
         if not self._is_paused():
             _uploaded_files.delete_unused(self._store, self._home, POLICY_ACTOR, self._now())
+
+    def _delete_tokens(self) -> None:
+        """Delete long-expired access tokens. A revoked one stays as long, because a backup may have it as valid."""
+        is_old = AccessToken.expires_s < self._now() - _EXPIRED_TOKEN_KEPT_S
+        with self._store.read() as session:
+            has_old = session.scalar(select(AccessToken.sha256).where(is_old).limit(1)) is not None
+        if has_old:
+            with self._store.write() as session:
+                session.execute(delete(AccessToken).where(is_old))
 
     def _purge(self, name: str) -> None:
         self._live.publish("audit", name)

@@ -1,7 +1,11 @@
 """Backup and restore of a centre."""
 
+import os
+import signal
 import sqlite3
 import stat
+import subprocess
+import sys
 import tarfile
 import threading
 
@@ -251,3 +255,25 @@ def test_a_backup_of_a_newer_fedfleet_is_refused(centre, tmp_path, monkeypatch):
 def test_a_failed_backup_leaves_no_file(centre):
     with pytest.raises(StorageError, match="cannot write"):
         backup.write(centre.home, centre.home.path / "nowhere" / "b")
+
+
+KILLED_BACKUP = """
+import pathlib, signal, sys, tarfile
+from server import backup, home
+tarfile.TarFile.add = lambda *args, **options: signal.raise_signal(signal.SIGKILL)
+backup.write(home.Home(pathlib.Path(sys.argv[1])), pathlib.Path(sys.argv[2]))
+"""
+
+
+def test_a_later_backup_removes_what_a_killed_one_left(centre, tmp_path):
+    volume = tmp_path / "backups"
+    volume.mkdir()
+    argv = [sys.executable, "-c", KILLED_BACKUP, centre.home.path, volume / "fedfleet-1.backup"]
+    assert subprocess.run(argv, check=False).returncode == -signal.SIGKILL
+    backup.write(centre.home, volume / "fedfleet-2.backup")
+    assert len(os.listdir(volume)) == 3  # the first backup could still be running
+    (volume / ".other.part").touch()
+    for path in volume.iterdir():
+        os.utime(path, (0, 0))
+    backup.write(centre.home, volume / "fedfleet-3.backup")
+    assert sorted(os.listdir(volume)) == [".other.part", "fedfleet-2.backup", "fedfleet-3.backup"]

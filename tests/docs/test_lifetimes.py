@@ -1,0 +1,110 @@
+"""The page on lifetimes accounts for every table of the store, and its figures are those of the code."""
+
+import re
+
+import pytest
+import yaml
+
+from edge.fleet.operations import helm
+from fl.journal import run_log
+from fl.link import certificates, identity
+from fl.system import processes
+from server import backup
+from server.actions import device_logins, users
+from server.api import limits
+from server.control_plane import process
+from server.gateway import files
+from server.notifications import outbox
+from server.registry import ca, sites
+from server.retention import _uploaded_files, worker
+from server.scheduler import rollouts
+from server.settings.access import AccessConfig
+from server.settings.server import AppsConfig, EnrolmentConfig
+from server.store import buckets, pipelines
+from server.store.tables import Base
+from server.views import _expiry
+from server.views.site import condition
+from tests.support import pages
+
+PAGE = pages.read("docs/reference/lifetimes.md")
+ROWS = {line.split("|")[1].strip(): line for line in PAGE.splitlines() if line.startswith("| ")}
+SHARES = {2 / 3: "two thirds", 1 / 4: "last quarter"}
+ENROLMENT = EnrolmentConfig()
+CHART = yaml.safe_load(pages.read("helm/fl-server/values.yaml"))
+
+
+def days(seconds):
+    return f"{seconds / 86_400:,g} days"
+
+
+def hours(seconds):
+    return f"{seconds / 3600:g} hours"
+
+
+def minutes(seconds):
+    return f"{seconds / 60:g} minutes"
+
+
+def mib(size_bytes):
+    return f"{size_bytes / 2**20:g} MiB"
+
+
+FIGURES = {
+    "Site certificate": [
+        f"{ENROLMENT.certificate_days:g} days",
+        SHARES[identity.RENEW_AT],
+        days(sites.CERTIFICATE_RETENTION_S),
+        SHARES[condition.OVERDUE],
+    ],
+    "Gateway and API certificates": [f"{ENROLMENT.certificate_days:g} days"],
+    "Certificate authority (CA)": [f"{ca.LIFETIME_DAYS:,} days", SHARES[identity.RENEW_AT]],
+    "Roster": [f"{ENROLMENT.roster_days} days"],
+    "Internal certificates": [f"{certificates.VALID_FOR.days / 365.25:g} years"],
+    "Supplied API certificate": [minutes(process.REFRESH_EVERY_S), days(_expiry.WARNING_S)],
+    "Supplied CA files": [days(_expiry.WARNING_S)],
+    "Access token": [
+        f"{users.TOKEN_DAYS:g} days",
+        f"{users.MAX_TOKEN_DAYS:g} days",
+        days(worker._EXPIRED_TOKEN_KEPT_S),
+        days(_expiry.WARNING_S),
+        days(_expiry.MIN_TOKEN_LIFE_S),
+    ],
+    "Token of `flwr login`": [
+        f"{device_logins.TOKEN_DAYS} days",
+        minutes(device_logins.EXPIRES_IN_S),
+        f"{device_logins.MAX_REQUESTS:,} login requests",
+    ],
+    "Dashboard session": [f"{AccessConfig().session_hours:g} hours"],
+    "Join token": [f"{ENROLMENT.token_hours:g} hours"],
+    "Recording of a Flower app": [f"{AppsConfig().replay_limit_gib:g} GiB"],
+    "Released ONNX files": [f"last {rollouts.KEPT_RELEASES}", hours(rollouts.KEEP_UNUSED_S)],
+    "Uploaded weights, partial uploads": [hours(_uploaded_files.MIN_AGE_S)],
+    "Files and messages in transit": [minutes(files.RETENTION_S)],
+    "Pipeline history": [f"{pipelines.HISTORY_LIMIT} executions", days(pipelines.DELETED_HISTORY_S)],
+    "Fleet history": [days(max(buckets.RETENTION_S.values()))],
+    "Notification outbox": [days(outbox.RETENTION_S), f"{len(outbox.RETRY_DELAYS_S) + 1} attempts"],
+    "Centre's logs": [mib(processes.MAX_LOG_BYTES), mib(run_log.DEFAULT_MAX_BYTES)],
+    "Centre's memory": [f"{limits.MAX_BUCKETS:,} clients"],
+    "Scheduled backups": [
+        f"keeps {CHART['backup']['keep']}",
+        hours(backup._ABANDONED_AFTER_S),
+        days(_expiry.MIN_BACKUP_AGE_S),
+    ],
+    "Rollout state": [mib(processes.MAX_LOG_BYTES), f"{helm.HISTORY} revisions"],
+}
+"""The figures of each row, in their order."""
+
+
+@pytest.mark.parametrize("item", FIGURES)
+def test_the_figures_are_those_of_the_code(item):
+    assert re.search(".*".join(rf" {re.escape(figure)}\b" for figure in FIGURES[item]), ROWS[item])
+
+
+def test_every_table_of_the_store_is_in_one_row():
+    listed = re.findall(r"`(\w+)`", " ".join(re.findall(r"\bstore: ([^|;]+)", PAGE)))
+    assert sorted(listed) == sorted(Base.metadata.tables)
+
+
+def test_the_alerts_exist():
+    alerts = re.findall(r"alert: (\w+)", pages.read("server/monitoring/alerts.yaml"))
+    assert set() < set(re.findall(r"`(Fedfleet\w+)`", PAGE)) <= set(alerts)
