@@ -96,7 +96,7 @@ class Channel:
         self.message = ""
         """The centre's message for the site's owner."""
         self.clock_offset_s = 0.0
-        """The centre's clock minus this site's, estimated at the handshake."""
+        """The centre's clock minus this site's, estimated at the handshake and checked with each report."""
         self.last_contact_s = 0.0
         """Unix time of the centre's last response."""
         self.renew_at_s = 0.0
@@ -216,6 +216,19 @@ class Channel:
         """Refine the round-trip time, which the handshake overestimates while the gateway is busy."""
         if self._current is not None:
             self._current._striping.rtt_s = min(self._current._striping.rtt_s, took_s)
+
+    def compare_clocks(self, centre_s: float, sent_s: float) -> None:
+        """Correct ``clock_offset_s`` if a reply contradicts it, because either clock has been set since the handshake.
+
+        Args:
+            centre_s: The centre's time in the reply that has just arrived; 0 if it has none.
+            sent_s: This site's time when it sent the request.
+        """
+        now_s = time.time()
+        if not centre_s or not 0 <= now_s - sent_s <= HELLO_S:  # a slow call, or the clock was set during it
+            return
+        if not sent_s - 1 <= centre_s - self.clock_offset_s <= now_s + 1:
+            self.clock_offset_s = centre_s - (sent_s + now_s) / 2
 
     def _set_refused(self, reason: str) -> None:
         if self.refused != reason:

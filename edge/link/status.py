@@ -301,6 +301,7 @@ class Status:
             serving=self._served(),
             crashes=self._crashes(self.centre.channel.clock_offset_s),
             disk_bytes=self._disk_bytes(),
+            clock_ahead_s=-round(self.centre.channel.clock_offset_s),
             lacks_task_isolation=_isolation.is_unenforced(self.home, self.site),
         )
 
@@ -366,7 +367,9 @@ class Status:
             try:
                 async with self.centre.channel.calling() as stub:
                     report, began_at = await self._logged_report(), time.monotonic()
+                    sent_s = time.time()
                     answer = await stub.Report(report, timeout=15)
+                    self.centre.channel.compare_clocks(answer.clock_s, sent_s)
                     self.centre.channel._note_call(time.monotonic() - began_at)
                     self.centre.channel.apply_reply(answer)
             except LostError:

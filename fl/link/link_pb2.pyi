@@ -950,6 +950,7 @@ class ReportReply(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     LEDGER_MARKS_FIELD_NUMBER: _builtins.int
     RELEASES_VERSION_FIELD_NUMBER: _builtins.int
+    CLOCK_S_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     roster_version: _builtins.int
     renew_after_s: _builtins.float
@@ -958,6 +959,8 @@ class ReportReply(_message.Message):
     """as in HelloReply"""
     releases_version: _builtins.int
     """as in HelloReply"""
+    clock_s: _builtins.float
+    """as in HelloReply; 0 from a centre up to 0.3.0"""
     def __init__(
         self,
         *,
@@ -967,10 +970,11 @@ class ReportReply(_message.Message):
         message: _builtins.str = ...,
         ledger_marks: _builtins.str = ...,
         releases_version: _builtins.int = ...,
+        clock_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ledger_marks", b"ledger_marks", "message", b"message", "releases_version", b"releases_version", "renew_after_s", b"renew_after_s", "roster_version", b"roster_version", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_s", b"clock_s", "ledger_marks", b"ledger_marks", "message", b"message", "releases_version", b"releases_version", "renew_after_s", b"renew_after_s", "roster_version", b"roster_version", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -150,6 +150,8 @@ class SiteReport:
     """Whether ``policy.toml`` exists; ``None`` from a site that does not report it."""
     lacks_task_isolation: bool = dataclasses.field(default=False, kw_only=True)
     """Whether the site's latest task pod found that the cluster does not enforce its NetworkPolicy."""
+    clock_ahead_s: int = dataclasses.field(default=0, kw_only=True)
+    """The site's clock minus the centre's; 0 from a site that does not report it."""
     duplicate: tuple[str, float] | None = dataclasses.field(default=None, kw_only=True)
     """Added by the gateway: the address of a second machine with this site's identity, and since when it is refused."""
 
@@ -205,6 +207,9 @@ def from_json(text: str) -> SiteReport:
         values["ledger_marks"] = {str(budget): str(mark) for budget, mark in values.get("ledger_marks", {}).items()}
         values["has_approvals"] = bool(values.get("has_approvals"))
         values["lacks_task_isolation"] = bool(values.get("lacks_task_isolation"))
+        values["clock_ahead_s"] = int(values.get("clock_ahead_s", 0))
+        if abs(values["clock_ahead_s"]) >= MAX_UNIX_TIME_S:
+            raise ValueError("clock_ahead_s is out of range")
         values["runs_projects"] = bool(values.get("runs_projects"))
         values["checks_requirements"] = bool(values.get("checks_requirements"))
         if values.get("has_policy_file") is not None:

@@ -230,6 +230,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 message=self.duplicates.message(admitted.site) if admitted.state == "active" else "",
                 ledger_marks=self._admission.registry.keep_marks(admitted.number, parsed.ledger_marks),
                 releases_version=await self._releases.version(admitted) if parsed.serving else 0,
+                clock_s=time.time(),
             )
 
     async def Releases(self, request: link.ReleasesRequest, context: Context) -> link.ReleasesReply:

@@ -10,6 +10,7 @@ from sqlalchemy import func, select, update
 from sqlalchemy.orm import Session
 
 from fl.link import waits
+from fl.link.identity import describe_clock_skew
 from fl.link.report import SiteReport, from_json
 from fl.system import disk
 from server.store.tables import GatewayHeartbeat, Site
@@ -101,4 +102,5 @@ def _condition_fields(report: SiteReport) -> tuple[object, ...]:
     """Return the fields of a report that a site's condition depends on."""
     activity = report.waits_for, bool(report.run_id), report.transfer_ends_s, report.duplicate
     policy = report.policy_version, report.lost_policy_version, report.has_policy_file, report.lacks_task_isolation
-    return activity, policy, report.refused, report.given_up, report.crashes, is_disk_low(report)
+    skew = describe_clock_skew(report.clock_ahead_s)
+    return activity, policy, skew, report.refused, report.given_up, report.crashes, is_disk_low(report)

@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 from fl.console import human_bytes
 from fl.link import waits
+from fl.link.identity import describe_clock_skew
 from fl.link.report import Crash, Refused, SiteReport
 from fl.link.waits import LIMITS
 from fl.protocol._causes import Cause, has_cause
@@ -356,6 +357,8 @@ def _notes(facts: Facts, now_s: float) -> dict[str, str]:
         return notes
     if report.lost_policy_version:
         notes[f"lost its version {report.lost_policy_version} policy"] = "at the site: fl site policy check"
+    if skew := describe_clock_skew(report.clock_ahead_s):
+        notes[skew] = "at the site and at the centre: timedatectl"
     if report.lacks_task_isolation:
         notes["its task pods' NetworkPolicy is not enforced"] = "at the site: fl site conformance"
     for crash in _recent_crashes(report, now_s):

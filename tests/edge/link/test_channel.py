@@ -18,7 +18,7 @@ from edge.connection.channel import Channel, LostError
 from edge.connection.signing import NodeKey
 from edge.link.renewal import Renewal
 from fl.errors import ConfigError, RefusedError
-from fl.link import certificates, link_pb2
+from fl.link import certificates, link_pb2, report
 from fl.link.identity import BACKDATED_S
 from fl.secagg.identity import Identity
 from fl.secagg.roster import Roster, sign_roster
@@ -376,6 +376,28 @@ def test_clock_skew_is_reported_and_signatures_use_the_centres_clock(tmp_path):
             signed = datetime.datetime.fromisoformat(it.calls("activate-node")[0].signature.timestamp)
             off = signed - datetime.datetime.now(datetime.UTC)
             assert abs(off.total_seconds() - 3600) < 60
+
+    asyncio.run(scenario())
+
+
+def test_a_wrong_clock_is_reported_to_the_centre_until_it_is_corrected(tmp_path):
+    async def scenario():
+        centre = FleetCentre()
+        centre.clock_offset_s = -1200.0
+
+        def minutes_ahead():
+            return round(report.from_json(centre.reports[-1]).clock_ahead_s / 60) if centre.reports else None
+
+        async with world(tmp_path, centre=centre) as it:
+            await until(lambda: minutes_ahead() == 20)
+            connection = channel(it).connection
+            channel(it).compare_clocks(0.0, time.time())  # the reply of an older centre
+            channel(it).compare_clocks(time.time(), time.time() - 86_400)  # the clock was set during the call
+            assert round(channel(it).clock_offset_s / 60) == -20
+            centre.clock_offset_s = 0.0
+            it.status.change()
+            await until(lambda: minutes_ahead() == 0)
+            assert channel(it).connection is connection
 
     asyncio.run(scenario())
 

@@ -364,6 +364,7 @@ def test_an_hour_of_clock_skew_is_reported(running):
     with player(running, running.pair[0]) as site:
         reply = site.stub.Hello(link.HelloRequest(clock_s=time.time() + 3600))
         assert "clock is 3600 s ahead of" in reply.message
+        assert reply.clock_s <= site.stub.Report(link.SiteReport(json="{}")).clock_s <= time.time()
         late = datetime.datetime.now(datetime.UTC) - datetime.timedelta(hours=1)
         with pytest.raises(Refused, match=r"created 36.. s ago by the centre's clock; check both clocks"):
             site.activate(signature=site.site.signature(at=late))

@@ -76,6 +76,7 @@ def cases(now_s):
         "crashed": Case("ready", "warn", "its runner crashed at", "", {"crashes": crash(1)}),
         "crash-loop": Case("failing", "bad", "its runner crashed 3 times", "site.fails", {"crashes": crash(3)}),
         "unisolated": Case("ready", "warn", "NetworkPolicy is not enforced", "", {"lacks_task_isolation": True}),
+        "skewed": Case("ready", "warn", "clock is 20 min ahead of", "", {"clock_ahead_s": 1200}),
         "full": Case("ready", "warn", "only 2.0 GiB of disk space", "", {"disk_bytes": (2 * GIB, 100 * GIB)}),
         "no-space": Case("waiting", "bad", "for disk space", "site.fails", {"waits_for": "disk space: "}, recently),
         "cloned": Case("failing", "bad", "on two machines", "site.fails", {"duplicate": ("10.0.0.7", now_s - 900)}),

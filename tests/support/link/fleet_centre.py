@@ -116,7 +116,12 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
     async def Report(self, request, context):
         await self._let_in(context)
         self.reports.append(request.json)
-        return link.ReportReply(state=self.state, renew_after_s=self.renew_after_s, roster_version=self.roster_version)
+        return link.ReportReply(
+            state=self.state,
+            renew_after_s=self.renew_after_s,
+            roster_version=self.roster_version,
+            clock_s=time.time() + self.clock_offset_s,
+        )
 
     async def Renew(self, request, context):
         self.renewals += 1
