@@ -58,7 +58,7 @@ FIGURES = {
     ],
     "Gateway and API certificates": [f"{ENROLMENT.certificate_days:g} days"],
     "Certificate authority (CA)": [f"{ca.LIFETIME_DAYS:,} days", SHARES[identity.RENEW_AT]],
-    "Roster": [f"{ENROLMENT.roster_days} days"],
+    "Roster": [f"{ENROLMENT.roster_days} days", days(_expiry.ROSTER_WARNING_S)],
     "Internal certificates": [f"{certificates.VALID_FOR.days / 365.25:g} years"],
     "Supplied API certificate": [minutes(process.REFRESH_EVERY_S), days(_expiry.WARNING_S)],
     "Supplied CA files": [days(_expiry.WARNING_S)],
