@@ -64,10 +64,12 @@ class NodeKey:
         try:
             timestamp = headers[TIMESTAMP]
             age_s = clock_s - datetime.datetime.fromisoformat(timestamp).timestamp()
-            is_valid = headers[PUBLIC_KEY] == self.public and abs(age_s) <= CLOCK_TOLERANCE_S
+            is_own_key = headers[PUBLIC_KEY] == self.public
             signature = base64.b64decode(headers[SIGNATURE], validate=True)
             self._key.public_key().verify(signature, timestamp.encode("ascii"), ec.ECDSA(hashes.SHA256()))
         except (KeyError, ValueError, binascii.Error, UnicodeError, InvalidSignature) as err:
             raise RefusedError("this call is not signed by this site's SuperNode") from err
-        if not is_valid:
-            raise RefusedError("this call is not signed by this site's SuperNode, or its signature has expired")
+        if not is_own_key:
+            raise RefusedError("this call is not signed by this site's SuperNode")
+        if abs(age_s) > CLOCK_TOLERANCE_S:
+            raise RefusedError("this call's signature has expired", code="signature_expired")

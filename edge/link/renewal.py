@@ -6,6 +6,8 @@ import asyncio
 import time
 from collections.abc import Callable
 
+from cryptography import x509
+
 from edge.connection.certificate import ends_s, read_key
 from edge.connection.channel import JITTER, Channel
 from edge.spool import _standby
@@ -13,6 +15,7 @@ from fl.errors import FLError
 from fl.link import identity, link_pb2
 from fl.link.bundle import check_certificates
 from fl.system._backoff import backoff_s
+from fl.system._clock import Jumps
 from fl.system.files import write_atomic
 
 POLL_S = 1.0
@@ -32,10 +35,15 @@ class Renewal:
     def __init__(self, channel: Channel, *, on_message: Callable[[str], None]) -> None:
         self._channel, self._log = channel, on_message
         self._quiet_until = 0.0
+        self._jumps = Jumps()
 
     def due_s(self) -> float:
         """Return the Unix time at which to renew."""
-        own = identity.renew_at_s(self._channel.home.chain.read_bytes())
+        chain = self._channel.home.chain.read_bytes()
+        begins_s = x509.load_pem_x509_certificate(chain).not_valid_before_utc.timestamp()
+        if self._channel.connection and time.time() + self._channel.clock_offset_s < begins_s:
+            return 0.0  # the centre's clock was set back, and would refuse the certificate on the next connection
+        own = identity.renew_at_s(chain)
         return min(own, self._channel.renew_at_s or own)
 
     async def run(self) -> None:
@@ -57,6 +65,8 @@ class Renewal:
             await asyncio.sleep(_standby.interval_s(self._channel.home, POLL_S))
 
     def _is_due(self) -> bool:
+        if self._jumps.poll():
+            self._quiet_until = 0.0
         try:
             return time.monotonic() >= self._quiet_until and time.time() >= self.due_s()
         except (OSError, ValueError):  # the channel reports an invalid file

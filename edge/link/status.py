@@ -35,6 +35,7 @@ from fl.policy.reloading import _lost_version
 from fl.policy.site_tables import MIB
 from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.system import disk
+from fl.system._clock import Jumps
 from fl.system.files import write_atomic
 
 if TYPE_CHECKING:  # fl site status reads the file, and should not import Flower
@@ -338,7 +339,12 @@ class Status:
     async def write_forever(self) -> None:
         """Keep ``status.json`` up to date until cancelled."""
         before, wrote_at, wrote_outbox, was_full = "", 0.0, None, False
+        jumps = Jumps()
         while True:
+            if jump_s := jumps.poll():
+                if self.node_seen_s:
+                    self.node_seen_s = min(time.time(), self.node_seen_s + max(0.0, jump_s))
+                before = ""  # write and report now; the centre's reply corrects the clock offset
             status, outbox = self.as_dict(), self.outbox
             if was_full != has_cause(status["waits_for"], Cause.AWAITS_SPACE):
                 was_full = not was_full

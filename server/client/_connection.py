@@ -54,6 +54,8 @@ class Connection:
                 verify = ssl.create_default_context(cafile=str(ca))
             except (OSError, ssl.SSLError) as err:
                 raise ConfigError(f"cannot load the CA certificates in {ca}: {err}") from err
+        self._ca = ca
+        self._verify = verify
         self._http = httpx.Client(
             base_url=f"{self.url}/api/v1",
             verify=verify,
@@ -133,9 +135,16 @@ class Connection:
             with translated_errors(self.url):
                 yield
         except (UnreachableError, RefusedError) as err:
+            self._reload_ca()
             if self._reconnect():
                 raise UnreachableError("the control plane was restarted", hint="try again") from err
             raise
+
+    def _reload_ca(self) -> None:
+        """Read the CA file again for the next connection, so that a long-lived client outlasts a rotation."""
+        if isinstance(self._verify, ssl.SSLContext):
+            with contextlib.suppress(OSError):
+                self._verify.load_verify_locations(cafile=str(self._ca))
 
     def _reconnect(self) -> bool:
         """Switch to the address and token in the state directory, and return whether they had changed."""

@@ -11,6 +11,7 @@ import asyncio
 import time
 
 from fl.link import keepalive
+from fl.system._clock import Jumps
 from server.gateway.admission import Admission
 from server.gateway.nodes import Nodes
 from server.registry.presence import RECONNECT_S
@@ -32,6 +33,7 @@ class Presence:
 
     def __init__(self, nodes: Nodes, admission: Admission) -> None:
         self._nodes, self._admission, self._registry = nodes, admission, admission.registry
+        self._jumps = Jumps()
 
     async def run(self) -> None:
         """Check the connections until cancelled."""
@@ -42,6 +44,9 @@ class Presence:
     async def tick(self) -> None:
         """Check each node once."""
         self._registry.heartbeat()
+        if self._jumps.poll():  # the stored contacts are on the wall clock
+            for node in self._nodes:
+                node.recorded_at = float("-inf")
         quiet = {node.site: node.peer for node in self._nodes if not node.open_calls and not node.is_offline}
         peers = await asyncio.to_thread(keepalive.connected_peers) if quiet else set()
         now = time.monotonic()

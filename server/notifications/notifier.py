@@ -10,6 +10,7 @@ from pathlib import Path
 
 from fl.console import human_seconds
 from fl.errors import FLError, UnreachableError
+from fl.system._clock import Jumps
 from server.home import Home
 from server.notifications import conditions, email, webhook
 from server.notifications.messages import Message
@@ -66,6 +67,7 @@ class Notifier:
         self._store, self._recipients, self._centre = store, recipients, centre
         self._certificates, self._home, self._now = certificates, home, now
         self._next_s = now() + AFTER_START_S
+        self._jumps = Jumps()
         self.outbox = Outbox(store, recipients, now=now)
 
     def run(self, ended: threading.Event) -> None:
@@ -82,10 +84,14 @@ class Notifier:
     def collect(self) -> None:
         """Add notifications for new events and conditions to the outbox."""
         self.outbox.collect()
-        if not 0 < self._next_s - self._now() <= AFTER_START_S:  # larger if the clock was set back
+        now_s = self._now()
+        if self._jumps.poll():  # until their next writes, the gateway seems to be down and renewals seem overdue
+            self._next_s = self._now() + CONDITIONS_EVERY_S
+            return
+        if not 0 < self._next_s - now_s <= AFTER_START_S:  # larger if the clock was set back
             self._next_s = self._now() + CONDITIONS_EVERY_S
             with self._store.read() as session:
-                found = list(conditions.current_conditions(session, self._now(), self._certificates, self._home))
+                found = list(conditions.current_conditions(session, now_s, self._certificates, self._home))
             self.outbox.collect_conditions(found)
 
     def deliver(self, recipient: NotifyConfig) -> None:

@@ -286,10 +286,11 @@ def _serving(known: Sequence[Authority], now_s: float) -> Authority:
 def _is_current(chain: bytes, authority: Authority, names: Sequence[x509.GeneralName], now_s: float) -> bool:
     certificate = x509.load_pem_x509_certificate(chain)
     alt_names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    issued_s = certificate.not_valid_before_utc.timestamp() + BACKDATED_S
     return (
         certificate.issuer == authority.certificate.subject
         and list(alt_names) == list(names)
-        and now_s < renew_at_s(chain)
+        and issued_s - BACKDATED_S / 2 < now_s < renew_at_s(chain)  # a clock that is set back can invalidate it
     )
 
 

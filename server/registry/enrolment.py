@@ -318,7 +318,9 @@ def renew(it: Enrolment, admitted: Admitted, request: link.CertificateRequest) -
         if known is not None and (known.kind != "transport" or known.until_s is not None):
             raise RefusedError("the transport key was replaced earlier")
         valid = select(Certificate).where(Certificate.key == digest, Certificate.ended_s.is_(None))
-        recent = session.scalar(valid.where(Certificate.issued_s > now_s - REISSUE_AFTER_S).limit(1))
+        # After the clock was set back, certificates from the future must not count as recent.
+        is_recent = Certificate.issued_s.between(now_s - REISSUE_AFTER_S, now_s + REISSUE_AFTER_S)
+        recent = session.scalar(valid.where(is_recent).limit(1))
         if recent is None or now_s >= _due_s(recent):
             _activate_key(session, row, "transport", public, now_s)
             issued = it.ca.issue_site(row.id, public, days=it.certificate_days, now_s=now_s)

@@ -35,7 +35,12 @@ def record_heartbeat(session: Session, now_s: float, *, is_first: bool) -> None:
         session.execute(update(Site).values(holds_until_s=0.0).execution_options(synchronize_session=False))
         session.add(GatewayHeartbeat(number=1, started_s=now_s, at_s=now_s))
         return
-    if is_first or now_s - row.at_s > GATEWAY_DOWN_AFTER_S:
+    was_clock_set_back = now_s < row.at_s
+    if was_clock_set_back:  # times in the future would keep a silent site online, and its cached condition valid
+        options = {"synchronize_session": False}
+        session.execute(update(Site).where(Site.seen_s > now_s).values(seen_s=now_s), execution_options=options)
+        session.execute(update(Site).values(holds_until_s=0.0), execution_options=options)
+    if is_first or was_clock_set_back or now_s - row.at_s > GATEWAY_DOWN_AFTER_S:
         row.started_s = now_s
     row.at_s = now_s
     if now_s - row.started_s > RECONNECT_S:

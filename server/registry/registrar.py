@@ -16,6 +16,7 @@ from fl.errors import ConfigError, FLError, RefusedError, UnreachableError
 from fl.link import link_pb2 as link
 from fl.link.bundle import check_no_secrets
 from fl.link.identity import describe_clock_skew
+from fl.system._clock import Jumps
 from fl.system._handles import Closing
 from server.home import Home
 from server.registry import enrolment, flower_nodes, lost_renewals
@@ -31,6 +32,8 @@ log = logging.getLogger(__name__)
 FLUSH_EVERY_S, SYNC_EVERY_S, REFRESH_EVERY_S, TIDY_EVERY_S = 2.0, 15.0, 600.0, 86_400.0
 TICK_S = 0.5
 REFRESHES_PER_LIFETIME, DAY_S = 12, 86_400.0
+_MIN_AUTOMATIC_OVERLAP_DAYS = 30.0
+"""Time to give a new CA to the API's clients, after a rotation that nobody has planned."""
 
 
 def init_home(home: Home, config: ServerConfig, *, roster_authority: bytes | None) -> None:
@@ -101,6 +104,7 @@ class Registrar(Closing):
         ]
         self._last_sync_messages: list[str] = []
         self._is_roster_outdated = False
+        self._jumps = Jumps()
 
     # ---- for the gateway (server.gateway.site_registry) ----
 
@@ -198,8 +202,9 @@ class Registrar(Closing):
             StorageError: If the files cannot be written.
         """
         days = self.config.enrolment.certificate_days
-        if new_ca := self.ca.keep(overlap_days=days):
-            log.info("CA %d takes over in %g days: %s", new_ca.number, days, new_ca.fingerprint)
+        overlap_days = max(days, _MIN_AUTOMATIC_OVERLAP_DAYS)
+        if new_ca := self.ca.keep(overlap_days=overlap_days):
+            log.info("CA %d takes over in %g days: %s", new_ca.number, overlap_days, new_ca.fingerprint)
         if self.ca.refresh_gateway(self.home.gateway, self.config.hosts, days=days):
             log.info("renewed the gateway's certificate")
 
@@ -233,14 +238,17 @@ class Registrar(Closing):
         # Check often enough to renew the gateway's certificate in time, however short its lifetime is.
         refresh_s = min(REFRESH_EVERY_S, self.config.enrolment.certificate_days * DAY_S / REFRESHES_PER_LIFETIME)
         table = [  # job, interval, initial delay
-            (self._periodic_sync, SYNC_EVERY_S, 0.0),
             (self.refresh, refresh_s, refresh_s),
+            (self._renew_roster, REFRESH_EVERY_S, 0.0),
+            (self._periodic_sync, SYNC_EVERY_S, 0.0),
             (self.registry.tidy, TIDY_EVERY_S, 60.0),
         ]
         started = time.monotonic()
         due = [first for _, _, first in table]
         while not self._ended.wait(TICK_S):
             now = time.monotonic() - started
+            if self._jumps.poll():
+                due = [now] * len(table)
             for number, (work, every, _) in enumerate(table):
                 if now >= due[number]:
                     due[number] = now + every
@@ -248,6 +256,12 @@ class Registrar(Closing):
                         work()
                     except FLError as err:  # such as a full disk; the job is retried at its next interval
                         log.error("%s", err.message)
+
+    def _renew_roster(self) -> None:
+        if self.rosters._is_due():
+            with self._lock:
+                for line in self._update_roster():
+                    log.info("%s", line)
 
     def _periodic_sync(self) -> None:
         with self._lock:

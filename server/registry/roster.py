@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from fl.errors import BusyError, ConfigError
 from fl.secagg.errors import RosterRollbackError
-from fl.secagg.roster import Entry, Roster, iso, read_roster, sign_roster
+from fl.secagg.roster import CLOCK_TOLERANCE_S, Entry, Roster, iso, read_roster, sign_roster
 from fl.secagg.storage import AGGREGATOR_KEY, AUTHORITY, ROSTER, read_identity, read_public_key, write_private_key
 from fl.system.files import Lock, write_atomic
 from fl.system.text import counted
@@ -107,14 +107,14 @@ class Rosters:
             before = current.sites if current else {}
             sites = merge(before, identities(), version + 1)
             is_unchanged = current is not None and current.version == version and sites == dict(before)
-            if current and is_unchanged and now_s < current.expires_s - days * DAY_S // 3:
+            if current and is_unchanged and not _needs_renewal(current, now_s):
                 self.draft_file.unlink(missing_ok=True)
                 return ""
             draft = Roster(version=version, authority=authority, issued_s=now_s, expires_s=now_s, sites=sites)
             if not self.signs_here:
-                if current and is_unchanged:
-                    return f"the roster expires on {iso(current.expires_s)}"
                 write_atomic(self.draft_file, draft.body() + b"\n")
+                if current and is_unchanged:
+                    return f"the roster expires on {iso(current.expires_s)}; sign {self.draft_file}"
                 return f"the roster needs to be signed: {self.draft_file}"
             signer = read_identity(self.directory / AUTHORITY_KEY, "authority")
             done = dataclasses.replace(draft, version=version + 1, expires_s=now_s + days * DAY_S)
@@ -150,6 +150,13 @@ class Rosters:
         write_atomic(self.directory / MIN_VERSION, f"{int(now_s)}\n")
         self.draft_file.unlink(missing_ok=True)
 
+    def _is_due(self) -> bool:
+        """Return whether time alone requires an ``update``: a new signature, or a draft for the key's holder."""
+        current = self.current()
+        if current is None or not _needs_renewal(current, time.time()):
+            return False
+        return self.signs_here or not self.draft_file.exists()
+
     def _min_version(self) -> int:
         with contextlib.suppress(FileNotFoundError):
             return int((self.directory / MIN_VERSION).read_text())
@@ -172,6 +179,12 @@ class Rosters:
             yield
         finally:
             lock.release()
+
+
+def _needs_renewal(roster: Roster, now_s: float) -> bool:
+    """Return whether a roster is in the last third of its life, or the clock was set back to before its signature."""
+    renew_at_s = roster.expires_s - (roster.expires_s - roster.issued_s) / 3
+    return not roster.issued_s - CLOCK_TOLERANCE_S <= now_s < renew_at_s
 
 
 def merge(before: Mapping[str, Entry], identities: Mapping[str, bytes], version: int) -> dict[str, Entry]:

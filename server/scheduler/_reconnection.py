@@ -80,6 +80,7 @@ class Reconnection:
             UnreachableError: If SuperLink does not respond.
         """
         now_s = self._now()
+        self._restart_s = min(self._restart_s, now_s)  # the clock may be set back
         directory = self._runs / run.name
         rejoin_s = run.run_file.get("round", {}).get("rejoin_s", RoundConfig().rejoin_s)
         resumed_s = run.changed_s if run.lives and not run.wait else None

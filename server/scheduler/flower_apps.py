@@ -54,7 +54,7 @@ class Apps:
         Raises:
             UnreachableError: If SuperLink does not respond.
         """
-        if run.state == "interrupted" or self._now() - self._checked_s.get(run.number, 0.0) < CHECK_INTERVAL_S:
+        if run.state == "interrupted" or abs(self._now() - self._checked_s.get(run.number, 0.0)) < CHECK_INTERVAL_S:
             return
         self._checked_s[run.number] = self._now()
         if run.flower_run is None:  # the controller crashed during submission

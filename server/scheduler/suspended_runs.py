@@ -53,6 +53,7 @@ class SuspendedRuns:
         self._transitions, self._store, self._runs, self._now = transitions, transitions.store, runs, now
         self._conditions: dict[int, WaitCondition] = {}
         self._started_s, self._poll_at_s = now(), 0.0
+        self._polled_s = 0.0
 
     def suspend(self, run: Run) -> None:
         """Return a run whose journal ends with ``RunSuspended`` to the queue."""
@@ -64,7 +65,9 @@ class SuspendedRuns:
 
     def poll(self) -> None:
         """Update the wait of each suspended run, and end it if an operator has paused or stopped the run."""
-        if (now_s := self._now()) < self._poll_at_s:
+        now_s = self._now()
+        self._started_s = min(self._started_s, now_s)  # the clock may be set back
+        if self._polled_s <= now_s < self._poll_at_s:
             return
         with self._store.read() as session:
             runs = session.scalars(_SUSPENDED_RUNS).all()
@@ -78,6 +81,7 @@ class SuspendedRuns:
         if not queued:
             return
         fleet = self._snapshot(self._conditions.values())
+        self._polled_s = now_s
         self._poll_at_s = now_s + POLL_S + POLL_PER_REPORT_S * len(fleet.reports)
         have_sites_reconnected = now_s - self._started_s >= SUSPEND_OFFLINE_AFTER_S
         for run in queued:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import itertools
 import shlex
 from collections.abc import Collection, Iterator
@@ -17,8 +18,11 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from fl.errors import FLError
-from fl.secagg.roster import iso
+from fl.link.identity import BACKDATED_S
+from fl.secagg.roster import CLOCK_TOLERANCE_S, iso, parse_roster
 from server.home import Home
+from server.registry.ca import TransportCA
+from server.registry.roster import Rosters
 from server.settings.control_plane import ControlPlaneConfig
 from server.store.tables import AccessToken, Audit, User
 from server.views.site.condition import OVERDUE
@@ -26,6 +30,8 @@ from server.views.site.condition import OVERDUE
 DAY_S = 86_400.0
 WARNING_S = 14 * DAY_S
 """How long before its expiry a token or certificate is reported, unless that is much of its life."""
+ROSTER_WARNING_S = 60 * DAY_S
+"""Longer, because the signing key may be with another organisation."""
 MIN_TOKEN_LIFE_S = 7 * DAY_S
 """A token with a shorter life is meant to expire."""
 EXPIRED_TOKEN_LISTED_S = 7 * DAY_S
@@ -70,6 +76,8 @@ def current(session: Session, now_s: float, home: Home, *, token_owners: Collect
     expiries = [
         *_tokens(session, now_s, token_owners),
         *_supplied_certificates(home, now_s),
+        *_roster(home, now_s),
+        *_rotation(home, now_s),
         *_backups(session),
     ]
     return sorted((expiry for expiry in expiries if expiry.due_s < now_s), key=lambda expiry: expiry.ends_s)
@@ -151,6 +159,48 @@ def _certificate_files(config: ControlPlaneConfig) -> Iterator[tuple[str, Path]]
         channel = recipient.webhook or recipient.email
         if channel and channel.ca_file:
             yield f"notify.ca_file ({recipient.name})", channel.ca_file
+
+
+def _roster(home: Home, now_s: float) -> Iterator[Expiry]:
+    rosters = Rosters(home.secagg)
+    try:
+        issued_s, ends_s = _roster_validity(rosters.signed())
+    except (FLError, OSError):  # there is none yet, or the gateway reports the error
+        return
+    due_s = ends_s - min(OVERDUE * (ends_s - issued_s), ROSTER_WARNING_S)
+    cause = f"the roster, which secure runs need, {describe_end(ends_s, now_s)}"
+    if now_s < issued_s - CLOCK_TOLERANCE_S:
+        due_s = ends_s = now_s - now_s % DAY_S
+        cause = f"the roster, which secure runs need, is dated {iso(issued_s)}, in the future by the centre's clock"
+    command = (
+        "copy secagg/draft.roster to the signing key: fl server roster --sign --roster draft.roster; "
+        "then at the centre: fl server roster draft.roster"
+    )
+    if rosters.signs_here:
+        command = "check the log of fl server up, which should have renewed it"
+    yield Expiry(subject="roster", due_s=due_s, ends_s=ends_s, cause=cause, command=command, is_critical=True)
+
+
+@functools.lru_cache(maxsize=1)
+def _roster_validity(data: bytes) -> tuple[float, float]:
+    roster = parse_roster(data)
+    return roster.issued_s, roster.expires_s
+
+
+def _rotation(home: Home, now_s: float) -> Iterator[Expiry]:
+    """Yield a rotation for its whole overlap, because the centre cannot see which clients have the new CA."""
+    try:
+        newest, *older = TransportCA(home.ca).trusted(now_s)
+    except (FLError, OSError, ValueError):  # the gateway is erasing the old CA, or reports the error
+        return
+    if older:
+        yield Expiry(
+            subject="CA",
+            due_s=newest.certificate.not_valid_before_utc.timestamp() + BACKDATED_S,
+            ends_s=newest.serves_from_s,
+            cause=f"CA {newest.number} takes over on {iso(newest.serves_from_s)}; sites receive it automatically",
+            command="replace the API clients' copies of control/authorities.pem; fl server backup FILE",
+        )
 
 
 def _backups(session: Session) -> Iterator[Expiry]:

@@ -109,7 +109,8 @@ class Endpoint:
         try:
             self._centre.node.check(headers, time.time())
         except RefusedError as err:
-            await _send(send, 403, _error_body(err.message))
+            # The clock may have jumped during the call. After 503 the SuperNode signs again; after 403 it would exit.
+            await _send(send, 503 if err.code == "signature_expired" else 403, _error_body(err.message))
             return
         self._status.node_seen_s = time.time()
         self._centre.versions = {name: headers[name] for name in FORWARDED_HEADERS if name in headers}
