@@ -7,6 +7,9 @@ other local users from claiming a task and its data.
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import http.client
 import json
 import secrets
 
@@ -76,7 +79,19 @@ def start(group: Group, home: Home, site: SiteFile, *, link_port: int, port: int
         *("--node-config", node_config(home, site)),
     ]
     log = home.path / "supernode.log"
-    group.start(SUPERNODE, fork_server.forked_command(argv), env=environment(home, site), log=log, restart=RESTART)
+    argv = fork_server.forked_command(argv)
+    probe = functools.partial(_answers, port)
+    group.start(SUPERNODE, argv, env=environment(home, site), log=log, restart=RESTART, probe=probe)
+
+
+def _answers(port: int, timeout_s: float) -> bool:
+    try:
+        with contextlib.closing(http.client.HTTPConnection(HOST, port, timeout=timeout_s)) as connection:
+            connection.request("GET", "/health")
+            connection.getresponse().read()
+    except (OSError, http.client.HTTPException):
+        return False
+    return True
 
 
 def environment(home: Home, site: SiteFile) -> dict[str, str]:

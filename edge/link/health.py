@@ -10,7 +10,7 @@ from typing import Any
 
 from edge.link.status import Status
 from fl.errors import FLError
-from fl.system import disk
+from fl.system import _liveness, disk
 
 Scope = MutableMapping[str, Any]
 _CONFORMANCE_S = 270.0
@@ -18,7 +18,7 @@ _CONFORMANCE_S = 270.0
 
 
 class Health:
-    """An ASGI application: ``/livez`` (the link runs), ``/readyz`` (connected, and has disk space), ``/status``.
+    """An ASGI application: ``/livez`` (it is supervised), ``/readyz`` (connected, and has disk space), ``/status``.
 
     ``POST /conformance`` runs the conformance test for the bearer of its token.
 
@@ -47,6 +47,8 @@ class Health:
             payload, code = await self._run_conformance(dict(scope["headers"]).get(b"authorization", b""))
         elif scope["path"] != "/livez":
             payload, code = {"status": "no such path"}, 404
+        elif _liveness.is_supervisor_hung():
+            payload, code = {"status": "fl site run does not answer"}, 503
         body = json.dumps(payload).encode()
         headers = [(b"content-type", b"application/json"), (b"content-length", str(len(body)).encode())]
         await send({"type": "http.response.start", "status": code, "headers": headers})

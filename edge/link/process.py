@@ -8,7 +8,7 @@ import contextlib
 import importlib.metadata
 import logging
 import signal
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +38,8 @@ from fl import console
 from fl.errors import FLError
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.policy.reloading import PolicyFile
-from fl.system import memory
+from fl.system import _liveness, memory
+from fl.system._hangs import Hang
 from fl.system.logs import log_records
 
 HOST = "127.0.0.1"
@@ -124,7 +125,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         Assignments(centre, controller, on_refusal=lambda reason: status.refuse(reason, 0)).run(),
         *(server.serve() for server in servers),
     ]
-    tasks = [asyncio.create_task(work) for work in coroutines]
+    tasks = _start_watched(coroutines, status)
     try:
         yield status
     finally:
@@ -140,6 +141,25 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         loop.remove_reader(notifications.fileno())
         notifications.close()
         limits.flush()
+
+
+def _start_watched(coroutines: Sequence[Coroutine[Any, Any, None]], status: Status) -> list[asyncio.Task[None]]:
+    """Start the link's loops after a heartbeat that ends if one of them fails, so that the link is then replaced."""
+
+    def report_supervisor(silent_s: float) -> None:
+        hang = Hang("supervisor", silent_s, is_replaced=False)
+        status.crash(hang.process, hang.reason)
+
+    def check_end(task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()):
+            logging.getLogger("edge.link").error("a part of the link has failed", exc_info=error)
+            heartbeat.cancel()
+
+    heartbeat = asyncio.create_task(_liveness.beat_forever(report_supervisor))
+    tasks = [asyncio.create_task(work) for work in coroutines]
+    for task in tasks:
+        task.add_done_callback(check_end)
+    return [heartbeat, *tasks]
 
 
 def _flower_versions() -> dict[str, str]:

@@ -13,9 +13,15 @@ from edge.home import Home
 from edge.spool import datagrams
 from edge.spool.inbox import Inbox
 from fl.errors import StorageError
+from fl.system import _liveness
 
 INTERVAL_S = 0.5
 """A task that ends within the first interval causes no heartbeat."""
+
+
+def show_liveness() -> None:
+    """Tell ``fl site run`` that the runner's loop has not hung."""
+    _liveness.beat("runner", patience=_liveness.BLOCKING)
 
 
 class Heartbeat:
@@ -50,6 +56,7 @@ class Heartbeat:
 
     def send_if_due(self) -> None:
         """Send the task's state, at most once in an interval."""
+        show_liveness()
         if not self._message_id or time.monotonic() < self._due_at:
             return
         self._due_at = time.monotonic() + INTERVAL_S

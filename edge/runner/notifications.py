@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from edge.home import Home
-from edge.runner._heartbeat import Heartbeat
+from edge.runner._heartbeat import Heartbeat, show_liveness
 from edge.spool import datagrams
 from fl.system._file_errors import writing
 
@@ -46,6 +46,7 @@ class Notifications:
 
     def wait(self, timeout_s: float, other: int | None = None) -> None:
         """Wait until a notification arrives or another file descriptor is readable, and read all notifications."""
+        show_liveness()
         select.select([self._socket.fileno(), *([] if other is None else [other])], [], [], max(0.0, timeout_s))
         for notification in self._socket.receive():
             if "mail" in notification:

@@ -23,6 +23,7 @@ from fl.policy.reloading import PolicyFile
 from fl.serving.directory import STATE_FILE
 from fl.system import extras, ports, state_directory
 from fl.system._backoff import backoff_s
+from fl.system._hangs import Hang
 from fl.system.files import read_secret, write_atomic
 from fl.system.processes import Group, describe_status, last_lines, python
 
@@ -52,6 +53,8 @@ class Supervisor:
         self._is_external, self._models = bool(site.serving.servers), home.models(site)
         self._policy = PolicyFile(home.policy)
         self._group: Group | None = None
+        self.on_hang: Callable[[Hang], None] = lambda hang: None
+        """Called when a hung server has been killed."""
         self._state, self._written = ServerFile(), ServerFile()
         self._failures: list[float] = []
         self._start_at, self._last_problem = 0.0, ""
@@ -98,9 +101,10 @@ class Supervisor:
         status_port = ports.free_port(reserve=True)
         argv = python("fl.serving", *_arguments(home, site, status_port))
         self._group = Group(grace_s=GRACE_S, hold=self._hold)
+        self._group.on_hang = self.on_hang
         env = {**os.environ, "ORT_DISABLE_TELEMETRY": "1", "PYTHONUNBUFFERED": "1"}
         env |= state_directory.environment(home.path)
-        child = self._group.start(NAME, argv, env=env, log=home.path / LOG)
+        child = self._group.start(NAME, argv, env=env, log=home.path / LOG, has_heartbeat=True)
         if (url := url_of(site.serving)) != self._state.url:
             self._say(f"starting the model server at {url}; see fl site model status")
         self._state = ServerFile(
@@ -110,7 +114,8 @@ class Supervisor:
     def _check(self, group: Group) -> None:
         child = group.children[NAME]
         if (status := child.process.poll()) is None:
-            group.poll()  # rotates the log
+            for line in group.poll():  # rotates the log, and kills a hung server
+                self._warn(f"the {line}")
             if time.monotonic() - child.started_at > LONGEST_DELAY_S:
                 self._last_problem = ""
             return

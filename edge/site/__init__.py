@@ -1,4 +1,4 @@
-"""``fl site run``: supervises a site's link, SuperNode and runner as one process group, and restarts each that exits.
+"""``fl site run``: supervises a site's link, SuperNode and runner as one process group, and restarts each that fails.
 
 The SuperNode is Flower's, unmodified. It connects to the link on loopback as if that were SuperLink, and leaves task
 execution to the runner (``process`` isolation). No process listens on the network, except for the probes (``health`` in
@@ -9,6 +9,7 @@ An idle site keeps only the link (``_standby``).
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import shutil
 import sys
@@ -37,7 +38,8 @@ LINK, RUNNER, SECRET_SYNC = "link", "runner", "keeper"
 # Sites run unattended, so allow many restarts. After that, exit and let the service manager restart the site.
 RESTART = Restart(most_deaths=20, within_s=120, first_delay_s=0.2, longest_delay_s=10)
 GRACE_S = 5.0
-READY_WITHIN_S = 300.0
+READY_WITHIN_S = 86_400.0
+"""A new start would be no faster on a slow machine, and the group replaces a hung process much sooner."""
 TICK_S = 0.2
 
 
@@ -98,6 +100,8 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
             Standby(home, group, lambda line: say(f"{site.id}: {line}")) as standby,
         ):
             crashes = CrashLog(home, group)
+            group.on_hang = crashes.add_hang
+            model_server.on_hang = crashes.add_hang
             try:
                 _start(group, home, site, warn, tick)
                 say(f"{site.id}: the link, the SuperNode and the runner are up; see fl site status")
@@ -177,16 +181,18 @@ def _start(group: Group, home: Home, site: SiteFile, say: Callable[[str], None],
     supernode.make_secret(home)
     env = supernode.environment(home, site)
     argv = python("edge.link", "--home", str(home.path), "--port", str(port))
-    group.start(LINK, fork_server.forked_command(argv), env=env, log=home.path / "link.log", restart=RESTART)
+    start = functools.partial(group.start, env=env, restart=RESTART, has_heartbeat=True)
+    start(LINK, fork_server.forked_command(argv), log=home.path / "link.log")
     # The runner polls for the SuperNode, so it can start early and do its imports meanwhile.
     argv = command(home.path, f"{supernode.HOST}:{runtime_port}")
     private_log = home.path / PRIVATE_LOG
-    runner = group.start(RUNNER, fork_server.forked_command(argv), env=env, log=private_log, restart=RESTART)
+    runner = start(RUNNER, fork_server.forked_command(argv), log=private_log)
+    runner.forks_name = "task process"
     runner.is_log_private = True
     group.rotate(home.path / TASKS_LOG)
     if site.identity_secret:
         argv = python("edge.cluster", "--home", str(home.path), "--secret", site.identity_secret)
-        group.start(SECRET_SYNC, argv, env=env, log=home.path / "keeper.log", restart=RESTART)
+        start(SECRET_SYNC, argv, log=home.path / "keeper.log")
     _wait(group, port, "the start of the link", say, tick)
     supernode.start(group, home, site, link_port=port, port=runtime_port)
     _wait(group, runtime_port, "the start of the SuperNode", say, tick)

@@ -1,4 +1,4 @@
-"""Records the crashes of a site's processes in ``crashes.json``, for the link to report.
+"""Records the crashes and hangs of a site's processes in ``crashes.json``, for the link to report.
 
 ``fl site run`` writes the file, so that a crash of the link itself is reported after its restart.
 """
@@ -15,6 +15,7 @@ from edge.home import Home
 from edge.spool import datagrams
 from fl.errors import FLError
 from fl.link.report import Crash
+from fl.system._hangs import Hang
 from fl.system.files import write_atomic
 from fl.system.processes import Group, describe_status
 
@@ -46,11 +47,20 @@ class CrashLog:
                 status = 128 - status
             # The SuperNode exits by itself when the centre has given its node a new ID.
             if status < 0 or not (child.expected or (child.name == "supernode" and len(child.deaths) == 1)):
-                add(self._crashes, NAMES.get(child.name, child.name), describe_status(status))
-                text = json.dumps([dataclasses.asdict(crash) for crash in self._crashes.values()])
-                with contextlib.suppress(FLError):  # a full disk must not stop the supervision
-                    write_atomic(self._home.path / FILE, text, mode=0o600, sync=False)
-                datagrams.send(self._home.link_socket, {"crashes": True})
+                self._record(child.name, describe_status(status))
+
+    def add_hang(self, hang: Hang) -> None:
+        """Record a hang in place of the exit that follows it."""
+        if child := self._group.children.get(hang.process):
+            self._exits[child.name] = child.lives
+        self._record(hang.process, hang.reason)
+
+    def _record(self, name: str, reason: str) -> None:
+        add(self._crashes, NAMES.get(name, name), reason)
+        text = json.dumps([dataclasses.asdict(crash) for crash in self._crashes.values()])
+        with contextlib.suppress(FLError):  # a full disk must not stop the supervision
+            write_atomic(self._home.path / FILE, text, mode=0o600, sync=False)
+        datagrams.send(self._home.link_socket, {"crashes": True})
 
 
 def add(crashes: dict[str, Crash], process: str, reason: str) -> None:

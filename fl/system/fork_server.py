@@ -5,7 +5,7 @@ starts a small *proxy* process, which sends its arguments, environment, director
 the fork server. The server forks a *supervisor*, which forks the program. The proxy forwards SIGTERM and exits with the
 program's status; if the proxy is killed, so is the program. Without a server, the proxy executes the program directly.
 
-Uses only the standard library, to start fast. The socket is in a directory that only its owner can enter.
+The proxy uses only the standard library, to start fast. The socket is in a directory that only its owner can enter.
 """
 
 from __future__ import annotations
@@ -87,6 +87,8 @@ def _run_proxy(argv: list[str]) -> None:
 
 def _serve(modules: list[str]) -> socket.socket:
     """Accept connections forever. Returns only in a forked supervisor, with the connection to its proxy."""
+    from fl.system import _liveness  # not at the top: the proxy cannot import ``fl``
+
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listening:
         os.fchmod(listening.fileno(), 0o600)
         with _address() as address:
@@ -103,6 +105,9 @@ def _serve(modules: list[str]) -> socket.socket:
         gc.enable()
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the supervisors
         while True:
+            _liveness.beat("fork server")
+            if not select.select([listening], [], [], _liveness.interval_s())[0]:
+                continue
             connection, _ = listening.accept()
             if os.fork() == 0:
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)

@@ -1,4 +1,4 @@
-"""Supervises child processes: they log to files, are restarted after a crash, and cannot outlive their parent.
+"""Supervises child processes: they log to files, are restarted after a crash or hang, and end with their parent.
 
 A ``Group`` starts a watchdog (``fl.system.watchdog``) as the leader of a new process group, and holds a pipe to it.
 However the parent exits, by Ctrl-C, an error or SIGKILL, the pipe closes and the watchdog terminates the group,
@@ -22,14 +22,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from fl.errors import ProcessError
-from fl.system import watchdog
+from fl.system import _liveness, _process_states, watchdog
 from fl.system._backoff import backoff_s
 from fl.system._handles import Closing, open_descriptor
+from fl.system._hangs import Answers, Hang, Probe, StoppedProcesses
 from fl.system.logs import log_rotation
 
 MAX_LOG_BYTES = 32 * 1024 * 1024
 """The size at which a log is rotated, unless ``FEDFLEET_LOG_MAX_MIB`` is set."""
 TAIL_BYTES = 8192
+_LONGEST_POLL_GAP_S = 2.0
+"""After a longer gap between two polls, this process has not been running, and so the children may not have either."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,6 +85,8 @@ class Child:
     """Whether its log may contain records, so that errors must not quote it."""
     is_suspended: bool = dataclasses.field(default=False, kw_only=True)
     """Whether it has been stopped until it is needed again."""
+    forks_name: str = dataclasses.field(default="", kw_only=True)
+    """What messages call the processes that it starts."""
 
     @property
     def is_running(self) -> bool:
@@ -97,12 +102,17 @@ class Group(Closing):
         hold: File descriptors, such as a lock, that stay open until the last child has exited.
 
     Raises:
-        ConfigError: If a variable of ``fl.system.logs.log_rotation`` is invalid.
+        ConfigError: If a variable of ``fl.system.logs.log_rotation`` or ``fl.system._liveness`` is invalid.
     """
 
     def __init__(self, *, grace_s: float = 5.0, hold: Sequence[int] = ()) -> None:
         _rotation()  # fails before any process has started
+        _liveness.limit_s()
         self.children: dict[str, Child] = {}
+        self.on_hang: Callable[[Hang], None] = lambda hang: None
+        """Called when a hung process has been killed."""
+        self._answers: dict[str, Answers] = {}
+        self._polled_at = time.monotonic()
         self._grace_s = grace_s
         self._to_erase: list[Path] = []
         self._extra_logs: list[Path] = []
@@ -114,6 +124,7 @@ class Group(Closing):
             pass_fds=hold,
             process_group=0,
         )
+        self._stopped = StoppedProcesses(self.number)
 
     @property
     def number(self) -> int:
@@ -139,6 +150,8 @@ class Group(Closing):
         env: Mapping[str, str],
         log: Path,
         restart: Restart | None = None,
+        has_heartbeat: bool = False,
+        probe: Probe | None = None,
     ) -> Child:
         """Start a process of the group.
 
@@ -148,18 +161,22 @@ class Group(Closing):
             env: The complete environment (see ``environment``).
             log: File to which its output is appended, readable by the owner only.
             restart: The restart policy; without one, any exit is an error.
+            has_heartbeat: Whether the program uses ``fl.system._liveness``, and is killed if it falls silent.
+            probe: Asks another program for an answer, to the same effect. Both need Linux.
 
         Raises:
             ProcessError: If the program cannot be started.
         """
         assert name not in self.children, f"two processes called {name}"
+        if has_heartbeat or probe:
+            self._answers[name] = Answers(probe)
         process = self._spawn(name, argv, env, log)
         child = Child(name, argv, env, log, restart, process, time.monotonic())
         self.children[name] = child
         return child
 
     def poll(self) -> list[str]:
-        """Detect exits, restart the children that are due, and rotate their logs.
+        """Detect exits and hangs, restart the children that are due, and rotate their logs.
 
         Call it regularly.
 
@@ -184,6 +201,9 @@ class Group(Closing):
                 child.lives += 1
                 if not child.expected:
                     events.append(f"{child.name} was restarted")
+        if self._answers:
+            events += self._kill_hung(min(now - self._polled_at, _LONGEST_POLL_GAP_S))
+        self._polled_at = now
         rotation = _rotation()
         for log in (*(child.log for child in self.children.values()), *self._extra_logs):
             rotation.apply(log)
@@ -222,6 +242,8 @@ class Group(Closing):
     def stop(self, name: str, *, timeout_s: float = 5.0) -> None:
         """Stop one process permanently: SIGTERM, then SIGKILL after the timeout."""
         child = self.children.pop(name)
+        if answers := self._answers.pop(name, None):
+            answers.close()
         if child.process.poll() is None:
             child.process.terminate()
             try:
@@ -236,6 +258,8 @@ class Group(Closing):
         child.process.kill()
         child.process.wait()
         child.is_suspended, child.again_at = True, None
+        if answers := self._answers.get(name):
+            answers.await_probe()
 
     def resume(self, name: str, *, stdin: int = subprocess.DEVNULL) -> None:
         """Start a suspended process again, with a file descriptor as its standard input.
@@ -252,6 +276,7 @@ class Group(Closing):
         """Terminate all processes of the group and remove the registered paths, before returning."""
         assert self._watchdog.stdin is not None
         self._watchdog.stdin.close()
+        self._watchdog.send_signal(signal.SIGCONT)  # in case it was stopped
         if self._watchdog.wait() != 0:  # the watchdog was killed, so clean up here
             watchdog.end(self.number, self._grace_s)
             for path in self._to_erase:
@@ -260,15 +285,58 @@ class Group(Closing):
             child.process.kill()  # does nothing, unless it left the group
             child.process.wait()
         self.children.clear()
+        for answers in self._answers.values():
+            answers.close()
+        self._answers.clear()
+
+    def _kill_hung(self, passed_s: float) -> list[str]:
+        """Kill the processes that do not answer. Their exits are then handled like any other."""
+        hangs = []
+        for name, answers in self._answers.items():
+            child = self.children[name]
+            silent_s = answers.check(child.process.pid, passed_s) if child.is_running else None
+            if silent_s is not None:
+                child.process.kill()
+                answers.begin()
+                hangs.append(Hang(name, silent_s))
+        for pid, stopped_s in self._stopped.check(passed_s).items():
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                if pid == self.number:  # the group could not continue without its watchdog
+                    os.kill(pid, signal.SIGCONT)
+                    continue
+                name = self._name_of(pid)
+                os.kill(pid, signal.SIGKILL)
+                hangs.append(Hang(name, stopped_s))
+        by_process = {hang.process: hang for hang in hangs}
+        for hang in by_process.values():
+            self.on_hang(hang)
+        return [f"{hang.process} {hang.reason}" for hang in by_process.values()]
+
+    def _name_of(self, pid: int) -> str:
+        """Name any process of the group, but not by its own title, which a task's code could set to a record."""
+        children = {child.process.pid: child for child in self.children.values()}
+        for name, answers in self._answers.items():
+            children |= dict.fromkeys(answers.pids, self.children[name])
+        if pid in children:
+            return children[pid].name
+        for ancestor in _process_states.ancestors(pid):
+            if ancestor in children:
+                return children[ancestor].forks_name or f"{children[ancestor].name}'s child process"
+        return "child process"
 
     def _spawn(
         self, name: str, argv: Sequence[str], env: Mapping[str, str], log: Path, stdin: int = subprocess.DEVNULL
     ) -> subprocess.Popen[bytes]:
+        env = dict(env)
+        env.pop(_liveness.SOCKET_ENV_VAR, None)  # that of this process's own supervisor
+        if answers := self._answers.get(name):
+            answers.begin()
+            env.update(answers.environment)
         with open_descriptor(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND) as fd:
             try:
                 return subprocess.Popen(
                     list(argv),
-                    env=dict(env),
+                    env=env,
                     stdin=stdin,
                     stdout=fd,
                     stderr=subprocess.STDOUT,

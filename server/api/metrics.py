@@ -29,7 +29,7 @@ from sqlalchemy.orm import Session
 from fl import __version__
 from fl.protocol._activity import State
 from fl.system.files import read_secret
-from server.api import _counters, pipeline_metrics, release_metrics
+from server.api import _counters, _hang_metrics, pipeline_metrics, release_metrics
 from server.api.auth import address_of, bearer_of, current_user
 from server.api.context import Context, context_of
 from server.api.errors import ForbiddenError
@@ -111,6 +111,7 @@ class _Collector:
             yield from _runs(session, now_s)
             yield from _disks(disk_space(session, self._context.home))
             yield _expiring(_expiry.current(session, now_s, self._context.home), now_s)
+            yield from _hang_metrics.collect(session, now_s, self._context.home, most=MAX_NAMED)
             yield from release_metrics.collect(session, now_s)
             yield from pipeline_metrics.collect(session, now_s)
             ending = sum(1 for _ in budgets(session, now_s))

@@ -7,6 +7,7 @@ and reloads the certificate.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import functools
@@ -25,7 +26,7 @@ import uvicorn
 from fastapi import FastAPI
 
 from fl.errors import BusyError, ConfigError, FLError
-from fl.system import memory, state_directory
+from fl.system import _liveness, memory, state_directory
 from fl.system._http import NoUpgradeProtocol
 from fl.system.files import write_atomic
 from fl.system.logs import log_records
@@ -68,7 +69,7 @@ def run(home: Home) -> None:
         StorageError: If the store cannot be used.
     """
     with _open_services(home) as services, contextlib.ExitStack() as stack:
-        config, stopped = services.config, threading.Event()
+        config, stopped = services.config, _liveness.StopEvent()
         tracing = traces.from_environment()
         controller = Controller(
             services.store,
@@ -86,8 +87,9 @@ def run(home: Home) -> None:
             log.info("adopted run %s, which was missing from the store", name)
         model_cards.backfill(services.store, home.runs)
         uploaded_tasks._log_refusals(home)
-        while home._starting.exists():  # clients take an answer to mean that the whole centre is up
-            stopped.wait(0.05)
+        with _liveness.long_step("wait for the other processes"):
+            while home._starting.exists():  # clients take an answer to mean that the whole centre is up
+                stopped.wait(0.05)
         earlier = _read_previous(home.path / CONTROL)
         listening = stack.enter_context(_listen(config.control.listen, again=earlier.get("port")))
         token = str(earlier.get("token") or users.TOKEN_PREFIX + secrets.token_urlsafe(32))
@@ -128,7 +130,7 @@ def run(home: Home) -> None:
             "forecasts": ForecastRecorder(services.store, config.prices).run,
         }
         for name, work in workers.items():
-            thread = threading.Thread(target=work, args=(stopped,), name=name)
+            thread = stopped.thread(name, functools.partial(work, stopped))
             thread.start()
             stack.callback(thread.join)
         stack.callback(controller.poke)
@@ -311,6 +313,12 @@ class _Server(uvicorn.Server):
         self.on_shutdown: Callable[[], None] = lambda: None
         """For what must precede the exit: uvicorn raises SIGTERM again, so ``run`` does not return."""
         super().__init__(options)
+
+    async def main_loop(self) -> None:
+        """Send heartbeats while serving."""
+        heartbeat = asyncio.create_task(_liveness.beat_forever())
+        await super().main_loop()
+        heartbeat.cancel()
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         """Close the event streams first, because a graceful shutdown would wait for them."""

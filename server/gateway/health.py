@@ -10,6 +10,8 @@ from typing import Any
 
 import uvicorn
 
+from fl.system import _liveness
+
 
 class _Server(uvicorn.Server):
     @contextlib.contextmanager
@@ -28,14 +30,15 @@ class _Server(uvicorn.Server):
 
 
 def serve_health(address: str, status: Callable[[], Awaitable[Mapping[str, Any]]]) -> Coroutine[Any, Any, None]:
-    """Serve ``/live`` (the process responds) and ``/ready`` (SuperLink and the store do too, with statistics)."""
+    """Serve ``/live`` (this process and its supervisor respond) and ``/ready`` (SuperLink and the store do too)."""
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] != "http":
             return
         facts = await status() if scope["path"] == "/ready" else {}
         is_ready = facts.get("superlink") and facts.get("store", True)
-        found = {"/live": 200, "/ready": 200 if is_ready else 503}.get(scope["path"], 404)
+        is_live = not _liveness.is_supervisor_hung()
+        found = {"/live": 200 if is_live else 503, "/ready": 200 if is_ready else 503}.get(scope["path"], 404)
         headers = [(b"content-type", b"application/json")]
         await send({"type": "http.response.start", "status": found, "headers": headers})
         await send({"type": "http.response.body", "body": json.dumps(facts).encode()})

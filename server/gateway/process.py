@@ -7,6 +7,7 @@ import contextlib
 import importlib.metadata
 import itertools
 import logging
+import os
 import signal
 import threading
 from collections.abc import AsyncIterator
@@ -20,8 +21,10 @@ from fl.flower.wire.database import Undelivered, release
 from fl.link import keepalive, link_pb2_grpc, windows
 from fl.link.chunks import PieceInterceptor
 from fl.protocol.study import Study
-from fl.system import memory
+from fl.system import _liveness, memory
+from fl.system._hangs import Hang
 from fl.system.logs import log_records
+from server import _hangs
 from server.gateway._request_states import RequestStates
 from server.gateway.admission import Admission
 from server.gateway.counters import Counters
@@ -40,7 +43,7 @@ from server.processes.superlink import DATABASE, LEDGER
 from server.registry.registrar import Registrar
 from server.scheduler.studies import study_of
 from server.settings.gateway import MIB, GatewayConfig
-from server.store.backends import Postgres, select_backend
+from server.store.backends import Postgres
 from server.store.database import wait_for_store
 
 log = logging.getLogger(__name__)
@@ -255,10 +258,8 @@ def run(home: Home) -> None:
 
 
 def _wait_for_store(home: Home) -> None:
-    """Wait until a PostgreSQL store is available, and answer the probes meanwhile."""
+    """Wait until the store is available and migrated, and answer the probes meanwhile."""
     config, is_available = home.config(), threading.Event()
-    if not isinstance(select_backend(home.store, config.store.url_file), Postgres):
-        return
 
     async def status() -> dict[str, Any]:
         return {"store": False}
@@ -291,8 +292,15 @@ async def _serve(home: Home, registrar: Registrar) -> None:
         superlink=address,
         superlink_ca=ca,
     )
+
+    def report_supervisor(silent_s: float) -> None:
+        if home.root == Path(os.path.abspath(home.path)):  # a program need not poll its local federation
+            _hangs.record(home, Hang(_hangs.SUPERVISOR, silent_s, is_replaced=False))
+
     async with gateway.running():
+        heartbeat = asyncio.create_task(_liveness.beat_forever(report_supervisor))
         await stopped.wait()
+        heartbeat.cancel()
 
 
 def _options(config: GatewayConfig) -> list[tuple[str, int]]:

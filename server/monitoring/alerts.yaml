@@ -18,6 +18,20 @@ groups:
           summary: The gateway is down, so no site can connect
           action: Check the log of fl server up
 
+      - alert: FedfleetProcessHung
+        expr: fedfleet_process_hung == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The centre's {{ $labels.process }} has hung within the last hour"
+          action: fl server status, and check the log of fl server up
+
+      - alert: FedfleetSiteProcessHung
+        expr: fedfleet_site_process_hung == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "Site {{ $labels.site }}: its {{ $labels.process }} has hung within the last hour"
+          action: "at the site: fl site status"
+
       - alert: FedfleetSitesAway
         expr: >
           sum(fedfleet_sites{condition="away"})

@@ -252,6 +252,28 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'fedfleet_process_hung{process="superlink"}', values: '0x5 1x10'}
+      - {series: 'fedfleet_site_process_hung{site="oslo",process="runner"}', values: '_x6 1x10'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: FedfleetProcessHung}
+      - {eval_time: 5m, alertname: FedfleetSiteProcessHung}
+      - eval_time: 7m
+        alertname: FedfleetProcessHung
+        exp_alerts:
+          - exp_labels: {severity: warning, process: superlink}
+            exp_annotations:
+              summary: "The centre's superlink has hung within the last hour"
+              action: fl server status, and check the log of fl server up
+      - eval_time: 7m
+        alertname: FedfleetSiteProcessHung
+        exp_alerts:
+          - exp_labels: {severity: warning, site: oslo, process: runner}
+            exp_annotations:
+              summary: "Site oslo: its runner has hung within the last hour"
+              action: "at the site: fl site status"
+
+  - interval: 1m
+    input_series:
       - {series: 'fedfleet_gateway_up', values: '1x5 0x10'}
     alert_rule_test:
       - {eval_time: 7m, alertname: FedfleetGatewayDown}

@@ -20,7 +20,7 @@ RESTART = Restart(most_deaths=5, within_s=60, first_delay_s=0.2, longest_delay_s
 
 
 def start(group: Group, *, home: Path, env: Mapping[str, str]) -> None:
-    """Start the gateway in a process group, which restarts it if it exits.
+    """Start the gateway in a process group, which restarts it if it exits or hangs.
 
     Args:
         group: The process group.
@@ -32,7 +32,7 @@ def start(group: Group, *, home: Path, env: Mapping[str, str]) -> None:
     """
     env = {**env, **ENVIRONMENT}
     argv = python("fl.cli", "server", "gateway", "--home", str(home))
-    group.start(GATEWAY, argv, env=env, log=home / "gateway" / "gateway.log", restart=RESTART)
+    group.start(GATEWAY, argv, env=env, log=home / "gateway" / "gateway.log", restart=RESTART, has_heartbeat=True)
 
 
 def is_ready(home: Path) -> bool:

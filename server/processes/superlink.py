@@ -8,6 +8,7 @@ therefore listens on 127.0.0.1 only, and sites connect through the gateway.
 
 from __future__ import annotations
 
+import http.client
 import os
 import shlex
 import ssl
@@ -20,6 +21,7 @@ from fl.errors import ConfigError
 from fl.system import fork_server, ports, processes
 from fl.system.files import write_atomic
 from fl.system.processes import Group, Restart
+from server import _hangs
 from server.flower.certificates import Files
 from server.flower.superlink import requeue
 
@@ -62,7 +64,7 @@ FIXED_HASHES = {"PYTHONHASHSEED": "0"}
 
 
 def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str, str]) -> None:
-    """Start SuperLink in a process group, which restarts it if it exits. Each start requeues lost messages.
+    """Start SuperLink in a process group, which restarts it if it exits or hangs. Each start requeues lost messages.
 
     Args:
         group: The process group.
@@ -89,8 +91,14 @@ def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str
         *("--superexec-auth-secret-file", str(files.executor_secret)),
         "--disable-runtime-dependency-installation",
     ]
+    if not launcher:  # which migrates the database itself, so that Flower is imported only once
+        argv = processes.python("fl.flower.wire._migration", *argv)
     argv = requeue.argv(home / DATABASE, home.parent / "gateway" / LEDGER, argv)
-    group.start(SUPERLINK, argv, env=env, log=home / "superlink.log", restart=RESTART)
+
+    def probe(timeout_s: float) -> bool:
+        return is_healthy(port, files.ca, timeout_s=timeout_s)
+
+    group.start(SUPERLINK, argv, env=env, log=home / "superlink.log", restart=RESTART, probe=probe)
 
 
 def start_forks(group: Group, modules: Sequence[str], *, home: Path, env: Mapping[str, str], name: str = FORKS) -> Path:
@@ -99,7 +107,10 @@ def start_forks(group: Group, modules: Sequence[str], *, home: Path, env: Mappin
     path.unlink(missing_ok=True)
     group.erase(path)
     env = {**env, **FIXED_HASHES, fork_server.SOCKET_ENV_VAR: str(path)}
-    group.start(name, fork_server.server(modules), env=env, log=home / "forks.log", restart=RESTART)
+    argv = fork_server.server(modules)
+    server = group.start(name, argv, env=env, log=home / "forks.log", restart=RESTART, has_heartbeat=True)
+    if modules == SERVERAPP:
+        server.forks_name = _hangs.SERVERAPP
     return path
 
 
@@ -116,7 +127,9 @@ def start_executor(group: Group, *, home: Path, port: int, files: Files, env: Ma
         *("--root-certificates", str(files.ca)),
         *("--superexec-auth-secret-file", str(files.executor_secret)),
     ]
-    group.start(EXECUTOR, fork_server.forked_command(argv), env=env, log=home / "executor.log", restart=RESTART)
+    argv = fork_server.forked_command(argv)
+    executor = group.start(EXECUTOR, argv, env=env, log=home / "executor.log", restart=RESTART)
+    executor.forks_name = _hangs.SERVERAPP
 
 
 def _serverapp_launcher_env(home: Path, env: Mapping[str, str]) -> Mapping[str, str]:
@@ -151,14 +164,14 @@ def _write_launcher(home: Path, name: str, env: Mapping[str, str]) -> str:
     return str(program) if os.access(program, os.X_OK) else ""
 
 
-def is_healthy(port: int, ca: Path) -> bool:
+def is_healthy(port: int, ca: Path, *, timeout_s: float = 5.0) -> bool:
     """Return whether SuperLink responds on this port, with a certificate signed by this CA."""
     if not ports.accepts_connections(HOST, port):  # much cheaper, and this is polled during startup
         return False
     context = ssl.create_default_context(cafile=str(ca))
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
     try:
-        with opener.open(f"https://{HOST}:{port}/health", timeout=5) as answer:
+        with opener.open(f"https://{HOST}:{port}/health", timeout=timeout_s) as answer:
             return bool(answer.status == 200)
-    except OSError:
+    except (OSError, http.client.HTTPException):
         return False

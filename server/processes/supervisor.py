@@ -8,6 +8,7 @@ gateway's socket to ServerApps, which send their messages through it.
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import signal
@@ -20,10 +21,11 @@ from fl.errors import InputError, StorageError, UnreachableError
 from fl.flower.gateway_client import SOCKET_ENV_VAR as GATEWAY_SOCKET
 from fl.flower.wire import database
 from fl.journal import run_log
-from fl.system import fork_server, portable, ports, processes, state_directory
+from fl.system import _process_states, fork_server, portable, ports, processes, state_directory
+from fl.system._hangs import MAX_DOUBLINGS, Hang
 from fl.system.logs import log_records
-from fl.system.processes import Group, Restart, python
-from server import run_logs
+from fl.system.processes import Child, Group, Restart, python
+from server import _hangs, run_logs
 from server.flower import certificates
 from server.home import Home
 from server.processes import gateway as gateway
@@ -34,7 +36,8 @@ if TYPE_CHECKING:
 
 HOST = superlink.HOST
 READY_WITHIN_S = 300.0
-_GIVE_UP_AFTER_S = 3600.0
+_GIVE_UP_AFTER_S = 86_400.0
+"""Longer than any migration, which a new start would only repeat. The group replaces a hung process much sooner."""
 TICK_S = 0.1
 CONTROL_PLANE = "control plane"
 SERVERAPP = "serverapp"
@@ -74,6 +77,7 @@ def _start(
 ) -> None:
     """As ``start``, without importing Flower into the supervisor unless runs were interrupted."""
     home.config()
+    group.on_hang = functools.partial(_hangs.record, home)
     run_log.rotation()  # an invalid setting would otherwise crash each ServerApp
     portable.raise_open_file_limit()  # the gateway has a socket for each site, and a ServerApp maps each update
     _make_links_relative(home)
@@ -130,7 +134,7 @@ def _wait(
     """Wait for a step of the start-up, and repeat calls that get no answer. A busy computer is slow, not broken.
 
     Raises:
-        ProcessError: If a process keeps crashing, or the step takes an hour.
+        ProcessError: If a process keeps crashing, or the step takes a day.
     """
     remind_at, has_failed = time.monotonic() + READY_WITHIN_S, False
 
@@ -175,7 +179,7 @@ def _make_links_relative(home: Home) -> None:
 
 
 def start_control_plane(group: Group, home: Home) -> None:
-    """Start the control plane in a process group, which restarts it at the same address if it exits."""
+    """Start the control plane in a process group, which restarts it at the same address if it exits or hangs."""
     home.control.mkdir(mode=0o700, exist_ok=True)
     facts = home.path / "control.json"
     facts.unlink(missing_ok=True)
@@ -188,6 +192,7 @@ def start_control_plane(group: Group, home: Home) -> None:
         env=env,
         log=logs(home)[CONTROL_PLANE],
         restart=CONTROL_PLANE_RESTART,
+        has_heartbeat=True,
     )
 
 
@@ -227,25 +232,44 @@ class ExecutorWatch:
     def __init__(self, group: Group, control: Control | None = None) -> None:
         self._group = group
         self._checked_at = 0.0
-        self._pending: dict[int, float] = {}
+        self._pending_s: dict[int, float] = {}
+        self._kills = 0
+        """Each kill that did not help doubles the time that the next executor gets."""
 
     def look(self) -> list[str]:
         """Check the executor, at most every few seconds. Call this regularly; it returns a message after a kill."""
         now, child = time.monotonic(), self._group.children.get(superlink.EXECUTOR)
         if now - self._checked_at < CHECK_INTERVAL_S or child is None or child.is_suspended:
             return []
+        passed_s = min(now - self._checked_at, 2 * CHECK_INTERVAL_S)  # the host may have been suspended
         self._checked_at = now
         try:
             _, unfinished = database._tasks(child.log.with_name(superlink.DATABASE))
         except StorageError:
             return []
         pending = {task for task, is_pending in unfinished.items() if is_pending}
-        since = max(now if not child.is_running else child.started_at, 0.0)
-        self._pending = {run: max(self._pending.get(run, now), since) for run in pending}
-        if not child.is_running or not self._pending or now - min(self._pending.values()) < STUCK_AFTER_S:
+        if self._pending_s.keys() - pending:
+            self._kills = 0
+        if not (pending and child.is_running) or self._is_excused(child):
+            self._pending_s = dict.fromkeys(pending, 0.0)
+            return []
+        before = self._pending_s
+        self._pending_s = {task: before[task] + passed_s if task in before else 0.0 for task in pending}
+        allowed_s = STUCK_AFTER_S * 2 ** min(self._kills, MAX_DOUBLINGS)
+        if max(self._pending_s.values()) < allowed_s:
             return []
         # The ServerApps are separate processes and keep running.
         with contextlib.suppress(ProcessLookupError):
             os.kill(child.process.pid, signal.SIGKILL)
-        self._pending.clear()
-        return [f"{superlink.EXECUTOR} has not started a pending run for {STUCK_AFTER_S:g} s: restarting it"]
+        self._pending_s = dict.fromkeys(pending, 0.0)
+        self._kills += 1
+        self._group.on_hang(Hang(superlink.EXECUTOR, allowed_s))
+        return [f"{superlink.EXECUTOR} has not started a pending run for {allowed_s:g} s: restarting it"]
+
+    def _is_excused(self, executor: Child) -> bool:
+        """Return whether the executor is still importing, or has no SuperLink to ask."""
+        if superlink.SUPERLINK not in self._group.children:
+            return False
+        is_new = time.monotonic() - executor.started_at < READY_WITHIN_S
+        is_importing = is_new and _process_states.is_busy(executor.process.pid)
+        return is_importing or not self._group._answers[superlink.SUPERLINK].is_answering

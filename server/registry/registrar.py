@@ -16,6 +16,7 @@ from fl.errors import ConfigError, FLError, RefusedError, UnreachableError
 from fl.link import link_pb2 as link
 from fl.link.bundle import check_no_secrets
 from fl.link.identity import describe_clock_skew
+from fl.system import _liveness
 from fl.system._clock import Jumps
 from fl.system._handles import Closing
 from server.home import Home
@@ -97,10 +98,10 @@ class Registrar(Closing):
         self._connect = connect or home.connect
         self._lock = threading.Lock()
         self._roster: tuple[bytes, int] = (b"", 0)
-        self._ended = threading.Event()
+        self._ended = _liveness.StopEvent()
         self._threads = [
-            threading.Thread(target=self._maintain, name="centre", daemon=True),
-            threading.Thread(target=self._flush_periodically, name="flush", daemon=True),
+            self._ended.thread("centre", self._maintain, daemon=True),
+            self._ended.thread("flush", self._flush_periodically, daemon=True),
         ]
         self._last_sync_messages: list[str] = []
         self._is_roster_outdated = False

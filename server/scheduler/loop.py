@@ -50,7 +50,9 @@ from fl.journal.app_run import AppRun, discard_replay
 from fl.journal.event_log import Journal
 from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.system._backoff import backoff_s
+from fl.system._hangs import Hang
 from fl.workflows.analytics import RESULT
+from server import _hangs
 from server.events.hub import EventHub
 from server.home import Home
 from server.scheduler import _space, journal_lock, models, queue
@@ -471,6 +473,8 @@ class Controller:
             watched.busy_since_s = self.now()
             if journal_lock.kill_holder(self._journal(run)):
                 log.warning("run %s: killed a ServerApp that did not exit", run.name)
+                if run.state == "interrupted":  # a stopped run's ServerApp may merely be in a long step
+                    _hangs.record(self.home, Hang(_hangs.SERVERAPP, KILL_AFTER_S))
 
     # ---- utilities ----
 

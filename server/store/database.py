@@ -7,6 +7,7 @@ readers. Committed changes survive a power failure, so a revocation is never los
 from __future__ import annotations
 
 import logging
+import sqlite3
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -18,6 +19,7 @@ import sqlalchemy
 from sqlalchemy.orm import Session
 
 from fl.errors import ConfigError, StorageError
+from fl.system import _liveness
 from server._revision import REVISION as REVISION
 from server.store import _upgrade
 from server.store.backends import Backend, SqliteFile, Watch, options, translated_errors
@@ -173,8 +175,10 @@ class Store:
 
 
 def _is_outage(err: StorageError) -> bool:
-    """Return whether an error from opening a store means that PostgreSQL is temporarily unavailable."""
+    """Return whether an error from opening a store means that it is temporarily unavailable."""
     driver_error = getattr(err.__cause__, "orig", None)
+    if getattr(driver_error, "sqlite_errorcode", None) == sqlite3.SQLITE_BUSY:  # another process is migrating it
+        return True
     is_postgres = type(driver_error).__module__.startswith("psycopg")
     return is_postgres and not any(word in str(driver_error) for word in SETUP_ERRORS)
 
@@ -189,7 +193,8 @@ def wait_for_store(open_store: Callable[[], Store]) -> None:
     last_message = ""
     while True:
         try:
-            open_store().close()
+            with _liveness.long_step("migration"):
+                open_store().close()
         except StorageError as err:
             if not _is_outage(err):
                 raise

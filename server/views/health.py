@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session, aliased
 
 from fl.report.condition import headline
 from fl.report.formatting import count, plural
+from server import _hangs
 from server.home import Home
 from server.scheduler.states import ACTIVE
 from server.store import Store
@@ -30,7 +31,7 @@ from server.views.run.queue import Queued, queue
 from server.views.run.runs import RunRow, counts, run_row
 from server.views.run.waits import ACTIVE_OR_SUSPENDED, waits
 from server.views.site import _groups, fleet
-from server.views.site.condition import Level, clock
+from server.views.site.condition import CRASH_LOOP, Level, clock
 
 MAX_LISTED = 100
 """Maximum number of sites, of runs and of problems of releases that are listed."""
@@ -63,6 +64,7 @@ RUN_PROBLEMS = {
 CENTRE_PHRASES = {
     "gateway_down": "the gateway is down",
     "disk_low": "the centre's disk space is low",
+    "process_hung": "a process of the centre has hung",
     "expiring": "a credential needs renewal",
     "backup_overdue": "a backup is overdue",
 }
@@ -80,12 +82,12 @@ class Problem:
     """A site's condition, such as ``away``, ``failing`` or ``expired``; ``run_failed``, ``run_interrupted``,
     ``run_waits``, ``run_delayed``, ``run_without_sites`` or ``run_warning``; ``release_halted``, ``release_failed``,
     ``release_withdrawn``, ``release_stranded``, ``release_behind``, ``release_waits``, ``release_warning`` or
-    ``release_drift``; ``expiring``, ``backup_overdue``, ``disk_low`` or ``gateway_down``."""
+    ``release_drift``; ``expiring``, ``backup_overdue``, ``process_hung``, ``disk_low`` or ``gateway_down``."""
     level: Level
     """``bad`` needs action, ``warn`` should be checked, ``idle`` is informational."""
     subject: str
-    """A site, a run, an alias (``PROJECT/ALIAS`` outside the default project), a volume, a credential, ``backup`` or
-    ``gateway``."""
+    """A site, a run, an alias (``PROJECT/ALIAS`` outside the default project), a volume, a credential, ``backup``, or
+    one of the centre's processes."""
     since_s: float | None
     """Unix time at which the problem began."""
     count: int
@@ -207,7 +209,7 @@ def status(
     of_expiries = [_of_expiry(expiry, now_s) for expiry in expiries]
     found = sorted([*of_centre, *of_expiries, *map(_of_site, rows), *of_runs, *of_releases], key=_severity_key)
     # A run that waits because of the centre has no row of its own; the lists of runs show its wait.
-    explained = {_WAITS_CAUSED_BY[problem.kind] for problem in of_centre if problem.level == "bad"}
+    explained = {_WAITS_CAUSED_BY.get(problem.kind) for problem in of_centre if problem.level == "bad"}
     others = [*of_centre, *(_of_run(run) for run in runs if run.condition in RUN_PROBLEMS.keys() - explained)]
     others += [*of_releases, *of_expiries]
     kinds = Count[str]()  # counts all sites, not only the listed ones
@@ -304,6 +306,18 @@ def _of_centre(session: Session, now_s: float, home: Home | None) -> Iterator[Pr
             count=1,
             cause=f"down since {clock(since_s, now_s)}, so no site can connect",
             command="check the log of fl server up",
+        )
+    for hang in _hangs.recent(home, now_s) if home else ():
+        is_supervisor = hang.process == _hangs.SUPERVISOR
+        times = "" if hang.count == 1 or is_supervisor else f" {hang.count} times, last"
+        yield Problem(
+            kind="process_hung",
+            level="bad" if hang.count >= CRASH_LOOP else "warn",
+            subject=hang.process,
+            since_s=hang.since_s,
+            count=hang.count,
+            cause=f"hung{times} at {clock(hang.at_s, now_s)}: it {hang.reason}",
+            command="restart fl server up, if you have not since" if is_supervisor else "check the log of fl server up",
         )
     for volume in disk_space(session, home) if home else ():
         if volume.level != "good":

@@ -25,7 +25,7 @@ from edge.runner import _app_directory, clientapp
 from edge.runner.warm import _process_tree, _task, limits, seeds
 from edge.runner.warm.channel import Channel
 from fl.config import resolve_types
-from fl.system import random_state
+from fl.system import _liveness, random_state
 from fl.system.fork_server import skip_torch_finalizers
 
 
@@ -65,7 +65,10 @@ class Zygote:
         }
         try:
             while True:
-                ready, _, _ = select.select([self._control.fileno(), *self._children.values()], [], [])
+                if self._directory is None:  # an app's imports are bounded by its task's limits instead
+                    _liveness.beat("base zygote", patience=_liveness.BLOCKING)
+                awaited = [self._control.fileno(), *self._children.values()]
+                ready, _, _ = select.select(awaited, [], [], _liveness.interval_s())
                 for pid in [pid for pid, ended in self._children.items() if ended in ready]:
                     self._reap(pid)
                 if self._control.fileno() in ready:

@@ -161,6 +161,7 @@ PRIVATE: Mapping[str, str] = {
     "flwr.supercore.runtime:RuntimeHttpClient.PushObject": "(self, request)",
     "flwr.supercore.runtime:RuntimeHttpClient.PushTaskOutput": "(self, request)",
     "flwr.supercore.runtime:RuntimeHttpClient.SendTaskHeartbeat": "(self, request)",
+    "flwr.supercore.state.alembic.utils:_run_migration_workflow": "(engine, bind)",
     "flwr.supercore.task_identity:TaskIdentity": "_run_id _task_id _node_id",
     "flwr.supercore.telemetry:EventType": "PYTHON_API_RUN_SIMULATION_LEAVE",
     "flwr.superlink.cli.flower_superlink:flower_superlink": "()",

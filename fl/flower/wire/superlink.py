@@ -11,12 +11,15 @@ import importlib
 import os
 import socket
 import stat
+import sys
 from typing import Any
 
 import uvicorn
 from flwr.superlink.cli.flower_superlink import flower_superlink
 from starlette.middleware import Middleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from fl.flower.wire import _migration
 
 LONG_POLL_S = 5.0
 """Well below the executor's timeout of 30 s, and within the time that SuperLink gets to shut down."""
@@ -25,6 +28,7 @@ START_RUN, ACQUIRE_TASK = "/v1/control/start-run", "/v1/runtime/acquire-task"
 
 def main() -> None:
     """Run ``flower-superlink`` with the arguments of this process."""
+    _migration.migrate_for(sys.argv)
     add_long_polling()
     if stat.S_ISSOCK(os.fstat(0).st_mode):
         _serve_on(socket.socket(fileno=os.dup(0)))

@@ -110,10 +110,12 @@ spec:
             tcpSocket:
               port: control
             periodSeconds: 2
-            failureThreshold: 60
+            failureThreshold: 1800
           livenessProbe:
-            tcpSocket:
+            httpGet:
+              path: /livez
               port: control
+              scheme: HTTPS
             periodSeconds: 20
             timeoutSeconds: 5
             failureThreshold: 6

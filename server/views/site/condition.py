@@ -13,6 +13,7 @@ from fl.link.identity import describe_clock_skew
 from fl.link.report import Crash, Refused, SiteReport
 from fl.link.waits import LIMITS
 from fl.protocol._causes import Cause, has_cause
+from fl.system._hangs import SHOWN_FOR_S, SILENT
 from server._activity import REFRESH_S
 from server.registry.ca import DAY_S
 from server.registry.presence import OFFLINE_AFTER_S as OFFLINE_AFTER_S
@@ -161,7 +162,7 @@ def valid_until(facts: Facts, now_s: float) -> float:
     if facts.failures:
         moments.append(facts.failures.since_s + REFUSED_LATELY_S)
     moments += [refused.last_s + REFUSED_LATELY_S for refused in report.refused]
-    moments += [crash.at_s + CRASHED_LATELY_S for crash in report.crashes]
+    moments += [crash.at_s + _shown_for_s(crash) for crash in report.crashes]
     return min(moment for moment in moments if moment > now_s)
 
 
@@ -306,12 +307,18 @@ def _overdue_s(facts: Facts) -> float:
 
 
 def _recent_crashes(report: SiteReport, now_s: float) -> list[Crash]:
-    return [crash for crash in report.crashes if now_s - crash.at_s < CRASHED_LATELY_S]
+    return [crash for crash in report.crashes if now_s - crash.at_s < _shown_for_s(crash)]
+
+
+def _shown_for_s(crash: Crash) -> float:
+    """A hang is shown for as long as its alert fires."""
+    return SHOWN_FOR_S if crash.reason.startswith(SILENT) else CRASHED_LATELY_S
 
 
 def _describe_crash(crash: Crash, now_s: float) -> str:
     times = "" if crash.count == 1 else f" {crash.count} times, last"
-    return f"its {crash.process} crashed{times} at {clock(crash.at_s, now_s)}: it {crash.reason}"
+    verb = "hung" if crash.reason.startswith(SILENT) else "crashed"
+    return f"its {crash.process} {verb}{times} at {clock(crash.at_s, now_s)}: it {crash.reason}"
 
 
 def _recent_refusal(facts: Facts, now_s: float) -> Refused | None:
