@@ -1,6 +1,7 @@
 import pytest
 
 from tests.support import control_planes
+from tests.support.databases import store_backend as store_backend
 
 
 @pytest.fixture
@@ -13,7 +14,7 @@ def control_plane(tmp_path):
 
 
 @pytest.fixture(scope="module")
-def shared_control_plane(tmp_path_factory):
+def shared_control_plane(tmp_path_factory, store_backend):
     """A module-scoped ``control_plane``, for tests that do not change it."""
     folder = tmp_path_factory.mktemp("centre")
     made = control_planes.create(folder)

@@ -10,6 +10,7 @@ from server.api.limits import Limit
 from server.store import audit
 from server.store.tables import AccessToken, WebSession
 from tests.support import control_planes
+from tests.support.databases import stored_bytes
 
 pytestmark = pytest.mark.guarantee
 
@@ -67,7 +68,7 @@ def test_secrets_are_neither_in_the_store_nor_in_the_audit(control_plane):
     secret = control_plane.users.add_token(control_planes.OPERATOR, "ada").secret
     cookie = browser.cookies["__Host-fedfleet"]
     control_plane.store.close()
-    kept = b"".join(path.read_bytes() for path in control_plane.folder.glob("home/store.db*"))
+    kept = stored_bytes(control_plane)
     assert hashlib.sha256(secret.encode()).hexdigest().encode() in kept
     assert secret.encode() not in kept
     assert cookie.encode() not in kept

@@ -21,6 +21,7 @@ from server.store import audit
 from server.store.tables import Run
 from server.store.tables.device_logins import DeviceLogin
 from tests.support import control_planes
+from tests.support.databases import stored_bytes
 from tests.support.flwr_cli import APP_FILES, approve
 from tests.support.uploads import needs_confinement
 
@@ -132,7 +133,7 @@ def test_a_login_yields_one_token_after_its_approval_and_is_audited(centre):
     with centre.store.read() as session:
         entries = [(row.who, row.action) for row in audit.rows(session)]
     assert entries[-2:] == [("ada", "login.approve"), ("ada", "token.add")]
-    stored = b"".join(path.read_bytes() for path in centre.folder.glob("home/store.db*"))
+    stored = stored_bytes(centre)
     assert token.encode() not in stored
     assert login.device_code.encode() not in stored
 

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture(scope="module")
-def centre(tmp_path_factory):
+def centre(tmp_path_factory, store_backend):
     """A control plane without a scheduler; ``lines`` holds the log of every run, with one timestamp per line."""
     folder, lines = tmp_path_factory.mktemp("flwr"), []
 

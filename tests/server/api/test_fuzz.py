@@ -36,7 +36,7 @@ SIGNED_IN = {"Authorization": f"Bearer {control_planes.LOCAL_TOKEN}"}
 
 
 @pytest.fixture(scope="module")
-def operations(tmp_path_factory):
+def operations(tmp_path_factory, store_backend):
     folder = tmp_path_factory.mktemp("centre")
     control_plane = control_planes.create(folder, access={"writes_per_minute": 1e9, "sign_ins_per_minute": 1e9})
     control_planes.fill(control_plane.store, folder)

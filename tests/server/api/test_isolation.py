@@ -9,7 +9,6 @@ import copy
 import dataclasses
 import hashlib
 import importlib
-import itertools
 import json
 import re
 import typing
@@ -17,7 +16,6 @@ from pathlib import Path
 
 import pytest
 import tomli_w
-from fastapi.dependencies.utils import get_flat_dependant
 from fastapi.routing import iter_route_contexts
 from sqlalchemy import func, select
 
@@ -34,7 +32,6 @@ from server import web
 from server.actions.users import find_user, person
 from server.settings.access import OidcConfig
 from server.store import metric_summaries
-from server.store.backends import VARIABLE
 from server.store.tables import Audit, Failure, Metric, Model, Run
 from tests.support import control_planes
 from tests.support.releases import KEY
@@ -109,7 +106,7 @@ def fill(control_plane, names):
 
 
 @pytest.fixture(scope="module")
-def centre(tmp_path_factory):
+def centre(tmp_path_factory, store_backend):
     with filled_centre(tmp_path_factory.mktemp("isolation")) as control_plane:
         yield control_plane
 
@@ -388,54 +385,6 @@ def request_of(route, rule, names):
     assert "{" not in path
     text = json.dumps([method, f"{path}?{rule.query}".rstrip("?"), rule.body])
     return json.loads(re.sub(r"<(\w+)>", lambda match: names[match[1]], text))
-
-
-@pytest.fixture(scope="module")
-def backends(tmp_path_factory, postgres):
-    """Two centres with the same content, on SQLite and on PostgreSQL."""
-    with contextlib.ExitStack() as stack:
-        on_sqlite = stack.enter_context(filled_centre(tmp_path_factory.mktemp("sqlite")))
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv(VARIABLE, postgres.database())
-            on_postgres = stack.enter_context(filled_centre(tmp_path_factory.mktemp("postgres")))
-        with on_postgres.store.read() as session:
-            assert session.get_bind().dialect.name == "postgresql"
-        yield on_sqlite, on_postgres
-
-
-@pytest.mark.parametrize("state", ["stopped", "failed", "completed"])
-def test_every_get_route_answers_from_postgresql_as_from_sqlite_after_a_run_has_finished(backends, state):
-    for backend in backends:
-        with backend.store.write() as session:
-            run = session.scalar(select(Run).where(Run.name == OWN["run"]))
-            run.state = state
-            run.finished_s = run.changed_s
-        assert f'fedfleet_runs{{state="{state}"}} 1.0' in send(backend, "admin", "GET", "/metrics").text
-    requests = [request_of(route, rule, OWN) for route in ROUTES if route.startswith("GET") for rule in ROUTES[route]]
-    for request, user in itertools.product(requests, ("operator", "admin")):
-        expected, response = (send(backend, user, *request) for backend in backends)
-        assert response.status_code == expected.status_code < 500, (request, user, response.text)
-
-
-@pytest.mark.parametrize("value", [str(2**31), str(2**63), "%00"])
-def test_no_parameter_of_a_get_route_makes_a_store_fail(backends, value):
-    urls = []
-    for route in iter_route_contexts(backends[0].app.routes):
-        if "GET" not in route.methods or (key := f"GET {route.path}") not in ROUTES:
-            continue
-        rule = ROUTES[key][0]
-        parameters = get_flat_dependant(route.dependant)
-        for parameter in parameters.query_params:
-            changed = dataclasses.replace(rule, query=f"{rule.query}&{parameter.alias}={value}")
-            urls.append(request_of(key, changed, OWN)[1])
-        for parameter in parameters.path_params:
-            changed = dataclasses.replace(rule, values={**rule.values, parameter.alias: value})
-            urls.append(request_of(key, changed, OWN)[1])
-    assert len(urls) > 100
-    for backend in backends:
-        client = backend.client(raise_server_exceptions=False)
-        failed = [url for url in urls if client.get(url).status_code >= 500]
-        assert not failed, " ".join(failed)
 
 
 def without(names, response):

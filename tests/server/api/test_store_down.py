@@ -12,6 +12,11 @@ from tests.support.postgres import PostgresServer, programs
 HTML = {"accept": "text/html"}
 
 
+@pytest.fixture(scope="module")
+def store_backend():
+    """These tests choose their own databases, so they run only once."""
+
+
 def test_a_stopped_postgresql_gives_503_everywhere_until_it_restarts(tmp_path, monkeypatch):
     if programs() is None:
         pytest.skip("no PostgreSQL is installed")

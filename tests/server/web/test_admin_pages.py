@@ -34,7 +34,7 @@ class Browser:
 
 
 @pytest.fixture(scope="module")
-def control_plane(tmp_path_factory):
+def control_plane(tmp_path_factory, store_backend):
     made = control_planes.create(tmp_path_factory.mktemp("admin"), access={"writes_per_minute": 1e6})
     web.install(made.app)
     yield made

@@ -34,7 +34,7 @@ TASKS = {
 
 
 @pytest.fixture(scope="module")
-def centre(tmp_path_factory):
+def centre(tmp_path_factory, store_backend):
     folder = tmp_path_factory.mktemp("analyses")
     control_plane = control_planes.create(folder)
     web.install(control_plane.app)

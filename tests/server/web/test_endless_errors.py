@@ -43,7 +43,7 @@ def journal(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def control_plane(tmp_path_factory, journal):
+def control_plane(tmp_path_factory, journal, store_backend):
     made = control_planes.create(tmp_path_factory.mktemp("centre"))
     web.install(made.app)
     with made.store.write() as session:

@@ -20,7 +20,7 @@ HTML = {"accept": "text/html"}
 
 
 @pytest.fixture(scope="module")
-def control_plane(tmp_path_factory):
+def control_plane(tmp_path_factory, store_backend):
     """South was offline for half of the samples. The centre was down between them. Two projects trained."""
     made = control_planes.create(folder := tmp_path_factory.mktemp("centre"))
     web.install(made.app)

@@ -27,7 +27,7 @@ PAGES = (
 
 
 @pytest.fixture(scope="module")
-def control_plane(tmp_path_factory):
+def control_plane(tmp_path_factory, store_backend):
     folder = tmp_path_factory.mktemp("centre")
     made = control_planes.create(folder)
     web.install(made.app)

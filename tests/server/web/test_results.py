@@ -51,7 +51,7 @@ QUERIES = {
 
 
 @pytest.fixture(scope="module")
-def centre(tmp_path_factory):
+def centre(tmp_path_factory, store_backend):
     """Model 1 is plain, and all evaluations and votes are about it. Model 2, its child, is secure. 3 is private."""
     folder = tmp_path_factory.mktemp("results")
     control_plane = control_planes.create(folder, access={"writes_per_minute": 1e6})

@@ -33,7 +33,7 @@ TABLES = {
 
 
 @pytest.fixture(scope="module")
-def control_plane(tmp_path_factory):
+def control_plane(tmp_path_factory, store_backend):
     """Run ``n`` ends with an accuracy of ``100 - n`` percent after a peak of ``n + 40``; run 7 diverges."""
     made = control_planes.create(tmp_path_factory.mktemp("centre"), access={"writes_per_minute": 1e6})
     web.install(made.app)

@@ -64,7 +64,7 @@ terms = { "I(age/10)" = "Age, per 10 years" }
 
 
 @pytest.fixture(scope="module")
-def centre(tmp_path_factory):
+def centre(tmp_path_factory, store_backend):
     folder = tmp_path_factory.mktemp("study")
     control_plane = control_planes.create(folder)
     web.install(control_plane.app)

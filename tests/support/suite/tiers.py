@@ -75,7 +75,9 @@ def _marker_problem(item: pytest.Item) -> str:
     flaky = item.get_closest_marker("flaky")
     if flaky and not flaky.kwargs.get("reason"):
         return "flaky needs a reason"
-    if item.get_closest_marker("guarantee") and (flaky or part in EXTENDED):
+    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    is_repetition = parameters.get("store_backend") == "postgresql"  # the variant on SQLite is checked itself
+    if item.get_closest_marker("guarantee") and (flaky or part in EXTENDED) and not is_repetition:
         return "a guarantee can be neither flaky nor extended"
     return ""
 

@@ -1,0 +1,1 @@
+from tests.support.databases import store_backend as store_backend
