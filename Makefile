@@ -10,7 +10,7 @@ INSTALLED := .venv/.installed
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo docs test test-required test-extended test-all test-cluster times mutants flower lint format types headline benchmarks charts proto constraints clean
+.PHONY: help install demo docs test test-required test-extended test-all test-cluster times mutants soak flower lint format types headline benchmarks charts proto constraints clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-14s %s\n", $$1, $$2}'
@@ -61,6 +61,9 @@ times:  ## print the durations of the required tier's slowest tests
 
 mutants: $(INSTALLED)  ## check that the tests catch random faults: make mutants SEED=2 COUNT=30
 	$(BIN)/python -m tests.support.mutation $(if $(SEED),--seed $(SEED)) $(if $(COUNT),--count $(COUNT))
+
+soak: $(INSTALLED)  ## apply random faults to a real federation, as root: make soak SEED=2 FAULTS=30 STORE=postgresql
+	$(BIN)/python -m tests.support.soak $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults $(FAULTS)) $(if $(STORE),--store $(STORE))
 
 flower: $(INSTALLED)  ## test another version of Flower: make flower VERSION=1.42.0
 	$(BIN)/python -m tests.support.flower_versions $(VERSION)

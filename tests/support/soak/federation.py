@@ -98,7 +98,7 @@ class Federation(RealCentre):
         line = Line(int(self.home.config().addresses[0].rpartition(":")[2]))
         asyncio.run_coroutine_threadsafe(line.__aenter__(), self.network).result()
         workloads.prepare_site(self.folder / site)
-        self.start_site(site, gateways=[f"127.0.0.1:{line.port}"])
+        self.start_site(site, gateways=[f"127.0.0.1:{line.port}"], warm_apps=len(workloads.KINDS))
         self.sites.children[site].restart = ALWAYS
         return line
 

@@ -8,8 +8,8 @@ CENTRE = "server"
 SITES = ("site-1", "site-2", "site-3")
 CENTRE_PROCESSES = ("gateway", "control plane", "superlink", "superlink executor", "fork server", "serverapp")
 SITE_PROCESSES = ("link", "runner", "supernode")
-BURST_SIZE = 5
-"""Fewer than the crashes without progress after which a run fails by design."""
+BURST_SIZE = 10
+BURST_S = 15.0
 FAULTS_PER_LASTING = 5
 
 
@@ -78,4 +78,4 @@ def _brief_faults(generator, store):
         generator.shuffle(kinds)
         for action, hosts, target in kinds:
             duration_s = 0.0 if action in ("kill", "reset") else generator.uniform(1, 8)
-            yield Fault(action, generator.choice(hosts), target, generator.uniform(0, 6), duration_s)
+            yield Fault(action, generator.choice(hosts), target, generator.uniform(0, BURST_S), duration_s)

@@ -7,21 +7,21 @@ from pathlib import Path
 import numpy as np
 
 from fl.errors import StorageError, UnreachableError
-from tests.support.soak.schedule import SITES
+from tests.support.soak.schedule import BURST_SIZE, SITES
 
 APP = Path(__file__).parents[2] / "e2e" / "apps" / "retrying"
-ROUNDS = 8
+ROUNDS = 4
 EPSILON = 4.0
 TABLE = {"columns": ["a", "b"], "target": "ill", "classes": [0, 1]}
 # A result is reproducible only with all sites, and each fault of a burst can cost an attempt.
-ALL_SITES = {"sites": list(SITES), "min_online": len(SITES), "attempts": 10}
+ALL_SITES = {"sites": list(SITES), "min_online": len(SITES), "attempts": BURST_SIZE + 1}
 TRAINING = {
     "run": {"rounds": ROUNDS},
     "task": {"name": "tabular", "hidden": [], "scale": {"a": [0, 1], "b": [0, 1]}, **TABLE},
     "training": {"learning_rate": 0.02},
     "round": {**ALL_SITES, "quorum": 1.0},
 }
-PRIVACY = {"epsilon": EPSILON, "spare_rounds": 5 * ROUNDS}
+PRIVACY = {"epsilon": EPSILON, "spare_rounds": BURST_SIZE * ROUNDS}
 RUN_FILES = {
     "plain": {**TRAINING, "strategy": {"name": "fedadam"}},
     "secure": {**TRAINING, "secagg": {}},
