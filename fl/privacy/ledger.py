@@ -10,6 +10,8 @@ Files in the site's state directory::
                                recovery from a rollback
     privacy.head               number and checksum of the last line, to detect truncation
     privacy.NAME.jsonl, .head  the same for the budget of the population NAME
+    .privacy*.checkpoint       a long ledger's totals, so that a task need not replay it; see ``_checkpoints``
+    privacy*.base              only in a task pod: the totals of the lines that stay at the site; see ``_excerpts``
     privacy.lock               held briefly while a ledger is read or written
     privacy-answers/           the last unmasked answer of each recent run, unless the ledger has an ``AnswerCache``
 
@@ -27,6 +29,7 @@ import datetime
 import fcntl
 import hashlib
 import json
+import operator
 import os
 import re
 from collections.abc import Iterator
@@ -34,6 +37,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from fl.errors import ConfigError, RefusedError
+from fl.privacy import _checkpoints
 from fl.privacy.cost import epsilon_of
 from fl.system._file_errors import writing
 from fl.system._handles import write_all
@@ -251,12 +255,13 @@ class Ledger:
         self.path, self._unit = path, unit
         self._epsilon, self._delta = epsilon, delta
         self._head = path.with_suffix(".head")
+        self._base = path.with_suffix(".base")
         self._answers = path.with_name(ANSWERS)
         self.answer_cache: AnswerCache | None = None
-        self._parsed: tuple[bytes, list[str], LedgerState] | None = None
+        self._parsed: tuple[bytes, LedgerState] | None = None
 
     def read(self) -> LedgerState:
-        """Return the spending so far.
+        """Return the spending so far, after verifying every line.
 
         Raises:
             RefusedError: If the ledger is damaged, or missing although this site has spent budget before.
@@ -264,7 +269,7 @@ class Ledger:
         if not self.path.parent.is_dir():
             return LedgerState()
         with self._locked():
-            return self._read()
+            return self._verify()
 
     def epsilon_spent(self) -> float:
         """Return the ε of all charges for the current data set, at the δ and for the unit of the owner's budget.
@@ -272,7 +277,10 @@ class Ledger:
         Raises:
             RefusedError: As ``read``.
         """
-        return epsilon_of(self.read().rho_of(self._unit), self._delta)
+        if not self.path.parent.is_dir():
+            return 0.0
+        with self._locked():
+            return epsilon_of(self._read().rho_of(self._unit), self._delta)
 
     def stored_answer(self, payment: Charge) -> bytes | None:
         """Return the stored answer to an already charged request, which can be resent for free, or ``None``.
@@ -336,11 +344,8 @@ class Ledger:
             StorageError: If writing fails; nothing may be sent.
         """
         with self._locked(), contextlib.suppress(RefusedError):
-            content = self.path.read_bytes() if self.path.exists() else b""
-            key = f'"unprotected":{json.dumps(reason, ensure_ascii=False)},'.encode()
-            # Quotes within values are escaped, so these searches find only keys, and avoid decoding every line.
-            if content.rfind(key, 0, content.rfind(b"\n") + 1) <= content.rfind(b'"because":'):
-                state = self._read()
+            state = self._read()
+            if all(work.reason != reason for work in state.unprotected):
                 self._append(state, {"data": state.data, "unprotected": reason, "run": run})
 
     def recover(self, rho: float, because: str) -> float:
@@ -405,40 +410,95 @@ class Ledger:
             os.close(descriptor)
 
     def _read(self) -> LedgerState:
+        """Return the state, without a replay if the ledger has not changed since its checkpoint."""
+        version = _checkpoints.fingerprint(self.path)
+        if self._parsed and self._parsed[0] == version:  # a request reads the ledger several times
+            return self._parsed[1]
+        if saved := _checkpoints.load(self.path, version):
+            state = self._decode(saved)
+            self._parsed = version, state
+        else:
+            state = self._replay()
+            self._cache(version, state)
+        return state
+
+    def _cache(self, version: bytes, state: LedgerState) -> None:
+        self._parsed = version, state
+        if state.whole_bytes > _checkpoints.TAIL_BYTES:
+            _checkpoints.save(self.path, version, self._encode(state))
+
+    def _verify(self) -> LedgerState:
+        """Replay the ledger, and discard a checkpoint that disagrees with it."""
+        self._parsed = None
+        try:
+            state = self._replay()
+        except RefusedError:
+            _checkpoints.discard(self.path)
+            raise
+        saved = _checkpoints.load(self.path, _checkpoints.fingerprint(self.path))
+        if saved and saved != self._encode(state):
+            _checkpoints.discard(self.path)
+        return state
+
+    def _replay(self) -> LedgerState:
         content = self.path.read_bytes() if self.path.exists() else b""
         head = self._head.read_text(encoding="ascii", errors="replace").split() if self._head.exists() else ["0", ""]
-        if self._parsed and self._parsed[:2] == (content, head):  # a request reads the ledger several times
-            return self._parsed[2]
-        checksums, state = {0: ""}, LedgerState()
-        *lines, _torn = content.split(b"\n")
-        for number, line in enumerate(lines):
-            fields = decode_line(line, number, state.check)
-            if fields is None:
-                break
-            if (line_format := fields.get("format", 1)) > FORMAT:
-                raise NewerLedgerError(
-                    f"line {number + 1} of {self.path.name} has format {line_format}, "
-                    f"but this release reads up to {FORMAT}",
-                    hint="upgrade fedfleet at the site and in its task pods",
-                )
-            checksums[number + 1] = state.check = fields["check"]
-            state.lines, state.whole_bytes = number + 1, state.whole_bytes + len(line) + 1
-            _apply_line(state, fields)
+        state = self._decode(self._base.read_bytes()) if self._base.exists() else LedgerState()
+        num_lines = state.lines + content.count(b"\n")
+        checksums = self._apply(state, content)
         # Only the last line can be incomplete, and its answer was never sent. The head is written after each line.
-        is_intact = state.lines >= len(lines) - 1 and len(head) in (1, 2) and head[0].isdecimal()
+        is_intact = state.lines >= num_lines - 1 and len(head) in (1, 2) and head[0].isdecimal()
         if not is_intact or checksums.get(int(head[0])) != "".join(head[1:]):
             raise RefusedError(
                 DAMAGED_MESSAGE,
                 hint="restore it from a backup, or: fl site privacy --new NAME --reason TEXT",
                 code="ledger_damaged",
             )
-        self._parsed = content, head, state
         return state
+
+    def _apply(self, state: LedgerState, content: bytes) -> dict[int, str]:
+        """Apply lines for as long as they continue the state's hash chain, and return the checksums by line number."""
+        checksums = {state.lines: state.check}
+        *lines, _torn = content.split(b"\n")
+        for line in lines:
+            fields = decode_line(line, state.lines, state.check)
+            if fields is None:
+                break
+            if (line_format := fields.get("format", 1)) > FORMAT:
+                raise NewerLedgerError(
+                    f"line {state.lines + 1} of {self.path.name} has format {line_format}, "
+                    f"but this release reads up to {FORMAT}",
+                    hint="upgrade fedfleet at the site and in its task pods",
+                )
+            state.lines += 1
+            state.whole_bytes += len(line) + 1
+            checksums[state.lines] = state.check = fields["check"]
+            _apply_line(state, fields)
+        return checksums
+
+    @staticmethod
+    def _encode(state: LedgerState) -> bytes:
+        """Encode a state for a checkpoint or a pod. A change needs a new version of both."""
+        values = {field.name: getattr(state, field.name) for field in dataclasses.fields(state)}
+        row_of = operator.attrgetter(*(field.name for field in dataclasses.fields(RunSpending)))
+        values["runs"] = [row_of(run) for run in state.runs.values()]
+        values["unprotected"] = [dataclasses.astuple(work) for work in state.unprotected]
+        return json.dumps(values, separators=(",", ":")).encode()
+
+    @staticmethod
+    def _decode(content: bytes) -> LedgerState:
+        values = json.loads(content)
+        values["runs"] = {row[0]: RunSpending(*row) for row in values["runs"]}
+        for run in values["runs"].values():
+            run.turns = {int(turn): count for turn, count in run.turns.items()}
+        values["unprotected"] = [UnprotectedWork(*row) for row in values["unprotected"]]
+        values["names"] = tuple(values["names"])
+        return LedgerState(**values)
 
     def _read_or_set_aside(self) -> LedgerState:
         """Read the ledger; replace a damaged one with an empty one, and keep it under a name with a timestamp."""
         try:
-            return self._read()
+            return self._verify()
         except NewerLedgerError:
             raise
         except RefusedError:
@@ -485,9 +545,14 @@ class Ledger:
             )
 
     def _append(self, state: LedgerState, fields: dict[str, Any]) -> None:
-        line, check = encode_line(
+        line, _ = encode_line(
             {"seq": state.lines, "format": FORMAT, "time": _now().isoformat(timespec="seconds"), **fields}, state.check
         )
+        self._write(state, line)
+
+    def _write(self, state: LedgerState, line: bytes) -> None:
+        """Append a line durably, and apply it to the state."""
+        self._parsed = None
         with writing(self.path):
             is_new = not self.path.exists()
             descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT, 0o600)
@@ -502,7 +567,9 @@ class Ledger:
                 os.close(descriptor)
             if is_new:
                 sync_directory(self.path.parent)
-        write_atomic(self._head, f"{state.lines + 1} {check}", mode=0o600)
+        self._apply(state, line)
+        write_atomic(self._head, f"{state.lines} {state.check}", mode=0o600)
+        self._cache(_checkpoints.fingerprint(self.path), state)
 
     def _store_answer(self, state: LedgerState, charge: Charge, answer: bytes) -> None:
         """Store an answer before it is charged. It is ignored unless the charge follows."""
@@ -545,6 +612,7 @@ def _apply_line(state: LedgerState, fields: dict[str, Any]) -> None:
     if fields["data"] not in state.names:
         state.names = (*state.names, fields["data"])
         state.data, state.runs, state.questions = fields["data"], {}, {}
+        state.given = {}
     if "because" in fields:
         state.began, state.unprotected = fields["time"], []
     if "unprotected" in fields:
@@ -554,7 +622,7 @@ def _apply_line(state: LedgerState, fields: dict[str, Any]) -> None:
     run = state.runs.setdefault(
         fields["run"], RunSpending(fields["run"], fields["terms"], fields["protects"], first=fields["time"])
     )
-    turn = fields.get("turn", 0)
+    turn = int(fields.get("turn", 0))
     charged = run.turns.get(turn, 0)
     if charged == max(run.turns.values(), default=0):
         run.rho += fields["rho"]

@@ -44,7 +44,7 @@ class Jobs:
         workload = task.workload
         inputs = {"bundle": self.work / "bundle.fab", "received": task.received, "secagg": self.work / "secagg.out"}
         inputs["bundle"].write_bytes(workload.app.bundle)
-        secagg_files.pack(self.secagg, inputs["secagg"])
+        secagg_files.pack(self.secagg, inputs["secagg"], as_excerpts=True)
         if (model := task_file.attachment_path(task.received)).exists():
             inputs["model"] = model
         if task.state:
@@ -76,7 +76,12 @@ class Jobs:
         }
         is_restricted = workload.dataset_path is not None or workload.access != DataAccess()
         return Job(
-            number=next(self.numbers), order=order, inputs=inputs, outputs=outputs, needs_owner_controls=is_restricted
+            number=next(self.numbers),
+            order=order,
+            inputs=inputs,
+            outputs=outputs,
+            needs_owner_controls=is_restricted,
+            secagg=self.secagg,
         )
 
     def store(self, job: Job, task: PodTask) -> None:

@@ -37,11 +37,18 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from edge.runner import clientapp
-from edge.runner.pods import _network_probe
+from edge.runner.pods import _network_probe, secagg_files
 from edge.runner.pods._heartbeats import Heartbeats
-from edge.runner.pods.client import _KEEPS_PROCESSES, _PROJECTS, CAPABILITIES_HEADER, OWNER_CONTROLS, REQUIREMENTS
+from edge.runner.pods.client import (
+    _KEEPS_PROCESSES,
+    _LEDGER_EXCERPTS,
+    _PROJECTS,
+    CAPABILITIES_HEADER,
+    OWNER_CONTROLS,
+    REQUIREMENTS,
+)
 from edge.status import _isolation
-from fl.errors import BusyError
+from fl.errors import BusyError, StorageError
 from fl.link.certificates import for_loopback
 from fl.protocol._causes import Cause, with_cause
 from fl.system.files import write_atomic
@@ -71,6 +78,8 @@ class Job:
     """Files that the pod may fetch, by name."""
     outputs: dict[str, Path]
     """Destinations of the files that the pod may upload, by name."""
+    secagg: Path | None = None
+    """The directory with the whole privacy ledgers, if the input of this name has only excerpts."""
     needs_owner_controls: bool = False
     """Whether the task has restrictions that images of earlier releases ignore."""
     needs_isolation: bool = False
@@ -267,6 +276,12 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             if job and (failure := self._unsupported(session, job)):
                 session.close_job(job, {"failure": failure})
                 status, job = GONE, None
+            if job and job.secagg and _LEDGER_EXCERPTS not in self._capabilities():
+                try:
+                    secagg_files.pack(job.secagg, job.inputs["secagg"])
+                except (OSError, StorageError):
+                    session.close_job(job, {"failure": "the site could not copy its ledgers for the task's pod"})
+                    status, job = GONE, None
             self._json(status, {"number": job.number} | job.order if job else None)
             return
         if (found := self._job(session)) is None:

@@ -5,6 +5,9 @@ in-memory volume. The pod receives the files with its message, and the runner st
 leaves the site. As without pods, the ledgers are thus durable before the centre sees a reply, and a lost pod has
 revealed nothing. A pod can only add charges to the privacy ledgers, so spent budget stays spent. The policy is a copy,
 and the approvals and the egress log never reach a pod.
+
+A pod receives excerpts of the privacy ledgers (``fl.privacy._excerpts``), and uploads only its new lines. With a runner
+or an image up to 0.3.0, whole ledgers travel in both directions.
 """
 
 from __future__ import annotations
@@ -19,7 +22,8 @@ from pathlib import Path
 from fl.errors import RefusedError, StorageError
 from fl.link import task_file
 from fl.policy import _history, loader
-from fl.privacy.ledger import FILE, HEAD, LOCK, Ledger, is_ledger_file
+from fl.privacy._excerpts import UNREADABLE, PodLedger, check_budget_stays_spent
+from fl.privacy.ledger import FILE, HEAD, LOCK, Ledger, is_ledger_file, ledger_paths
 from fl.system._file_errors import writing
 from fl.system.files import write_atomic
 
@@ -29,16 +33,28 @@ LEDGERS = (LEDGER, FILE, HEAD)
 _RECEIPT = re.compile(r"receipts/[0-9]{1,20}-round-[0-9]{1,9}\.json")
 RECEIPTS_KEPT = 100
 MAX_BYTES = 16 * 1024 * 1024
+_ADDED = ".added"
+"""Follows a privacy ledger's name in an upload that has only its new lines."""
 
 
-def pack(directory: Path, path: Path) -> None:
+def pack(directory: Path, path: Path, *, as_excerpts: bool = False) -> None:
     """Write a directory's files to a task file, except the receipts, which a pod does not need.
+
+    With ``as_excerpts``, the privacy ledgers are replaced by their totals.
 
     Raises:
         StorageError: If the write fails.
     """
+    excerpts: dict[str, bytes] = {}
+    for ledger in ledger_paths(directory).values() if as_excerpts else ():
+        excerpts |= PodLedger(ledger).excerpt()
     writer = task_file.Writer(path)
+    for name, content in excerpts.items():
+        writer.add(name, content)
     for file in sorted(directory.iterdir()) if directory.is_dir() else ():
+        is_set_aside = file.match("privacy-*.jsonl")
+        if is_set_aside or (as_excerpts and is_ledger_file(file.name)):
+            continue
         if file.is_file() and not file.name.startswith("."):
             writer.add(file.name, loader._copy_for_pod(file) if file.name == loader.FILE else file.read_bytes())
     if _history.is_required(directory / loader.FILE):  # the policy may have been lost since the task's admission
@@ -76,6 +92,11 @@ def changed(directory: Path, before: Mapping[str, bytes], path: Path) -> bool:
             content = file.read_bytes()
             if before.get(name) != hashlib.sha256(content).digest():
                 found[name] = content
+    for ledger in ledger_paths(directory).values():
+        if PodLedger(ledger).is_excerpt:
+            found.pop(ledger.with_suffix(".head").name, None)
+            if lines := found.pop(ledger.name, b""):
+                found[ledger.name + _ADDED] = lines
     if not found:
         return False
     writer = task_file.Writer(path)
@@ -94,18 +115,33 @@ def keep(path: Path, directory: Path) -> None:
     if path.stat().st_size > MAX_BYTES:
         raise StorageError(f"a pod uploaded {path.stat().st_size} bytes of secure aggregation state, which is too much")
     uploaded = dict(task_file.read(path))
+    additions = _take_additions(uploaded, directory)
     if (name := next((name for name in uploaded if not _may_change(name)), None)) is not None:
         raise StorageError(f"a pod uploaded the file {name[:80]!r}, which it may not change")
     with writing(directory), (directory / LOCK).open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # the owner's commands write the ledgers too
         for ledger in {(directory / name).with_suffix(".jsonl") for name in uploaded if is_ledger_file(name)}:
             _check_appended(ledger, uploaded, path.parent)
+        for extended, lines in additions:
+            extended.check_lines(lines)
+        for extended, lines in additions:
+            extended.add_lines(lines)
         # Write a ledger before the head that counts its entries, so that a crash does not look like truncation.
         for name in sorted(uploaded, key=lambda name: name.endswith(".head")):
             (directory / name).parent.mkdir(mode=0o700, exist_ok=True)
             write_atomic(directory / name, uploaded[name], mode=0o600)
     for old in sorted((directory / "receipts").glob("*.json"))[:-RECEIPTS_KEPT]:
         old.unlink()
+
+
+def _take_additions(uploaded: dict[str, bytes], directory: Path) -> list[tuple[PodLedger, bytes]]:
+    """Remove each ledger's new lines from an upload. They stay, to be refused, if it also replaces that ledger."""
+    additions = []
+    for ledger in ledger_paths(directory).values():
+        is_replaced = ledger.name in uploaded or ledger.with_suffix(".head").name in uploaded
+        if ledger.name + _ADDED in uploaded and not is_replaced:
+            additions.append((PodLedger(ledger), uploaded.pop(ledger.name + _ADDED)))
+    return additions
 
 
 def _may_change(name: str) -> bool:
@@ -125,9 +161,6 @@ def _check_appended(ledger: Path, uploaded: Mapping[str, bytes], scratch: Path) 
                 Path(folder, name).write_bytes(files[name])
             try:
                 states.append(Ledger(Path(folder, ledger.name)).read())
-            except (RefusedError, KeyError, TypeError, ValueError) as err:
-                raise StorageError("a pod uploaded a privacy ledger that cannot be read") from err
-    before, after = states
-    is_same_budget = after.began == before.began and set(before.unprotected) <= set(after.unprotected)
-    if not (is_same_budget and after.rho >= before.rho):
-        raise StorageError("a pod uploaded a privacy ledger that restores spent budget")
+            except (RefusedError, KeyError, TypeError, ValueError, OverflowError) as err:
+                raise StorageError(UNREADABLE) from err
+    check_budget_stays_spent(*states)

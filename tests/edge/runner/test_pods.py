@@ -18,6 +18,7 @@ from flwr.app import Message
 
 from edge.runner import clientapp
 from edge.runner.pods import failures, secagg_files, spec
+from edge.runner.pods.client import RunnerClient
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.endpoint import Endpoint, Job
 from edge.runner.pods.spec import Owner, PodParameters
@@ -468,6 +469,25 @@ def test_a_pod_can_only_append_to_the_privacy_ledger(tmp_path):
     with pytest.raises(StorageError, match="entries are missing"):
         secagg_files.keep(parcelled, home)
     assert Ledger(home / FILE).read().runs["digits"].answers == 2
+
+
+def test_only_a_pod_of_an_earlier_release_gets_the_lines_of_the_privacy_ledger(endpoint, tmp_path):
+    seat = endpoint.seat()
+    job = job_of(tmp_path)
+    job.secagg = tmp_path / "home"
+    job.secagg.mkdir()
+    Ledger(job.secagg / FILE).charge(Charge(run="digits", round=1, rho=0.1, answers=9, terms="", question=""))
+    lines = (job.secagg / FILE).read_bytes()
+    secagg_files.pack(job.secagg, job.inputs["secagg"], as_excerpts=True)
+    seat.offer(job)
+    (tmp_path / "token").write_text(seat.token)
+    (tmp_path / "authority.pem").write_bytes(endpoint.authority)
+    client = RunnerClient(f"127.0.0.1:{endpoint.port}", tmp_path)
+    client.fetch(client.ask()["number"], "secagg", tmp_path / "fetched")
+    client._close()
+    assert lines not in (tmp_path / "fetched").read_bytes()
+    ask(endpoint, seat.token, "/v1/task")  # without capabilities
+    assert lines in ask(endpoint, seat.token, "/v1/task/1/secagg")[1]
 
 
 def test_a_pod_may_upload_only_ledgers_and_receipts(tmp_path):
