@@ -28,7 +28,7 @@ from server.retention.references import initial_model_of
 from server.scheduler import journal_lock
 from server.scheduler.app_submissions import submissions_of
 from server.scheduler.states import ACTIVE, DELETED
-from server.store import Store, round_history
+from server.store import Store, _usage, round_history
 from server.store.tables import Counter, DeletedModel, Metric, MetricSummary, Model, Round, RoundReply, Run
 
 BATCH_ROWS = 2000
@@ -130,6 +130,7 @@ def _remove_rows(store: Store, run: int, kept_rounds: Collection[int], now_s: fl
     with store.write() as session:
         if round_history.collect_batch(session, now_s, run=run):
             return True
+        _usage.discard(session, run)
         return (
             _delete_batch(session, RoundReply, RoundReply.run == run)
             or _delete_batch(session, Metric, (Metric.run == run) & Metric.round.not_in(kept_rounds))

@@ -10,10 +10,11 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
-from sqlalchemy import JSON, Float, case, cast, func, select, type_coerce
+from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from fl.report.prices import GPUS, NO_PRICES, Prices
+from fl.report.prices import NO_PRICES, Prices
+from server.store import _usage
 from server.store.tables import Counter, RoundReply, Run, Site
 from server.views.page import Visible, find_run, restrict
 
@@ -73,7 +74,7 @@ class UsageRow:
 
 def of_run(session: Session, run: Run, prices: Prices = NO_PRICES) -> Amount:
     """Return a run's resource usage so far."""
-    trained = session.execute(_sums(session).where(RoundReply.run == run.number)).one()
+    trained = session.execute(_usage.sums(session.get_bind().dialect.name).where(RoundReply.run == run.number)).one()
     counted = session.execute(
         select(func.sum(Counter.up_bytes), func.sum(Counter.down_bytes)).where(
             Counter.run_id == (run.flower_run or "none")
@@ -107,55 +108,33 @@ def usage(
     Raises:
         NotFoundError: If there is no such run, or it is not visible.
     """
-    key = {"run": Run.name, "site": RoundReply.site, "project": Run.project}[by]
-    query = _sums(session).add_columns(key.label("name")).join(Run, Run.number == RoundReply.run).group_by(key)
-    if run:
-        query = query.where(RoundReply.run == find_run(session, run, visible).number)
-    if site:
-        query = query.where(RoundReply.site == site)
+    number = find_run(session, run, visible).number if run else None
+    parts = _usage.by_run_and_site(session, run=number, site=site)
+    key = {"run": Run.name, "site": parts.c.site, "project": Run.project}[by]
+    query = select(*(func.sum(parts.c[name]) for name in _usage.COLUMNS), key.label("name"))
+    query = query.join_from(parts, Run, Run.number == parts.c.run).group_by(key)
     found: Sequence[Any] = session.execute(restrict(query, visible)).all()
     counts: dict[str, int] = {}
     if by == "site" and not run and visible is None:
-        sums = session.execute(
-            select(Site.id, func.sum(Counter.down_bytes)).join(Site, Site.number == Counter.site).group_by(Site.id)
-        )
-        counts = {name: int(down) for name, down in sums}
+        sums = select(Site.id, func.sum(Counter.down_bytes)).join(Site, Site.number == Counter.site).group_by(Site.id)
+        if site:
+            sums = sums.where(Site.id == site)
+        counts = {name: int(down) for name, down in session.execute(sums)}
     rows = [UsageRow(str(row.name), _amount(row[:7], counts.get(str(row.name)), prices)) for row in found]
     return tuple(sorted(rows, key=lambda row: (-row.amount.wall_s, row.name))[:limit])
-
-
-def _sums(session: Session) -> Any:
-    """Build the query for energy, energy measurements, trainings, GPU time, CPU time, wall time and bytes."""
-    text = func.nullif(RoundReply.report, "")
-    if session.get_bind().dialect.name == "postgresql":
-        report: Any = cast(text, JSON)
-    else:
-        report = type_coerce(text, JSON)
-    energy, wall = cast(report["energy_j"].as_string(), Float), cast(report["wall_s"].as_string(), Float)
-    device, cores = report["device"].as_string(), cast(report["cpu_s"].as_string(), Float)
-    trained = (RoundReply.phase == "train") & (RoundReply.outcome.in_(("landed", "late")))
-    return select(
-        func.sum(energy),
-        func.count(energy),
-        func.sum(case((trained, 1), else_=0)),
-        func.sum(case((device.in_(GPUS), wall), else_=0.0)),
-        func.sum(cores),
-        func.sum(wall),
-        func.sum(RoundReply.size_bytes),
-    )
 
 
 def _amount(sums: Sequence[Any], down: int | None, prices: Prices) -> Amount:
     energy_j, measured, trainings, gpu_s, cpu_s, wall_s, up = sums
     return Amount(
         energy_j=energy_j,
-        measured=measured or 0,
-        trainings=trainings or 0,
+        measured=int(measured or 0),
+        trainings=int(trainings or 0),
         gpu_s=gpu_s or 0.0,
         cpu_s=cpu_s,
         wall_s=wall_s or 0.0,
         up_bytes=int(up or 0),
         down_bytes=down,
-        cost=prices.cost(energy_j=energy_j, gpu_s=gpu_s, cpu_s=cpu_s, size_bytes=(up or 0) + (down or 0)),
+        cost=prices.cost(energy_j=energy_j, gpu_s=gpu_s, cpu_s=cpu_s, size_bytes=int(up or 0) + (down or 0)),
         currency=prices.currency,
     )

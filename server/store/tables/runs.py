@@ -16,6 +16,7 @@ from sqlalchemy.orm import Mapped, mapped_column, validates
 
 from fl.config._run_kinds import APP, RunKind, kind_of
 from fl.system import state_directory
+from server.store.tables._conditions import UNSUCCESSFUL
 from server.store.tables.base import Base
 
 OUTSTANDING = text("outcome = 'asked'")
@@ -226,6 +227,7 @@ class RoundReply(Base):
         Index("ix_replies_run_round", "run", "round"),
         Index("ix_replies_site", "site", "number"),
         Index("ix_replies_asked", "site", sqlite_where=OUTSTANDING, postgresql_where=OUTSTANDING),
+        Index("ix_replies_unsuccessful", "site", "number", sqlite_where=UNSUCCESSFUL, postgresql_where=UNSUCCESSFUL),
     )
 
 

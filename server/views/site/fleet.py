@@ -34,6 +34,7 @@ from server.store.tables import (
     Tally,
     Token,
 )
+from server.store.tables._conditions import UNSUCCESSFUL
 from server.views._rows import from_row
 from server.views.page import NotFoundError, Page, Visible, check_limit, restrict
 from server.views.site import condition
@@ -521,7 +522,7 @@ def _replies(session: Session, site: str, visible: Visible, *, only_bad: bool) -
         .limit(HISTORY)
     )
     if only_bad:
-        query = query.where(RoundReply.outcome.in_(("failed", "late", "missing")))
+        query = query.where(UNSUCCESSFUL)
     return tuple(from_row(SiteReply, reply, run=run) for reply, run in session.execute(restrict(query, visible)))
 
 

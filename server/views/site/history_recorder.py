@@ -13,12 +13,14 @@ import time
 from collections.abc import Callable, Sequence
 
 from sqlalchemy import select
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from fl.errors import FLError
 from server.registry import presence
-from server.store import Store, availability_history, buckets, round_history
-from server.store.tables import GatewayHeartbeat, Site
+from server.scheduler.states import ACTIVE, DELETED
+from server.store import Store, _usage, availability_history, buckets, round_history
+from server.store.tables import GatewayHeartbeat, Run, Site
 from server.views.site import condition, fleet
 
 log = logging.getLogger(__name__)
@@ -37,7 +39,7 @@ MAX_SITE_GPUS = 100_000
 
 
 class Recorder:
-    """Samples the sites' availability, and adds committed rounds to the history."""
+    """Samples the sites' availability, adds committed rounds to the history, and sums the usage of inactive runs."""
 
     def __init__(self, store: Store, *, is_standby: Callable[[], bool] = lambda: False) -> None:
         self._is_standby = is_standby
@@ -45,6 +47,7 @@ class Recorder:
         self._store = store
         self._gpus_counted_s = -math.inf
         self._gpus: dict[int, int] = {}
+        self._unsummable_runs: set[int] = set()
 
     def run(self, stopped: threading.Event) -> None:
         """Record the history until ``stopped`` is set."""
@@ -53,6 +56,8 @@ class Recorder:
                 self.sample(now_s := time.time())
                 deadline = time.monotonic() + INTERVAL_S / 2
                 while self.collect_rounds(now_s) and time.monotonic() < deadline and not stopped.wait(BATCH_PAUSE_S):
+                    pass
+                while time.monotonic() < deadline and self._sum_usage() and not stopped.wait(BATCH_PAUSE_S):
                     pass
             except FLError as err:  # for example a full disk; retried in the next iteration
                 log.error("could not record the fleet's history: %s", err.message)
@@ -83,6 +88,23 @@ class Recorder:
                 return 0
         with self._store.write() as session:
             return round_history.collect_batch(session, now_s)
+
+    def _sum_usage(self) -> bool:
+        """Store the usage of the oldest inactive run that has no sums, and return whether there was such a run."""
+        with self._store.read() as session:
+            due = set(_usage.due(session, {*ACTIVE, DELETED})) - self._unsummable_runs
+            if not due:
+                return False
+            run = session.get_one(Run, min(due))
+            try:
+                rows = _usage.compute(session, run.number)
+            except DBAPIError as err:  # the reports come from the sites, and must not hold up the other runs
+                log.warning("could not sum the resource usage of run %s: %s", run.name, type(err).__name__)
+                self._unsummable_runs.add(run.number)
+                return True
+        with self._store.write() as session:
+            _usage.save(session, run, rows)
+        return True
 
     def _count_gpus(self, session: Session, sites: Sequence[int], now_s: float) -> int:
         if abs(now_s - self._gpus_counted_s) >= GPU_REFRESH_S:

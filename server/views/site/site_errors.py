@@ -13,6 +13,7 @@ from fl.link import waits
 from fl.link.report import SiteReport
 from server.registry.ca import DAY_S
 from server.store.tables import RoundReply, Run, Site
+from server.store.tables._conditions import UNSUCCESSFUL
 from server.views.page import Visible, restrict
 from server.views.site.condition import AT_THE_SITE, Level, is_temporary
 
@@ -77,7 +78,7 @@ def _of_replies(session: Session, now_s: float, site: str, visible: Visible) -> 
     query = (
         select(Run.name, reply.round, reply.attempt, reply.outcome, reply.code, reply.reason, reply.at_s)
         .join(Run, Run.number == reply.run)
-        .where(reply.site == site, reply.outcome.in_(("failed", "late", "missing")), reply.at_s > now_s - RECENT_S)
+        .where(reply.site == site, UNSUCCESSFUL, reply.at_s > now_s - RECENT_S)
         .order_by(reply.number.desc())
         .limit(MAX_REPLIES)
     )

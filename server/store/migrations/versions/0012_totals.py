@@ -1,4 +1,4 @@
-"""Lifetime totals for Prometheus, and an index of the runs that changed recently."""
+"""Lifetime totals for Prometheus, summed resource usage, and indexes of recent runs and of unsuccessful replies."""
 
 import sqlalchemy as sa
 from alembic import op
@@ -23,10 +23,31 @@ def upgrade() -> None:
         sa.PrimaryKeyConstraint("name", "label", name=op.f("pk_totals")),
     )
     _fill_totals()
+    where = sa.text("outcome IN ('failed', 'late', 'missing')")
+    op.create_index(
+        "ix_replies_unsuccessful", "replies", ["site", "number"], sqlite_where=where, postgresql_where=where
+    )
+    op.create_table(
+        "usage_sums",
+        sa.Column("run", sa.Integer(), nullable=False),
+        sa.Column("site", sa.String(length=63), nullable=False),
+        sa.Column("energy_j", sa.Double(), nullable=True),
+        sa.Column("measured", sa.Integer(), nullable=False),
+        sa.Column("trainings", sa.Integer(), nullable=False),
+        sa.Column("gpu_s", sa.Double(), nullable=True),
+        sa.Column("cpu_s", sa.Double(), nullable=True),
+        sa.Column("wall_s", sa.Double(), nullable=True),
+        sa.Column("up_bytes", sa.BigInteger(), nullable=False),
+        sa.ForeignKeyConstraint(["run"], ["runs.number"], name=op.f("fk_usage_sums_run")),
+        sa.PrimaryKeyConstraint("run", "site", name=op.f("pk_usage_sums")),
+    )
+    op.create_index(op.f("ix_usage_sums_site"), "usage_sums", ["site"])
 
 
 def downgrade() -> None:
     """Revert this migration."""
+    op.drop_table("usage_sums")
+    op.drop_index("ix_replies_unsuccessful", "replies")
     op.drop_table("totals")
     op.drop_index("ix_runs_state_changed_s", "runs")
 

@@ -501,6 +501,17 @@ CREATE TABLE public.totals (
     label character varying(64) NOT NULL,
     value double precision NOT NULL
 );
+CREATE TABLE public.usage_sums (
+    run integer NOT NULL,
+    site character varying(63) NOT NULL,
+    energy_j double precision,
+    measured integer NOT NULL,
+    trainings integer NOT NULL,
+    gpu_s double precision,
+    cpu_s double precision,
+    wall_s double precision,
+    up_bytes bigint NOT NULL
+);
 CREATE TABLE public.users (
     number integer NOT NULL,
     name character varying(64) NOT NULL,
@@ -591,6 +602,7 @@ INSERT INTO public.stage_runs VALUES (1, 1, 'stage ü', 'role ü', true);
 INSERT INTO public.tallies VALUES ('standing ü', 1);
 INSERT INTO public.tokens VALUES ('id ü', 1, 'certificate_sha256 ü', 1.25, 1.25, true, 1.25, 1.25);
 INSERT INTO public.totals VALUES ('name ü', 'label ü', 1.25);
+INSERT INTO public.usage_sums VALUES (1, 'site ü', 1.25, 1, 1, 1.25, 1.25, 1.25, 1);
 INSERT INTO public.users VALUES (1, 'name ü', 'role ü', 'projects ü', 'subject ü', 1.25, 1.25, true);
 INSERT INTO public.uses VALUES (1, 1, 1.25, 1.25, 1);
 INSERT INTO public.web_sessions VALUES ('sha256 ü', 1, 'csrf ü', 1.25, 1.25);
@@ -680,6 +692,8 @@ ALTER TABLE ONLY public.tokens
     ADD CONSTRAINT pk_tokens PRIMARY KEY (id);
 ALTER TABLE ONLY public.totals
     ADD CONSTRAINT pk_totals PRIMARY KEY (name, label);
+ALTER TABLE ONLY public.usage_sums
+    ADD CONSTRAINT pk_usage_sums PRIMARY KEY (run, site);
 ALTER TABLE ONLY public.users
     ADD CONSTRAINT pk_users PRIMARY KEY (number);
 ALTER TABLE ONLY public.uses
@@ -725,6 +739,7 @@ CREATE INDEX ix_pipelines_next_s ON public.pipelines USING btree (next_s);
 CREATE INDEX ix_replies_asked ON public.replies USING btree (site) WHERE ((outcome)::text = 'asked'::text);
 CREATE INDEX ix_replies_run_round ON public.replies USING btree (run, round);
 CREATE INDEX ix_replies_site ON public.replies USING btree (site, number);
+CREATE INDEX ix_replies_unsuccessful ON public.replies USING btree (site, number) WHERE ((outcome)::text = ANY ((ARRAY['failed'::character varying, 'late'::character varying, 'missing'::character varying])::text[]));
 CREATE INDEX ix_requests_site ON public.requests USING btree (site);
 CREATE INDEX ix_rounds_not_in_history ON public.rounds USING btree (run, number) WHERE ((history_s IS NULL) AND (committed_s IS NOT NULL));
 CREATE UNIQUE INDEX ix_runs_idempotency_key ON public.runs USING btree (submitted_by, idempotency_key);
@@ -737,6 +752,7 @@ CREATE INDEX ix_sites_standing ON public.sites USING btree (standing, id);
 CREATE INDEX ix_stage_runs_execution ON public.stage_runs USING btree (execution);
 CREATE INDEX ix_stage_runs_is_awaited ON public.stage_runs USING btree (is_awaited);
 CREATE INDEX ix_tokens_site ON public.tokens USING btree (site);
+CREATE INDEX ix_usage_sums_site ON public.usage_sums USING btree (site);
 CREATE INDEX ix_uses_run ON public.uses USING btree (run);
 CREATE INDEX ix_web_sessions_user ON public.web_sessions USING btree ("user");
 ALTER TABLE ONLY public.access_tokens
@@ -793,6 +809,8 @@ ALTER TABLE ONLY public.stage_runs
     ADD CONSTRAINT fk_stage_runs_run FOREIGN KEY (run) REFERENCES public.runs(number);
 ALTER TABLE ONLY public.tokens
     ADD CONSTRAINT fk_tokens_site FOREIGN KEY (site) REFERENCES public.sites(number);
+ALTER TABLE ONLY public.usage_sums
+    ADD CONSTRAINT fk_usage_sums_run FOREIGN KEY (run) REFERENCES public.runs(number);
 ALTER TABLE ONLY public.uses
     ADD CONSTRAINT fk_uses_run FOREIGN KEY (run) REFERENCES public.runs(number);
 ALTER TABLE ONLY public.web_sessions

@@ -486,6 +486,20 @@ CREATE TABLE totals (
 	CONSTRAINT pk_totals PRIMARY KEY (name, label)
 );
 INSERT INTO "totals" VALUES('name ü','label ü',1.25);
+CREATE TABLE usage_sums (
+	run INTEGER NOT NULL, 
+	site VARCHAR(63) NOT NULL, 
+	energy_j DOUBLE, 
+	measured INTEGER NOT NULL, 
+	trainings INTEGER NOT NULL, 
+	gpu_s DOUBLE, 
+	cpu_s DOUBLE, 
+	wall_s DOUBLE, 
+	up_bytes BIGINT NOT NULL, 
+	CONSTRAINT pk_usage_sums PRIMARY KEY (run, site), 
+	CONSTRAINT fk_usage_sums_run FOREIGN KEY(run) REFERENCES runs (number)
+);
+INSERT INTO "usage_sums" VALUES(1,'site ü',1.25,1,1,1.25,1.25,1.25,1);
 CREATE TABLE users (
 	number INTEGER NOT NULL, 
 	name VARCHAR(64) NOT NULL, 
@@ -548,4 +562,6 @@ CREATE INDEX ix_executions_state ON executions (state);
 CREATE INDEX ix_stage_runs_execution ON stage_runs (execution);
 CREATE INDEX ix_stage_runs_is_awaited ON stage_runs (is_awaited);
 CREATE INDEX ix_runs_state_changed_s ON runs (state, changed_s);
+CREATE INDEX ix_replies_unsuccessful ON replies (site, number) WHERE outcome IN ('failed', 'late', 'missing');
+CREATE INDEX ix_usage_sums_site ON usage_sums (site);
 COMMIT;
