@@ -17,6 +17,7 @@ import secrets
 import socket
 import ssl
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,7 @@ from fastapi import FastAPI
 
 from fl.errors import BusyError, ConfigError, FLError
 from fl.system import _liveness, memory, state_directory
+from fl.system._clock import Jumps
 from fl.system._http import NoUpgradeProtocol
 from fl.system.files import write_atomic
 from fl.system.logs import log_records
@@ -57,6 +59,7 @@ CONTROL = "control.json"
 REFRESH_EVERY_S = 600.0
 REFRESHES_PER_LIFETIME, DAY_S = 12, 86_400.0
 GRACE_S = 3
+_TICK_S = 1.0
 WILDCARD_TO_LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1", "[::]": "[::1]"}  # noqa: S104  # wildcard to loopback address
 
 
@@ -240,6 +243,7 @@ class Certificate:
     def __init__(self, home: Home, centre: Registrar, config: ControlPlaneConfig, *, renews: bool = True) -> None:
         self._home, self._centre, self._config, self._renews = home, centre, config, renews
         self.is_own = config.control.certificate_file is None
+        self._jumps = Jumps()
         self.contexts: list[ssl.SSLContext] = []
         """The TLS contexts to reload when the certificate changes."""
         self.files = (home.control / "server.crt", home.control / "server.key")
@@ -260,9 +264,8 @@ class Certificate:
 
     def keep(self, ended: threading.Event) -> None:
         """Periodically renew the certificate, or reload the operator's, until ``ended`` is set."""
-        days = self._config.server.enrolment.certificate_days
         stamp = self._stamp()
-        while not ended.wait(min(REFRESH_EVERY_S, days * DAY_S / REFRESHES_PER_LIFETIME)):
+        for _ in self._checks(ended):
             try:
                 if self.is_own and self._renews:
                     self._refresh()
@@ -273,6 +276,22 @@ class Certificate:
                     log.info("the control plane loaded a new certificate")
             except (FLError, OSError, ssl.SSLError) as err:
                 log.error("could not update the control plane's certificate: %s", err)
+
+    def _checks(self, ended: threading.Event) -> Iterator[None]:
+        """Yield at intervals, after a jump of the clock, and when another process changes the CA or the certificate."""
+        days = self._config.server.enrolment.certificate_days
+        every_s = min(REFRESH_EVERY_S, days * DAY_S / REFRESHES_PER_LIFETIME)
+        due_at = time.monotonic() + every_s
+        checked_stamps: list[int] = []
+        while not ended.wait(min(every_s, self._home._interval_s(_TICK_S))):
+            stamps = checked_stamps
+            if self.is_own:  # an operator replaces two files, which do not match in between
+                with contextlib.suppress(OSError):  # the periodic check reports it
+                    stamps = [self._home.ca.stat().st_mtime_ns, *self._stamp()]
+            if self._jumps.poll() or stamps != checked_stamps or time.monotonic() >= due_at:
+                checked_stamps = stamps
+                due_at = time.monotonic() + every_s
+                yield
 
     def _refresh(self) -> None:
         server, control = self._config.server, self._config.control

@@ -259,7 +259,7 @@ class Registrar(Closing):
                         log.error("%s", err.message)
 
     def _renew_roster(self) -> None:
-        if self.rosters._is_due():
+        if self.rosters._is_due(self.config.enrolment.roster_days):
             with self._lock:
                 for line in self._update_roster():
                     log.info("%s", line)

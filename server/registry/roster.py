@@ -107,7 +107,7 @@ class Rosters:
             before = current.sites if current else {}
             sites = merge(before, identities(), version + 1)
             is_unchanged = current is not None and current.version == version and sites == dict(before)
-            if current and is_unchanged and not _needs_renewal(current, now_s):
+            if current and is_unchanged and not self._needs_renewal(current, days):
                 self.draft_file.unlink(missing_ok=True)
                 return ""
             draft = Roster(version=version, authority=authority, issued_s=now_s, expires_s=now_s, sites=sites)
@@ -150,10 +150,17 @@ class Rosters:
         write_atomic(self.directory / MIN_VERSION, f"{int(now_s)}\n")
         self.draft_file.unlink(missing_ok=True)
 
-    def _is_due(self) -> bool:
+    def _needs_renewal(self, roster: Roster, days: int) -> bool:
+        """Return whether a roster has under a third of its life left, or is dated in the future."""
+        life_s = roster.expires_s - roster.issued_s
+        if self.signs_here:
+            life_s = max(life_s, days * DAY_S)
+        return not roster.issued_s - CLOCK_TOLERANCE_S <= time.time() < roster.expires_s - life_s / 3
+
+    def _is_due(self, days: int) -> bool:
         """Return whether time alone requires an ``update``: a new signature, or a draft for the key's holder."""
         current = self.current()
-        if current is None or not _needs_renewal(current, time.time()):
+        if current is None or not self._needs_renewal(current, days):
             return False
         return self.signs_here or not self.draft_file.exists()
 
@@ -179,12 +186,6 @@ class Rosters:
             yield
         finally:
             lock.release()
-
-
-def _needs_renewal(roster: Roster, now_s: float) -> bool:
-    """Return whether a roster is in the last third of its life, or the clock was set back to before its signature."""
-    renew_at_s = roster.expires_s - (roster.expires_s - roster.issued_s) / 3
-    return not roster.issued_s - CLOCK_TOLERANCE_S <= now_s < renew_at_s
 
 
 def merge(before: Mapping[str, Entry], identities: Mapping[str, bytes], version: int) -> dict[str, Entry]:

@@ -264,7 +264,7 @@ class Controller:
             has_begun = seen.started_line >= run.from_line
             if has_begun and run.state == "starting":
                 self.transitions.move(run, "began")
-            if self.now() - watched.checked_s >= CHECK_INTERVAL_S:
+            if abs(self.now() - watched.checked_s) >= CHECK_INTERVAL_S:  # the clock may be set back
                 watched.checked_s = self.now()
                 self._check_alive(run, watched, has_begun)
                 if watched.app:
@@ -413,7 +413,10 @@ class Controller:
                     self._apps.start(run)
                 continue
             try:
-                if now_s >= (watched := self._watch(run)).restart_at_s:
+                watched = self._watch(run)
+                latest_s = now_s + max(LONGEST_DELAY_S, _space.LONGEST_RETRY_S)
+                watched.restart_at_s = min(watched.restart_at_s, latest_s)  # the clock may be set back
+                if now_s >= watched.restart_at_s:
                     self._start(run, watched)
             except JournalError as err:
                 self.transitions.move(run, "fail", err.message)
@@ -467,7 +470,7 @@ class Controller:
 
     def _wait_for_journal(self, run: Run, watched: _Watched) -> None:
         """Wait for a ServerApp to release the journal, and kill it after ``KILL_AFTER_S``."""
-        if watched.busy_since_s is None:
+        if watched.busy_since_s is None or watched.busy_since_s > self.now():
             watched.busy_since_s = self.now()
         elif self.now() - watched.busy_since_s > KILL_AFTER_S:
             watched.busy_since_s = self.now()
