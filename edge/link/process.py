@@ -21,7 +21,7 @@ from edge.connection.files import Files
 from edge.connection.limits import Limits
 from edge.connection.signing import NodeKey
 from edge.home import Home, split_address
-from edge.link import marks, trust
+from edge.link import _upkeep, marks, trust
 from edge.link._activity import ActivityReporter
 from edge.link.direct.exchange import Exchange
 from edge.link.health import Health
@@ -119,6 +119,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         trust.follow(home, centre, on_message=log.info),
         status.write_forever(),
         status.report_forever(),
+        _upkeep.log_daily(home),
         marks.watch(channel),
         endpoint._stand_in.run(),
         controller.run(),

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from edge.home import Home
+from edge.link import _upkeep
 from edge.link._site_status import SiteStatus
 from edge.link.status import _NO_SPACE, read
 from edge.reports import policy_report
@@ -56,7 +57,7 @@ def status_now(home: Home, now_s: float | None = None) -> dict[str, Any]:
         status = {**status, "round_times": [to_dict(saved) for saved in rounds]}
     if status["state"] != "stopped" and _standby.RUNNER not in stopped:
         status = {**status, **_kept.read(home)}
-    warnings = policy_report.warnings(home)
+    warnings = policy_report.warnings(home) + _upkeep.warnings(home, now_s)
     if _isolation.is_unenforced(home, site):
         warnings.append(f"{_isolation.UNENFORCED}; {_isolation.FIX}")
     return {**status, "gpus": gpus, "gpu_problem": problem, "warnings": warnings}

@@ -22,6 +22,7 @@ from edge.connection.schedule import midnight_s
 from edge.egress import ledger_guard
 from edge.egress._serving import ServingLog
 from edge.home import Home, SiteFile
+from edge.link import _upkeep
 from edge.link._site_status import Failure, LinkStatus, OutboxStatus, UsageToday
 from edge.spool import _standby
 from edge.status import _isolation, crashes, devices
@@ -301,6 +302,7 @@ class Status:
             ledger_marks=ledger_guard.marks_for_centre(self.home),
             serving=self._served(),
             crashes=self._crashes(self.centre.channel.clock_offset_s),
+            approval_ends_s=_upkeep.approval_ends_s(self.home, time.time()),
             disk_bytes=self._disk_bytes(),
             clock_ahead_s=-round(self.centre.channel.clock_offset_s),
             lacks_task_isolation=_isolation.is_unenforced(self.home, self.site),

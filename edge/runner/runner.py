@@ -36,6 +36,7 @@ from edge.runner._kept_reply import KeptReply
 from edge.runner._kept_runs import KeptRuns
 from edge.runner._sent_bases import SentBases
 from edge.runner._task_timer import TaskTimer
+from edge.runner._unpacked_apps import UnpackedApps
 from edge.runner.app_state import AppState, without_stored_state
 from edge.runner.app_state_store import MIB, Store
 from edge.runner.clientapp import App, AppError
@@ -146,6 +147,7 @@ class Runner:
         self._kept: KeptReply | None = None
         """Where the current task's reply may be kept."""
         self._apps = self._work / "apps"
+        self._unpacked_apps = UnpackedApps(self._apps)
         self._app: App | None = None
         """The app of the last task."""
         self._received = self._work / "received.parcel"
@@ -280,7 +282,7 @@ class Runner:
         try:
             gpu_left_s = oversight.check_limits()
             if self._app is None or self._app.digest != task.digest or not self._app.directory.is_dir():
-                self._app = clientapp.unpack(source.bundle(task), task.digest, self._apps)
+                self._app = self._unpacked_apps.unpack(source.bundle(task), task.digest)
             app = self._app
             context = source.context(task, app.bundle)
             with contextlib.closing(task_file.Writer(self._received)) as writer:

@@ -152,6 +152,8 @@ class SiteReport:
     """Whether the site's latest task pod found that the cluster does not enforce its NetworkPolicy."""
     clock_ahead_s: int = dataclasses.field(default=0, kw_only=True)
     """The site's clock minus the centre's; 0 from a site that does not report it."""
+    approval_ends_s: float = dataclasses.field(default=0.0, kw_only=True)
+    """When the approval of a study in use expires, on the site's clock, if that is soon; otherwise 0."""
     duplicate: tuple[str, float] | None = dataclasses.field(default=None, kw_only=True)
     """Added by the gateway: the address of a second machine with this site's identity, and since when it is refused."""
 
@@ -197,9 +199,10 @@ def from_json(text: str) -> SiteReport:
                 raise ValueError("the time of a duplicate is out of range")
         if values.get("pending_studies") is not None:
             values["pending_studies"] = tuple(map(str, values["pending_studies"]))
-        values["policy_changed_s"] = float(values.get("policy_changed_s", 0.0))
-        if not 0 <= values["policy_changed_s"] < MAX_UNIX_TIME_S:
-            raise ValueError("policy_changed_s is out of range")
+        for key in ("policy_changed_s", "approval_ends_s"):
+            values[key] = float(values.get(key, 0.0))
+            if not 0 <= values[key] < MAX_UNIX_TIME_S:
+                raise ValueError(f"{key} is out of range")
         if values.get("datasets") is not None:
             values["datasets"] = tuple(map(_dataset, values["datasets"]))
         if values.get("serving") is not None:

@@ -22,9 +22,10 @@ from fl.link.identity import BACKDATED_S
 from fl.secagg.roster import CLOCK_TOLERANCE_S, iso, parse_roster
 from server.home import Home
 from server.registry.ca import TransportCA
+from server.registry.presence import report_of
 from server.registry.roster import Rosters
 from server.settings.control_plane import ControlPlaneConfig
-from server.store.tables import AccessToken, Audit, User
+from server.store.tables import AccessToken, Audit, Site, User
 from server.views.site.condition import OVERDUE
 
 DAY_S = 86_400.0
@@ -78,6 +79,7 @@ def current(session: Session, now_s: float, home: Home, *, token_owners: Collect
         *_supplied_certificates(home, now_s),
         *_roster(home, now_s),
         *_rotation(home, now_s),
+        *_approvals(session, now_s),
         *_backups(session),
     ]
     return sorted((expiry for expiry in expiries if expiry.due_s < now_s), key=lambda expiry: expiry.ends_s)
@@ -201,6 +203,21 @@ def _rotation(home: Home, now_s: float) -> Iterator[Expiry]:
             cause=f"CA {newest.number} takes over on {iso(newest.serves_from_s)}; sites receive it automatically",
             command="replace the API clients' copies of control/authorities.pem; fl server backup FILE",
         )
+
+
+def _approvals(session: Session, now_s: float) -> Iterator[Expiry]:
+    """Yield each site's next expiring approval, because its owner may not read the site's own warning."""
+    may_have_one = ~Site.report.contains('"approval_ends_s":0.0')  # saves parsing the reports of a large fleet
+    for site, report in session.execute(select(Site.id, Site.report).where(Site.state == "active", may_have_one)):
+        ends_s = report_of(report).approval_ends_s
+        if ends_s > now_s:
+            yield Expiry(
+                subject=f"approval at {site}",
+                due_s=ends_s - WARNING_S,
+                ends_s=ends_s,
+                cause=f"the approval of a study at {site} {describe_end(ends_s, now_s)}",
+                command="if it is still needed, ask the owner to extend it; at the site: fl site status",
+            )
 
 
 def _backups(session: Session) -> Iterator[Expiry]:

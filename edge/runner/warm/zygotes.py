@@ -13,6 +13,8 @@ from edge.runner.clientapp import App
 from edge.runner.warm.channel import Channel
 
 TICK_S = 0.2
+_MAX_REMEMBERED = 64
+"""The number of apps without a zygote whose imports are remembered."""
 _MAX_EXCLUDED = 2
 """Each library that cannot be preloaded costs another zygote, so the search for them is limited."""
 
@@ -186,6 +188,9 @@ class Zygotes:
             self._discard(digest, "the container ran out of memory")
 
     def _start(self, app: App, tick: Callable[[int], None]) -> _CachedZygote | None:
+        unused = [digest for digest in self._lazy_imports if digest not in self._cached and digest != app.digest]
+        for digest in unused[:-_MAX_REMEMBERED]:
+            del self._lazy_imports[digest]
         parent_end, child_end = Channel.pair()
         lazy_imports = self._lazy_imports[app.digest]
         order: dict[str, Any] = {"do": "app", "directory": str(app.directory), "reference": app.reference}

@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from sqlalchemy import select
 
 from fl import cli
+from fl.link.report import SiteReport
 from server import web
 from server.actions import device_logins
 from server.actions.users import UserActions, digest
@@ -23,7 +24,7 @@ from server.retention import worker
 from server.settings.notify import EmailConfig, NotifyConfig
 from server.settings.server import ControlConfig
 from server.store import audit
-from server.store.tables import AccessToken
+from server.store.tables import AccessToken, Site
 from server.views import health
 from tests.support import control_planes
 from tests.support.control_planes import OPERATOR
@@ -73,6 +74,17 @@ def test_only_tokens_that_someone_may_depend_on_are_reported(centre):
     old_token(centre, 91)
     old_token(centre, 98, used_on_day=89)
     assert {problem.subject for problem in problems(centre)} == {f"token {digest(secret)[:12]}" for secret in reported}
+
+
+def test_a_sites_ending_approval_is_notified_until_it_has_expired(centre):
+    ending = SiteReport(approval_ends_s=time.time() + 20 * DAY_S).to_json()
+    reports = {"ending": ending, "revoked": ending, "fine": SiteReport().to_json(), "old": "{}", "new": ""}
+    with centre.store.write() as session:
+        for site, report in reports.items():
+            state = "revoked" if site == "revoked" else "active"
+            session.add(Site(id=site, state=state, created_s=1.0, changed_s=1.0, report=report))
+    notified = [[condition.subject for condition in conditions(centre, "approval", days)] for days in (5, 7, 21)]
+    assert notified == [[], ["approval at ending"], []]
 
 
 def test_a_token_is_shown_only_to_its_user_and_to_admins(centre):

@@ -1,0 +1,107 @@
+"""Warns the owner of what will run out: approvals, privacy budgets and disk space.
+
+``fl site status`` shows the warnings, and the link logs them daily. See ``docs/reference/lifetimes.md``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime
+import logging
+import shutil
+import time
+from collections.abc import Iterator
+
+from edge.approvals import store
+from edge.home import Home
+from edge.reports._privacy_budget import dataset_budgets
+from fl.console import human_bytes
+from fl.errors import FLError
+from fl.policy.reloading import current
+from fl.privacy.cost import rho_of
+from fl.privacy.ledger import ledger_path
+from fl.system import disk
+
+log = logging.getLogger(__name__)
+
+DAY_S = 86_400.0
+LOG_INTERVAL_S = DAY_S
+APPROVAL_WARNING_S = 30 * DAY_S
+APPROVAL_WARNING_SHARE = 0.25
+"""The most of an approval's life in which it is reported."""
+STUDY_IN_USE_S = 35 * DAY_S
+"""How long after its last request a study counts as in use. It covers a monthly schedule."""
+BUDGET_WARNING_SHARE = 0.8
+
+
+def warnings(home: Home, now_s: float) -> list[str]:
+    """Return each warning with its command."""
+    lines: list[str] = []
+    for source in (_approvals(home, now_s), _budgets(home), _disk(home)):
+        with contextlib.suppress(FLError, OSError):  # other checks report an invalid policy or ledger
+            lines.extend(source)
+    return lines
+
+
+async def log_daily(home: Home) -> None:
+    """Log the warnings now and once a day, until cancelled."""
+    while True:
+        for warning in await asyncio.to_thread(warnings, home, time.time()):
+            log.warning("%s", warning)
+        await asyncio.sleep(LOG_INTERVAL_S)
+
+
+def approval_ends_s(home: Home, now_s: float) -> float:
+    """Return the earliest expiry of which the owner is warned, for the centre; 0 without one."""
+    return min((until_s for _, until_s in _ending_approvals(home, now_s)), default=0.0)
+
+
+def _ending_approvals(home: Home, now_s: float) -> list[tuple[str, float]]:
+    """Return the id and expiry of each study that is in use and will soon need a new approval, the earliest first."""
+    ending = []
+    for entry in store.entries(home):
+        decision = entry.decision
+        if decision is None or entry.state(now_s) != "approved" or entry.standing == "allowed":
+            continue
+        warning_s = min(APPROVAL_WARNING_S, APPROVAL_WARNING_SHARE * (decision.until_s - decision.at_s))
+        if decision.until_s - now_s < warning_s and now_s - entry.last_s < STUDY_IN_USE_S:
+            ending.append((entry.id, decision.until_s))
+    return sorted(ending, key=lambda approval: approval[1])
+
+
+def _approvals(home: Home, now_s: float) -> Iterator[str]:
+    for study, until_s in _ending_approvals(home, now_s):
+        until = datetime.datetime.fromtimestamp(until_s, datetime.UTC)
+        yield (
+            f"the approval of study {study} expires on {until:%Y-%m-%d at %H:%M} UTC; "
+            f"to extend it: fl site study approve {study} --until DATE"
+        )
+
+
+def _budgets(home: Home) -> Iterator[str]:
+    privacy = current(home.policy).privacy
+    if not privacy.epsilon:
+        return
+    for population in sorted(set(dataset_budgets(home).values()) or {""}):
+        path = ledger_path(home.secagg, population)
+        if not path.exists():
+            continue
+        # The share is of ρ, because equal runs add equally to ρ, but not to ε.
+        spent_rho = privacy.ledger(path).read().rho_of(privacy.protects)
+        share = spent_rho / rho_of(privacy.epsilon, privacy.delta)
+        if share >= BUDGET_WARNING_SHARE:
+            owner = f"population {population}" if population else "this site"
+            yield (
+                f"{owner} has spent {100 * share:.0f} % of its privacy budget, and runs that exceed it are refused; "
+                "see fl site privacy, and for data of new people fl site privacy new"
+            )
+
+
+def _disk(home: Home) -> Iterator[str]:
+    usage = shutil.disk_usage(home.path)
+    if disk.level(usage.free, usage.total) != "good":
+        yield (
+            f"only {human_bytes(usage.free)} of disk space left; enlarge the volume, or delete old results with "
+            f"fl site state delete RUN and in {home.path / 'runs'}"
+        )

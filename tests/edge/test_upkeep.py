@@ -1,0 +1,88 @@
+"""What expires or grows at a site is bounded, or reported in advance."""
+
+import asyncio
+import hashlib
+import shutil
+import time
+
+import pytest
+
+from edge.approvals import store
+from edge.link import _upkeep
+from edge.link.show import status_now
+from edge.runner import _unpacked_apps
+from fl.errors import NotNowError
+from fl.link import report
+from fl.privacy.cost import rho_of
+from fl.privacy.ledger import FILE, Charge, Ledger
+from tests.support.approvals import POLICY, a_home, a_request, ask, task_bundle
+from tests.support.link.world import until, world
+
+DAY_S = 86_400
+
+
+def approve(home, *, age_days, days_left, idle_days=0):
+    with pytest.raises(NotNowError):
+        ask(home, a_request())
+    (entry,) = store.entries(home)
+    now_s = time.time()
+    decision = store.Decision(verdict="approved", at_s=now_s - age_days * DAY_S, until_s=now_s + days_left * DAY_S)
+    store.write_decision(home, entry.scope, decision)
+    store.touch(home, entry.scope, now_s - idle_days * DAY_S)
+    return entry.id
+
+
+def warnings(home):
+    return "\n".join(status_now(home)["warnings"])
+
+
+@pytest.mark.parametrize(
+    ("age_days", "days_left", "idle_days", "warns"),
+    [(300, 31, 0, False), (300, 29, 31, True), (300, 29, 40, False), (1, 7, 0, False), (7, 1, 0, True)],
+)
+def test_the_status_warns_before_the_approval_of_a_used_study_expires(tmp_path, age_days, days_left, idle_days, warns):
+    home = a_home(tmp_path)
+    study = approve(home, age_days=age_days, days_left=days_left, idle_days=idle_days)
+    assert (f"fl site study approve {study} --until" in warnings(home)) is warns
+
+
+def test_a_running_link_logs_an_ending_approval_and_reports_it_to_the_centre(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(_upkeep, "LOG_INTERVAL_S", 0.05)
+
+    async def scenario():
+        async with world(tmp_path) as site:
+            site.home.policy.write_text(POLICY)
+            study = approve(site.home, age_days=300, days_left=10)
+            await until(lambda: f"the approval of study {study} expires" in caplog.text)
+            sent = report.from_json(site.status.report().to_json())
+            assert sent.approval_ends_s == store.find(site.home, study).decision.until_s
+
+    asyncio.run(scenario())
+
+
+def test_the_status_warns_of_a_nearly_spent_budget_and_survives_a_damaged_ledger(tmp_path):
+    home = a_home(tmp_path, "version = 2\n[privacy]\nepsilon = 8.0\ndelta = 1e-6\n")
+    home.secagg.mkdir()
+    for run in "abc":
+        assert "privacy budget" not in warnings(home)
+        charge = Charge(run=run, round=1, rho=0.3 * rho_of(8.0, 1e-6), answers=1, terms="", question="")
+        Ledger(home.secagg / FILE).charge(charge)
+    assert "spent 90 % of its privacy budget" in warnings(home)
+    (home.secagg / FILE).write_text("damaged\n")
+    assert "90 %" not in warnings(home)
+
+
+@pytest.mark.parametrize(("free_gib", "warns"), [(6, False), (4, True)])
+def test_the_owner_is_warned_of_low_disk_space(tmp_path, monkeypatch, free_gib, warns):
+    usage = shutil.disk_usage(tmp_path)._replace(total=100 << 30, free=free_gib << 30)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    assert any("of disk space left" in line for line in _upkeep.warnings(a_home(tmp_path), time.time())) is warns
+
+
+def test_only_the_most_recently_used_apps_stay_unpacked(tmp_path, monkeypatch):
+    monkeypatch.setattr(_unpacked_apps, "MAX_APPS", 2)
+    apps = _unpacked_apps.UnpackedApps(tmp_path)
+    bundles = {name: task_bundle({f"{name}.py": b"pass"}) for name in "abc"}
+    for name, expected in [("a", "a"), ("b", "ab"), ("a", "ab"), ("c", "ac"), ("b", "bc")]:
+        apps.unpack(bundles[name], hashlib.sha256(bundles[name]).hexdigest())
+        assert sorted(path.stem for path in tmp_path.glob("*/?.py")) == list(expected)
