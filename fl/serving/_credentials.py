@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import hmac
 import logging
 import re
@@ -9,12 +10,15 @@ import ssl
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from cryptography import x509
+
 from fl.errors import ConfigError
 from fl.serving.protocol import RequestError
 
 log = logging.getLogger(__name__)
 
 UNNAMED = "default"
+EXPIRY_WARNING = datetime.timedelta(days=30)
 _NAMED_TOKEN = re.compile(r"([A-Za-z0-9][A-Za-z0-9_.-]{0,62}):(?:\s+(.*))?")
 
 Tokens = Mapping[bytes, str]
@@ -125,13 +129,42 @@ class Certificate:
         def load() -> None:
             # A new context, because a failed load would leave the old one with a certificate but without its key.
             self._current = _tls_context(certificate, key)
+            self._validity = _validity(certificate)
 
+        self._path = certificate
+        self._logged_on: datetime.date | None = None
         self.files = WatchedFiles("certificate", certificate, key, apply=load)
         self.context = self._current
         self.context.sni_callback = self._select  # also called if the client sends no server name
 
+    def expiry_warning(self) -> str:
+        """Return a warning if the certificate in use expires soon, and an automatic renewal would be overdue."""
+        if self._validity is None:
+            return ""
+        begins, ends = self._validity
+        now = datetime.datetime.now(datetime.UTC)
+        if ends - now > min(EXPIRY_WARNING, (ends - begins) / 4):
+            return ""
+        verb = "expires" if ends > now else "expired"
+        return f"the model server's certificate {verb} on {ends:%Y-%m-%d}; replace {self._path} and its key"
+
+    def log_expiry(self) -> None:
+        """Log that warning, at most once a day."""
+        today = datetime.date.today()
+        if self._logged_on != today and (warning := self.expiry_warning()):
+            self._logged_on = today
+            log.warning("%s", warning)
+
     def _select(self, connection: ssl.SSLObject | ssl.SSLSocket, _name: str | None, _context: object) -> None:
         connection.context = self._current
+
+
+def _validity(path: Path) -> tuple[datetime.datetime, datetime.datetime] | None:
+    try:
+        leaf = x509.load_pem_x509_certificate(path.read_bytes())
+    except (OSError, ValueError, x509.InvalidVersion):  # OpenSSL accepts more encodings
+        return None
+    return leaf.not_valid_before_utc, leaf.not_valid_after_utc
 
 
 def _tls_context(certificate: Path, key: Path) -> ssl.SSLContext:

@@ -61,6 +61,7 @@ class ModelServer:
         self._stop_at_s = float("inf")
         self._has_stopped = threading.Event()
         self._watched: list[WatchedFiles] = []
+        self._certificate: Certificate | None = None
         with contextlib.ExitStack() as on_error:
             if self._access_log:
                 on_error.callback(self._access_log.close)
@@ -113,17 +114,22 @@ class ModelServer:
         if not (settings.tls_cert and settings.tls_key):
             return None
         certificate = Certificate(settings.tls_cert, settings.tls_key)
+        self._certificate = certificate
         self._watched.append(certificate.files)
         return certificate.context
 
     def _problems(self) -> dict[str, str]:
         found = {files.what: files.problem for files in self._watched}
+        if self._certificate and (warning := self._certificate.expiry_warning()):
+            found["certificate_expiry"] = warning
         return found | ({"access_log": self._access_log.problem} if self._access_log else {})
 
     def _watch(self) -> None:
         while not self._has_stopped.wait(POLL_S):
             for files in self._watched:
                 files.poll()
+            if self._certificate:
+                self._certificate.log_expiry()
 
     async def _serve(self) -> None:
         tasks = [asyncio.create_task(listener.serve([listener.socket])) for listener in self._listeners]

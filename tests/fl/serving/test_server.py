@@ -3,6 +3,7 @@
 import concurrent.futures
 import contextlib
 import dataclasses
+import datetime
 import http.client
 import inspect
 import json
@@ -316,6 +317,24 @@ class MountedSecret:
             os.utime(directory / name, (0, 0))
         (self.path / "..data_tmp").symlink_to(directory.name)
         (self.path / "..data_tmp").replace(self.path / "..data")
+
+
+def test_a_certificate_that_expires_soon_is_reported_until_it_is_replaced(model, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(server_module, "POLL_S", 0.01)
+    key = certificates.ec.generate_private_key(certificates.ec.SECP256R1())
+
+    def certificate(days_left):
+        ends = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=days_left)
+        return certificates.pem(certificates.authority(key, "a", since=ends - datetime.timedelta(days=365), until=ends))
+
+    secret = MountedSecret(tmp_path, tls_cert=certificate(29), tls_key=certificates.private_pem(key))
+    with running(file=model, **{name: tmp_path / name for name in secret.files}) as server:
+        (warning,) = server.http.get(f"{server.status_url}/status").json()["problems"]
+        assert "certificate expires on" in warning
+        assert 'file_error{file="certificate_expiry"} 1.0' in server.http.get(f"{server.status_url}/metrics").text
+        until(lambda: warning in caplog.text)
+        secret.update(tls_cert=certificate(31))
+        until(lambda: not server.http.get(f"{server.status_url}/status").json()["problems"])
 
 
 def test_tokens_and_certificates_change_without_a_restart_and_broken_ones_are_reported(model, tmp_path, monkeypatch):
