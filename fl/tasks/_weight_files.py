@@ -22,6 +22,7 @@ from fl.system import extras
 from fl.system._file_errors import reading
 from fl.system._formatting import join_names
 from fl.system.digests import file_digest
+from fl.tasks import _user_cache
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -92,8 +93,8 @@ def converted(path: Path) -> Path:
     if is_usable(path):
         return path
     read = _read_checkpoint if is_pickle(path) else _read_safetensors
-    cache = Path(os.environ.get("FEDFLEET_CACHE") or Path.home() / ".cache/fedfleet").resolve()
-    target = cache / "weights" / f"{path.stem[:40]}-{file_digest(path)[:32]}.safetensors"
+    target = _user_cache.directory("weights") / f"{path.stem[:40]}-{file_digest(path)[:32]}.safetensors"
+    _user_cache.note_use(target)
     if not is_usable(target):
         extras.import_torch()
         warnings: list[str] = []

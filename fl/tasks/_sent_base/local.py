@@ -13,7 +13,7 @@ from typing import Any
 from fl.errors import ConfigError
 from fl.system._file_errors import reading, writing
 from fl.system.files import write_atomic
-from fl.tasks import _sent_base
+from fl.tasks import _sent_base, _user_cache
 from fl.tasks._sent_base import archive
 from fl.tasks._sent_base.cache import Cache
 from fl.tasks._sent_base.description import Description, invalid
@@ -58,6 +58,7 @@ def packed(source: Path) -> Iterator[tuple[Path, Description]]:
             with path.open("wb") as file:
                 description = archive.describe(archive.select(source), file.write)
         write_atomic(directory / f"{description.digest}.source", os.fsencode(source))
+        _user_cache.note_use(directory / description.digest)
         yield path, description
 
 
@@ -87,6 +88,7 @@ def with_local_base(table: Mapping[str, Any], inside: Path | None = None) -> dic
         if archive.describe(archive.select(source)).digest == digest:
             return {**table, "base": str(source)} if source.is_file() else _sent_base.with_folder(table, source)
     cache = Cache(_directory())
+    _user_cache.note_use(cache.directory / digest)
     if cache.find(digest) is None:
         archives = uploaded_archives(inside, digest) if inside else []
         if not archives:
@@ -99,4 +101,4 @@ def with_local_base(table: Mapping[str, Any], inside: Path | None = None) -> dic
 
 
 def _directory() -> Path:
-    return Path(os.environ.get("FEDFLEET_CACHE") or Path.home() / ".cache/fedfleet").resolve() / "bases"
+    return _user_cache.directory("bases")

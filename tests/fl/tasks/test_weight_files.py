@@ -2,7 +2,9 @@
 
 import argparse
 import collections
+import os
 import pathlib
+import time
 
 import numpy as np
 import pytest
@@ -163,3 +165,21 @@ def test_a_simulation_starts_from_a_state_dictionary_with_the_usual_split(file, 
     torch.testing.assert_close(initial, dict(weights), rtol=0, atol=0)
     assert run.split == "hash"
     assert not run.warnings
+
+
+def test_cache_entries_expire_90_days_after_their_last_use(file):
+    def convert(value):
+        torch.save({"w": torch.tensor([value])}, file)
+        return _weight_files.converted(file)
+
+    unused, recent, reused = map(convert, (1.0, 2.0, 3.0))
+    foreign = unused.with_name("mine.safetensors")
+    foreign.touch()
+    interrupted = unused.with_name("tmpab_12xyz")
+    interrupted.mkdir()
+    for path in (unused, recent, reused, foreign, interrupted):
+        used_s = time.time() - 86_400 * (89 if path == recent else 91)
+        os.utime(path, (used_s, used_s))
+    assert _weight_files.converted(file) == reused
+    new = convert(4.0)
+    assert set(new.parent.iterdir()) == {recent, reused, foreign, new}
