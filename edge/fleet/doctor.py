@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal
 from urllib.parse import urlsplit
 
-from edge.fleet import _architectures, distros, preflight, tools
+from edge.fleet import _architectures, _pins, distros, preflight, tools
 from edge.fleet.config import Fleet
 from edge.fleet.config.proxy_config import Proxy
 from edge.fleet.config.site_config import Site
@@ -59,6 +59,7 @@ def findings(
     """Run all checks on a site's facts. ``architectures`` are those of its desired state."""
     checks = (_system, _preflight, _clock, _resources, _network, _data, _certificates, _gpu, _cluster, _versions)
     results = [finding for check in checks for finding in check(fleet, site, answers, now)]
+    results += _images(site, answers)
     os = fact_value(answers, "OsRelease")
     if os and (mismatch := _architectures.mismatch(architectures or {}, os["arch"])):
         results.append(Finding("architecture", "problem", *mismatch))
@@ -210,6 +211,16 @@ def _certificates(fleet: Fleet, site: Site, answers: Answers, now: datetime.date
     if authority is not None and not authority["has_key_usage"]:
         message = "the MicroK8s CA has no keyUsage: Python 3.13 and other strict clients reject it"
         yield Finding("authority", "warning", message, microk8s.RENEW_AUTHORITY)
+
+
+def _images(site: Site, answers: Answers) -> Findings:
+    ctr = distros.of(site).ctr
+    for warning, command in _pins.superseded(fact_value(answers, "PinnedImages") or {}, ctr):
+        yield Finding("images", "warning", warning, command)
+    version = (fact_value(answers, "ContainerRuntimes") or {}).get("containerd", "")
+    if ctr.startswith("ctr ") and _pins.ignores_pins(version):  # K3s and MicroK8s have their own containerd
+        message = f"containerd {version} ignores pins, so the kubelet may delete the task image between runs"
+        yield Finding("images", "warning", message, "upgrade containerd, or set the chart's tasks.prePull")
 
 
 def _gpu(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> Findings:

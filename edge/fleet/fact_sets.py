@@ -6,11 +6,11 @@ from urllib.parse import urlsplit
 
 from edge.fleet import _task_gpus, tools
 from edge.fleet.config import serving_config
-from edge.fleet.deploys import _ownership, k3s_files, tcp
+from edge.fleet.deploys import _ownership, _renewal, k3s_files, tcp
 from edge.fleet.deploys.site import PLUGIN, placement_facts, preflight_facts
 from edge.fleet.desired_state import IDENTITY_SECRET, JOIN_SECRET, POLICY, DesiredState
 from edge.fleet.distros import k3s
-from edge.fleet.facts import certificates, cluster, gpu, network, release, runtime, system
+from edge.fleet.facts import _pins, certificates, cluster, gpu, network, release, runtime, system
 from edge.fleet.facts.survey import Part
 from edge.fleet.operations import gpu_test
 from edge.fleet.operations.gpu import RUNTIME_MARKER
@@ -30,6 +30,7 @@ def survey(wanted: DesiredState) -> list[Part]:
         (release.Blobs, {}),
         (release.HelmVersion, {}),
         (release.Images, {"ctr": wanted.distro.ctr}),
+        (_pins.PinnedImages, {"ctr": wanted.distro.ctr}),
         (certificates.CertificateEnds, {"paths": " ".join(wanted.distro.certificates)}),
         (cluster.Nodes, {"kubectl": wanted.kubectl}),
     ]
@@ -135,6 +136,8 @@ def _files(desired: DesiredState) -> list[str]:
     files = [f"{tools.BUNDLE}/bundle.json"] if desired.signers else []
     if desired.has_release:
         files += [f"{tools.HOME}/values-{site.release_name}.yaml"]
+    if site.distro != "existing":
+        files += [_renewal.SERVICE_FILE, _renewal.TIMER_FILE]
     if tcp.is_tuned(site):
         files += [tcp.SYSCTL]
     if site.distro == "k3s":

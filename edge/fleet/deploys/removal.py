@@ -5,7 +5,7 @@ from __future__ import annotations
 from pyinfra.api.deploy import deploy
 
 from edge.fleet import tools
-from edge.fleet.deploys import _ownership, k3s_files, tcp
+from edge.fleet.deploys import _ownership, _renewal, k3s_files, tcp
 from edge.fleet.deploys.site import PLUGIN, PLUGIN_PART, host_desired_state
 from edge.fleet.desired_state import DesiredState
 from edge.fleet.facts.release import HelmRelease, InstalledParts
@@ -29,6 +29,7 @@ def remove() -> None:
                 name=f"helm: remove {release}", helm=desired.helm, release_name=release, namespace=namespace
             )
             kube.namespace_removed(name=f"cluster: remove namespace {namespace}", kubectl=kubectl, name_=namespace)
+    _renewal.remove()
     k3s.removed(name="cluster: remove K3s")
     microk8s.removed(name="cluster: remove MicroK8s")
     k3s.kernel_restored(name="host: restore kernel parameters", path=k3s_files.SYSCTL)

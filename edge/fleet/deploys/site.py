@@ -15,7 +15,7 @@ from pyinfra.context import host
 from edge.fleet import _architectures, _task_gpus, gate, placement, preflight, task_images, tools
 from edge.fleet.config import serving_config
 from edge.fleet.config.proxy_config import read_credentials
-from edge.fleet.deploys import _gpu_pod, _ownership, k3s_files, tcp
+from edge.fleet.deploys import _gpu_pod, _ownership, _renewal, k3s_files, tcp
 from edge.fleet.desired_state import IDENTITY_SECRET, JOIN_SECRET, POLICY, DesiredState
 from edge.fleet.distros import k3s as k3s_host
 from edge.fleet.distros import microk8s as microk8s_host
@@ -98,6 +98,8 @@ def stage(requires_task_image: bool = False) -> None:
             distro = desired.distro
             gpu.require_runtime(name="host: check containerd's GPU runtime", containerd=distro.containerd,
                               handler=distro.nvidia_handler, setup_command=distro.nvidia_setup_command)  # fmt: skip
+    if desired.site.distro != "existing":
+        _renewal.install(desired.distro)
     if program := desired.first("helm"):
         helm.program(name="host: install helm", version=program.version, sha256=program.sha256)
     elif desired.has_release:

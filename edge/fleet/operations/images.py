@@ -10,10 +10,11 @@ from pyinfra.api.operation import operation
 from pyinfra.context import host
 
 from edge.fleet import tools
+from edge.fleet.facts import _pins
 from edge.fleet.facts.release import Images
 from edge.fleet.operations.command import Commands, command, read_fact
 
-PINNED = "io.cri-containerd.pinned=pinned"
+PINNED = _pins.PINNED
 """Label that exempts an image from kubelet garbage collection. An air-gapped host could not pull it again."""
 
 
@@ -31,9 +32,13 @@ def imported(ctr: str, reference: str, digest: str, media_type: str, size_bytes:
     """
     # The chart refers to images by digest. If only the tag were imported, the kubelet would pull from a registry.
     names = (reference, f"{reference.rpartition(':')[0]}@{digest}")
+    pin = [f"{ctr} images label {shlex.quote(name)} {PINNED}" for name in names]
     existing = read_fact(Images, ctr=ctr)
     if all(existing.get(name) == digest for name in names):
-        host.noop(f"{reference} is there")
+        if read_fact(_pins.PinnedImages, ctr=ctr).keys() >= set(names):
+            host.noop(f"{reference} is there")
+        else:  # imported by hand, or by an interrupted rollout
+            yield command(" && ".join(pin), timeout_s=60)
         return
     entry = {"mediaType": media_type, "digest": digest, "size": size_bytes}
     entries = [
@@ -53,6 +58,6 @@ def imported(ctr: str, reference: str, digest: str, media_type: str, size_bytes:
         # On a newly installed cluster, containerd may still be starting.
         f"for i in $(seq 60); do {ctr} version >/dev/null 2>&1 && break; sleep 1; done",
         f'tar -C "$d" -cf - . | {ctr} images import -',
-        *(f"{ctr} images label {shlex.quote(name)} {PINNED}" for name in names),
+        *pin,
     ]
     yield command("\n".join(lines), timeout_s=900, stdin=f"{index}\n")

@@ -7,7 +7,7 @@ import difflib
 from collections.abc import Mapping
 from typing import Any
 
-from edge.fleet import gate, placement, skew
+from edge.fleet import _pins, gate, placement, skew
 from edge.fleet.centre import CentreSiteStatus
 from edge.fleet.config.dataset_config import describe_changes
 from edge.fleet.desired_state import DesiredState
@@ -125,6 +125,8 @@ def _warnings(
         found += filter(None, (placement.node_name(desired, answers)[1], placement.persistence(desired, answers)[1]))
         if not desired.site.proxy.credentials_file and gate.fact_value(answers, "SecretDigest") == "":
             found.append(f"the proxy's Secret {desired.proxy.secret} is missing: set proxy.credentials_file")
+    for finding, fix in _pins.superseded(gate.fact_value(answers, "PinnedImages") or {}, desired.distro.ctr):
+        found.append(f"{finding}: {fix}")
     disk = gate.fact_value(answers, "DiskOf")
     missing = sum(size for name, size in desired.blobs.items() if name not in (gate.fact_value(answers, "Blobs") or {}))
     # Allow for the blobs and for the images unpacked from them.

@@ -178,6 +178,14 @@ def test_a_site_waiting_for_approval_stays_installed_and_enrols_once_approved(fl
     assert gate.health_problem(answer.result, fleet.session.wanted["asking"], None, asks_centre=False) == ""
 
 
+@pytest.mark.parametrize(("name", "renewal"), [("k3s-agent", "restart k3s-agent"), ("microk8s", "--cert server.crt")])
+def test_a_timer_renews_the_certificates_of_the_fleets_own_clusters(fleet, name, renewal):
+    service = "/etc/systemd/system/fedfleet-certificates.service"
+    assert renewal in fleet.hosts[name].file(service).read_text()
+    assert fleet.hosts[name].state["timer_commands"] == ["enable", "restart"]
+    assert not fleet.hosts["existing-gpu"].file(service).exists()
+
+
 def test_the_hosts_own_helm_3_is_neither_used_nor_removed(fleet):
     assert fleet.hosts["k3s"].run("helm version")[1] == ["v3.19.0"]
 

@@ -40,7 +40,13 @@ HELM_FLAGS = {
     "--max --template --set --set-string",
 }
 GRAMMAR = {
-    "systemctl": {"is-active": "NAME...", "enable": "NAME", "restart": "NAME", "stop": "NAME"},
+    "systemctl": {
+        "is-active": "NAME...",
+        "enable": "NAME --no-reload",
+        "disable": "NAME --no-reload",
+        "restart": "NAME",
+        "stop": "NAME",
+    },
     "snap": {
         "list": "NAME",
         "ack": "FILE",
@@ -224,9 +230,12 @@ def systemctl(words):
         print("\n".join("active" if unit in state["active"] else "inactive" for unit in units))
         return 0 if set(units) <= set(state["active"]) else 3
     for unit in units:
-        if not os.path.exists(f"{ROOT}/etc/systemd/system/{unit}.service"):
-            return fail(f"Failed to {command} {unit}.service: Unit {unit}.service not found.", 5)
-        if command == "restart":
+        file = unit if unit.endswith(".timer") else f"{unit}.service"
+        if not os.path.exists(f"{ROOT}/etc/systemd/system/{file}"):
+            return fail(f"Failed to {command} {file}: Unit {file} not found.", 5)
+        if unit.endswith(".timer"):
+            state.setdefault("timer_commands", []).append(command)
+        elif command == "restart":
             start_k3s(unit)
             state["active"] = sorted({*state["active"], unit})
         elif command == "stop":
@@ -591,7 +600,11 @@ def ctr(words, default_namespace="default"):
     if command == "images ls":
         print("REF TYPE DIGEST SIZE PLATFORMS LABELS")
         for name, found in state["images"].items():
-            print(f"{name} application/vnd.oci.image.manifest.v1+json {found} 1.0 MiB linux/amd64 -")
+            label = state.get("image_labels", {}).get(name, "-")
+            print(f"{name} application/vnd.oci.image.manifest.v1+json {found} 1.0 MiB linux/amd64 {label}")
+    elif command == "images label":
+        state.setdefault("image_labels", {})[names[0]] = names[1]
+        save(state)
     elif command == "images import":
         import io
         import tarfile  # takes longer than all the rest

@@ -90,7 +90,8 @@ class FakeSite:
         if " helm version" in line:
             return [state["helm"]] if state["helm"] else []
         if " images ls" in line:
-            rows = [f"{name} type {digest} 1.0 MiB linux/amd64 -" for name, digest in state["images"].items()]
+            pin = "io.cri-containerd.pinned=pinned"  # the import's command adds it
+            rows = [f"{name} type {digest} 1.0 MiB linux/amd64 {pin}" for name, digest in state["images"].items()]
             return ["REF TYPE DIGEST SIZE PLATFORMS LABELS", *rows]
         if found := re.match(r"if \[ -e (\S+) \]; then sha256sum", line):
             digest = state["files"].get(found[1])
