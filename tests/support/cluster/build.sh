@@ -2,6 +2,7 @@
 # Install the test cluster's programs: Kubernetes, CoreDNS and Traefik from conda-forge; the others from Debian.
 #
 # usage: build.sh [vm]        vm adds QEMU and the file system of the node that vm.sh starts
+#        build.sh containerd  adds Debian 13's containerd, in the cache
 # Needs root and micromamba, mamba or conda. What is there already is not fetched again.
 set -euo pipefail
 # shellcheck source-path=SCRIPTDIR source=settings.sh
@@ -44,6 +45,26 @@ fetch() { # directory of the programs, package of conda-forge
     touch "$prefix/complete"
 }
 
+fetch_containerd() {
+    local prefix=${NEW_CONTAINERD%/usr/bin} mirror
+    exec 9>"$prefix.lock"
+    flock 9
+    [ ! -e "$prefix/complete" ] || return 0
+    say "fetching Debian 13's containerd"
+    rm -rf "$prefix"
+    mkdir -p "$prefix/apt/lists/partial"
+    # shellcheck disable=SC2016
+    mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' 'Release: bookworm' 'Component: main' | sed -n 1p)
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror trixie main" >"$prefix/apt/sources.list"
+    # With its own lists, so that this machine's packages are not affected.
+    local apt=(apt-get -qq -o "Dir::Etc::SourceList=$prefix/apt/sources.list" -o Dir::Etc::SourceParts=-
+        -o "Dir::State::Lists=$prefix/apt/lists" -o "Dir::Cache=$prefix/apt")
+    (cd "$prefix/apt" && "${apt[@]}" update && "${apt[@]}" download containerd/trixie) >&2
+    dpkg-deb -x "$prefix"/apt/containerd_*.deb "$prefix"
+    rm -rf "$prefix/apt"
+    touch "$prefix/complete"
+}
+
 make_vm_root() {
     local packages=linux-image-cloud-amd64,apparmor,containerd,runc,containernetworking-plugins,iproute2,iptables,catatonit
     exec 9>"$VM_ROOT.lock"
@@ -64,6 +85,7 @@ install_packages $PACKAGES
 fetch "$KUBERNETES" "kubernetes-server=$KUBERNETES_VERSION"
 fetch "$COREDNS" "coredns=$COREDNS_VERSION"
 fetch "$TRAEFIK" "traefik=$TRAEFIK_VERSION"
+[ "${1:-}" != containerd ] || fetch_containerd
 if [ "${1:-}" = vm ]; then
     install_packages qemu-system-x86 e2fsprogs
     make_vm_root

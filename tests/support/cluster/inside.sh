@@ -24,7 +24,9 @@ run() { # name, command…
 
 run etcd etcd --data-dir etcd --listen-client-urls http://127.0.0.1:2379 --advertise-client-urls http://127.0.0.1:2379 \
     --listen-peer-urls http://127.0.0.1:2380 --unsafe-no-fsync
-run containerd containerd --config containerd.toml
+read -ra containerd_flags <<<"${FEDFLEET_CONTAINERD_FLAGS:-}"
+read -ra kubelet_flags <<<"${FEDFLEET_KUBELET_FLAGS:-}"
+run containerd containerd --config containerd.toml "${containerd_flags[@]}"
 run apiserver "$KUBERNETES/kube-apiserver" --etcd-servers=http://127.0.0.1:2379 --secure-port=6443 \
     --bind-address=0.0.0.0 --advertise-address="$INNER" --service-cluster-ip-range="$SERVICES" \
     --tls-cert-file=pki/apiserver.crt --tls-private-key-file=pki/apiserver.key --client-ca-file=pki/ca.crt \
@@ -47,7 +49,8 @@ run scheduler "$KUBERNETES/kube-scheduler" --kubeconfig=pki/scheduler.kubeconfig
 run kubelet "$KUBERNETES/kubelet" --config=kubelet.yaml --kubeconfig=pki/kubelet.kubeconfig \
     --container-runtime-endpoint="unix://$STATE/containerd/containerd.sock" \
     --image-service-endpoint="unix://$STATE/containerd/containerd.sock" --root-dir="$STATE/kubelet" \
-    --hostname-override="$NODE" --node-ip="$INNER" --cert-dir="$STATE/kubelet-pki" --register-node=true
+    --hostname-override="$NODE" --node-ip="$INNER" --cert-dir="$STATE/kubelet-pki" --register-node=true \
+    "${kubelet_flags[@]}"
 run coredns "$COREDNS/coredns" -conf Corefile
 run proxy "$KUBERNETES/kube-proxy" --kubeconfig=pki/proxy.kubeconfig --proxy-mode=iptables \
     --cluster-cidr="$PODS" --hostname-override="$NODE" --conntrack-max-per-core=0 --bind-address="$INNER"

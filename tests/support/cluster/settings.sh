@@ -8,6 +8,7 @@ COREDNS_VERSION=1.8.4
 COREDNS=$CACHE/coredns-$COREDNS_VERSION/bin
 TRAEFIK_VERSION=3.7.1   # the Ingress controller of K3s, and of MicroK8s from 1.35
 TRAEFIK=$CACHE/traefik-$TRAEFIK_VERSION/bin
+NEW_CONTAINERD=$CACHE/containerd-trixie/usr/bin   # Debian 13's, because 1.6.20 of Debian 12 ignores pinned images
 INDEX=${FEDFLEET_CLUSTER_INDEX:-0}
 INDEX_SUFFIX=
 [ "$INDEX" -eq 0 ] || INDEX_SUFFIX=-$INDEX
