@@ -5,10 +5,20 @@ import re
 import pytest
 import yaml
 
+from edge.approvals import store as approvals
+from edge.cluster.identity import MAX_LEDGER_BYTES
+from edge.fleet import _pins, doctor
+from edge.fleet.deploys import _renewal
 from edge.fleet.operations import helm
+from edge.home import SiteFile
+from edge.link import _upkeep
+from edge.runner import _unpacked_apps, app_state_store, site_state
+from edge.spool import _kept_replies, inbox, studies
 from fl.journal import run_log
 from fl.link import certificates, identity
+from fl.serving import _access_log, _credentials
 from fl.system import processes
+from fl.tasks import _user_cache
 from server import backup
 from server.actions import device_logins, users
 from server.api import limits
@@ -30,6 +40,7 @@ PAGE = pages.read("docs/reference/lifetimes.md")
 ROWS = {line.split("|")[1].strip(): line for line in PAGE.splitlines() if line.startswith("| ")}
 SHARES = {2 / 3: "two thirds", 1 / 4: "last quarter"}
 ENROLMENT = EnrolmentConfig()
+SITE = SiteFile(id="a", gateways=("gateway",))
 CHART = yaml.safe_load(pages.read("helm/fl-server/values.yaml"))
 
 
@@ -91,6 +102,28 @@ FIGURES = {
         days(_expiry.MIN_BACKUP_AGE_S),
     ],
     "Rollout state": [mib(processes.MAX_LOG_BYTES), f"{helm.HISTORY} revisions"],
+    "Converted weights, unpacked bases": [days(_user_cache.KEPT_S)],
+    "Approval of a study": [
+        days(_upkeep.STUDY_IN_USE_S),
+        days(_upkeep.APPROVAL_WARNING_S),
+        days(_expiry.WARNING_S),
+        SHARES[_upkeep.APPROVAL_WARNING_SHARE],
+    ],
+    "Studies and their code": [
+        f"{approvals.MAX_UNDECIDED} undecided",
+        mib(approvals.MAX_UNDECIDED_BYTES),
+        days(approvals.STALE_S),
+    ],
+    "Privacy budget": [f"{100 * _upkeep.BUDGET_WARNING_SHARE:g} % of"],
+    "Site state": [days(site_state.COMPACT_AFTER_S), days(site_state.EXPIRE_AFTER_S)],
+    "State of Flower apps": [days(app_state_store.KEPT_S), f"{SITE.app_state_mib} MiB"],
+    "Unpacked apps and their packages": [f"{_unpacked_apps.MAX_APPS} apps", f"{SITE.wheelhouse_mib} MiB"],
+    "Spool": [days(inbox.RUN_KEPT_S), days(_kept_replies.KEPT_S), days(studies.KEPT_S), f"{SITE.outbox_mib} MiB"],
+    "Site's logs": [mib(processes.MAX_LOG_BYTES), mib(_access_log.MAX_BYTES), f"{_access_log.OLD_FILES} copies"],
+    "Model server's certificate": [f"{_credentials.EXPIRY_WARNING.days} days"],
+    "Identity Secret": [f"{MAX_LEDGER_BYTES >> 10} KiB"],
+    "K3s and MicroK8s certificates": [days(_renewal.RENEW_BEFORE_S), f"{doctor.CERTIFICATE_DAYS} days"],
+    "Pinned images": [f"{_pins.VERSIONS_KEPT} versions"],
 }
 """The figures of each row, in their order."""
 
