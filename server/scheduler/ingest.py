@@ -32,6 +32,7 @@ from server.scheduler._timing import Timing
 from server.scheduler.breakdown import BreakdownWriter
 from server.store import Store, _usage, metric_summaries
 from server.store._totals import Totals
+from server.store._values import storable_count, storable_report, storable_text
 from server.store.rows import invalidate_standing
 from server.store.tables import Failure, Metric, Round, RoundReply, Run
 
@@ -310,10 +311,10 @@ class Ingest:
             case events.RoundClosed():
                 entry = self._round(session, event.round)
                 entry.state, entry.closed_s, entry.survivors = "closed", at_s, len(event.survivors)
-                entry.because = event.because[:64]
+                entry.because = storable_text(event.because[:64])
             case events.RoundAbandoned():
                 entry = self._round(session, event.round)
-                entry.state, entry.because = "abandoned", event.because[:64]
+                entry.state, entry.because = "abandoned", storable_text(event.because[:64])
             case events.RoundCommitted():
                 entry = self._round(session, event.round)
                 entry.state, entry.committed_s, entry.fold_s = "committed", at_s, event.fold_s
@@ -383,7 +384,8 @@ class Ingest:
             session.add(entry)
         entry.state, entry.attempts, entry.because, entry.stage = "open", event.attempt, "", ""
         entry.online, entry.cohort = event.online, len(event.cohort)
-        entry.wanted, entry.quorum = event.wanted, event.quorum
+        entry.wanted = min(event.wanted, MAX_INTEGER)
+        entry.quorum = min(event.quorum, MAX_INTEGER)
         entry.until_s = at_s + event.deadline_s if 0 < event.deadline_s < math.inf else None
         self._rounds[event.round] = entry
 
@@ -410,7 +412,7 @@ class Ingest:
     def _record_metrics(self, place: str, number: int, metrics: Mapping[str, float]) -> None:
         for name, value in metrics.items():
             if self._state.is_app or not name.startswith(EVALUATION):
-                self._metrics[place[:16], name[:64], number] = float(value)
+                self._metrics[place[:16], storable_text(name[:64]), number] = float(value)
 
     # ---- rows ----
 
@@ -467,7 +469,7 @@ class Ingest:
                 session.add(row)
             row.count += streak.count
             row.run, row.round = self.run, streak.last.round
-            row.code, row.reason = streak.last.code[:32], streak.last.reason
+            row.code, row.reason = storable_text(streak.last.code[:32]), storable_text(streak.last.reason)
 
     def _load_old_round(self, session: Session, number: int) -> None:
         """Cache the replies of an earlier round, because a Flower app may receive a reply at any time."""
@@ -491,17 +493,25 @@ def _reply_columns(event: events.Event) -> dict[str, Any]:
     """Return the details that an event adds to the rows of its requests."""
     match event:
         case events.UpdateLanded():
-            sizes = {"size_bytes": event.size_bytes, "num_examples": event.num_examples}
-            report = json.dumps(event.report) if event.report else ""
+            sizes = {"size_bytes": event.size_bytes, "num_examples": storable_count(event.num_examples)}
+            report = storable_report(event.report)
             return {"code": "", "reason": "", "waited_s": event.waited_s, "report": report, **sizes}
         case events.EvaluationLanded():
-            return {"waited_s": event.waited_s, "size_bytes": event.received_bytes, "num_examples": event.num_examples}
+            return {
+                "waited_s": event.waited_s,
+                "size_bytes": event.received_bytes,
+                "num_examples": storable_count(event.num_examples),
+            }
         case events.SumLanded() | events.ReplyLanded():
             return {"waited_s": event.waited_s, "size_bytes": event.size_bytes}
         case events.ReplyFailed():
-            return {"code": event.code[:32], "reason": event.reason, "waited_s": event.waited_s}
+            return {
+                "code": storable_text(event.code[:32]),
+                "reason": storable_text(event.reason),
+                "waited_s": event.waited_s,
+            }
         case events.SiteWaits():
-            return {"code": "", "reason": event.reason, "waited_s": 0.0, "until_s": event.until_s}
+            return {"code": "", "reason": storable_text(event.reason), "waited_s": 0.0, "until_s": event.until_s}
         case events.UpdateDropped():
             return {"waited_s": None, "size_bytes": 0, "num_examples": None, "report": ""}
         case _:

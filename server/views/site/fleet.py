@@ -20,6 +20,7 @@ from fl.link.report import Refused, SiteReport
 from fl.system import disk
 from server.registry.presence import GATEWAY_DOWN_AFTER_S
 from server.scheduler.states import ACTIVE
+from server.store._values import in_code_point_order, storable_text
 from server.store.tables import (
     Certificate,
     Counter,
@@ -214,7 +215,8 @@ def fleet(
         matching = [row for row in rows_of(session, now_s, found, visible) if _matches(row, text, "", {})]
         number, shown = len(matching), [row for row in matching if row.id > after]
     else:
-        ahead = query.where(Site.id > after).order_by(Site.id).limit(limit + 1)
+        site_id = in_code_point_order(session, Site.id)  # the cursor comes from a list that Python sorts
+        ahead = query.where(site_id > after).order_by(site_id).limit(limit + 1)
         # One query per status, so that each uses the index and none sorts rows beyond the page.
         queries = [ahead.where(Site.standing == status) for status in status_keys] if state else [ahead]
         found = sorted((site for look in queries for site in session.scalars(look)), key=lambda site: site.id)
@@ -315,7 +317,7 @@ def search_text(row: SiteRow) -> str:
     """Return the value of ``Site.said``: the text that searches match."""
     labels = (f"{key}={value}" for key, value in row.labels.items())
     policy = [_NO_POLICY] if row.policy_version == 1 and row.state == "active" else []
-    return " ".join((row.id, row.words, *row.notes, *labels, *policy)).casefold()
+    return storable_text(" ".join((row.id, row.words, *row.notes, *labels, *policy))).casefold()
 
 
 def _without_policy(session: Session, now_s: float) -> tuple[str, ...]:

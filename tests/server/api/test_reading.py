@@ -1,3 +1,4 @@
+import contextlib
 import json
 import time
 
@@ -158,21 +159,24 @@ def test_the_queue_hides_other_projects_but_counts_their_positions(control_plane
     assert (entry["row"]["name"], entry["place"]) == ("20261126-secret", 2)
 
 
-def test_an_unavailable_store_gives_503_until_it_recovers(control_plane):
+def test_an_unavailable_store_gives_503_until_it_recovers(control_plane, request):
     client = control_plane.client()
     assert client.get("/healthz").text == "ok\n"
-    path = control_plane.store.place.path
-    away = path.with_name("away.db")
     control_plane.store.close()
-    path.rename(away)
-    path.mkdir()
-    try:
+    with contextlib.ExitStack() as recovery:
+        if control_plane.store.engine.dialect.name == "postgresql":
+            server = request.getfixturevalue("postgres")
+            server.stop()
+            recovery.callback(server.start)
+        else:
+            path = control_plane.store.place.path
+            away = path.rename(path.with_name("away.db"))
+            recovery.callback(away.rename, path)
+            path.mkdir()
+            recovery.callback(path.rmdir)
         answer = client.get("/api/v1/runs")
         assert answer.status_code == 503
         assert "cannot use" in answer.json()["detail"]
         assert answer.headers["retry-after"] == "5"
         assert client.get("/healthz").status_code == 503
-    finally:
-        path.rmdir()
-        away.rename(path)
     assert client.get("/api/v1/runs").status_code == 200
