@@ -87,6 +87,7 @@ def pytest_in(tree: Path, arguments: list[str], plugin: Plugin) -> None:
     sys.dont_write_bytecode = False
     # --cold, because a fork server may have imported the unmutated code.
     options = ["-xq", "--cold", "--tb=short", "--assert=plain", "--timeout=0", "--disable-warnings", "-m", MARKERS]
+    options += ["-k", "not postgresql"]  # these variants repeat the tests on SQLite
     status = pytest.main([*options, f"--basetemp={tree.parent / 'tmp'}", *arguments], [plugin])
     sys.stdout.flush()
     plugin.parent.send(int(status))
