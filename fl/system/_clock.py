@@ -13,11 +13,14 @@ class Jumps:
     def __init__(self) -> None:
         self._difference_s = _difference_s()
 
-    def poll(self) -> float:
-        """Return how far the wall clock has jumped since the last jump, negative if back; 0 if it has not."""
+    def peek(self) -> float:
+        """Return how far the wall clock has jumped since the last ``poll``, negative if back; 0 if it has not."""
         jump_s = _difference_s() - self._difference_s
-        if abs(jump_s) < MIN_JUMP_S:
-            return 0.0
+        return jump_s if abs(jump_s) >= MIN_JUMP_S else 0.0
+
+    def poll(self) -> float:
+        """Like ``peek``, but return each jump only once."""
+        jump_s = self.peek()
         self._difference_s += jump_s
         return jump_s
 

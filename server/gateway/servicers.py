@@ -22,6 +22,7 @@ from fl.link.chunks import Piece
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.files import FORBIDDEN, UNAVAILABLE
 from server.gateway import _request_states, files, store_access
+from server.gateway._clocks import Clocks
 from server.gateway._duplicates import Duplicates, Refusal
 from server.gateway._kept_work import KeptWork
 from server.gateway.admission import INTERNAL_ERROR, Admission, Context, abort, certificate
@@ -66,6 +67,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
         self._exchange = Exchange(config, admission, calls.router, counters)
         self._kept_work = KeptWork(store, calls.router)
         self._uploads = _stripes.Uploads()
+        self._clocks = Clocks()
         self.duplicates = Duplicates(admission._nodes, admission.registry)
         self._protocol = PROTOCOL if config.route == "direct" else DIRECT_PROTOCOL - 1
 
@@ -83,6 +85,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
             if protocol != node.protocol:
                 node.protocol = protocol
                 self._calls.router.check_node(node)
+            self._clocks.note_handshake(admitted.site)
             skew_s = request.clock_s - time.time()
             message = ""
             if abs(skew_s) > CLOCK_TOLERANCE_S:
@@ -109,6 +112,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
     async def Call(self, request: link.FleetCall, context: Context) -> link.FleetAnswer:
         """Forward one small Fleet API call."""
         async with self._admission.admit(context) as (admitted, node):
+            await self._check_clock(context, admitted, request.signature)
             try:
                 changes = self._admission.changes
                 status, body = await self._calls.call(node, request)
@@ -128,6 +132,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
             first = await anext(pieces, None)
             if first is None or not first.HasField("head"):
                 await abort(context, grpc.StatusCode.INVALID_ARGUMENT, "the first chunk has no header")
+            await self._check_clock(context, admitted, first.head.signature)
             try:
                 status, body = await self._calls.push(node, first.head, _data(first, pieces))
                 return link.FleetAnswer(status=status, body=body)
@@ -137,6 +142,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
     async def Pull(self, request: link.FleetCall, context: Context) -> AsyncIterator[link.AnswerPiece]:
         """Download an object or an app."""
         async with self._admission.admit(context) as (admitted, node):
+            await self._check_clock(context, admitted, request.signature)
             head: link.AnswerHead | None = None
             try:
                 async for status, size, data in self._admission.while_admitted(
@@ -247,6 +253,10 @@ class LinkService(link_pb2_grpc.LinkServicer):
         """Return the roster and the CA certificates."""
         async with self._admission.admit(context) as (admitted, _):
             return await asyncio.to_thread(self._admission.registry.trust, admitted, request)
+
+    async def _check_clock(self, context: Context, admitted: Admitted, signature: link.Signature) -> None:
+        if self._clocks.needs_handshake(admitted.site, signature.timestamp):
+            await abort(context, grpc.StatusCode.UNAVAILABLE, "the centre's clock has jumped")
 
     async def _refused(self, context: Context, admitted: Admitted, err: RefusedError) -> str:
         """Count and log a refusal.

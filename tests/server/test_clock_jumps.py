@@ -12,10 +12,11 @@ from sqlalchemy import select
 from fl.errors import UnreachableError
 from fl.link import link_pb2
 from fl.link.identity import sign_request
-from fl.secagg.roster import parse_roster, sign_roster
+from fl.secagg.roster import iso, parse_roster, sign_roster
 from fl.secagg.storage import read_identity
 from server.client import Client
 from server.control_plane import process
+from server.gateway._clocks import Clocks
 from server.notifications.notifier import CONDITIONS_EVERY_S, Notifier
 from server.registry import presence, registrar
 from server.registry.roster import AUTHORITY_KEY
@@ -150,6 +151,19 @@ def test_a_renewal_after_a_step_back_does_not_return_the_certificate_from_the_fu
     jump(-3 * DAY_S)
     request = link_pb2.CertificateRequest(transport_csr=sign_request(joined.keys.transport, "berlin"))
     assert is_valid(centre.renew(centre.site_of_certificate(joined.certificate), request).transport_chain)
+
+
+@pytest.mark.parametrize(("seconds", "reconnects"), [(3600, True), (-60, True), (60, False), (-2 * DAY_S, False)])
+def test_a_link_that_signs_with_the_time_before_a_jump_reconnects_once(jump, seconds, reconnects):
+    clocks = Clocks()
+    clocks.note_handshake("berlin")
+    before = iso(time.time())
+    jump(seconds)
+    assert clocks.needs_handshake("berlin", before) == reconnects
+    assert not clocks.needs_handshake("berlin", iso(time.time()))
+    assert not clocks.needs_handshake("berlin", "no date")
+    clocks.note_handshake("berlin")
+    assert not clocks.needs_handshake("berlin", before)
 
 
 def test_a_silent_site_goes_offline_after_a_step_back(centre):
