@@ -25,7 +25,7 @@ from tests.support.waiting import wait_until
 
 log = logging.getLogger(__name__)
 
-DISK_MIB = {CENTRE: 512} | dict.fromkeys(SITES, 128)
+DISK_MIB = {CENTRE: 192} | dict.fromkeys(SITES, 48)
 ALWAYS = Restart(most_deaths=1000, longest_delay_s=2.0)
 """Restarts ``fl server up`` and ``fl site run`` as a service manager does."""
 COMMANDS = {
@@ -39,7 +39,7 @@ COMMANDS = {
     "fork_server.py serve": "fork server",
     "edge.link": "link",
     "edge.runner": "runner",
-    "flower-supernode": "supernode",
+    "flower-supernode": "SuperNode",
 }
 
 
@@ -91,7 +91,7 @@ class Federation(RealCentre):
                 process = psutil.Process(pid)
                 roles[process] = _role(process)
                 if roles[process] == "supervisor":  # its watchdog does not name the state directory
-                    roles |= {child: _role(child) for child in process.children()}
+                    roles |= {child: "watchdog" for child in process.children() if _role(child) == "watchdog"}
         return roles
 
     def _add_site(self, site):
@@ -120,7 +120,7 @@ def _role(process):
         return "serverapp"
     role = next((role for words, role in COMMANDS.items() if words in command), "other")
     if psutil.Process(process.ppid()).cmdline() == process.cmdline():
-        return "task" if role == "runner" else "other"
+        return "task process" if role == "runner" else "other"
     return role
 
 

@@ -122,6 +122,7 @@ def _check_all(federation, workloads, prometheus, faults, problems):
     for site in SITES:
         problems.check(f"privacy ledger of {site}", checks.check_charges, folder / site, private)
         problems.check(f"egress log of {site}", checks.check_egress, folder / site, journals)
+    leaks.age_transfers(folder)
     until = time.monotonic() + CLEAN_UP_S
     problems.check("totals", monitoring.check_totals, prometheus.total, journals, until=until)
     problems.check("alerts", monitoring.check_alerts_ended, prometheus, faults, until=until)

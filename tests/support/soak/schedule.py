@@ -7,7 +7,7 @@ import random
 CENTRE = "server"
 SITES = ("site-1", "site-2", "site-3")
 CENTRE_PROCESSES = ("gateway", "control plane", "superlink", "superlink executor", "fork server", "serverapp")
-SITE_PROCESSES = ("link", "runner", "supernode")
+SITE_PROCESSES = ("link", "runner", "SuperNode", "task process")
 BURST_SIZE = 10
 BURST_S = 15.0
 FAULTS_PER_LASTING = 5
@@ -55,7 +55,8 @@ def _lasting_bursts(generator, store):
     kinds += [("hang", process) for process in SITE_PROCESSES]
     at_sites = [Fault(action, generator.choice(SITES), target) for action, target in kinds]
     generator.shuffle(at_sites)
-    bursts = [list(pair) for pair in zip(at_centre, at_sites, strict=True)]
+    bursts = [[at_sites.pop()]]
+    bursts += [list(pair) for pair in zip(at_centre, at_sites, strict=True)]
     # These hide the state of the sites from Prometheus.
     alone = [("fill", "disk"), ("freeze", "host"), ("stop", "gateway")]
     if store == "postgresql":
@@ -71,7 +72,7 @@ def _brief_faults(generator, store):
     kinds += [("cut", SITES, "connection"), ("reset", SITES, "connection")] * 2
     for action in ("kill", "freeze"):
         kinds += [(action, [CENTRE], target) for target in (*CENTRE_PROCESSES, "supervisor", "host")]
-        kinds += [(action, SITES, target) for target in (*SITE_PROCESSES, "task", "supervisor", "host")]
+        kinds += [(action, SITES, target) for target in (*SITE_PROCESSES, "supervisor", "host")]
     if store == "postgresql":
         kinds += [("stop", [CENTRE], "database"), ("freeze", [CENTRE], "database")]
     while True:

@@ -24,7 +24,8 @@ TRAINING = {
 PRIVACY = {"epsilon": EPSILON, "spare_rounds": BURST_SIZE * ROUNDS}
 RUN_FILES = {
     "plain": {**TRAINING, "strategy": {"name": "fedadam"}},
-    "secure": {**TRAINING, "secagg": {}},
+    # One batch, because an attempt that was interrupted during unmasking is repeated with a new seed.
+    "secure": {**TRAINING, "training": {"learning_rate": 0.5, "batch_size": 1000}, "secagg": {}},
     "private": {**TRAINING, "secagg": {}, "privacy": {**PRIVACY, "max_dropouts": 0}},
     "private-local": {**TRAINING, "privacy": {**PRIVACY, "mode": "local"}},
     "analysis": {"task": {"name": "glm", **TABLE}, "round": ALL_SITES, "secagg": {}},
