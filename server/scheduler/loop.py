@@ -24,7 +24,7 @@ Invariants:
 * At most one ServerApp writes a journal, because a run is started only while its journal's lock is free.
 * No run state exists only in memory. It is all in the store and the journals, so the controller can be killed at any
   time.
-* A crash fails a run only if it happens ``MAX_CRASHES`` times without a round completing in between.
+* A crash fails a run only if it happens ``MAX_CRASHES`` times without progress, such as a round or a sum.
 * A full disk is not a crash. The run is restarted when there is space, and fails after ``round.wait_s`` without any.
 """
 
@@ -78,7 +78,7 @@ CHECK_INTERVAL_S = 1.0
 KILL_AFTER_S = 30.0
 """How long a ServerApp that should exit may keep the journal's lock before it is killed."""
 MAX_CRASHES = 6
-"""A run fails after this many crashes without a completed round in between."""
+"""A run fails after this many crashes without progress in between."""
 FIRST_DELAY_S, LONGEST_DELAY_S = 1.0, 60.0
 
 # Building a statement takes longer than executing it, and every tick needs these.
@@ -105,8 +105,8 @@ class _Watched:
     """Since when the journal has been locked by a ServerApp that should have exited."""
     asked_to_end: str | None = None
     crashes: int = 0
-    rounds: int = -1
-    """Number of completed rounds at the last crash."""
+    progress_line: int = -1
+    """The journal's ``progress_line`` at the last crash."""
     restart_at_s: float = 0.0
     """Earliest time of the next restart (crash backoff)."""
     inherited: str | None = None
@@ -321,7 +321,8 @@ class Controller:
             self._await_space(run, watched)
             return
         done = watched.ingest.seen.committed.round if watched.ingest.seen.committed else 0
-        crashes = 1 if done > watched.rounds else watched.crashes + 1
+        progress_line = watched.ingest.seen.progress_line
+        crashes = 1 if progress_line > watched.progress_line else watched.crashes + 1
         if crashes >= MAX_CRASHES:
             reason = f"crashed {crashes} times in round {done + 1}, last cause: {reason}"
             self._abort(run, watched, "fail", with_cause(reason, Cause.UNAVAILABLE))
@@ -329,7 +330,8 @@ class Controller:
         log.info("run %s was interrupted: %s", run.name, reason)
         self.transitions.move(run, "died", reason)
         # Count the crash only once it is stored. While writes fail, every tick finds the same crash again.
-        watched.crashes, watched.rounds = crashes, done
+        watched.crashes = crashes
+        watched.progress_line = progress_line
         delay_s = 0.0 if crashes == 1 else backoff_s(crashes - 2, FIRST_DELAY_S, LONGEST_DELAY_S)
         watched.restart_at_s = self.now() + delay_s
 

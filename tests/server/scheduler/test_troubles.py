@@ -238,3 +238,17 @@ def test_a_submission_on_a_full_disk_leaves_neither_a_journal_nor_a_row(small_di
     play.tick()
     assert play.run(kept[0]).state == "starting"
     play.centre.close()
+
+
+def test_crashes_do_not_fail_a_run_that_records_a_sum_between_them(tmp_path):
+    play = Play(tmp_path)
+    name = play.submit()
+    for step in range(1, loop.MAX_CRASHES + 2):
+        play.tick(2, every_s=60)
+        assert play.run(name).state == "starting"
+        app = play.app(name)
+        app.journal.append(
+            events.SumRecorded(workflow="measure", step=step, query_digest="q", survivors=("a",), digest="d")
+        )
+        app.die()
+    play.centre.close()
