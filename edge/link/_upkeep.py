@@ -21,7 +21,7 @@ from fl.errors import FLError
 from fl.policy.reloading import current
 from fl.privacy.cost import rho_of
 from fl.privacy.ledger import ledger_path
-from fl.system import disk
+from fl.system import _partial_files, disk
 
 log = logging.getLogger(__name__)
 
@@ -33,6 +33,18 @@ APPROVAL_WARNING_SHARE = 0.25
 STUDY_IN_USE_S = 35 * DAY_S
 """How long after its last request a study counts as in use. It covers a monthly schedule."""
 BUDGET_WARNING_SHARE = 0.8
+STATE_DIRECTORIES = (
+    ".",
+    "app-state/*",
+    "approvals/**",
+    "certificates",
+    "egress",
+    "inbox/**",
+    "keys",
+    "outbox",
+    "secagg/**",
+    "studies",
+)
 
 
 def warnings(home: Home, now_s: float) -> list[str]:
@@ -45,8 +57,9 @@ def warnings(home: Home, now_s: float) -> list[str]:
 
 
 async def log_daily(home: Home) -> None:
-    """Log the warnings now and once a day, until cancelled."""
+    """Log the warnings and remove the remains of killed writes, now and once a day, until cancelled."""
     while True:
+        await asyncio.to_thread(_partial_files.remove_abandoned, home.path, STATE_DIRECTORIES, time.time())
         for warning in await asyncio.to_thread(warnings, home, time.time()):
             log.warning("%s", warning)
         await asyncio.sleep(LOG_INTERVAL_S)

@@ -52,6 +52,8 @@ COUNT_EVERY_S, COUNT_ALL_EVERY = 5.0, 12
 """Run traffic is flushed every five seconds. Other traffic, one row per idle site, is flushed once a minute."""
 
 SWEEP_EVERY_S = 600.0
+_FIRST_SWEEP_S = 60.0
+"""Long enough for ServerApps to reconnect, and short enough that a gateway that often restarts sweeps too."""
 GRACE_S = 2.0
 RECHECK_RETRY_S = 1.0
 PROBES_AFTER_S = 5.0
@@ -236,9 +238,10 @@ class Gateway:
                 log.error("cannot store traffic counts: %s", err.message)
 
     async def _sweep(self) -> None:
+        await asyncio.sleep(_FIRST_SWEEP_S)
         while True:
-            await asyncio.sleep(SWEEP_EVERY_S)
             self._calls.sweep()
+            await asyncio.sleep(SWEEP_EVERY_S)
 
 
 def run(home: Home) -> None:

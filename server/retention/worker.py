@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from sqlalchemy import delete, select
 
 from fl.errors import BusyError, FLError
+from fl.system import _partial_files
 from server.events.hub import EventHub
 from server.home import Home
 from server.retention import _uploaded_files, policy, reserve
@@ -69,6 +70,7 @@ class RetentionWorker:
                     self.expire_uses,
                     self._delete_uploads,
                     self._delete_tokens,
+                    self._delete_partial_files,
                 ):
                     with self._logged(task.__name__.replace("_", " ").strip()):
                         task()
@@ -143,6 +145,10 @@ class RetentionWorker:
         if has_old:
             with self._store.write() as session:
                 session.execute(delete(AccessToken).where(is_old))
+
+    def _delete_partial_files(self) -> None:
+        directories = (".", "*", "control/*", "superlink/*", "runs/*")
+        _partial_files.remove_abandoned(self._home.path, directories, self._now())
 
     def _purge(self, name: str) -> None:
         self._live.publish("audit", name)

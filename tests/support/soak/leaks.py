@@ -5,42 +5,51 @@ import contextlib
 import os
 import time
 
-from tests.support.soak.schedule import CENTRE, CENTRE_PROCESSES, SITE_PROCESSES
+from tests.support.soak.schedule import CENTRE, CENTRE_PROCESSES, SITE_PROCESSES, SITES
 
 TRANSIENT = (
-    "**/*.part",
-    "tmp/**/*",
-    "server/files/**/*",
-    "server/runs/*/replay/**/*",
+    "tmp/*",
+    "server/runs/*/replay/*",
     "server/runs/*/sums/*",
-    "server/runs/*/files.earlier/**/*",
+    "server/runs/*/files.earlier/*",
     "server/runs/*/rounds/*/secagg-*",
     "server/runs/*/stage.json",
     "server/runs/*/waiting-for-space",
-    "site-*/inbox/messages/**/*",
-    "site-*/inbox/contexts/**/*",
-    "site-*/outbox/**/*",
+    "site-*/inbox/*.message",
+    "site-*/inbox/contexts/*",
+    "site-*/outbox/*",
     "site-*/files/up/*",
-    "site-*/kept-replies/**/*",
+    "site-*/kept-replies/*",
 )
 ZYGOTES = 3
 """A runner keeps one with the libraries, one for fedfleet's own app, and one for the Flower app."""
-ABANDONED_AFTER_S = 3600
+EXPIRING = ("**/*.part", "server/files/*")
+"""The remains of a crash that docs/reference/lifetimes.md allows for an hour."""
+SWEEPERS = ("gateway", "control plane", "link")
 
 
-def age_transfers(folder):
-    """Skip the hour for which the gateway keeps a crashed ServerApp's files, so that it has to delete them now."""
-    then_s = time.time() - ABANDONED_AFTER_S
-    for directory in folder.glob("server/files/*"):
-        with contextlib.suppress(FileNotFoundError):
-            os.utime(directory, (then_s, then_s))
+def skip_an_hour(federation):
+    """Backdate the expiring files, and restart the processes that delete them, which sweep after their start."""
+    then_s = time.time() - 3600
+    for host in (CENTRE, *SITES):
+        (federation.folder / host / ".planted.0123abcd.part").touch()  # a kill rarely hits a write
+    for pattern in EXPIRING:
+        for path in federation.folder.glob(pattern):
+            with contextlib.suppress(FileNotFoundError):
+                os.utime(path, (then_s, then_s))
+    for host in (CENTRE, *SITES):
+        for process, role in federation.processes(host).items():
+            if role in SWEEPERS:
+                process.terminate()
 
 
-def check_files(folder, journals):
-    for pattern in TRANSIENT:
+def check_files(folder, patterns):
+    for pattern in patterns:
         for path in sorted(folder.glob(pattern)):
-            if path.is_file():
-                yield f"{path.relative_to(folder)} is left"
+            yield f"{path.relative_to(folder)} is left"
+
+
+def check_journals(folder, journals):
     for path in sorted(set(folder.glob("server/runs/*")) - set(journals)):
         yield f"{path.relative_to(folder)} belongs to no submitted run"
 

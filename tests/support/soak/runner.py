@@ -37,9 +37,9 @@ class Problems(list):
     def check(self, subject, check, *arguments, until=0.0):
         """Record what a check yields. It is repeated while it fails, up to the monotonic time ``until``."""
         with self.catching(subject):
-            while time.monotonic() < until and any(check(*arguments)):
+            while (texts := list(check(*arguments))) and time.monotonic() < until:
                 time.sleep(2)
-            for text in check(*arguments):
+            for text in texts:
                 self.add(subject, text)
 
 
@@ -122,12 +122,14 @@ def _check_all(federation, workloads, prometheus, faults, problems):
     for site in SITES:
         problems.check(f"privacy ledger of {site}", checks.check_charges, folder / site, private)
         problems.check(f"egress log of {site}", checks.check_egress, folder / site, journals)
-    leaks.age_transfers(folder)
     until = time.monotonic() + CLEAN_UP_S
     problems.check("totals", monitoring.check_totals, prometheus.total, journals, until=until)
     problems.check("alerts", monitoring.check_alerts_ended, prometheus, faults, until=until)
-    problems.check("files", leaks.check_files, folder, journals, until=until)
+    problems.check("files", leaks.check_files, folder, leaks.TRANSIENT, until=until)
+    problems.check("files", leaks.check_journals, folder, journals)
     for host in (CENTRE, *SITES):
         problems.check(f"processes of {host}", leaks.check_idle_processes, federation.processes, host, until=until)
     with problems.catching("audit log"), federation.client() as client:
         problems.check("audit log", checks.check_audit, client, journals)
+    leaks.skip_an_hour(federation)
+    problems.check("files", leaks.check_files, folder, leaks.EXPIRING, until=time.monotonic() + CLEAN_UP_S)
