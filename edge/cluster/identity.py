@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import secrets
+import zlib
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Protocol
@@ -59,6 +60,11 @@ NEWER_ON_DISK = ("secagg/ledger.json", "secagg/roster", "secagg/roster.json", FI
 MAX_LEDGER_BYTES = 512 * 1024
 """A Secret holds 1 MiB. Privacy ledgers beyond this total are not saved; a site that loses one refuses private runs."""
 
+_MAX_TOTAL_BYTES = 1000 * 1000
+_COMPRESSED = b"zlib\n"
+_OMITTED = b"too large for the Secret\n"
+"""Other forms of ``ledger.json``. No release reads them as an empty ledger, which would allow a second unmasking."""
+
 
 class Store(Protocol):
     """Storage for the identity files, normally a Secret."""
@@ -79,7 +85,7 @@ def restore(home: Home, store: Store) -> bool:
     Raises:
         StorageError: If the state directory cannot be written.
     """
-    stored = store.read()
+    stored = _expanded(store.read())
     stale = _stale_keys(home, stored)
     # The heads come last, so that a restore that is interrupted still finds a privacy ledger stale.
     for name, content in sorted(stored.items(), key=lambda item: item[0].endswith(".head")):
@@ -122,7 +128,7 @@ def _stale_keys(home: Home, stored: Mapping[str, bytes]) -> set[str]:
 
 def save(home: Home, store: Store) -> bool:
     """Save the identity files to the store if they changed, and return whether they did."""
-    found = {name: path.read_bytes() for name, path in _paths(home).items() if path.is_file()}
+    found = {name: path.read_bytes() for name, path in _paths(home).items() if _is_saved(path)}
     if "chain.pem" not in found:  # the fleet takes any key other than joining.* as a completed enrolment
         for name in (INITIAL_POLICY, "conformance.token", *_history.MARKERS.values()):
             found.pop(name.lstrip("."), None)
@@ -133,17 +139,39 @@ def save(home: Home, store: Store) -> bool:
     # The egress head is overwritten in place, so this copy may be incomplete. The next poll then saves it.
     if EGRESS_HEAD in stored and not head_position(found.get(EGRESS_HEAD, b"")):
         found[EGRESS_HEAD] = stored[EGRESS_HEAD]
+    _fit_secagg_ledger(found)
     if stored == found:
         return False
     store.write(found)
     return True
 
 
+def _is_saved(path: Path) -> bool:
+    return path.is_file() and (path.suffix != ".jsonl" or path.stat().st_size <= MAX_LEDGER_BYTES)
+
+
+def _fit_secagg_ledger(files: dict[str, bytes]) -> None:
+    """Compress or omit ``ledger.json``, which grows with each run, so that renewed certificates are always saved."""
+    ledger = files.get("ledger.json", b"")
+    room_bytes = _MAX_TOTAL_BYTES - sum(map(len, files.values())) + len(ledger)
+    if ledger and len(ledger) > room_bytes:
+        compressed = _COMPRESSED + zlib.compress(ledger)
+        files["ledger.json"] = compressed if len(compressed) <= room_bytes else _OMITTED
+
+
+def _expanded(stored: dict[str, bytes]) -> dict[str, bytes]:
+    ledger = stored.get("ledger.json", b"")
+    if ledger.startswith(_COMPRESSED):
+        with contextlib.suppress(zlib.error):  # the site reports the ledger as damaged
+            return stored | {"ledger.json": zlib.decompress(ledger.removeprefix(_COMPRESSED))}
+    return stored
+
+
 def state_digest(home: Home) -> str:
     """Return a digest of all identity files, to detect changes."""
     digest = hashlib.sha256()
     for name, path in _paths(home).items():
-        if path.is_file():
+        if _is_saved(path):
             digest.update(f"{name} {path.stat().st_size} ".encode() + path.read_bytes())
     return digest.hexdigest()
 

@@ -1,15 +1,17 @@
 """A site's identity is saved to a Secret, restored into an empty state directory, and never mixed with another's."""
 
+import os
 import tomllib
 
 import pytest
 import tomli_w
 
-from edge.cluster import identity
+from edge.cluster import identity, secret
 from edge.home import Home
 from fl.errors import ConfigError, RefusedError
 from fl.privacy.ledger import FILE, Charge, Ledger
 from fl.secagg import ledger as secagg
+from fl.secagg.errors import SecAggError
 
 
 class Kept(dict):
@@ -20,6 +22,7 @@ class Kept(dict):
 
     def write(self, files):
         assert all(isinstance(content, bytes) for content in files.values())
+        assert sum(map(len, files.values())) <= secret.MAX_BYTES
         self.clear()
         self.update(files)
 
@@ -100,6 +103,30 @@ def test_a_restored_site_keeps_its_spent_privacy_budget_or_refuses_private_runs(
         else:
             with pytest.raises(RefusedError, match="missing or damaged"):
                 Ledger(new.secagg / FILE).read()
+
+
+@pytest.mark.parametrize("fits_compressed", [True, False])
+def test_years_of_secure_runs_do_not_keep_a_renewed_certificate_out_of_the_secret(tmp_path, fits_compressed):
+    home = joined(tmp_path / "home")
+    entry = secagg.RunEntry(round=9, revealed=True, survivors=tuple(f"hospital-{number}" for number in range(20)))
+    name_bytes = 8 if fits_compressed else 300
+    ledger = secagg.Ledger(runs={os.urandom(name_bytes).hex(): entry for _ in range(3650)}).encode()
+    assert len(ledger) > secret.MAX_BYTES
+    (home.secagg / "ledger.json").write_bytes(ledger)
+    home.chain.write_text("renewed")
+    kept = Kept()
+    assert [identity.save(home, kept) for _ in range(2)] == [True, False]
+
+    lost = Home(tmp_path / "lost")
+    for restored in (home, lost):
+        identity.restore(restored, kept)
+        assert restored.chain.read_text() == "renewed"
+    assert (home.secagg / "ledger.json").read_bytes() == ledger
+    if fits_compressed:
+        assert (lost.secagg / "ledger.json").read_bytes() == ledger
+    else:
+        with pytest.raises(SecAggError, match="damaged"):
+            secagg.Ledger.decode((lost.secagg / "ledger.json").read_bytes())
 
 
 def test_chart_settings_override_the_file_and_removed_ones_revert_to_defaults(tmp_path):
