@@ -10,7 +10,6 @@ import logging
 import signal
 import socket
 import ssl
-import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
 
@@ -24,7 +23,7 @@ from fl.serving.connections import BoundedProtocol
 from fl.serving.inference import Engine
 from fl.serving.repository import Repository
 from fl.serving.settings import Settings
-from fl.system import memory
+from fl.system import _liveness, memory
 from fl.system.files import check_exists
 from fl.system.logs import log_records
 
@@ -59,7 +58,7 @@ class ModelServer:
             problems=self._problems,
         )
         self._stop_at_s = float("inf")
-        self._has_stopped = threading.Event()
+        self._has_stopped = _liveness.StopEvent()
         self._watched: list[WatchedFiles] = []
         self._certificate: Certificate | None = None
         with contextlib.ExitStack() as on_error:
@@ -82,9 +81,9 @@ class ModelServer:
         """Serve until ``stop`` is called and the requests in progress have been answered."""
         self._engine.start()
         if self.settings.models:
-            threading.Thread(target=self._poll, name="repository", daemon=True).start()
+            self._has_stopped.thread("repository", self._poll, daemon=True).start()
         if self._watched:  # on its own thread, so that loading a large model does not delay a revocation
-            threading.Thread(target=self._watch, name="credentials", daemon=True).start()
+            self._has_stopped.thread("credentials", self._watch, daemon=True).start()
         try:
             with asyncio.Runner(loop_factory=self._listeners[0].config.get_loop_factory()) as runner:
                 runner.run(self._serve())
@@ -135,6 +134,7 @@ class ModelServer:
         tasks = [asyncio.create_task(listener.serve([listener.socket])) for listener in self._listeners]
         while not all(task.done() for task in tasks):
             await asyncio.wait(tasks, timeout=0.1)
+            _liveness.beat("event loop")
             now_s = time.monotonic()
             for listener in self._listeners:
                 listener.should_exit = now_s >= self._stop_at_s or any(task.done() for task in tasks)
