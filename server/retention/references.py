@@ -16,7 +16,7 @@ from fl.journal.checkpoint import model_path
 from fl.runfile import RunConfig
 from fl.system import state_directory
 from server.home import Home
-from server.scheduler.states import DELETED, FINISHED
+from server.scheduler.states import DELETED, FINISHED, TRANSITIONS
 from server.store._uploaded_files import project_of
 from server.store.model_files import origin_of
 from server.store.tables import Alias, DeletedModel, Execution, Model, Pipeline, Rollout, Run, StageRun
@@ -39,7 +39,7 @@ class UnfinishedRuns:
     """The unfinished runs whose settings contain a path, and the runs of running pipelines; loaded once."""
 
     def __init__(self, session: Session) -> None:
-        is_unfinished = Run.state.not_in((*sorted(FINISHED), DELETED))
+        is_unfinished = Run.state.in_(sorted(TRANSITIONS.keys() - FINISHED))
         query = select(Run.name, Run.project, Run.config).where(is_unfinished, Run.config.contains("/"))
         self._rows = session.execute(query.order_by(Run.number)).all()
         stages = select(Run.name, Pipeline.project, Pipeline.name).select_from(StageRun).join(Run).join(Execution)

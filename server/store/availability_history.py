@@ -10,6 +10,7 @@ Shapes: ``S`` is indexed by ``Site.number``; ``2`` is enrolled and offline time 
 from __future__ import annotations
 
 import dataclasses
+from collections import Counter
 from collections.abc import Iterable, Sequence
 
 import numpy as np
@@ -57,14 +58,15 @@ def record(session: Session, sample: Sample, at_s: float, duration_s: int, *, st
 
 def sum_by_site(rows: Iterable[tuple[int, bytes]], *, slots: int = 0) -> NDArray[np.int64]:
     """Sum buckets, given as ``observed_s`` and ``by_site``. Returns shape ``(S, 2)``, with ``S`` at least ``slots``."""
-    decoded = [(observed_s, *_decode(by_site)) for observed_s, by_site in rows]
-    size = max([slots, *(row_slots for _, row_slots, _ in decoded)])
+    repeats = Counter(rows)  # all buckets without an outage are equal
+    decoded = [(count, observed_s, *_decode(by_site)) for (observed_s, by_site), count in repeats.items()]
+    size = max([slots, *(row_slots for _, _, row_slots, _ in decoded)])
     enrolled_S, offline_S = np.zeros(size, np.int64), np.zeros(size, np.int64)
-    for observed_s, row_slots, exceptions in decoded:
+    for count, observed_s, row_slots, exceptions in decoded:
         numbers = exceptions[:, 0].astype(np.intp)
-        enrolled_S[:row_slots] += observed_s
-        enrolled_S[numbers] -= exceptions[:, 1]
-        offline_S[numbers] += exceptions[:, 2]
+        enrolled_S[:row_slots] += count * observed_s
+        enrolled_S[numbers] -= count * exceptions[:, 1]
+        offline_S[numbers] += count * exceptions[:, 2]
     return np.stack([enrolled_S, offline_S], axis=1)
 
 

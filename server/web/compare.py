@@ -66,7 +66,9 @@ def compare(request: Request, run: Annotated[list[str] | None, Query()] = None, 
             selected = run_list.rows_with_metrics(session, now_s, list(stored))
         analyses = [row for row in selected if row.run_kind.has_estimates]
         category = "" if text else "analysis" if analyses else "training"
-        offered = run_list.runs(session, now_s, text=text, category=category, limit=MAX_OFFERED, visible=visible)
+        offered = run_list.runs(
+            session, now_s, text=text, category=category, limit=MAX_OFFERED, visible=visible, with_metrics=False
+        )
     if len(names) > MAX_RUNS:
         error = InputError(
             f"the selection has {formatting.plural(len(names), 'run')}, but at most {MAX_RUNS} can be compared"

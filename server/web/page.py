@@ -7,12 +7,13 @@ import functools
 import json
 import time
 import urllib.parse
-from collections.abc import Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from typing import Any
 
 import jinja2
 from fastapi import Request
 from fastapi.responses import HTMLResponse, RedirectResponse, Response
+from markupsafe import Markup
 
 from fl import __version__
 from fl.console import human_seconds
@@ -141,7 +142,18 @@ def _environment() -> jinja2.Environment:
         "query": lambda value: urllib.parse.urlencode({k: v for k, v in value.items() if v not in ("", None)}),
     }
     environment.globals["nothing"] = formatting.NOTHING
+    environment.globals["cached_rows"] = _cached_rows
     return environment
+
+
+def _cached_rows(macro: str, rows: Iterable[Hashable], *arguments: Hashable) -> Markup:
+    """Render each row with a macro of ``rows.html``. A live list is requested at every event, and few rows change."""
+    return Markup("".join(_render_row(macro, row, *arguments) for row in rows))  # noqa: S704 (the macros escape)
+
+
+@functools.lru_cache(maxsize=1024)
+def _render_row(macro: str, *arguments: Hashable) -> str:
+    return str(getattr(_environment().get_template("templates/rows.html").module, macro)(*arguments))
 
 
 def when(time_s: float | None, *, seconds: bool = False) -> str:

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Mapped, mapped_column, validates
 
 from fl.config._run_kinds import APP, RunKind, kind_of
 from fl.system import state_directory
-from server.store.tables._conditions import UNSUCCESSFUL
+from server.store.tables._conditions import TAGGED, UNSUCCESSFUL, WITH_DIRECTIONS
 from server.store.tables.base import Base
 
 OUTSTANDING = text("outcome = 'asked'")
@@ -102,6 +102,9 @@ class Run(Base):
 
     __table_args__ = (
         Index("ix_runs_idempotency_key", "submitted_by", "idempotency_key", unique=True),
+        Index("ix_runs_counted", "project", "state", "category"),  # a row holds a whole run file, so scans are slow
+        Index("ix_runs_tagged", "category", sqlite_where=TAGGED, postgresql_where=TAGGED),
+        Index("ix_runs_directions", "category", sqlite_where=WITH_DIRECTIONS, postgresql_where=WITH_DIRECTIONS),
         Index("ix_runs_state_changed_s", "state", "changed_s"),
     )
 

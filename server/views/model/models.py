@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from sqlalchemy import Select, case, func, select
+from sqlalchemy import Row, Select, bindparam, case, func, select
 from sqlalchemy.orm import Session
 
-from fl.arrays import ArrayFile
 from fl.config.names import MODEL
-from fl.errors import ConfigError, JournalError
-from fl.journal.checkpoint import model_path
-from fl.tasks.frozen import base_of, local_names
+from fl.errors import ConfigError
 from server.home import Home
 from server.scheduler.states import DELETED
-from server.store.tables import AccessToken, Alias, Audit, Metric, Model, Run, User
+from server.store.tables import AccessToken, Alias, Audit, Metric, MetricSummary, Model, Run, User
 from server.views._rows import from_row
+from server.views.model import _files
 from server.views.page import (
     NotFoundError,
     Page,
@@ -32,6 +31,32 @@ from server.views.page import (
     restrict_projects,
 )
 
+_MODELS = select(
+    Model.__table__,
+    Run.name,
+    Run.title,
+    Run.project,
+    Run.state,
+    case((Run.is_app, Run.summary)).label("app_summary"),
+).join(Run, Run.number == Model.run)
+_METRICS = (
+    select(Model.number, Metric.place, Metric.name, Metric.value)
+    .where(Metric.run == Model.run, Metric.round == Model.round, Model.number.in_(bindparam("models")))
+    .order_by(Model.number, Metric.place, Metric.name)
+)
+_VALUE = select(Metric.value).where(
+    Metric.run == Model.run,
+    Metric.place == MetricSummary.place,
+    Metric.name == MetricSummary.name,
+    Metric.round == Model.round,
+)
+_SUMMARISED_METRICS = (
+    select(Model.number, MetricSummary.place, MetricSummary.name, _VALUE.scalar_subquery())
+    .where(MetricSummary.run == Model.run, Model.number.in_(bindparam("models")))
+    .order_by(Model.number, MetricSummary.place, MetricSummary.name)
+)
+"""Unlike ``_METRICS``, this does not read the other rounds. A deleted run has no summaries."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class AppLineage:
@@ -39,7 +64,7 @@ class AppLineage:
 
     name: str
     """The app's publisher and name."""
-    run_config: Mapping[str, bool | int | float | str]
+    run_config: Mapping[str, bool | int | float | str] = dataclasses.field(hash=False)
     """The app's defaults with the run's overrides."""
     sites: tuple[str, ...]
     """The sites that returned a training result in at least one round."""
@@ -72,7 +97,7 @@ class ModelRow:
     created_s: float
     aliases: tuple[str, ...]
     """Aliases that currently point at the model."""
-    metrics: Mapping[str, Mapping[str, float | None]]
+    metrics: Mapping[str, Mapping[str, float | None]] = dataclasses.field(hash=False)
     """Metrics of the model's round, by place and name."""
     base: str = ""
     """SHA-256 of the frozen base model, which the file does not contain; empty for a complete model."""
@@ -112,8 +137,8 @@ class AuditRow:
     address: str
     action: str
     subject: str
-    before: Mapping[str, Any]
-    after: Mapping[str, Any]
+    before: Mapping[str, Any] = dataclasses.field(hash=False)
+    after: Mapping[str, Any] = dataclasses.field(hash=False)
     chain: str
 
 
@@ -162,8 +187,7 @@ def model_file(home: Home, model: Model, run: str) -> Path:
 
     The path is derived, not stored, because the state directory may be moved.
     """
-    saved = home.models / f"{model.number}.safetensors"
-    return (saved if saved.is_file() else model_path(home.runs / run, model.round)).resolve()
+    return _files.find(home, model.number, run, model.round).resolve()
 
 
 def models(
@@ -182,14 +206,13 @@ def models(
         NotFoundError: If there is no such run, or it is not visible.
     """
     check_limit(limit)
-    query = restrict_projects(select(Model, Run).join(Run, Run.number == Model.run), _narrowed(visible, project))
+    query = restrict_projects(_MODELS, _narrowed(visible, project))
     if run:
         query = query.where(Model.run == find_run(session, run, visible, with_deleted=True).number)
     if (last := number_of(after)) is not None:
         query = query.where(Model.number < last)
     found = session.execute(query.order_by(Model.number.desc()).limit(limit + 1)).all()
-    names = _aliases_by_model(session)
-    rows = tuple(_row(session, home, model, model_run, names) for model, model_run in found[:limit])
+    rows = _rows(session, home, found[:limit])
     return Page(rows, str(rows[-1].number) if len(found) > limit else None)
 
 
@@ -203,13 +226,13 @@ def model(session: Session, home: Home, reference: str, *, project: str = "", vi
     number = int(reference) if reference.isascii() and reference.isdigit() and len(reference) < 10 else None
     if number is None and (alias := find_alias(session, reference, project=project, visible=visible)):
         number = alias.model
-    query = select(Model, Run).join(Run, Run.number == Model.run).where(Model.number == number)
+    query = _MODELS.where(Model.number == number)
     found = session.execute(restrict_projects(query, _narrowed(visible, project))).first()
     if found is None:
         check_model_not_deleted(session, number, _narrowed(visible, project))
         where = f" in project {project[:63]}" if project else ""
         raise NotFoundError(f"no model {reference[:63]}{where}", hint="fl model list")
-    return _row(session, home, found[0], found[1], _aliases_by_model(session))
+    return _rows(session, home, [found])[0]
 
 
 def aliases(session: Session, *, project: str = "", visible: Visible = None) -> tuple[AliasRow, ...]:
@@ -275,7 +298,7 @@ def audit(
         after: The last entry number of the previous page.
     """
     check_limit(limit)
-    query = select(Audit).order_by(Audit.number.desc()).limit(limit + 1)
+    query = select(Audit.__table__).order_by(Audit.number.desc()).limit(limit + 1)
     if who:
         query = query.where(Audit.who == who)
     if action:
@@ -284,14 +307,19 @@ def audit(
         query = query.where(Audit.subject == subject)
     if (last := number_of(after)) is not None:
         query = query.where(Audit.number < last)
-    found = list(session.scalars(query))
-    rows = tuple(audit_row(row) for row in found[:limit])
+    found = session.execute(query).all()
+    rows = tuple(map(_listed_audit_row, found[:limit]))
     return Page(rows, str(rows[-1].number) if len(found) > limit else None)
 
 
 def audit_row(row: Audit) -> AuditRow:
     """Convert a stored audit log entry to its read model."""
     return from_row(AuditRow, row, before=json.loads(row.before or "{}"), after=json.loads(row.after or "{}"))
+
+
+@functools.lru_cache(maxsize=256)
+def _listed_audit_row(stored: Any) -> AuditRow:
+    return audit_row(stored)
 
 
 def users(session: Session) -> tuple[UserRow, ...]:
@@ -384,45 +412,51 @@ def _aliases_by_model(session: Session) -> dict[int, tuple[str, ...]]:
     return names
 
 
-def _row(session: Session, home: Home, model: Model, run: Run, names: Mapping[int, tuple[str, ...]]) -> ModelRow:
-    metrics: dict[str, dict[str, float]] = defaultdict(dict)
-    for row in session.scalars(select(Metric).where(Metric.run == model.run, Metric.round == model.round)):
-        metrics[row.place][row.name] = row.value
-    if not model.round and (tested := json.loads(model.provenance or "{}").get("metrics")):
+def _rows(session: Session, home: Home, found: Sequence[Row[*tuple[Any, ...]]]) -> tuple[ModelRow, ...]:
+    """Convert rows of ``_MODELS`` to their read models."""
+    by_number = {stored.number: stored for stored in found}
+    aliases_by_model = _aliases_by_model(session)
+    points: dict[int, list[tuple[str, str, float | None]]] = defaultdict(list)
+    for query in (_SUMMARISED_METRICS, _METRICS):
+        if missing := list(by_number.keys() - points.keys()):
+            for number, place, name, value in session.connection().execute(query, {"models": missing}).all():
+                points[number].append((place, name, value))
+    rows = []
+    for number, stored in by_number.items():
+        file = _files.describe(_files.find(home, number, stored.name, stored.round))
+        rows.append(_row(stored, file, aliases_by_model.get(number, ()), *points[number]))
+    return tuple(rows)
+
+
+@functools.lru_cache(maxsize=256)
+def _row(
+    stored: Any, file: _files.FileFacts, names: tuple[str, ...], *points: tuple[str, str, float | None]
+) -> ModelRow:
+    metrics: dict[str, dict[str, float]] = {}
+    for place, name, value in points:
+        if value is not None:
+            metrics.setdefault(place, {})[name] = value
+    if not stored.round and (tested := json.loads(stored.provenance or "{}").get("metrics")):
         metrics["sites"] = tested
-    names_in_file = _array_names(model_file(home, model, run.name))
-    base = base_of(names_in_file)
+    is_app = stored.app_summary is not None
     return from_row(
         ModelRow,
-        model,
-        run=run.name,
-        title=run.title,
-        project=run.project,
-        path=str(model_file(home, model, run.name)),
-        aliases=names.get(model.number, ()),
+        stored,
+        **file._asdict(),
+        run=stored.name,
+        aliases=names,
         metrics=metrics,
-        base=base.digest if base and base.size_bytes else "",
-        local_tensors=len(local_names(names_in_file)),
-        app=_app_lineage(run) if run.is_app else None,
-        is_run_deleted=run.state == DELETED,
+        app=_app_lineage(stored.title, json.loads(stored.app_summary or "{}")) if is_app else None,
+        is_run_deleted=stored.state == DELETED,
     )
 
 
-def _app_lineage(run: Run) -> AppLineage:
-    summary = run.app_summary
+def _app_lineage(name: str, summary: Mapping[str, Any]) -> AppLineage:
     lineage = summary.get("lineage", {})
     return AppLineage(
-        name=run.title,
+        name=name,
         run_config=lineage.get("run_config", {}),
         sites=tuple(lineage.get("sites", ())),
         is_secure=summary.get("is_secure", False),
         epsilon=summary.get("epsilon"),
     )
-
-
-def _array_names(path: Path) -> list[str]:
-    try:
-        with ArrayFile(path) as file:
-            return [name for name, _ in file.layout.entries]
-    except JournalError:  # the run's files were removed
-        return []

@@ -7,6 +7,7 @@ consecutive pages neither repeat nor skip a run whose value has not changed.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 import math
 import sys
@@ -14,20 +15,21 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from sqlalchemy import Select, case, func, select
+from sqlalchemy import Row, Select, case, func, select
 from sqlalchemy.orm import Session
 
 from fl.config._run_kinds import CATEGORY_TITLES
 from fl.errors import InputError
 from fl.metrics import _declared_directions
 from fl.report.formatting import names
-from server.scheduler.states import states_named
+from server.scheduler.states import FINISHED, states_named
 from server.store.tables import MetricSummary, Run
+from server.store.tables._conditions import TAGGED, WITH_DIRECTIONS
 from server.views.page import Page, Query, Visible, check_limit, number_of, restrict
 from server.views.run import run_condition, run_metrics
 from server.views.run.run_metrics import MetricValues
 from server.views.run.run_tags import MAX_TAGS, normalise_tags
-from server.views.run.runs import RunRow, row_with_completion
+from server.views.run.runs import RunRow, row_with_completion, run_row
 from server.views.run.waits import waits
 
 CATEGORIES = tuple(CATEGORY_TITLES)
@@ -106,6 +108,7 @@ def runs(
     limit: int = 50,
     after: str = "",
     visible: Visible = None,
+    with_metrics: bool = True,
 ) -> Page[RunRow]:
     """Return a page of runs with their metrics.
 
@@ -123,6 +126,7 @@ def runs(
         limit: Page size.
         after: ``next`` of the previous page.
         visible: Projects whose runs may be seen.
+        with_metrics: If false, the metrics of finished runs are not read.
 
     Raises:
         InputError: If an argument is invalid.
@@ -136,8 +140,7 @@ def runs(
     # Only the keys are sorted, because a run's row holds its whole configuration.
     found = session.execute(wanted.apply(query).limit(limit + 1)).all()
     numbers = [row[0] for row in found[:limit]]
-    by_number = {run.number: run for run in session.scalars(select(Run).where(Run.number.in_(numbers)))}
-    rows = rows_with_metrics(session, now_s, [by_number[number] for number in numbers])
+    rows = _listed_rows(session, now_s, numbers, with_metrics=with_metrics)
     cursor = None
     if len(found) > limit:
         number, *position = found[limit - 1]
@@ -147,9 +150,7 @@ def runs(
 
 def rows_with_metrics(session: Session, now_s: float, found: Sequence[Run]) -> tuple[RunRow, ...]:
     """Convert stored runs to their read models, with ``waits`` and ``metrics``."""
-    stored: dict[int, list[MetricSummary]] = defaultdict(list)
-    for row in session.scalars(select(MetricSummary).where(MetricSummary.run.in_([run.number for run in found]))):
-        stored[row.run].append(row)
+    stored = _summaries(session, [run.number for run in found])
     waiting = waits(session, now_s, found)
     return tuple(
         dataclasses.replace(
@@ -159,6 +160,32 @@ def rows_with_metrics(session: Session, now_s: float, found: Sequence[Run]) -> t
     )
 
 
+def _listed_rows(session: Session, now_s: float, numbers: Sequence[int], *, with_metrics: bool) -> tuple[RunRow, ...]:
+    """Like ``rows_with_metrics``, but reuse the rows of finished runs, which most of a list consists of."""
+    query = select(Run.__table__).where(Run.number.in_(numbers))
+    stored = {run.number: run for run in session.execute(query).all() if run.state in FINISHED}
+    summaries = _summaries(session, list(stored) if with_metrics else [])
+    rows = {number: _finished_row(run, *summaries[number]) for number, run in stored.items()}
+    if others := set(numbers) - rows.keys():
+        unfinished = session.scalars(select(Run).where(Run.number.in_(others))).all()
+        rows |= {row.number: row for row in rows_with_metrics(session, now_s, unfinished)}
+    return tuple(rows[number] for number in numbers)
+
+
+@functools.lru_cache(maxsize=256)
+def _finished_row(stored: Row[Any], *summaries: Row[Any]) -> RunRow:
+    """Convert a finished run. Its row does not depend on the time, and any stored change is a new key of the cache."""
+    run = Run(**stored._asdict())
+    return dataclasses.replace(run_row(run, run.changed_s), metrics=_values(run, summaries))
+
+
+def _summaries(session: Session, numbers: Sequence[int]) -> dict[int, list[Row[Any]]]:
+    by_run: dict[int, list[Row[Any]]] = defaultdict(list)
+    for row in session.execute(select(MetricSummary.__table__).where(MetricSummary.run.in_(numbers))).all():
+        by_run[row.run].append(row)
+    return by_run
+
+
 def facets(session: Session, wanted: RunFilter) -> Facets:
     """Count the matching runs by category and tag, and list their metrics.
 
@@ -166,14 +193,14 @@ def facets(session: Session, wanted: RunFilter) -> Facets:
         InputError: If the filter is invalid.
     """
     tags: Counter[str] = Counter()
-    tagged = wanted.apply(select(Run.tags, func.count())).where(Run.tags != "[]").group_by(Run.tags)
+    tagged = wanted.apply(select(Run.tags, func.count())).where(TAGGED).group_by(Run.tags)
     for stored, count in session.execute(tagged):
         tags.update(dict.fromkeys(json.loads(stored), count))
     has_metrics = select(MetricSummary.run).where(MetricSummary.run == Run.number).exists()
     recent = wanted.apply(select(Run.number)).where(has_metrics).order_by(Run.number.desc()).limit(RECENT_RUNS)
     query = select(MetricSummary.run, MetricSummary.place, MetricSummary.name)
     by_run: dict[int, list[str]] = defaultdict(list)
-    for run, place, name in session.execute(query.where(MetricSummary.run.in_(session.scalars(recent).all()))):
+    for run, place, name in session.execute(query.where(MetricSummary.run.in_(session.scalars(recent).all()))).all():
         by_run[run].append(f"{place}/{name}")
     metrics = Counter(key for keys in by_run.values() for key in keys)
     return Facets(
@@ -224,7 +251,7 @@ def _best_first(session: Session, key: str, wanted: RunFilter) -> str:
     """Return ``default_order`` for the direction of the newest matching run that declares one."""
     if not key:
         return default_order(key)
-    declaring = wanted.apply(select(Run)).where(_declares(key, "higher") | _declares(key, "lower"))
+    declaring = wanted.apply(select(Run)).where(WITH_DIRECTIONS, _declares(key, "higher") | _declares(key, "lower"))
     newest = session.scalar(declaring.order_by(Run.number.desc()).limit(1))
     declared = _declared_directions(newest.run_file) if newest else {}
     return default_order(key, direction=declared.get(run_metrics.name_of(key)))
@@ -275,7 +302,7 @@ def _parse_cursor(after: str) -> tuple[float | None, int]:
     return value, number
 
 
-def _values(run: Run, stored: Sequence[MetricSummary]) -> dict[str, MetricValues]:
+def _values(run: Run, stored: Sequence[Row[Any]]) -> dict[str, MetricValues]:
     is_finite = all(math.isfinite(row.last) for row in stored)
     summary = None if is_finite else run_condition.summary_of(run)
     values, declared = {}, _declared_directions(run.run_file)

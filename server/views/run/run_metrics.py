@@ -84,7 +84,9 @@ def key_metrics(runs: Iterable[Collection[str]]) -> list[str]:
         >>> key_metrics([["training/loss", "sites/loss", "sites/accuracy"], ["sites/eval_acc", "sites/seconds"]])
         ['sites/accuracy', 'sites/eval_acc', 'sites/loss']
     """
-    counts = Counter(key for keys in runs for key in _main_keys(keys))
+    counts = Counter[str]()
+    for keys, num_runs in Counter(map(tuple, runs)).items():  # most runs have the same keys
+        counts.update(dict.fromkeys(_main_keys(keys), num_runs))
     chosen = sorted(counts, key=lambda key: (-counts[key], display_order(key)))[:MAX_KEY_METRICS]
     return sorted(chosen, key=display_order)
 

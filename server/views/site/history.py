@@ -7,8 +7,9 @@ that nothing was measured, for example because the centre was down.
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from sqlalchemy import select
@@ -99,21 +100,44 @@ class SiteHistory:
     points: tuple[SitePeriod, ...]
 
 
+class _Sample(NamedTuple):
+    """The columns of ``AvailabilityBucket``. Its attributes are ten times as fast as those of SQLAlchemy's rows."""
+
+    start_s: int
+    observed_s: int
+    enrolled_site_s: int
+    online_site_s: int
+    online_gpu_s: int
+    lowest_share: float | None
+    by_site: bytes
+
+
+class _Rounds(NamedTuple):
+    """The fields of ``Period`` that follow from its round buckets alone."""
+
+    rounds: int
+    round_median_s: float | None
+    round_p95_s: float | None
+    round_max_s: float | None
+    gpu_s: float
+    updates: int
+    unmeasured_updates: int
+
+
 def history(session: Session, now_s: float, span: TimeRange, *, visible: Visible = None) -> History:
     """Return the fleet's history. Sites are shared by all projects, so ``visible`` does not affect availability."""
-    query = select(AvailabilityBucket.__table__).where(*_in_range(AvailabilityBucket, span))
-    samples = session.execute(query).all()
-    sampled = _by_point(samples, span)
-    rounds = _round_totals(session, span, visible)
-    end_s, all_rounds = min(span.to_s, now_s), Totals()
-    for totals in rounds.values():
-        all_rounds.add(totals)
+    query = select(*(getattr(AvailabilityBucket, name) for name in _Sample._fields))
+    stored = session.connection().execute(query.where(*_in_range(AvailabilityBucket, span))).all()
+    samples = [_Sample(*row) for row in stored]
+    rounds = _round_buckets(session, span, visible)
+    end_s = min(span.to_s, now_s)
+    by_point = zip(span.starts_s, _by_point(samples, span), _by_point(rounds, span), strict=True)
     return History(
         step_s=span.step_s,
-        total=_period(span.from_s, end_s, samples, all_rounds if rounds else None),
+        total=_period(span.from_s, end_s, samples, _rounds_of_range(*rounds)),
         points=tuple(
-            _period(start_s, min(start_s + span.step_s, end_s), sampled[index], rounds.get(index))
-            for index, start_s in enumerate(span.starts_s)
+            _period(start_s, min(start_s + span.step_s, end_s), sampled, _rounds_of_point(*buckets))
+            for start_s, sampled, buckets in by_point
         ),
         least_available=_least_available(session, samples),
     )
@@ -129,12 +153,16 @@ def site_history(session: Session, now_s: float, site: str, span: TimeRange) -> 
     if number is None:
         raise NotFoundError(f"no site {site[:80]}", hint="fl server site list")
     query = select(AvailabilityBucket.start_s, AvailabilityBucket.observed_s, AvailabilityBucket.by_site)
-    times = np.zeros((len(span.starts_s), 2), np.int64)
-    for start_s, observed_s, by_site in session.execute(query.where(*_in_range(AvailabilityBucket, span))):
-        times[span.index_of(start_s)] += availability_history.of_site(observed_s, by_site, number)
+    of_site = functools.cache(availability_history.of_site)  # all buckets without an outage are equal
+    times = [[0, 0] for _ in span.starts_s]
+    for start_s, observed_s, by_site in session.execute(query.where(*_in_range(AvailabilityBucket, span))).all():
+        enrolled_s, offline_s = of_site(observed_s, by_site, number)
+        point = times[span.index_of(start_s)]
+        point[0] += enrolled_s
+        point[1] += offline_s
     return SiteHistory(
         step_s=span.step_s,
-        total=_site_availability(site, *times.sum(axis=0).tolist()),
+        total=_site_availability(site, *np.sum(times, axis=0).tolist()),
         points=tuple(
             SitePeriod(
                 start_s=start_s,
@@ -142,7 +170,7 @@ def site_history(session: Session, now_s: float, site: str, span: TimeRange) -> 
                 availability=_ratio(enrolled_s - offline_s, enrolled_s),
                 offline_s=offline_s,
             )
-            for start_s, (enrolled_s, offline_s) in zip(span.starts_s, times.tolist(), strict=True)
+            for start_s, (enrolled_s, offline_s) in zip(span.starts_s, times, strict=True)
         ),
     )
 
@@ -151,13 +179,29 @@ def _in_range(table: type[AvailabilityBucket | RoundBucket], span: TimeRange) ->
     return table.step_s == span.bucket_s, table.start_s >= span.from_s, table.start_s < span.to_s
 
 
-def _round_totals(session: Session, span: TimeRange, visible: Visible) -> dict[int, Totals]:
-    """Return the totals of the visible projects, by the index of their point."""
+def _round_buckets(session: Session, span: TimeRange, visible: Visible) -> Sequence[Any]:
     query = select(RoundBucket.__table__).where(*_in_range(RoundBucket, span))
     if visible is not None:
         query = query.where(RoundBucket.project.in_(sorted(visible)))
-    by_point = _by_point(session.connection().execute(query).all(), span)
-    return {index: Totals.of(rows) for index, rows in enumerate(by_point) if rows}
+    return session.connection().execute(query).all()
+
+
+def _rounds(*buckets: Any) -> _Rounds:
+    totals = Totals.of(buckets) if buckets else Totals()
+    return _Rounds(
+        rounds=totals.durations.total(),
+        round_median_s=totals.quantile_s(0.5),
+        round_p95_s=totals.quantile_s(0.95),
+        round_max_s=totals.longest_s or None,
+        gpu_s=totals.gpu_s,
+        updates=totals.updates,
+        unmeasured_updates=totals.unmeasured_updates,
+    )
+
+
+# The buckets' contents are the keys, and only the newest bucket changes. The key of a whole range is large.
+_rounds_of_point = functools.lru_cache(maxsize=512)(_rounds)
+_rounds_of_range = functools.lru_cache(maxsize=2)(_rounds)
 
 
 def _by_point(rows: Sequence[Any], span: TimeRange) -> list[list[Any]]:
@@ -167,13 +211,12 @@ def _by_point(rows: Sequence[Any], span: TimeRange) -> list[list[Any]]:
     return grouped
 
 
-def _period(start_s: float, end_s: float, samples: Sequence[Any], rounds: Totals | None) -> Period:
+def _period(start_s: float, end_s: float, samples: Sequence[_Sample], totals: _Rounds) -> Period:
     observed_s = sum(row.observed_s for row in samples)
     enrolled_site_s = sum(row.enrolled_site_s for row in samples)
     online_site_s = sum(row.online_site_s for row in samples)
-    totals = rounds or Totals()
     is_unmeasured = not totals.gpu_s and 0 < totals.updates == totals.unmeasured_updates
-    gpu_s = totals.gpu_s if (samples or rounds) and not is_unmeasured else None
+    gpu_s = totals.gpu_s if (samples or totals.rounds or totals.gpu_s) and not is_unmeasured else None
     return Period(
         start_s=start_s,
         end_s=end_s,
@@ -183,10 +226,10 @@ def _period(start_s: float, end_s: float, samples: Sequence[Any], rounds: Totals
         sites_enrolled=_ratio(enrolled_site_s, observed_s),
         sites_online=_ratio(online_site_s, observed_s),
         gpus_online=_ratio(sum(row.online_gpu_s for row in samples), observed_s),
-        rounds=totals.durations.total(),
-        round_median_s=totals.quantile_s(0.5),
-        round_p95_s=totals.quantile_s(0.95),
-        round_max_s=totals.longest_s or None,
+        rounds=totals.rounds,
+        round_median_s=totals.round_median_s,
+        round_p95_s=totals.round_p95_s,
+        round_max_s=totals.round_max_s,
         gpu_s=gpu_s,
         gpus_busy=None if gpu_s is None else _ratio(gpu_s, end_s - start_s),
         updates=totals.updates,

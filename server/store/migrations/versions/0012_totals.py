@@ -1,4 +1,4 @@
-"""Lifetime totals for Prometheus, summed resource usage, and indexes of recent runs and of unsuccessful replies."""
+"""Lifetime totals for Prometheus, summed resource usage, and indexes that keep pages from reading all history."""
 
 import sqlalchemy as sa
 from alembic import op
@@ -10,6 +10,11 @@ depends_on = None
 
 _BUCKETS_S = ("0.1", "0.3", "1", "3", "10", "30", "100", "300", "1000", "3000", "10000")
 _DURATIONS = {"wait": "closed_s - opened_s", "fold": "fold_s", "round": "committed_s - opened_s"}
+_PARTIAL_INDEXES = (
+    ("ix_replies_unsuccessful", "replies", ["site", "number"], "outcome IN ('failed', 'late', 'missing')"),
+    ("ix_runs_tagged", "runs", ["category"], "tags <> '[]'"),
+    ("ix_runs_directions", "runs", ["category"], """replace(config, '"directions": {', '') <> config"""),
+)
 
 
 def upgrade() -> None:
@@ -23,10 +28,9 @@ def upgrade() -> None:
         sa.PrimaryKeyConstraint("name", "label", name=op.f("pk_totals")),
     )
     _fill_totals()
-    where = sa.text("outcome IN ('failed', 'late', 'missing')")
-    op.create_index(
-        "ix_replies_unsuccessful", "replies", ["site", "number"], sqlite_where=where, postgresql_where=where
-    )
+    op.create_index("ix_runs_counted", "runs", ["project", "state", "category"])
+    for name, table, columns, condition in _PARTIAL_INDEXES:
+        op.create_index(name, table, columns, sqlite_where=sa.text(condition), postgresql_where=sa.text(condition))
     op.create_table(
         "usage_sums",
         sa.Column("run", sa.Integer(), nullable=False),
@@ -47,7 +51,9 @@ def upgrade() -> None:
 def downgrade() -> None:
     """Revert this migration."""
     op.drop_table("usage_sums")
-    op.drop_index("ix_replies_unsuccessful", "replies")
+    for name, table, _, _ in _PARTIAL_INDEXES:
+        op.drop_index(name, table)
+    op.drop_index("ix_runs_counted", "runs")
     op.drop_table("totals")
     op.drop_index("ix_runs_state_changed_s", "runs")
 
