@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from edge.fleet.skew import numbers
 
 VERSIONS_KEPT = 3
-UNPINNED = "io.cri-containerd.pinned="
+UNPIN = 'images label "$name" io.cri-containerd.pinned='
 """containerd removes a label whose value is empty."""
 
 
@@ -34,7 +34,7 @@ def superseded(pinned: Mapping[str, str], ctr: str) -> Iterator[tuple[str, str]]
         old_names = [name for names in oldest_first[:-VERSIONS_KEPT] for name in names]
         if old_names:
             warning = f"{len(versions)} versions of {repository} are pinned; unpin those that no site uses"
-            yield warning, f'for name in {shlex.join(old_names)}; do {ctr} images label "$name" {UNPINNED}; done'
+            yield warning, f"for name in {shlex.join(old_names)}; do {ctr} {UNPIN}; done"
 
 
 def ignores_pins(containerd_version: str) -> bool:

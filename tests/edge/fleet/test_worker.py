@@ -30,7 +30,7 @@ def test_the_first_rollout_installs_a_site_and_the_second_changes_nothing(tmp_pa
     assert state.counts() == {"done": 1}, state
     assert centre.tokens == ["a"]
     site = made.site_state(session, "a")
-    assert site["installed"] == ["k3s", "namespace-fl-system"]
+    assert site["installed"] == ["fedfleet-certificates.timer", "k3s", "namespace-fl-system"]
     assert "secret/fl-site-join" not in site["objects"]
     done = len(site["log"])
     assert roll(session).counts() == {"unchanged": 1}
