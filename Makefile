@@ -102,6 +102,7 @@ benchmarks: $(INSTALLED)  ## measure the figures of docs/reference/performance.m
 	$(BIN)/python -m benchmarks.models
 	$(BIN)/python -m benchmarks.serving
 	$(BIN)/python -m benchmarks.control
+	$(BIN)/python -m benchmarks.year
 	test "$$(id -u)" -ne 0 || $(BIN)/python -m benchmarks.fleet
 
 charts: $(INSTALLED)  ## regenerate the Helm charts' values, schemas, references and golden files

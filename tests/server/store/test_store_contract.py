@@ -1,20 +1,27 @@
 """The store's contract: SQLite and a real PostgreSQL must pass the same tests."""
 
+import dataclasses
+import json
 import threading
 
 import pytest
 from sqlalchemy import select
 
 from fl.errors import ConfigError, StorageError
+from server.home import Home
+from server.retention.purge import purge
 from server.scheduler.states import State
-from server.store import Store, audit
+from server.store import Store, _usage, audit
 from server.store.audit import Actor
 from server.store.backends import Postgres, SqliteFile, from_url
 from server.store.database import compare
 from server.store.rows import bump_revision
 from server.store.tables import Event, RoundReply, Run, Site
+from server.store.tables._usage import UsageSum
 from server.views.site.fleet import fleet
+from server.views.site.history_recorder import Recorder
 from server.views.usage import usage
+from tests.support.control_planes import a_reply
 from tests.support.ingest import a_journal, take_all
 
 ME = Actor(who="tester", via="cli", address="")
@@ -158,6 +165,65 @@ def test_the_tables_of_a_journal_and_the_views_over_them_are_those_of_sqlite(sto
     other.close()
     assert found[0] == found[1]
     assert len(found[0][0][0]) > 30
+
+
+def sum_usage(store):
+    recorder = Recorder(store)
+    while recorder._sum_usage():
+        pass
+    with store.read() as session:
+        return set(session.scalars(select(UsageSum.run)))
+
+
+def test_usage_adds_the_stored_sums_of_inactive_runs_to_the_replies_of_the_others(store):
+    with store.write() as session:
+        session.add_all([a_run("a", "completed"), a_run("b", "running"), a_run("c", "paused", project="heart")])
+        session.flush()
+        session.add_all(a_reply(run, number, site) for number in (1, 2) for run in (1, 2, 3) for site in "xy")
+    assert sum_usage(store) == {1, 3}
+    cases = [
+        ({"by": "run"}, {"a": 4, "b": 4, "c": 4}),
+        ({"by": "project"}, {"default": 8, "heart": 4}),
+        ({"by": "site", "site": "x"}, {"x": 6}),
+        ({"by": "site", "site": "x", "visible": ["heart"]}, {"x": 2}),
+        ({"by": "site", "run": "a"}, {"x": 2, "y": 2}),
+        ({"by": "site", "run": "b", "site": "y"}, {"y": 2}),
+    ]
+    one_reply = (3600.0, 1, 1, 30.0, 36.0, 30.0, 1024)
+    with store.read() as session:
+        for query, replies in cases:
+            amounts = {row.name: dataclasses.astuple(row.amount)[:7] for row in usage(session, **query)}
+            expected = {name: [count * value for value in one_reply] for name, count in replies.items()}
+            assert json.loads(json.dumps(amounts)) == expected, query
+
+
+def test_a_runs_usage_sums_never_outlast_a_change_of_its_replies(store, tmp_path):
+    journal = a_journal(tmp_path)
+    with store.write() as session:
+        session.add(a_run(journal.name, "stopped"))
+        session.flush()
+        session.add(a_reply(1, 0, "x"))
+    assert sum_usage(store) == {1}
+    with store.read() as session:
+        outdated = session.get_one(Run, 1), _usage.compute(session, 1)
+    take_all(store, journal)
+    with store.write() as session:
+        _usage.save(session, *outdated)
+        assert session.scalars(select(UsageSum)).all() == []
+    assert sum_usage(store) == {1}
+    with store.write() as session:
+        session.get_one(Run, 1).state = "deleted"
+    assert purge(store, Home(tmp_path / "centre"), journal.name, 5.0)
+    assert sum_usage(store) == set()
+
+
+def test_an_unreadable_report_does_not_keep_later_runs_from_being_summed(store, caplog):
+    with store.write() as session:
+        session.add_all([a_run("a", "completed"), a_run("b", "completed")])
+        session.flush()
+        session.add_all([a_reply(1, 1, "x", report="{"), a_reply(2, 1, "x")])
+    assert sum_usage(store) == {2}
+    assert "could not sum the resource usage of run a" in caplog.text
 
 
 def test_a_postgresql_outage_is_reported_and_the_store_reconnects(postgres):

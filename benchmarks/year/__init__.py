@@ -1,0 +1,1 @@
+"""A federation with a year of nightly runs, against a new one."""
