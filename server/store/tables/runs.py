@@ -9,13 +9,14 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from sqlalchemy import BigInteger, ForeignKey, Index, String, Text, false, text
+from sqlalchemy import BigInteger, ForeignKey, Index, Integer, String, Text, false, text
 from sqlalchemy.engine.default import DefaultExecutionContext
 from sqlalchemy.ext.hybrid import hybrid_property
 from sqlalchemy.orm import Mapped, mapped_column, validates
 
 from fl.config._run_kinds import APP, RunKind, kind_of
 from fl.system import state_directory
+from server.store._values import storable_text
 from server.store.tables._conditions import TAGGED, UNSUCCESSFUL, WITH_DIRECTIONS
 from server.store.tables.base import Base
 
@@ -131,7 +132,7 @@ class Run(Base):
     @validates("reason")
     def _abbreviate(self, _key: str, reason: str) -> str:
         """Keep the state directory's path out of the error messages that are stored here."""
-        return reason and state_directory.abbreviate(reason)
+        return reason and state_directory.abbreviate(storable_text(reason))
 
     @property
     def run_file(self) -> dict[str, Any]:
@@ -220,7 +221,7 @@ class RoundReply(Base):
     at_s: Mapped[float]
     waited_s: Mapped[float | None]
     size_bytes: Mapped[int] = mapped_column(BigInteger, default=0)
-    num_examples: Mapped[int | None]
+    num_examples: Mapped[int | None] = mapped_column(Integer().with_variant(BigInteger, "postgresql"))
     report: Mapped[str] = mapped_column(Text, default="")
     """The site's resource usage as JSON: device, memory, samples per second and energy."""
     until_s: Mapped[float | None]

@@ -28,6 +28,8 @@ def upgrade() -> None:
         sa.PrimaryKeyConstraint("name", "label", name=op.f("pk_totals")),
     )
     _fill_totals()
+    if op.get_bind().dialect.name == "postgresql":  # SQLite's integers already have 64 bits
+        op.alter_column("replies", "num_examples", type_=sa.BigInteger())
     op.create_index("ix_runs_counted", "runs", ["project", "state", "category"])
     for name, table, columns, condition in _PARTIAL_INDEXES:
         op.create_index(name, table, columns, sqlite_where=sa.text(condition), postgresql_where=sa.text(condition))
@@ -54,6 +56,8 @@ def downgrade() -> None:
     for name, table, _, _ in _PARTIAL_INDEXES:
         op.drop_index(name, table)
     op.drop_index("ix_runs_counted", "runs")
+    if op.get_bind().dialect.name == "postgresql":
+        op.alter_column("replies", "num_examples", type_=sa.Integer())
     op.drop_table("totals")
     op.drop_index("ix_runs_state_changed_s", "runs")
 

@@ -317,7 +317,7 @@ CREATE TABLE public.replies (
     at_s double precision NOT NULL,
     waited_s double precision,
     size_bytes bigint NOT NULL,
-    num_examples integer,
+    num_examples bigint,
     report text NOT NULL,
     until_s double precision
 );
