@@ -23,7 +23,7 @@ from fl.runfile import RunConfig
 from server.scheduler.ingest import ingest_all
 from server.scheduler.states import DELETED, FINISHED, State
 from server.scheduler.transitions import Transitions
-from server.store.tables import RoundReply, Run, Site
+from server.store.tables import RoundReply, Run
 from server.views.site import site_status
 from tests.server.api.test_isolation import API, ELSEWHERE, OWN, PUBLIC, ROUTES, filled_centre, request_of, send
 from tests.support import control_planes
@@ -61,9 +61,6 @@ def backends(tmp_path_factory, postgres):
                 session.add_all(control_planes.a_site(site) for site in SITES[:-1])
             for state in STATES:
                 add_run(centre, state, state)
-            with centre.store.write() as session:
-                for site in session.scalars(select(Site)):
-                    site.seen_s = 1.0  # so that no site's condition changes between two requests
         yield centres
 
 
@@ -87,7 +84,7 @@ def add_run(centre, name, state, later_events=()):
 
 def leaves(value, path=""):
     """Yield the paths and values in a JSON document, except for times and texts that may have a time or an ID."""
-    if re.search(r"(_s|/(free_bytes|chain|tokens|round_time|waited|words))$", path):
+    if re.search(r"(_s|/(freed?_bytes|chain|tokens|round_time|waited|words))$", path):
         return
     if isinstance(value, dict | list):
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
@@ -100,8 +97,11 @@ def leaves(value, path=""):
 
 def assert_same_answers(backends, urls, user="admin"):
     differences = []
+    later_s = time.time() + 5000  # far from any time at which the condition of a site or run changes
     for url in urls:
-        expected, response = (send(backend, user, "GET", url) for backend in backends)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(time, "time", lambda: later_s)
+            expected, response = (send(backend, user, "GET", url) for backend in backends)
         assert response.status_code == expected.status_code < 500, (url, response.text)
         if response.headers.get("content-type") == "application/json":
             differences += set(leaves(response.json(), url)) ^ set(leaves(expected.json(), url))
@@ -172,8 +172,6 @@ def test_extreme_values_in_a_journal_are_stored_and_shown(tmp_path, postgres):
             with centre.store.write() as session:
                 stored = select(RoundReply.num_examples).where(RoundReply.round == 2, RoundReply.site == "aa")
                 assert session.scalar(stored) == 2**31
-                for site in session.scalars(select(Site)):
-                    site.seen_s = 1.0
         assert_same_answers(centres, urls_of("extreme"))
 
 
