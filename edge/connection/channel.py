@@ -378,6 +378,9 @@ class Channel:
 
     def _error(self, connection: Connection, err: grpc.aio.AioRpcError) -> FLError:
         code = err.code()
+        if code in REFUSAL_CODES and self._current not in (None, connection):
+            # Its certificate may have expired since the renewal. Only the current connection shows the site's state.
+            return LostError("the connection was replaced")
         if code in REFUSAL_CODES:
             connection.lost.set()
             self._set_refused(err.details() or "the centre gave no reason")

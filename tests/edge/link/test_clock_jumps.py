@@ -3,9 +3,11 @@
 import asyncio
 import time
 
+import grpc
 import httpx
 import pytest
 
+from edge.connection.channel import LostError
 from edge.link import renewal, status
 from tests.edge.link.test_channel import aged, channel
 from tests.support.link.world import SuperNode, link, until, world
@@ -54,6 +56,22 @@ def test_a_jump_ends_the_pause_between_renewals(tmp_path, monkeypatch):
                 await until(lambda: len(it.centre.hellos) == 2)
                 jump(monkeypatch, 6 * DAY_S)
                 await until(lambda: it.centre.renewals > 1)
+
+    asyncio.run(scenario())
+
+
+def test_the_expiry_of_a_replaced_certificate_does_not_mark_the_site_as_refused(tmp_path):
+    async def call_across_a_renewal(it):
+        async with channel(it).calling():
+            await renewal.Renewal(channel(it), on_message=print).renew()
+            empty = grpc.aio.Metadata()
+            raise grpc.aio.AioRpcError(grpc.StatusCode.PERMISSION_DENIED, empty, empty, "the certificate expired")
+
+    async def scenario():
+        async with world(tmp_path) as it:
+            with pytest.raises(LostError):
+                await call_across_a_renewal(it)
+            assert (channel(it).refused, channel(it).wait_reason) == ("", "")
 
     asyncio.run(scenario())
 

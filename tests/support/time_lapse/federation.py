@@ -226,7 +226,8 @@ class Federation:
         return row.condition == "ready" and abs(row.seen_s - self.clock.now()) < WAIT_S
 
     def _logs(self):
-        return "\n".join(f"{path}:\n{path.read_text()[-1500:]}" for path in sorted(self.folder.glob("*[a-z].log")))
+        paths = [self.folder / f"{name}.log" for name in self._supervisors]
+        return "\n".join(f"{path}:\n{path.read_text()[-1500:]}" for path in paths)
 
     # ---- setup ----
 
