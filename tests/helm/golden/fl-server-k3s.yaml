@@ -375,14 +375,15 @@ spec:
               path: /live
               port: health
             periodSeconds: 2
-            failureThreshold: 150
+            failureThreshold: 1800
           livenessProbe:
             httpGet:
               path: /live
               port: health
             periodSeconds: 20
-            timeoutSeconds: 5
-            failureThreshold: 6
+            timeoutSeconds: 15
+            # The supervisor replaces a single hung process before the whole pod is restarted.
+            failureThreshold: 30
           # Readiness also requires SuperLink to respond.
           readinessProbe:
             httpGet:

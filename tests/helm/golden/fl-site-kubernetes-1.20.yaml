@@ -650,14 +650,15 @@ spec:
               path: /livez
               port: health
             periodSeconds: 2
-            failureThreshold: 150
+            failureThreshold: 1800
           livenessProbe:
             httpGet:
               path: /livez
               port: health
             periodSeconds: 20
-            timeoutSeconds: 5
-            failureThreshold: 6
+            timeoutSeconds: 15
+            # The supervisor replaces a single hung process before the whole pod is restarted.
+            failureThreshold: 30
           # Ready means that the site is connected to the centre and approved.
           readinessProbe:
             httpGet:
