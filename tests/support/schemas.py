@@ -79,7 +79,13 @@ def shape(engine: sa.Engine) -> dict[str, Any]:
 
 def _index(one: Any) -> str:
     """Describe an index, including the condition of a partial index."""
-    return str({**one, "dialect_options": {key: str(value) for key, value in one.get("dialect_options", {}).items()}})
+    conditions = {key: _without_array_casts(str(value)) for key, value in one.get("dialect_options", {}).items()}
+    return str({**one, "dialect_options": conditions})
+
+
+def _without_array_casts(condition: str) -> str:
+    """PostgreSQL casts the array of an IN as a whole, but after restoring a dump it casts each element."""
+    return re.sub(r"::text(\[\])?|[()]", "", condition) if "ARRAY[" in condition else condition
 
 
 def migrate(step: str, place: Backend) -> sa.Engine:

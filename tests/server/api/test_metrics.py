@@ -98,7 +98,7 @@ WITHOUT_PANEL = {
     *("gateway_up", "disk_low", "disk_size_bytes", "budgets_ending_sites", "release_state_seconds", "queue_runs"),
     *("run_attempts", "run_lives", "run_missing_sites", "run_rounds_wanted", "run_waits_seconds"),
     *("run_waits_until_seconds", "serving_site_problem", "rounds", "received_bytes", "link_calls"),
-    *("info", "scrape_seconds", "run_failures", "expiring_left_seconds"),
+    *("info", "scrape_seconds", "run_failures", "expiring_left_seconds", "process_hung", "site_process_hung"),
 }
 """Families for alerts and queries. A new family needs a panel, or an entry here."""
 
