@@ -10,8 +10,6 @@ import ssl
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from cryptography import x509
-
 from fl.errors import ConfigError
 from fl.serving.protocol import RequestError
 
@@ -160,6 +158,8 @@ class Certificate:
 
 
 def _validity(path: Path) -> tuple[datetime.datetime, datetime.datetime] | None:
+    from cryptography import x509  # a server without TLS saves its memory
+
     try:
         leaf = x509.load_pem_x509_certificate(path.read_bytes())
     except (OSError, ValueError, x509.InvalidVersion):  # OpenSSL accepts more encodings
