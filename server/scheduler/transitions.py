@@ -18,6 +18,7 @@ from server.events.hub import EventHub
 from server.scheduler.states import ACTIVE, FINISHED, TRANSITIONS, State, Trigger
 from server.store import Store, audit
 from server.store._totals import count_run_failure
+from server.store._values import storable_text
 from server.store.audit import Actor
 from server.store.rows import invalidate_standing
 from server.store.tables import Round, RoundReply, Run, Site, Use
@@ -75,6 +76,7 @@ class Transitions:
         Returns:
             Whether the transition was applied.
         """
+        reason = storable_text(reason)  # also for the audit log and the live event
         if run.is_app:  # the text of an app's exception
             reason = printable(reason, MAX_APP_REASON_CHARS)
         with self.store.write() as session:
