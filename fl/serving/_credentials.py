@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import hmac
+import importlib
 import logging
 import re
 import ssl
@@ -158,13 +159,16 @@ class Certificate:
 
 
 def _validity(path: Path) -> tuple[datetime.datetime, datetime.datetime] | None:
-    from cryptography import x509  # a server without TLS saves its memory
-
+    # The serving image lacks cryptography, and ssl has no public function that decodes a certificate's file.
     try:
-        leaf = x509.load_pem_x509_certificate(path.read_bytes())
-    except (OSError, ValueError, x509.InvalidVersion):  # OpenSSL accepts more encodings
+        leaf = importlib.import_module("_ssl")._test_decode_cert(str(path))
+        begins_s = ssl.cert_time_to_seconds(leaf["notBefore"])
+        ends_s = ssl.cert_time_to_seconds(leaf["notAfter"])
+    except (OSError, ValueError, AttributeError) as err:
+        log.warning("cannot read when %s expires: %s", path, err)
         return None
-    return leaf.not_valid_before_utc, leaf.not_valid_after_utc
+    begins = datetime.datetime.fromtimestamp(begins_s, datetime.UTC)
+    return begins, datetime.datetime.fromtimestamp(ends_s, datetime.UTC)
 
 
 def _tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
