@@ -1,4 +1,4 @@
-"""Warns the owner of what will run out: approvals, privacy budgets and disk space.
+"""Warns the owner of what will run out: approvals, privacy budgets, disk space and the cluster's CA.
 
 ``fl site status`` shows the warnings, and the link logs them daily. See ``docs/reference/lifetimes.md``.
 """
@@ -12,6 +12,9 @@ import logging
 import shutil
 import time
 from collections.abc import Iterator
+from pathlib import Path
+
+from cryptography import x509
 
 from edge.approvals import store
 from edge.home import Home
@@ -33,6 +36,9 @@ APPROVAL_WARNING_SHARE = 0.25
 STUDY_IN_USE_S = 35 * DAY_S
 """How long after its last request a study counts as in use. It covers a monthly schedule."""
 BUDGET_WARNING_SHARE = 0.8
+CLUSTER_CA = Path("/var/run/secrets/kubernetes.io/serviceaccount/ca.crt")
+CLUSTER_CA_WARNING_SHARE = 0.05
+"""Half a year, for the ten years of K3s and MicroK8s."""
 STATE_DIRECTORIES = (
     ".",
     "app-state/*",
@@ -50,7 +56,7 @@ STATE_DIRECTORIES = (
 def warnings(home: Home, now_s: float) -> list[str]:
     """Return each warning with its command."""
     lines: list[str] = []
-    for source in (_approvals(home, now_s), _budgets(home), _disk(home)):
+    for source in (_approvals(home, now_s), _budgets(home), _disk(home), _cluster_ca(now_s)):
         with contextlib.suppress(FLError, OSError):  # other checks report an invalid policy or ledger
             lines.extend(source)
     return lines
@@ -109,6 +115,21 @@ def _budgets(home: Home) -> Iterator[str]:
                 f"{owner} has spent {100 * share:.0f} % of its privacy budget, and runs that exceed it are refused; "
                 "see fl site privacy, and for data of new people fl site privacy new"
             )
+
+
+def _cluster_ca(now_s: float) -> Iterator[str]:
+    try:
+        authorities = x509.load_pem_x509_certificates(CLUSTER_CA.read_bytes())
+    except (OSError, ValueError):  # outside a pod
+        return
+    newest = max(authorities, key=lambda authority: authority.not_valid_after_utc)
+    ends = newest.not_valid_after_utc
+    life_s = (ends - newest.not_valid_before_utc).total_seconds()
+    if ends.timestamp() - now_s < CLUSTER_CA_WARNING_SHARE * life_s:
+        yield (
+            f"the cluster's CA expires on {ends:%Y-%m-%d}, and no pod starts after that; follow the distribution's "
+            "guide to k3s certificate rotate-ca, or to microk8s refresh-certs --cert ca.crt"
+        )
 
 
 def _disk(home: Home) -> Iterator[str]:

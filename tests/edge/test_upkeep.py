@@ -1,18 +1,22 @@
 """What expires or grows at a site is bounded, or reported in advance."""
 
 import asyncio
+import datetime
 import hashlib
 import shutil
 import time
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from edge.approvals import store
+from edge.home import Home
 from edge.link import _upkeep
 from edge.link.show import status_now
 from edge.runner import _unpacked_apps
+from edge.runner.pods import secagg_files
 from fl.errors import NotNowError
-from fl.link import report
+from fl.link import certificates, report
 from fl.privacy.cost import rho_of
 from fl.privacy.ledger import FILE, Charge, Ledger
 from tests.support.approvals import POLICY, a_home, a_request, ask, task_bundle
@@ -86,3 +90,37 @@ def test_only_the_most_recently_used_apps_stay_unpacked(tmp_path, monkeypatch):
     for name, expected in [("a", "a"), ("b", "ab"), ("a", "ab"), ("c", "ac"), ("b", "bc")]:
         apps.unpack(bundles[name], hashlib.sha256(bundles[name]).hexdigest())
         assert sorted(path.stem for path in tmp_path.glob("*/?.py")) == list(expected)
+
+
+def test_the_owner_is_warned_before_the_clusters_ca_expires_unless_it_has_a_successor(tmp_path, monkeypatch):
+    def warnings_after(days):
+        found = _upkeep.warnings(Home(tmp_path), time.time() + days * 86_400)
+        return [line for line in found if "rotate-ca" in line]
+
+    def authority(days):
+        key = ec.generate_private_key(ec.SECP256R1())
+        now = datetime.datetime.now(datetime.UTC)
+        return certificates.pem(certificates.authority(key, "k3s", since=now, until=now + datetime.timedelta(days)))
+
+    monkeypatch.setattr(_upkeep, "CLUSTER_CA", tmp_path / "ca.crt")
+    assert not warnings_after(3470)
+    _upkeep.CLUSTER_CA.write_bytes(authority(3650))
+    assert not warnings_after(3460)
+    assert len(warnings_after(3470)) == 1
+    _upkeep.CLUSTER_CA.write_bytes(authority(3650) + authority(7300))
+    assert not warnings_after(3470)
+
+
+def test_a_secure_aggregation_ledger_of_any_age_fits_into_a_pod_and_returns(tmp_path):
+    site, pod, file = tmp_path / "site", tmp_path / "pod", tmp_path / "file"
+    site.mkdir()
+    assert secagg_files._volume_mib(site) == 16
+    ledger = bytes(20 * 2**20)
+    (site / "ledger.json").write_bytes(ledger)
+    assert secagg_files._volume_mib(site) == 16 + 2 * 20
+    secagg_files.pack(site, file)
+    before = secagg_files.unpack(file, pod)
+    (pod / "ledger.json").write_bytes(ledger + b"run")
+    assert secagg_files.changed(pod, before, file)
+    secagg_files.keep(file, site)
+    assert (site / "ledger.json").stat().st_size == len(ledger) + 3

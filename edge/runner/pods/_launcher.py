@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from edge.home import Home
-from edge.runner.pods import _network_probe, _timing, spec
+from edge.runner.pods import _network_probe, _timing, secagg_files, spec
 from edge.runner.pods._pod import Kind, Pod, PodTask
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
@@ -66,6 +66,7 @@ class Launcher:
             dataset_path=workload.dataset_path,
             model_dirs=workload.access.model_dirs,
             wheelhouse=self.wheelhouse,
+            home_mib=secagg_files._volume_mib(Home(self.home).secagg),
         )
         manifest = spec.pod(config, parameters, self.owner)
         is_sized = kind is Kind.FULL and requests != self.config.requests

@@ -112,7 +112,7 @@ def keep(path: Path, directory: Path) -> None:
     Raises:
         StorageError: If the write fails, or the upload is too large, has other files, or drops privacy ledger entries.
     """
-    if path.stat().st_size > MAX_BYTES:
+    if path.stat().st_size > MAX_BYTES + _ledger_bytes(directory):
         raise StorageError(f"a pod uploaded {path.stat().st_size} bytes of secure aggregation state, which is too much")
     uploaded = dict(task_file.read(path))
     additions = _take_additions(uploaded, directory)
@@ -132,6 +132,16 @@ def keep(path: Path, directory: Path) -> None:
             write_atomic(directory / name, uploaded[name], mode=0o600)
     for old in sorted((directory / "receipts").glob("*.json"))[:-RECEIPTS_KEPT]:
         old.unlink()
+
+
+def _volume_mib(directory: Path) -> int:
+    """Return the size of a pod's volume for these files. The ledger grows with each run, and is replaced by a copy."""
+    return (MAX_BYTES + 2 * _ledger_bytes(directory)) // 2**20
+
+
+def _ledger_bytes(directory: Path) -> int:
+    ledger = directory / LEDGER
+    return ledger.stat().st_size if ledger.exists() else 0
 
 
 def _take_additions(uploaded: dict[str, bytes], directory: Path) -> list[tuple[PodLedger, bytes]]:

@@ -59,6 +59,8 @@ class PodParameters:
     """Directories of base models that the pod mounts as well."""
     wheelhouse: Path | None = None
     """The owner's directory of wheels, which the pod mounts as well if it is on a volume."""
+    home_mib: int = 16
+    """The size of the in-memory volume at ``home``."""
 
 
 def selector(site: str) -> str:
@@ -192,6 +194,6 @@ def _volumes(config: PodConfig, parameters: PodParameters, mounts: tuple[Mount, 
         {"name": "work", "emptyDir": {"sizeLimit": disk}},
         {"name": "tmp", "emptyDir": {"sizeLimit": disk}},
         {"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": f"{config.shared_memory_mib}Mi"}},
-        {"name": "home", "emptyDir": {"medium": "Memory", "sizeLimit": "16Mi"}},
+        {"name": "home", "emptyDir": {"medium": "Memory", "sizeLimit": f"{parameters.home_mib}Mi"}},
         *(dict(volume) for volume in config.volumes if volume["name"] in mounted),
     ]
