@@ -26,7 +26,7 @@ PROCESSES = ("superlink", "superlink executor", "fork server", SERVERAPP, "gatew
 def record(home: Home, hang: Hang) -> None:
     """Record a hang that has just been found."""
     now_s = time.time()
-    entry = Crash(process=hang.process, reason=hang.reason, at_s=now_s, since_s=now_s)
+    entry = Crash(process=hang.process, reason=hang.reason, at_s=now_s, since_s=now_s, is_hang=True)
     for earlier in recent(home, now_s):
         if earlier.process == hang.process:
             entry = dataclasses.replace(entry, count=earlier.count + 1, since_s=earlier.since_s)

@@ -149,7 +149,7 @@ def _start_watched(coroutines: Sequence[Coroutine[Any, Any, None]], status: Stat
 
     def report_supervisor(silent_s: float) -> None:
         hang = Hang("supervisor", silent_s, is_replaced=False)
-        status.crash(hang.process, hang.reason)
+        status.crash(hang.process, hang.reason, is_hang=True)
 
     def check_end(task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()):

@@ -111,7 +111,9 @@ def rows(status: SiteStatus | Mapping[str, Any], now_s: float) -> list[tuple[str
         ago = human_seconds(max(0.0, now_s - crash.at_s))
         times = f" ({crash.count} times)" if crash.count > 1 else ""
         log = f"; see {crashes.LOGS[crash.process]}" if crash.process in crashes.LOGS else ""
-        found.append(("crashed", f"{ago} ago, the {crash.process} {crash.reason}{times}{log}"))
+        found.append(
+            ("hung" if crash.is_hang else "crashed", f"{ago} ago, the {crash.process} {crash.reason}{times}{log}")
+        )
     found += [("round time", _round_times.describe(saved)) for saved in status.round_times]
     found += [("not kept", f"the process of run {run}: {reason}") for run, reason in status.not_kept.items()]
     if status.gpu_held_by:

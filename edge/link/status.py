@@ -159,9 +159,9 @@ class Status:
         """Record why an app failed, for the site's owner only. The reason is never sent to the centre."""
         self._failed = [*self._failed[1 - FAILURES_KEPT :], Failure(reason=reason, at_s=time.time(), run_id=run_id)]
 
-    def crash(self, process: str, reason: str) -> None:
-        """Record that the runner has lost a task's pod. The reason is sent to the centre."""
-        crashes.add(self._task_crashes, process, reason)
+    def crash(self, process: str, reason: str, *, is_hang: bool = False) -> None:
+        """Record a lost task pod or a hung supervisor. The reason is sent to the centre."""
+        crashes.add(self._task_crashes, process, reason, is_hang=is_hang)
         self.change()
 
     def _crashes(self, offset_s: float = 0.0) -> tuple[Crash, ...]:

@@ -53,22 +53,22 @@ class CrashLog:
         """Record a hang in place of the exit that follows it."""
         if child := self._group.children.get(hang.process):
             self._exits[child.name] = child.lives
-        self._record(hang.process, hang.reason)
+        self._record(hang.process, hang.reason, is_hang=True)
 
-    def _record(self, name: str, reason: str) -> None:
-        add(self._crashes, NAMES.get(name, name), reason)
+    def _record(self, name: str, reason: str, *, is_hang: bool = False) -> None:
+        add(self._crashes, NAMES.get(name, name), reason, is_hang=is_hang)
         text = json.dumps([dataclasses.asdict(crash) for crash in self._crashes.values()])
         with contextlib.suppress(FLError):  # a full disk must not stop the supervision
             write_atomic(self._home.path / FILE, text, mode=0o600, sync=False)
         datagrams.send(self._home.link_socket, {"crashes": True})
 
 
-def add(crashes: dict[str, Crash], process: str, reason: str) -> None:
+def add(crashes: dict[str, Crash], process: str, reason: str, *, is_hang: bool = False) -> None:
     """Add a crash that has just happened to the latest crashes by process."""
     before, now_s = crashes.get(process), time.time()
     is_repeated = before is not None and now_s - before.at_s < REPEATED_WITHIN_S
     count, since_s = (before.count + 1, before.since_s) if before and is_repeated else (1, now_s)
-    crashes[process] = Crash(process=process, reason=reason, at_s=now_s, count=count, since_s=since_s)
+    crashes[process] = Crash(process=process, reason=reason, at_s=now_s, count=count, since_s=since_s, is_hang=is_hang)
 
 
 def read(home: Home) -> list[Crash]:

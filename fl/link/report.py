@@ -53,6 +53,8 @@ class Crash:
     """Number of crashes in close succession."""
     since_s: float = 0.0
     """Time of the first of them."""
+    is_hang: bool = False
+    """Whether the process stopped answering, instead of exiting."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -237,7 +239,9 @@ def _crash(entry: Mapping[str, Any]) -> Crash:
     at_s, since_s = float(entry["at_s"]), float(entry.get("since_s", 0.0))
     if not (0 <= at_s < MAX_UNIX_TIME_S and 0 <= since_s < MAX_UNIX_TIME_S):
         raise ValueError("the time of a crash is out of range")
-    return Crash(process=process, reason=reason, at_s=at_s, count=int(entry.get("count", 1)), since_s=since_s)
+    count = int(entry.get("count", 1))
+    is_hang = entry.get("is_hang") is True
+    return Crash(process=process, reason=reason, at_s=at_s, count=count, since_s=since_s, is_hang=is_hang)
 
 
 def _dataset(entry: Mapping[str, Any]) -> OfferedDataset:

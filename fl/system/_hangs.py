@@ -21,8 +21,6 @@ from collections.abc import Callable, Iterator
 
 from fl.system import _liveness, _process_states
 
-SILENT = "did not answer"
-"""The start of the reason of every hang, by which the centre tells a site's hangs from its other crashes."""
 SHOWN_FOR_S = 3600.0
 """How long the status and the metrics name a hang."""
 
@@ -52,7 +50,7 @@ class Hang:
     def reason(self) -> str:
         """What happened, as a predicate. It has no text from the process, so it may leave a site."""
         outcome = "was replaced" if self.is_replaced else "must be restarted"
-        return f"{SILENT} for {self.silent_s:.0f} s, and {outcome}"
+        return f"did not answer for {self.silent_s:.0f} s, and {outcome}"
 
 
 @dataclasses.dataclass(slots=True)

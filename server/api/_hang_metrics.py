@@ -10,7 +10,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from fl.link import report
-from fl.system._hangs import SHOWN_FOR_S, SILENT
+from fl.system._hangs import SHOWN_FOR_S
 from server import _hangs
 from server.home import Home
 from server.store.tables import Site
@@ -36,8 +36,8 @@ def collect(session: Session, now_s: float, home: Home, *, most: int) -> Iterato
 
 
 def _hung_at_sites(session: Session, now_s: float) -> Iterator[tuple[str, str]]:
-    candidates = select(Site.id, Site.report).where(Site.state == "active", Site.report.contains(SILENT))
+    candidates = select(Site.id, Site.report).where(Site.state == "active", Site.report.contains('"is_hang":true'))
     for site, text in session.execute(candidates.order_by(Site.id)).all():
-        hangs = [crash for crash in report.from_json(text).crashes if crash.reason.startswith(SILENT)]
+        hangs = [crash for crash in report.from_json(text).crashes if crash.is_hang]
         processes = {hang.process for hang in hangs if abs(now_s - hang.at_s) < SHOWN_FOR_S}
         yield from ((site, process) for process in sorted(processes))

@@ -309,7 +309,7 @@ def _of_centre(session: Session, now_s: float, home: Home | None) -> Iterator[Pr
         )
     for hang in _hangs.recent(home, now_s) if home else ():
         is_supervisor = hang.process == _hangs.SUPERVISOR
-        times = "" if hang.count == 1 or is_supervisor else f" {hang.count} times, last"
+        times = "" if hang.count == 1 or is_supervisor else f" {plural(hang.count, 'time')}, last"
         yield Problem(
             kind="process_hung",
             level="bad" if hang.count >= CRASH_LOOP else "warn",

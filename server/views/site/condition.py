@@ -13,7 +13,7 @@ from fl.link.identity import describe_clock_skew
 from fl.link.report import Crash, Refused, SiteReport
 from fl.link.waits import LIMITS
 from fl.protocol._causes import Cause, has_cause
-from fl.system._hangs import SHOWN_FOR_S, SILENT
+from fl.system._hangs import SHOWN_FOR_S
 from server._activity import REFRESH_S
 from server.registry.ca import DAY_S
 from server.registry.presence import OFFLINE_AFTER_S as OFFLINE_AFTER_S
@@ -312,12 +312,12 @@ def _recent_crashes(report: SiteReport, now_s: float) -> list[Crash]:
 
 def _shown_for_s(crash: Crash) -> float:
     """A hang is shown for as long as its alert fires."""
-    return SHOWN_FOR_S if crash.reason.startswith(SILENT) else CRASHED_LATELY_S
+    return SHOWN_FOR_S if crash.is_hang else CRASHED_LATELY_S
 
 
 def _describe_crash(crash: Crash, now_s: float) -> str:
     times = "" if crash.count == 1 else f" {crash.count} times, last"
-    verb = "hung" if crash.reason.startswith(SILENT) else "crashed"
+    verb = "hung" if crash.is_hang else "crashed"
     return f"its {crash.process} {verb}{times} at {clock(crash.at_s, now_s)}: it {crash.reason}"
 
 

@@ -34,7 +34,7 @@ FIELDS = {
     " bytes_per_day gpu_s_per_day budgets_reset_s certificate_ends_s hours facts policy_version datasets has_approvals"
     " checks_requirements pending ledger_marks pending_studies policy_changed_s crashes disk_bytes lost_policy_version",
     Refused: "reason | count last_s run_id until_s",
-    Crash: "| process reason at_s count since_s",
+    Crash: "| process reason at_s count since_s is_hang",
     OfferedDataset: "| name description projects columns accepts_requests",
     ServedModel: "active previous state reason since_s has_traffic requests errors p95_ms drift | project alias latest",
     messages.Advertisement: "| site signature mask_key channel_key commitment",
