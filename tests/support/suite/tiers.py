@@ -77,7 +77,7 @@ def _marker_problem(item: pytest.Item) -> str:
         return "flaky needs a reason"
     parameters = item.callspec.params if hasattr(item, "callspec") else {}
     is_repetition = parameters.get("store_backend") == "postgresql"  # the variant on SQLite is checked itself
-    if item.get_closest_marker("guarantee") and (flaky or part in EXTENDED) and not is_repetition:
+    if item.get_closest_marker("guarantee") and (flaky or (part in EXTENDED and not is_repetition)):
         return "a guarantee can be neither flaky nor extended"
     return ""
 
