@@ -118,6 +118,7 @@ class Comparison:
                 started = Federation(self._stack.enter_context(Group(grace_s=15)), self._path(name, quick))
                 started.start()
                 started.run("private", 1)  # so that all processes have finished their imports
+                started.wait_for_superlink()  # an interrupted measurement leaves a run, which resumes
                 self._running.append(started)
         return self._running
 
@@ -140,6 +141,7 @@ def _row(name: str, new_s: Sequence[float], aged_s: Sequence[float]) -> Row:
     new_ms = 1000 * statistics.median(new_s)
     aged_ms = 1000 * statistics.median(aged_s)
     ratio = aged_ms / new_ms
+    say(f"  {name}: {new_ms:,.1f} ms when new, {aged_ms:,.1f} ms when aged")
     return Row(name, ratio, f"× ({aged_ms:,.1f} ms)", f"{new_ms:,.1f} ms when new", "–", f"≤ {TARGET}", ratio <= TARGET)
 
 

@@ -155,6 +155,7 @@ class Controller:
         self._runs_at_once, self._weights = runs_at_once, weights or {}
         self._traces = traces
         self._watched: dict[int, _Watched] = {}
+        self._held: set[int] = set()
         self._poked = threading.Event()
         self._last_warning = ""
 
@@ -409,6 +410,7 @@ class Controller:
         to_start = [run for run in active if run.state == "interrupted"]
         to_start += [waiting[entry.run] for entry in ordered[:free]]
         self._wake_up.retain(to_start)
+        self._held.intersection_update(run.number for run in to_start)
         for run in to_start:
             if not run.has_journal:
                 if not self._reconnection.holds(run, None):
@@ -436,6 +438,8 @@ class Controller:
             return
         _live.unmark_full(journal)
         self._wake_up.announce(run, watched.app)  # before the first call of SuperLink, which waits for its start
+        if run.number in self._held and self._reconnection.holds(run, watched.app):
+            return  # without listing the runs at every tick, because Flower 1.41 then cleans up each finished one
         control = self._superlink()
         for flower_run in self._submissions.unfinished(run):  # Flower may still list the run as running or pending
             with contextlib.suppress(InputError):
@@ -449,6 +453,7 @@ class Controller:
             self._abort(run, watched, "fail", f"it cannot be resumed: {disabled}")
             return
         if self._reconnection.holds(run, watched.app):
+            self._held.add(run.number)
             return
         self._suspended.prepare(run)
         self._ingest(run, watched)

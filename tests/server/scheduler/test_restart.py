@@ -194,3 +194,18 @@ def test_a_serverapp_that_journals_nothing_for_a_day_is_not_taken_for_hung(centr
     centre.tick(24, every_s=3600)
     assert (centre.run(name).state, centre.run(name).lives) == ("running", 1)
     app.die()
+
+
+def test_a_held_run_does_not_list_superlinks_runs_at_every_tick(centre):
+    name = centre.submit(min_online=2)
+    centre.restart()
+    listings = []
+    list_runs = centre.superlink.runs
+
+    def counted():
+        listings.append(centre.at_s)
+        return list_runs()
+
+    centre.superlink.runs = counted
+    assert centre.held_for_s(name) == 60
+    assert len(listings) == 2
