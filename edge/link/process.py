@@ -225,7 +225,7 @@ def _handle_notifications(
             until_s = until_s + status.centre.channel.clock_offset_s if isinstance(until_s, int | float) else None
             status.refuse(refused, int(notification.get("run", 0)), until_s)
         if isinstance(reason := notification.get("pod_lost"), str):
-            status.crash("task pod", f"was lost: {reason}")
+            status.crash("task pod", f"was lost: {reason}", is_hang=bool(notification.get("is_hang")))
         if "pending" in notification or "crashes" in notification or "isolation" in notification:
             status.change()
         if isinstance(digest := notification.get("wanted"), str):

@@ -11,7 +11,7 @@ from typing import Any
 from edge.runner.outcome import Outcome
 from edge.runner.pods import _heartbeats, _jobs, _timing, failures
 from edge.runner.pods._launcher import Launcher
-from edge.runner.pods._pod import FailedError, Kind, LostError, NeedsGpuError, Pod, PodTask, RevertedError
+from edge.runner.pods._pod import FailedError, Kind, LostError, NeedsGpuError, Pod, PodTask, RevertedError, SilentError
 from edge.runner.pods._pool import Pool
 from edge.runner.pods.endpoint import Job
 from edge.runner.pods.failures import PodProblem
@@ -155,7 +155,7 @@ class Monitor:
 
     def _check_heartbeat(self, pod: Pod) -> None:
         if pod.is_silent:
-            raise LostError(
+            raise SilentError(
                 f"its pod sent no heartbeat for {_timing.HEARTBEAT_TIMEOUT_S:g} s: its node or the network has failed"
             )
 

@@ -30,6 +30,10 @@ class LostError(PodError):
     """The pod was lost, so the task can be retried."""
 
 
+class SilentError(LostError):
+    """The pod has stopped sending heartbeats."""
+
+
 class FailedError(PodError):
     """The task failed, and a retry in another pod would fail too."""
 

@@ -25,7 +25,17 @@ from edge.runner.outcome import MessageCancelledError, Outcome
 from edge.runner.pods import _jobs, _network_probe, _timing, datasets, spec
 from edge.runner.pods._launcher import Launcher, find_owner
 from edge.runner.pods._monitor import Monitor
-from edge.runner.pods._pod import FailedError, Kind, LostError, NeedsGpuError, Pod, PodTask, RevertedError, Workload
+from edge.runner.pods._pod import (
+    FailedError,
+    Kind,
+    LostError,
+    NeedsGpuError,
+    Pod,
+    PodTask,
+    RevertedError,
+    SilentError,
+    Workload,
+)
 from edge.runner.pods._pool import Pool
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
@@ -316,11 +326,14 @@ class PodExecutor:
                 self._say("retrying the task with the configured requests")
             except LostError as err:
                 left_s = task.began + self._launcher.time_s - time.monotonic()
-                if attempt >= self._config.retries or left_s <= 0:
+                is_final = attempt >= self._config.retries or left_s <= 0
+                is_hang = isinstance(err, SilentError)
+                if is_hang or not is_final:  # otherwise the error reply says all
+                    datagrams.send(self._link_socket, {"pod_lost": str(err), "is_hang": is_hang})
+                if is_final:
                     failure = f"its pod was lost {attempt + 1} times; the last time, {err}"
                     raise FailedError(failure if attempt else f"the task was lost: {err}", err.detail) from err
                 self._say(f"the task's pod was lost ({err}: {err.detail}); retrying the task")
-                datagrams.send(self._link_socket, {"pod_lost": str(err)})
                 attempt += 1
             finally:
                 self._jobs.clear()

@@ -1,6 +1,5 @@
 """The work of the dashboard's pages does not grow with the rounds of earlier runs, and no reused row is outdated."""
 
-
 import pytest
 from sqlalchemy import event, select
 
