@@ -16,24 +16,32 @@ TRANSIENT = (
     "server/runs/*/stage.json",
     "server/runs/*/waiting-for-space",
     "site-*/inbox/*.message",
-    "site-*/inbox/contexts/*",
     "site-*/outbox/*",
     "site-*/files/up/*",
-    "site-*/kept-replies/*",
 )
 ZYGOTES = 3
 """A runner keeps one with the libraries, one for fedfleet's own app, and one for the Flower app."""
-EXPIRING = ("**/*.part", "server/files/*")
-"""The remains of a crash that docs/reference/lifetimes.md allows for an hour."""
-SWEEPERS = ("gateway", "control plane", "link")
+HOUR_S = 3600
+DAY_S = 24 * HOUR_S
+EXPIRING = {
+    "**/*.part": HOUR_S,
+    "server/files/*": HOUR_S,
+    "site-*/kept-replies/*": HOUR_S,
+    "site-*/inbox/contexts/*": 30 * DAY_S,
+    "site-*/inbox/runs/*": 30 * DAY_S,
+}
+"""The remains of a crash or of a missed end of a run, with their documented lifetimes."""
+MODEL_CACHE = "site-*/files/*"
+CACHED_MODELS = 2
+SWEEPERS = ("gateway", "control plane", "link", "runner")
 
 
-def skip_an_hour(federation):
+def expire_files(federation):
     """Backdate the expiring files, and restart the processes that delete them, which sweep after their start."""
-    then_s = time.time() - 3600
     for host in (CENTRE, *SITES):
         (federation.folder / host / ".planted.0123abcd.part").touch()  # a kill rarely hits a write
-    for pattern in EXPIRING:
+    for pattern, lifetime_s in EXPIRING.items():
+        then_s = time.time() - lifetime_s
         for path in federation.folder.glob(pattern):
             with contextlib.suppress(FileNotFoundError):
                 os.utime(path, (then_s, then_s))
@@ -46,7 +54,12 @@ def skip_an_hour(federation):
 def check_files(folder, patterns):
     for pattern in patterns:
         for path in sorted(folder.glob(pattern)):
-            yield f"{path.relative_to(folder)} is left"
+            if not path.match(MODEL_CACHE):  # a restarted link marks its cached models as partial
+                yield f"{path.relative_to(folder)} is left"
+    cached = collections.Counter(path.parent for path in folder.glob(MODEL_CACHE) if path.is_file())
+    for directory, count in cached.items():
+        if count > CACHED_MODELS:
+            yield f"{directory.relative_to(folder)} has {count} models"
 
 
 def check_journals(folder, journals):

@@ -131,5 +131,5 @@ def _check_all(federation, workloads, prometheus, faults, problems):
         problems.check(f"processes of {host}", leaks.check_idle_processes, federation.processes, host, until=until)
     with problems.catching("audit log"), federation.client() as client:
         problems.check("audit log", checks.check_audit, client, journals)
-    leaks.skip_an_hour(federation)
+    leaks.expire_files(federation)
     problems.check("files", leaks.check_files, folder, leaks.EXPIRING, until=time.monotonic() + CLEAN_UP_S)

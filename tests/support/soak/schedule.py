@@ -53,7 +53,9 @@ def _lasting_bursts(generator, store):
     at_centre = [Fault("hang", CENTRE, process) for process in CENTRE_PROCESSES]
     kinds = [("cut", "connection"), ("fill", "disk"), ("freeze", "host")]
     kinds += [("hang", process) for process in SITE_PROCESSES]
-    at_sites = [Fault(action, generator.choice(SITES), target) for action, target in kinds]
+    # Hung task processes can hang their runner and raise its alert too, so these two get different sites.
+    sites = itertools.cycle(generator.sample(SITES, len(SITES)))
+    at_sites = [Fault(action, next(sites), target) for action, target in kinds]
     generator.shuffle(at_sites)
     bursts = [[at_sites.pop()]]
     bursts += [list(pair) for pair in zip(at_centre, at_sites, strict=True)]
