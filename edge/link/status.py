@@ -30,7 +30,7 @@ from fl.errors import FLError
 from fl.link import link_pb2, waits
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.identity import describe_clock_skew
-from fl.link.report import Crash, OfferedDataset, Refused, SiteReport, within_limit
+from fl.link.report import MAX_CRASHES, Crash, OfferedDataset, Refused, SiteReport, within_limit
 from fl.link.serving_report import ServedModel
 from fl.policy.reloading import _lost_version
 from fl.policy.site_tables import MIB
@@ -166,9 +166,11 @@ class Status:
 
     def _crashes(self, offset_s: float = 0.0) -> tuple[Crash, ...]:
         found = *crashes.read(self.home), *self._task_crashes.values()
+        latest = sorted(found, key=lambda crash: crash.at_s)[-MAX_CRASHES:]  # the centre reads no more
         return tuple(
             dataclasses.replace(crash, at_s=round(crash.at_s + offset_s), since_s=round(crash.since_s + offset_s))
             for crash in found
+            if crash in latest
         )
 
     def _pending_studies(self, *, refresh: bool = False) -> tuple[approvals.Entry, ...]:

@@ -65,10 +65,12 @@ class CrashLog:
 
 def add(crashes: dict[str, Crash], process: str, reason: str, *, is_hang: bool = False) -> None:
     """Add a crash that has just happened to the latest crashes by process."""
-    before, now_s = crashes.get(process), time.time()
+    key = f"hung {process}" if is_hang else process  # a later exit must not end the hang's alert
+    before = crashes.get(key)
+    now_s = time.time()
     is_repeated = before is not None and now_s - before.at_s < REPEATED_WITHIN_S
     count, since_s = (before.count + 1, before.since_s) if before and is_repeated else (1, now_s)
-    crashes[process] = Crash(process=process, reason=reason, at_s=now_s, count=count, since_s=since_s, is_hang=is_hang)
+    crashes[key] = Crash(process=process, reason=reason, at_s=now_s, count=count, since_s=since_s, is_hang=is_hang)
 
 
 def read(home: Home) -> list[Crash]:

@@ -230,3 +230,15 @@ def test_a_lost_pod_and_the_end_of_a_refusal_reach_the_centre_and_the_owner(tmp_
     assert sent.refused[0].until_s == pytest.approx(2e9, abs=60)
     assert 0 < sent.disk_bytes[0] <= sent.disk_bytes[1]
     assert rows["crashed"].endswith("ago, the task pod was lost: the node evicted it")
+
+
+def test_a_hang_is_still_reported_after_a_later_crash(tmp_path):
+    async def scenario():
+        async with world(tmp_path) as it:
+            datagrams.send(it.home.link_socket, {"pod_lost": "it is silent", "is_hang": True})
+            datagrams.send(it.home.link_socket, {"pod_lost": "the node evicted it"})
+            await until(lambda: it.centre.reports and "evicted" in it.centre.reports[-1])
+            return report.from_json(it.centre.reports[-1])
+
+    sent = asyncio.run(scenario())
+    assert [(crash.process, crash.is_hang) for crash in sent.crashes] == [("task pod", True), ("task pod", False)]

@@ -430,3 +430,9 @@ def test_an_offline_site_keeps_the_note_that_an_earlier_release_stored(it):
     with it.store.read() as session:
         (riga,) = (row for row in fleet.site_rows(session, it.now_s) if row.id == "riga")
     assert (riga.label, riga.notes) == ("offline", (f"could not deliver: {reason}",))
+
+
+def test_a_hang_is_a_warning_for_an_hour(it):
+    assert it.report(crashes=(Crash(process="link", reason="did not answer", at_s=it.now_s, is_hang=True),)) == "warn"
+    assert it.after(3500) == "warn"
+    assert it.after(101) == "good"
