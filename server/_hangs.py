@@ -12,7 +12,6 @@ import json
 import time
 
 from fl.errors import FLError
-from fl.link.report import Crash
 from fl.system._hangs import SHOWN_FOR_S, Hang
 from fl.system.files import write_atomic
 from server.home import Home
@@ -23,10 +22,22 @@ SUPERVISOR = "supervisor"
 PROCESSES = ("superlink", "superlink executor", "fork server", SERVERAPP, "gateway", "control plane", SUPERVISOR)
 
 
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Record:
+    """The latest of a process's recent hangs, with their number and the time of the first."""
+
+    process: str
+    reason: str
+    is_replaced: bool
+    at_s: float
+    since_s: float
+    count: int = 1
+
+
 def record(home: Home, hang: Hang) -> None:
     """Record a hang that has just been found."""
     now_s = time.time()
-    entry = Crash(process=hang.process, reason=hang.reason, at_s=now_s, since_s=now_s, is_hang=True)
+    entry = Record(process=hang.process, reason=hang.reason, at_s=now_s, since_s=now_s, is_replaced=hang.is_replaced)
     for earlier in recent(home, now_s):
         if earlier.process == hang.process:
             entry = dataclasses.replace(entry, count=earlier.count + 1, since_s=earlier.since_s)
@@ -38,12 +49,12 @@ def record(home: Home, hang: Hang) -> None:
         write_atomic(directory / f"{hang.process}.json", text, mode=0o600, sync=False)
 
 
-def recent(home: Home, now_s: float) -> list[Crash]:
+def recent(home: Home, now_s: float) -> list[Record]:
     """Return the hangs that are still shown."""
     found = []
     for path in sorted((home.control / DIRECTORY).glob("*.json")):
         with contextlib.suppress(OSError, ValueError, TypeError):
-            entry = Crash(**json.loads(path.read_text(encoding="utf-8")))
+            entry = Record(**json.loads(path.read_text(encoding="utf-8")))
             if abs(now_s - entry.at_s) < SHOWN_FOR_S:  # the clock may have been set back
                 found.append(entry)
     return found

@@ -28,7 +28,7 @@ from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
 from edge.runner.wheelhouse.supply import Supply  # noqa: E402
 from fl import console  # noqa: E402
 from fl.errors import FLError  # noqa: E402
-from fl.system import state_directory  # noqa: E402
+from fl.system import _liveness, state_directory  # noqa: E402
 
 
 def main() -> int:
@@ -79,6 +79,7 @@ def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
 
 
 def _run(arguments: RunnerArguments, site: SiteFile, base: Channel) -> None:
+    _liveness.expect_main_loop()
     from edge.runner.runner import Runner  # after the fork, because it imports a web framework that tasks do not need
 
     zygotes = Zygotes(base, arguments.preload, site.warm_apps, console.say)

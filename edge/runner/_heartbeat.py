@@ -21,7 +21,7 @@ INTERVAL_S = 0.5
 
 def show_liveness() -> None:
     """Tell ``fl site run`` that the runner's loop has not hung."""
-    _liveness.beat("runner", patience=_liveness.BLOCKING)
+    _liveness.beat(_liveness.MAIN, patience=_liveness.BLOCKING)
 
 
 class Heartbeat:

@@ -79,6 +79,7 @@ class ModelServer:
 
     def run(self) -> None:
         """Serve until ``stop`` is called and the requests in progress have been answered."""
+        _liveness.expect_main_loop()
         self._engine.start()
         if self.settings.models:
             self._has_stopped.thread("repository", self._poll, daemon=True).start()
@@ -134,7 +135,7 @@ class ModelServer:
         tasks = [asyncio.create_task(listener.serve([listener.socket])) for listener in self._listeners]
         while not all(task.done() for task in tasks):
             await asyncio.wait(tasks, timeout=0.1)
-            _liveness.beat("event loop")
+            _liveness.beat(_liveness.MAIN)
             now_s = time.monotonic()
             for listener in self._listeners:
                 listener.should_exit = now_s >= self._stop_at_s or any(task.done() for task in tasks)

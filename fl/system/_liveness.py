@@ -23,6 +23,7 @@ LIMIT_ENV_VAR = "FEDFLEET_HUNG_AFTER_S"
 DEFAULT_LIMIT_S = 60.0
 MAX_LIMIT_S = 86_400.0
 BEATS_PER_LIMIT = 12
+MAIN = "main loop"
 
 BLOCKING = 5
 """The patience, as a multiple of the limit, for a loop whose steps wait for the timeouts of other processes."""
@@ -75,6 +76,11 @@ def beat(loop: str, *, patience: int = 1, pause_s: float = 0.0) -> None:
         _send()
 
 
+def expect_main_loop() -> None:
+    """Limit the rest of the start. Otherwise the heartbeats of other loops would hide a main loop that never begins."""
+    beat(MAIN, patience=BACKGROUND)
+
+
 async def beat_forever(on_silent_supervisor: Callable[[float], None] = lambda silent_s: None) -> None:
     """Send the heartbeats of an event loop, and notice when the supervisor stops acknowledging them."""
     import asyncio  # the runner and the supervisors do without it
@@ -85,7 +91,7 @@ async def beat_forever(on_silent_supervisor: Callable[[float], None] = lambda si
     with _open_socket() as sender:
         sender.bind("")
         while True:
-            _loops["event loop"] = next(_turns), 1, 0.0
+            _loops[MAIN] = next(_turns), 1, 0.0
             _send_from(sender)
             await asyncio.sleep(interval_s())
             unanswered += 1

@@ -93,6 +93,7 @@ def run(home: Home) -> None:
         with _liveness.long_step("wait for the other processes"):
             while home._starting.exists():  # clients take an answer to mean that the whole centre is up
                 stopped.wait(0.05)
+        _liveness.expect_main_loop()
         earlier = _read_previous(home.path / CONTROL)
         listening = stack.enter_context(_listen(config.control.listen, again=earlier.get("port")))
         token = str(earlier.get("token") or users.TOKEN_PREFIX + secrets.token_urlsafe(32))

@@ -256,6 +256,7 @@ def run(home: Home) -> None:
     log_records.configure()
     memory.reuse_buffers()
     _wait_for_store(home)
+    _liveness.expect_main_loop()
     with Registrar(home) as registrar:
         asyncio.run(_serve(home, registrar))
 

@@ -57,6 +57,7 @@ from server.events.hub import EventHub
 from server.home import Home
 from server.scheduler import _space, journal_lock, models, queue
 from server.scheduler._reconnection import Reconnection
+from server.scheduler._superlink_errors import SuperLinkErrors
 from server.scheduler._wake_up import WakeUp
 from server.scheduler.audit_watch import AuditWatch
 from server.scheduler.flower_apps import Apps
@@ -175,6 +176,7 @@ class Controller:
             extra_steps: Called after each tick, even a failed one; the tick of the pipeline executor.
         """
         self._reconnection.begin()
+        superlink_errors = SuperLinkErrors(self.home)
         while not ended.is_set():
             self._sleep()
             self._poked.clear()
@@ -184,6 +186,7 @@ class Controller:
                     step()
                 except FLError as err:  # for example, SuperLink is restarting or the disk is full
                     warning = warning or err.message
+                    superlink_errors.note(err, time.monotonic())
                 except Exception:
                     log.exception("unexpected error in the run controller; continuing")
                     time.sleep(1.0)

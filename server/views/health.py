@@ -308,8 +308,8 @@ def _of_centre(session: Session, now_s: float, home: Home | None) -> Iterator[Pr
             command="check the log of fl server up",
         )
     for hang in _hangs.recent(home, now_s) if home else ():
-        is_supervisor = hang.process == _hangs.SUPERVISOR
-        times = "" if hang.count == 1 or is_supervisor else f" {plural(hang.count, 'time')}, last"
+        times = "" if hang.count == 1 or not hang.is_replaced else f" {plural(hang.count, 'time')}, last"
+        command = "check the log of fl server up" if hang.is_replaced else "restart fl server up, if you have not since"
         yield Problem(
             kind="process_hung",
             level="bad" if hang.count >= CRASH_LOOP else "warn",
@@ -317,7 +317,7 @@ def _of_centre(session: Session, now_s: float, home: Home | None) -> Iterator[Pr
             since_s=hang.since_s,
             count=hang.count,
             cause=f"hung{times} at {clock(hang.at_s, now_s)}: it {hang.reason}",
-            command="restart fl server up, if you have not since" if is_supervisor else "check the log of fl server up",
+            command=command,
         )
     for volume in disk_space(session, home) if home else ():
         if volume.level != "good":

@@ -129,6 +129,21 @@ def test_a_hung_process_of_a_site_is_replaced_and_named(centre, process, word, a
     assert f"the {process} did not answer" in " ".join(fl("site", "status", home=home).stdout.split())
 
 
+def test_a_runner_that_blocks_during_its_start_is_replaced(centre):
+    def hangs():
+        return (home / "site.log").read_text().count("runner did not answer")
+
+    home = centre.folder / "site-1"
+    before = hangs()
+    record = home / "runner/task.json"
+    centre.wait(lambda: not record.exists(), "the last task")
+    os.mkfifo(record)
+    processes_of_site(home, "edge.runner")[0].kill()
+    centre.wait(lambda: hangs() > before, "the replacement")
+    record.unlink()
+    train(centre)
+
+
 def test_a_hung_supervisor_is_named_and_fails_the_liveness_probe(centre, health_port):
     def liveness():
         return httpx.get(f"http://127.0.0.1:{health_port}/livez", trust_env=False, timeout=60).status_code

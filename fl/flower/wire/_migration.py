@@ -36,16 +36,33 @@ def migrate_for(arguments: Sequence[str]) -> None:
 def migrate(database: Path) -> None:
     """Bring the database to the schema of the installed Flower."""
     with _liveness.long_step("migration"):
-        try:
-            _migrate_atomically(database)
-        except sqlalchemy.exc.SQLAlchemyError as err:
-            cause = getattr(err, "orig", err)
-            is_permanent = getattr(cause, "sqlite_errorcode", None) in _PERMANENT_ERRORS
-            if not (is_permanent or isinstance(err, sqlalchemy.exc.NoSuchTableError)):
-                raise
+        if damage := _try_migration(database):
             kept = _set_aside(database)
-            sys.stderr.write(f"WARNING cannot open {database}: {cause}; moved it to {kept}, and starting a new one\n")
+            sys.stderr.write(f"WARNING cannot open {database}: {damage}; moved it to {kept}, and starting a new one\n")
             _migrate_atomically(database)
+
+
+def _try_migration(database: Path) -> str:
+    """Migrate and check the database, and return what is permanently wrong with it, if anything."""
+    try:
+        _migrate_atomically(database)
+        return _damaged_table(database)
+    except (sqlalchemy.exc.SQLAlchemyError, sqlite3.Error) as err:
+        cause = getattr(err, "orig", err)
+        is_permanent = getattr(cause, "sqlite_errorcode", None) in _PERMANENT_ERRORS
+        if is_permanent or isinstance(err, sqlalchemy.exc.NoSuchTableError):
+            return str(cause)
+        raise
+
+
+def _damaged_table(database: Path) -> str:
+    with contextlib.closing(sqlite3.connect(database, timeout=BUSY_S)) as db:
+        for (table,) in db.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall():
+            if table == "objects":  # models in transit, which can be gigabytes
+                db.execute("SELECT count(*) FROM objects NOT INDEXED").fetchone()
+            elif db.execute("SELECT * FROM pragma_quick_check(?)", (table,)).fetchone() != ("ok",):
+                return f"its table {table} is damaged"
+    return ""
 
 
 def _migrate_atomically(database: Path) -> None:

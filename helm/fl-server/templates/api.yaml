@@ -105,7 +105,7 @@ spec:
             - name: control
               containerPort: 8444
               protocol: TCP
-          # TCP probes, because a database outage should not restart the pod. The API reports the outage to clients.
+          # Only readiness depends on the database, because its outage should not restart the pod.
           startupProbe:
             tcpSocket:
               port: control

@@ -72,13 +72,19 @@ def test_a_killed_upgrade_changes_nothing_and_the_next_one_keeps_the_data(tmp_pa
     assert not list(tmp_path.glob("*.damaged"))
 
 
-@pytest.mark.parametrize("damage", ["half migrated", "overwritten"])
+@pytest.mark.parametrize("damage", ["half migrated", "overwritten", "run", "objects"])
 def test_a_database_that_cannot_be_opened_is_set_aside(tmp_path, expected, capsys, damage):
     database = tmp_path / "state.db"
     if damage == "overwritten":
         database.write_bytes(b"text" * 4096)
-    else:
+    elif damage == "half migrated":
         kill_during(migrate_like_flower, database, 3)
+    else:
+        _migration.migrate(database)
+        root_page = dict(rows(database, "SELECT name, rootpage FROM sqlite_master"))[damage]
+        with database.open("r+b") as file:
+            file.seek((root_page - 1) * 4096)
+            file.write(bytes(4096))
     _migration.migrate(database)
     assert schema(database) == expected
     assert (tmp_path / "state.db.damaged").stat().st_size

@@ -77,6 +77,7 @@ def test_a_process_that_computes_gets_more_time_but_not_for_ever(answers):
     ("code", "expected_s"),
     [
         ("pass", 600),
+        ("expect_main_loop(); beat('thread', pause_s=9999)", 600),
         ("beat('loop', patience=BLOCKING)", 300),
         ("beat('loop', pause_s=1000)", 1060),
         ("with long_step('migration'): pass", 600),
