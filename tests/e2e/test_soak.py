@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize(("store", "seed"), [("sqlite", 1), ("postgresql", 2)])
+@pytest.mark.parametrize(("store", "seed"), [("sqlite", 1), ("postgresql", 27)])
 def test_twelve_faults_change_no_result_and_leak_nothing(pytestconfig, store, seed):
     if os.geteuid() != 0 or not shutil.which("prometheus") or not postgres.programs():
         pytest.skip("a soak needs root, and apt-get install prometheus postgresql")

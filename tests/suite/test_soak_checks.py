@@ -78,7 +78,7 @@ def test_a_charge_that_the_site_or_the_centre_lacks_is_found(run, tmp_path):
 
 def test_a_missing_or_edited_entry_of_the_egress_log_is_found(run, tmp_path):
     home = egress.make_home(tmp_path / "site-1")
-    egress.send(home, 5, run=run.name)
+    egress.send(home, 2, run=run.name)
     assert any(checks.check_egress(home.path, [run]))
     egress.send(home, run=run.name)
     assert not any(checks.check_egress(home.path, [run]))
