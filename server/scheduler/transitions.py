@@ -76,9 +76,9 @@ class Transitions:
         Returns:
             Whether the transition was applied.
         """
-        reason = storable_text(reason)  # also for the audit log and the live event
         if run.is_app:  # the text of an app's exception
             reason = printable(reason, MAX_APP_REASON_CHARS)
+        reason = storable_text(reason)  # also for the audit log and the live event
         with self.store.write() as session:
             row = session.get_one(Run, run.number)
             before = cast(State, row.state)
