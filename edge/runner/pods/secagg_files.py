@@ -7,7 +7,7 @@ revealed nothing. A pod can only add charges to the privacy ledgers, so spent bu
 and the approvals and the egress log never reach a pod.
 
 A pod receives excerpts of the privacy ledgers (``fl.privacy._excerpts``), and uploads only its new lines. With a runner
-or an image up to 0.3.0, whole ledgers travel in both directions.
+or an image up to 0.3.0, whole ledgers are sent in both directions.
 """
 
 from __future__ import annotations
