@@ -95,7 +95,7 @@ def _expiries(session: Session, now_s: float, home: Home) -> Iterator[Condition]
         if expiry.subject == _expiry.API_CERTIFICATE:  # one of the centre's own certificates
             continue
         yield Condition(
-            kind="backup.overdue" if expiry.kind == "backup_overdue" else "certificate.ends",
+            kind="centre.backup_overdue" if expiry.kind == "backup_overdue" else "certificate.ends",
             subject=expiry.subject,
             since_s=expiry.due_s if now_s < expiry.ends_s else expiry.ends_s,
             summary=expiry.cause,

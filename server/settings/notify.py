@@ -32,11 +32,11 @@ Kind = Literal[
     "pipeline.rejected",
     "pipeline.suspended",
     "model.promoted",
-    "backup.overdue",
+    "centre.backup_overdue",
 ]
 KINDS: tuple[Kind, ...] = get_args(Kind)
 DEFAULT_KINDS: tuple[Kind, ...] = tuple(
-    kind for kind in KINDS if not kind.startswith(("release.", "model.", "disk.", "pipeline.", "backup."))
+    kind for kind in KINDS if not kind.startswith(("release.", "model.", "disk.", "pipeline.", "centre."))
 )
 """The kinds of 0.1.0, so that an existing webhook receives no event that it does not know."""
 

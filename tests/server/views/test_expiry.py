@@ -189,6 +189,6 @@ def test_scheduled_backups_that_stop_are_reported_until_the_next_backup(centre, 
     record_backups(centre, "/backup/fedfleet-1.backup", [due_days + step * interval_days for step in (2, 1, 0)])
     assert problems(centre, -0.1) == []
     assert [problem.kind for problem in problems(centre)] == ["backup_overdue"]
-    assert [condition.kind for condition in conditions(centre, "backup")] == ["backup.overdue"]
+    assert [condition.kind for condition in conditions(centre, "backup")] == ["centre.backup_overdue"]
     assert cli.run(["server", "backup", str(tmp_path / "new.backup"), "--home", str(centre.home.path)]) == 0
     assert problems(centre) == []
