@@ -232,7 +232,9 @@ def test_an_interrupted_upload_continues(centre):
     assert centre.files() == [centre.model_of(run.name)]
 
 
-def test_a_large_upload_needs_little_memory_and_counts_as_one_change(centre):
+def test_a_large_upload_needs_little_memory_and_counts_as_one_change(centre, monkeypatch):
+    # pathlib interns names, and a resize of that table would count the names of all earlier tests.
+    monkeypatch.setattr("sys.intern", lambda name: name)
     with Path("large").open("wb") as file:
         file.truncate(32 * MIB)
     token = centre.plane.users.add_token(OPERATOR, "ada").secret
