@@ -15,7 +15,8 @@ from fl.system import _liveness, ports
 from tests.support.real_centre import RealCentre
 from tests.support.up import fl, processes_of, processes_of_site
 
-pytestmark = [pytest.mark.federation, pytest.mark.extended]
+# Cold, because a start from the fork server of the tests blocks the supervisor for longer than the short limit.
+pytestmark = [pytest.mark.federation, pytest.mark.extended, pytest.mark.cold]
 
 LIMIT_S = 8
 RUN = {"run": {"rounds": 1}, "task": {"name": "digits", "network": "linear"}, "round": {"quorum": 1.0}}
