@@ -25,6 +25,7 @@ from fl.errors import ConfigError
 from fl.report import trackers
 from fl.report.export import table_csv
 from fl.system.logs.log_stream import CombinedLog
+from server.store import metric_summaries
 from server.store.tables import Metric
 from tests.support import charts, control_planes
 from tests.support.fleet import made
@@ -136,6 +137,7 @@ def test_prometheus_reads_the_name_that_a_task_gave_its_metric(control_plane, na
     with control_plane.store.write() as session:
         session.query(Metric).delete()
         session.add(Metric(run=1, place="sites", name=name, round=1, value=0.5))
+        metric_summaries.rebuild(session, 1)
     families = text_string_to_metric_families(control_plane.client().get("/metrics").text)
     found = [sample for family in families for sample in family.samples if sample.name == "fedfleet_run_metric"]
     assert [(sample.labels["metric"], sample.value) for sample in found] == [(name, 0.5)]

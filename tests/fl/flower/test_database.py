@@ -17,6 +17,8 @@ def made(tmp_path_factory):
     """Have Flower create its tables once, which takes almost two seconds."""
     path = tmp_path_factory.mktemp("made") / "state.db"
     state_in(path)
+    with contextlib.closing(sqlite3.connect(path)) as db:  # the tests copy the file without its write-ahead log
+        db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     return path
 
 

@@ -141,22 +141,22 @@ def test_a_damaged_ledger_refuses_charges_until_the_owner_resets_it(path, harm):
     with raises_error(RefusedError, "ledger_damaged") as refused:
         Ledger(path).charge(payment(4))
     assert "fl site privacy --new" in refused.value.hint
-    Ledger(path).begin("2027", "restored from nothing")
+    Ledger(path).begin("2999", "restored from nothing")
     Ledger(path).charge(payment(4))
-    assert Ledger(path).read().data == "2027"
+    assert Ledger(path).read().data == "2999"
     assert len(list(path.parent.glob("privacy-2*.jsonl"))) == (harm is not lose)
 
 
 def test_a_new_data_set_has_a_fresh_budget_and_old_charges_stay(path):
     Ledger(path).charge(payment(1))
-    Ledger(path).begin("2027", "another year's patients")
+    Ledger(path).begin("2999", "another year's patients")
     book = Ledger(path).read()
-    assert (book.data, book.rho, len(book.names)) == ("2027", 0, 2)
+    assert (book.data, book.rho, len(book.names)) == ("2999", 0, 2)
     assert '"rho"' in path.read_text()
-    with raises_error(ConfigError, "duplicate", values=[2027]):
-        Ledger(path).begin("2027", "again")
+    with raises_error(ConfigError, "duplicate", values=[2999]):
+        Ledger(path).begin("2999", "again")
     with raises_error(ConfigError, "reason_missing"):
-        Ledger(path).begin("2028", " ")
+        Ledger(path).begin("3000", " ")
 
 
 def test_after_a_crash_at_any_step_every_sent_answer_is_charged(path, tmp_path):
@@ -255,7 +255,7 @@ def test_a_damaged_ledger_that_was_set_aside_is_not_taken_for_a_budget(tmp_path)
     heart = Ledger(ledger_path(tmp_path, "heart"))
     heart.charge(payment())
     heart.path.write_text("damaged\nlines\n")
-    heart.begin("2027", "new patients")
+    heart.begin("2999", "new patients")
     assert len(list(tmp_path.glob("*.jsonl"))) == 2
     assert sorted(filter(is_ledger_file, (path.name for path in tmp_path.iterdir()))) == [
         "privacy.heart.head",

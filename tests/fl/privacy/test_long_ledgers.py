@@ -91,7 +91,7 @@ def test_a_task_decodes_no_earlier_line(path, monkeypatch, run):
 
 
 def test_a_pod_has_the_state_of_a_replay_and_its_limits(path):
-    Ledger(path).begin("2027", "new patients")
+    Ledger(path).begin("2999", "new patients")
     note_unprotected(path.parent, "", "plain", "train")
     last = replace(payment(answers=1), turn=2, division="d")
     Ledger(path).charge(last, b"noised")
