@@ -25,6 +25,7 @@ LIFECYCLE = "docs/tutorials/model-lifecycle.md"
 MODEL_SERVER = "docs/how-to/serve-a-model.md"
 
 
+@pytest.mark.extended
 def test_a_model_is_exported_and_predicts_as_the_page_says(session):
     shutil.copytree(pages.ROOT / "examples/patients", session.directory / "examples/patients")
     (session.directory / "visits.csv").write_text(pages.fences(PREDICT, "csv")[0])
@@ -36,6 +37,7 @@ def test_a_model_is_exported_and_predicts_as_the_page_says(session):
     assert (session.directory / "scores.csv").read_text().startswith("patient_id,label,")
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not (shutil.which("curl") and shutil.which("openssl")), reason="needs curl and openssl")
 def test_a_model_is_served_as_the_page_says(session, monkeypatch):
     monkeypatch.setenv("no_proxy", "*")

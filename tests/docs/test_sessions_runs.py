@@ -19,6 +19,7 @@ REPORTS = ["docs/how-to/compare-runs.md#read-a-report", "docs/how-to/compare-run
 SIMULATED_APP = "docs/how-to/use-a-flower-app.md#simulate-a-flower-app"
 
 
+@pytest.mark.extended
 @only_installed
 def test_flower_apps_are_simulated_as_the_page_says(session):
     session.prepare("fl init flower-app")

@@ -52,6 +52,7 @@ def test_baselines_are_compared_as_the_page_says(session):
     assert session.python(program).startswith("0.89")
 
 
+@pytest.mark.extended
 @also_installed
 def test_a_task_is_written_and_checked_as_the_page_says(session):
     page = "docs/how-to/write-a-task.md"
@@ -68,12 +69,14 @@ def test_a_table_is_checked_as_the_page_says(session):
     session.follow(TABLES, without=["fl up", "fl run"])
 
 
+@pytest.mark.extended
 @only_installed
 def test_a_rare_class_is_found_as_the_page_says(session):
     session.copy("rare_class")
     session.follow(RARE)
 
 
+@pytest.mark.extended
 @only_installed
 def test_strategies_compare_as_the_page_says(session):
     page = "docs/how-to/choose-a-strategy.md#compare-strategies-in-a-simulation"

@@ -135,6 +135,7 @@ def test_a_secure_regression_without_torch_equals_statsmodels_on_the_pooled_rows
         assert {run.category for run in client.runs()} == {"analysis"}
 
 
+@pytest.mark.extended
 def test_boosted_trees_survive_a_crash_of_the_centre_and_equal_their_simulation(centre, tmp_path):
     tables = {"task": {"name": "gbdt", "trees": 6, "depth": 2, **COLUMNS}}
     journal = start(centre, tmp_path, tables)

@@ -116,6 +116,7 @@ def outside():
         yield server
 
 
+@pytest.mark.extended
 def test_every_process_is_killed_in_turn_and_the_run_produces_the_same_model(tmp_path, outside):
     centre = RealCentre(tmp_path)
     with centre.home.config_file.open("a") as settings:  # the control plane reads them when it restarts

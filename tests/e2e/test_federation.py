@@ -62,7 +62,7 @@ def test_without_a_federation_the_hint_shows_how_to_start_one(tmp_path):
 
 @pytest.mark.parametrize(
     "how",
-    [signal.SIGKILL, signal.SIGINT, signal.SIGHUP],
+    [signal.SIGKILL, signal.SIGINT, pytest.param(signal.SIGHUP, marks=pytest.mark.extended)],
     ids=lambda how: how.name,
 )
 def test_every_signal_cleans_up_and_the_state_directory_is_reusable(up, how):
@@ -110,6 +110,7 @@ exit $status
 """
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not (shutil.which("unshare") and shutil.which("ip")), reason="needs unshare and ip")
 def test_it_works_without_any_network(tmp_path):
     if subprocess.run(["unshare", "-rn", "ip", "link", "set", "lo", "up"], capture_output=True).returncode:

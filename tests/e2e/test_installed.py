@@ -61,6 +61,7 @@ def test_the_package_includes_the_versions_of_the_task_image(install, folder):
     assert run(install / "fl", "run", "wheels", "scans", "--no-index", "--find-links", "built") == f"{wheel.name}\n"
 
 
+@pytest.mark.extended
 def test_user_files_do_not_shadow_modules(install, folder):
     """Start a federation, a run and a task in a directory that contains ``server.py`` and similar files."""
     env = {**os.environ, "PATH": f"{install}{os.pathsep}{os.environ['PATH']}"}

@@ -174,6 +174,7 @@ def test_a_dead_connection_is_detected_and_replaced_promptly(tmp_path):
     asyncio.run(scenario())
 
 
+@pytest.mark.extended
 def test_file_transfers_survive_packet_loss_and_resume_after_a_long_partition(tmp_path):
     async def scenario():
         centre, content = FileCentre(tmp_path / "files"), os.urandom(600 * 1024)
