@@ -15,6 +15,7 @@ import typer
 from edge.commands.options import HomeOption, home_of
 from fl import console
 from fl.commands._options import AsJson, PasswordFile
+from fl.errors import ConfigError
 
 if TYPE_CHECKING:
     from edge.approvals.store import Entry
@@ -61,7 +62,9 @@ def list_studies(home: HomeOption = None, as_json: AsJson = False) -> None:
 
 @app.command()
 def show(
-    study: StudyArgument,
+    study: Annotated[
+        str | None, typer.Argument(metavar="ID", help="The study's id; omit it if only one study needs a decision.")
+    ] = None,
     diff: Annotated[
         bool, typer.Option("--diff", help="Omit the source if there is an approved version to compare with.")
     ] = False,
@@ -74,7 +77,7 @@ def show(
     from edge.runner import _requirements_review
 
     site, policy = _open(home)
-    entry = store.find(site, study)
+    entry = _only_undecided(site, policy) if study is None else store.find(site, study)
     facts = study_summary(entry, policy, time.time())
     code = review.code(site, entry, policy) if entry.scope.app else None
     requirements = _requirements_review.review(site, entry) if code else None
@@ -162,6 +165,19 @@ def _open(option: Path | None) -> tuple[Home, Policy]:
     home: Home = home_of(option)
     home.site()  # so that a mistyped --home is an error instead of an empty list
     return home, Policy.from_file(home.policy)
+
+
+def _only_undecided(home: Home, policy: Policy) -> Entry:
+    from edge.approvals import store
+    from edge.approvals._summary import study_summary
+
+    undecided = [entry for entry in store.entries(home) if study_summary(entry, policy, time.time()).needs_decision]
+    if not undecided:
+        hint = "if a run was just submitted, try again in a minute; fl site study list shows all studies"
+        raise ConfigError("no study needs a decision", hint=hint)
+    if len(undecided) > 1:
+        raise ConfigError("several studies need a decision", hint="add an id from fl site study list")
+    return undecided[0]
 
 
 def _print_decision(home: Home, policy: Policy, entry: Entry, *, as_json: bool) -> None:

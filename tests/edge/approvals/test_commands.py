@@ -55,6 +55,15 @@ def test_the_owner_sees_the_claims_apart_from_what_is_enforced(home, fl):
     assert all(text in checked for text in ("heart", "age, crp", "secure aggregation", "ε ≤ 4 ", "built-in task"))
 
 
+def test_show_needs_no_id_if_exactly_one_study_needs_a_decision(home, fl):
+    assert "no study needs a decision" in fl("show", status=2)
+    first = submit(home, a_request())
+    second = submit(home, a_request(purpose="Another purpose"))
+    assert "several studies" in fl("show", status=2)
+    fl("approve", first, "--until", "2999-01-01")
+    assert fl("show") == fl("show", second)
+
+
 def test_an_approval_lasts_until_the_end_of_the_day_in_the_owners_time_zone(home, fl):
     home.policy.write_text(POLICY + '[hours]\ntime_zone = "Asia/Tokyo"\n')
     study = submit(home, a_request())
