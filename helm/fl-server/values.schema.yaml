@@ -22,7 +22,7 @@ properties:
     type: object
     description: The roster signing key, which determines the sites that take part in secure aggregation. Used only when the state directory is first created.
     properties:
-      publicKey: {type: string, pattern: "^([0-9a-fA-F]{64})?$", default: "", description: "Public half of a roster signing key kept on another machine, as printed by `fl server roster --init`."}
+      publicKey: {type: string, pattern: "^([0-9a-fA-F]{64}\\s*)?$", default: "", description: "Public half of a roster signing key kept on another machine, from `fl server roster --init`. `--set-file` can read it."}
       keyHere: {type: boolean, default: false, description: "Keep the signing key in the volume instead. Anyone who controls the centre can then add sites."}
   settings: {type: object, additionalProperties: true, default: {}, description: "Extra `server.toml` settings, by table and key: `{gateway: {calls_per_s: 100}}`. Do not put secrets here."}
   listen: {type: string, default: "0.0.0.0", description: "Address on which all ports listen; `[::]` accepts IPv4 and IPv6 if nodes have IPv6."}
@@ -68,6 +68,13 @@ properties:
     properties:
       enabled: {type: boolean, default: true, description: "Expose it inside the cluster. Otherwise only commands in the pod can reach it."}
       port: {type: integer, minimum: 1, maximum: 65535, default: 8444, description: "Port of its Service."}
+      loadBalancer:
+        type: object
+        description: Expose the API and dashboard through a LoadBalancer Service, which passes TLS through.
+        properties:
+          sourceRanges: {type: array, items: {type: string, pattern: "^[0-9a-fA-F.:]+/[0-9]+$"}, default: [], description: "CIDRs from which it accepts connections; empty: no such Service."}
+          annotations: {type: object, additionalProperties: {type: string}, default: {}, description: "Annotations of the Service."}
+          allocateNodePorts: {type: boolean, default: false, description: "Also open a node port, which some cloud load balancers need. `sourceRanges` does not restrict that port."}
       oidc:
         type: object
         description: The OIDC client secret. The other OIDC settings are in `settings.oidc`.

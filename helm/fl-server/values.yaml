@@ -40,7 +40,8 @@ enrolment:
 # The roster signing key, which determines the sites that take part in secure aggregation. Used only when the state
 # directory is first created.
 rosterAuthority:
-  # Public half of a roster signing key kept on another machine, as printed by `fl server roster --init`.
+  # Public half of a roster signing key kept on another machine, from `fl server roster --init`. `--set-file` can read
+  # it.
   publicKey: ""
   # Keep the signing key in the volume instead. Anyone who controls the centre can then add sites.
   keyHere: false
@@ -114,6 +115,14 @@ control:
   enabled: true
   # Port of its Service.
   port: 8444
+  # Expose the API and dashboard through a LoadBalancer Service, which passes TLS through.
+  loadBalancer:
+    # CIDRs from which it accepts connections; empty: no such Service.
+    sourceRanges: []
+    # Annotations of the Service.
+    annotations: {}
+    # Also open a node port, which some cloud load balancers need. `sourceRanges` does not restrict that port.
+    allocateNodePorts: false
   # The OIDC client secret. The other OIDC settings are in `settings.oidc`.
   oidc:
     # Name of the Secret; empty: none.

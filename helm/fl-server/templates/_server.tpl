@@ -220,6 +220,12 @@ token=$($centre fl server user add gitops --role operator --project {{ $pipeline
 {{- fail "control.enabled is false: a route to the control plane or a ServiceMonitor needs it" -}}
 {{- end -}}
 {{- end -}}
+{{- if ($control.loadBalancer | default dict).sourceRanges -}}
+{{- if not $control.enabled }}{{ fail "control.enabled is false: control.loadBalancer needs the control plane" }}{{ end -}}
+{{- if (.Values.settings.control | default dict).insecure_http -}}
+{{- fail "settings.control.insecure_http is set, so control.loadBalancer would carry tokens without TLS: remove one of them" -}}
+{{- end -}}
+{{- end -}}
 {{- if include "server.appliesPipelines" . -}}
 {{- if not $control.enabled }}{{ fail "control.enabled is false: pipelines are applied through the control plane" }}{{ end -}}
 {{- if (.Values.settings.control | default dict).insecure_http -}}

@@ -1,5 +1,34 @@
 {{- $name := include "fl.fullname" . }}
 {{- $service := ternary (printf "%s-api" $name) $name .Values.control.api.enabled }}
+{{- with .Values.control.loadBalancer }}
+{{- if .sourceRanges }}
+---
+# Separate from the gateway's Service, so that sites need no access to the control plane.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-control
+  namespace: {{ $.Release.Namespace }}
+  labels:
+    {{- include "fl.labels" (dict "root" $ "component" "server") | nindent 4 }}
+  {{- with .annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  type: LoadBalancer
+  loadBalancerSourceRanges:
+    {{- toYaml .sourceRanges | nindent 4 }}
+  allocateLoadBalancerNodePorts: {{ .allocateNodePorts | default false }}
+  selector:
+    {{- include "fl.selector" (dict "root" $ "component" (ternary "api" "server" $.Values.control.api.enabled)) | nindent 4 }}
+  ports:
+    - name: control
+      port: {{ $.Values.control.port }}
+      targetPort: control
+      protocol: TCP
+{{- end }}
+{{- end }}
 {{- with .Values.control.ingress }}
 {{- if .enabled }}
 ---

@@ -66,7 +66,7 @@ spec:
             - --home={{ $home }}
             - --settings=/etc/fedfleet/server/server.toml
             {{- if .Values.rosterAuthority.publicKey }}
-            - --roster-authority={{ .Values.rosterAuthority.publicKey }}
+            - --roster-authority={{ trim .Values.rosterAuthority.publicKey }}
             {{- else }}
             - --roster-key-here
             {{- end }}
