@@ -129,12 +129,13 @@ def _propose_command(
     change how the data is read. Nothing leaves the site.
     """
     from edge import datasets, owner_files
+    from edge.datasets._hints import how_to_declare
 
     state = home_of(home)
     data_dir = state.site().data_dir
     if not (declared := datasets.load(state)):
         path = shlex.quote(str(data_dir)) if data_dir and name == "default" else "PATH"
-        raise ConfigError("this site declares no dataset", hint=f"fl site dataset add {shlex.quote(name)} {path}")
+        raise ConfigError("this site declares no dataset", hint=how_to_declare(f"{shlex.quote(name)} {path}"))
     if name not in declared:
         raise unknown("dataset", name, declared)
     facts = _propose(state, declared[name], owner_files.read_key(key, password_file), accept=accept, as_json=as_json)
@@ -172,6 +173,7 @@ def _propose(
 @app.command("list")
 def list_datasets(home: HomeOption = None, as_json: AsJson = False) -> None:
     """List the datasets that this site offers."""
+    from edge.datasets._hints import how_to_declare
     from edge.reports import dataset_check, policy_report
     from fl.policy import reloading
 
@@ -192,7 +194,7 @@ def list_datasets(home: HomeOption = None, as_json: AsJson = False) -> None:
         )
         for name, dataset in offered.items()
     ]
-    empty = "this site offers no dataset; declare one: fl site dataset add NAME PATH"
+    empty = f"this site offers no dataset; declare one: {how_to_declare()}"
     columns = ("dataset", "path", "projects", "columns", "id column", "population", "description")
     print_rows(found, columns, rows, as_json=as_json, empty=empty)
 

@@ -114,6 +114,9 @@ def join(
         _check_pinned(token, home)
         is_new, first = not first_policy.is_enrolled(home), first_policy.read(policy, home)
         keys = prepare(token, home, new_keys=new_keys or token.new_keys)
+        is_in_pod = settings is not None
+        if is_in_pod:
+            say(f"joining as {token.site}; CA {token.fingerprint}")
         say(f"this site's keys: {keys.public.fingerprint}; compare them with the operator")
         last_message = ""
         tries = None if is_patient else TRIES
@@ -124,7 +127,8 @@ def join(
                 last_message = reply.message
                 say(last_message)
                 if reply.state == "waiting" and wait:
-                    say("waiting for approval; if interrupted, run the same command to resume")
+                    resume = "" if is_in_pod else "; if interrupted, run the same command to resume"
+                    say(f"waiting for approval{resume}")
             if reply.state == "approved":
                 check_reply(reply, token, keys.public)
                 first_policy.install(first, home)  # first, so that a crash cannot leave an enrolled site without it
@@ -133,7 +137,8 @@ def join(
                     first_policy.summarise(home, say, is_installed=first is not None)
                 if is_new and not home.egress.exists():
                     say(first_policy.EARLIER_STATE)
-                say(f"{token.site} has joined; start it with fl site run")
+                next_step = "" if is_in_pod else "; start it with fl site run"
+                say(f"{token.site} has joined{next_step}")
                 return True
             if not wait:
                 return False

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from edge.datasets import Dataset
+from edge.datasets._hints import how_to_declare
 from edge.datasets.dataset_paths import overlap, path_problem
 from edge.home import Home
 from edge.reports import policy_report
@@ -70,7 +71,7 @@ def check(home: Home, name: str | None = None) -> list[Finding]:
     has_pods, policy = home.site().pods is not None, current(home.policy)
     offered = policy_report.offered_data(home)
     if not offered:
-        raise ConfigError("this site offers no dataset", hint="fl site dataset add NAME PATH")
+        raise ConfigError("this site offers no dataset", hint=how_to_declare())
     if name is not None and name not in offered:
         raise unknown("dataset", name, offered)
     findings: list[Finding] = []
@@ -92,7 +93,11 @@ def _check_one(
     path = dataset.path
     assert path is not None
     if has_pods and not path.exists():
-        yield "path", "skipped", f"{path} is mounted only in task pods; check it with fl data check at the centre"
+        yield (
+            "path",
+            "skipped",
+            f"{path} is mounted only in task pods; run fl site conformance, or fl data check at the centre",
+        )
         return
     if dataset.name and (problem := path_problem(path, home)):
         yield "path", "failed", problem

@@ -13,6 +13,7 @@ from typing import Any
 
 from edge import datasets
 from edge.datasets import Dataset
+from edge.datasets._hints import how_to_declare
 from edge.egress import ledger_guard
 from edge.home import Home
 from edge.status.usage import Usage
@@ -110,7 +111,7 @@ def gaps(policy: Policy, offered: Mapping[str, Dataset]) -> list[Gap]:
     if policy.data.min_cell <= 1:
         found.append(Gap("data.min_cell", "a count of 1 can reveal a person; raise data.min_cell"))
     if not offered:
-        found.append(Gap("datasets", "the site offers no data yet; declare a dataset: fl site dataset add NAME PATH"))
+        found.append(Gap("datasets", f"the site offers no data yet; declare a dataset: {how_to_declare()}"))
     needs_id = "data.min_people" if policy.data.min_people else ""
     needs_id = "privacy.protects" if policy.privacy.protects == "patient" else needs_id
     for name, dataset in offered.items():

@@ -88,7 +88,7 @@ class Site:
         if self.access.is_confined and self.data_dir is None:
             raise TaskError(
                 f"site {self.id} has no dataset, and its policy does not allow reading task.path",
-                hint="its owner can register one with fl site dataset add",
+                hint="its owner can register one in the chart's values or with fl site dataset add",
                 public=True,
             )
 

@@ -70,7 +70,7 @@ def list_datasets(client: Client, *, project: str | None, as_json: bool) -> None
         )
         for offer in found
     ]
-    empty = "no site offers a named dataset; a site's owner registers one with fl site dataset add"
+    empty = "no site offers a named dataset; an owner registers one in the chart's values or with fl site dataset add"
     columns = ["dataset", "site", "projects", "columns", "description"]
     print_rows(as_plain(found), columns, [tuple(map(printable, row)) for row in rows], as_json=as_json, empty=empty)
 

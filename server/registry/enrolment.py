@@ -218,7 +218,7 @@ def approve(it: Enrolment, site: str, *, fingerprint: str, by: str) -> None:
         if request.fingerprint != fingerprint.strip().lower():
             raise ConfigError(
                 f"{site} requested enrolment with other keys than {fingerprint.strip()[:40]}",
-                hint="do not approve; ask the site's owner what fl site join printed",
+                hint="do not approve; ask the site's owner what install.sh or fl site join printed",
             )
         _approve(it, session, row, request, by)
 

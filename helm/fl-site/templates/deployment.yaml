@@ -25,6 +25,9 @@ spec:
         fedfleet.dev/site: {{ .Values.site.id | quote }}
       annotations:
         checksum/config: {{ include (print $.Template.BasePath "/configmap.yaml") . | sha256sum }}
+        {{- if not (hasKey (default dict .Values.podAnnotations) "kubectl.kubernetes.io/default-container") }}
+        kubectl.kubernetes.io/default-container: site
+        {{- end }}
         {{- with .Values.enrolment.revision }}
         fedfleet.dev/enrolment-revision: {{ quote . }}
         {{- end }}
@@ -118,6 +121,8 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
+            - name: FEDFLEET_SITE_HOME
+              value: {{ $home }}
           resources:
             {{- include "fl.resources" (dict "resources" .Values.resources) | nindent 12 }}
           securityContext:

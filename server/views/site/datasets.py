@@ -81,7 +81,7 @@ def sites_offering(session: Session, dataset: str, project: str, candidates: Col
         f"no {'selected ' if candidates else ''}site offers the dataset {dataset} to the project {project}",
         hint=f"they offer {join_names(others, NAMES_SHOWN)}; see fl data list"
         if others
-        else "a site's owner registers it with fl site dataset add",
+        else "a site's owner registers it in the chart's values or with fl site dataset add",
     )
 
 

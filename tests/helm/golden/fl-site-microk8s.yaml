@@ -519,6 +519,7 @@ spec:
         fedfleet.dev/site: "clinic-1"
       annotations:
         checksum/config: 68910803fc972da39a24d9a83bf3f11512043d81e1fc3b7cb0309f5ed42fda6c
+        kubectl.kubernetes.io/default-container: site
     spec:
       serviceAccountName: fl-fl-site
       # The site needs the token to store its identity in a Secret and to create task pods.
@@ -596,6 +597,8 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
+            - name: FEDFLEET_SITE_HOME
+              value: /var/lib/fedfleet/site
           resources:
             limits:
               memory: 1Gi

@@ -531,6 +531,7 @@ spec:
         fedfleet.dev/site: "clinic-1"
       annotations:
         checksum/config: 4217008f3e69efc72b391e7f4a0ca68a31f74f91b7e7fbc877873c70d1734e2c
+        kubectl.kubernetes.io/default-container: site
     spec:
       serviceAccountName: fl-fl-site
       # The site needs the token to store its identity in a Secret and to create task pods.
@@ -605,6 +606,8 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
+            - name: FEDFLEET_SITE_HOME
+              value: /var/lib/fedfleet/site
           resources:
             limits:
               memory: 1Gi

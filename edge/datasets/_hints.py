@@ -1,0 +1,10 @@
+"""Says how to declare a dataset, which depends on whether the Helm chart runs the site."""
+
+import os
+
+
+def how_to_declare(arguments: str = "NAME PATH") -> str:
+    """Return the command with these arguments, or the chart's values in a pod, whose ``datasets.toml`` is read-only."""
+    if os.environ.get("FEDFLEET_NAMESPACE"):
+        return "set data and datasets in the chart's values (an invitation's fl-site.yaml) or in the fleet file"
+    return f"fl site dataset add {arguments}"
