@@ -74,7 +74,10 @@ def toolkit(packages: Sequence[str] = ()) -> Commands:
         files = [f"{tools.HOME}/{number:02}.deb" for number in range(len(packages))]
         copies = " && ".join(f"cp {blob(name)} {file}" for name, file in zip(packages, files, strict=True))
         missing = f"dpkg refused gpu_packages of the bundle; it needs all of {', '.join(nvidia.TOOLKIT_PACKAGES)}"
-        dpkg_install = f"{{ dpkg -i {' '.join(files)} || {{ echo {shlex.quote(missing)} >&2; exit 1; }}; }}"
+        # unattended-upgrades holds the lock for minutes after a first boot, and dpkg has no option to wait for it.
+        attempt = f"report=$(LC_ALL=C dpkg -i {' '.join(files)} 2>&1)"
+        wait_or_fail = f'*"locked by another process"*) sleep 5;; *) echo {shlex.quote(missing)} >&2; exit 1;;'
+        dpkg_install = f'until {attempt}; do echo "$report" >&2; case "$report" in {wait_or_fail} esac; done'
         install = f"{copies} && {dpkg_install} && rm -f {' '.join(files)}"
     else:
         missing = "NVIDIA's package repository is not set up on this host, and the bundle has no gpu_packages"

@@ -17,6 +17,9 @@ from edge.fleet.operations.command import Commands, FactError, blob, command, ma
 
 SNAPD = "{ command -v snap >/dev/null || { echo 'the host has no snapd: apt-get install snapd' >&2; exit 1; }; }"
 
+_SEEDED = "snap wait system seed.loaded"
+"""On a new host, snapd refuses to install anything until it has set up the image's own snaps."""
+
 _SYSCTL = "/etc/sysctl.d/10-microk8s.conf"
 _CONFIGURATION = (f"{DATA}/args", f"{DATA}/certs/csr.conf.template", _SYSCTL)
 """The files that an administrator edits, and that the snap's hooks and add-ons rewrite or delete."""
@@ -78,7 +81,7 @@ def installed(
             f"snap install --classic {tools.HOME}/{file}.snap && rm -f {tools.HOME}/{file}.snap"
             for assertion, file in snaps
         )
-        prerequisites = " && ".join([SNAPD, *(_require_snap(name, channel) for name in missing)])
+        prerequisites = " && ".join([SNAPD, _SEEDED, *(_require_snap(name, channel) for name in missing)])
         install = _owner_files.writing(_CONFIGURATION, offline)
         yield command(f"{prerequisites} &&", mark_installed("microk8s"), install, timeout_s=900)
     elif snap:
@@ -86,7 +89,7 @@ def installed(
         yield command(_owner_files.writing(_CONFIGURATION, refresh), timeout_s=900)
     else:
         store = _owner_files.writing(_CONFIGURATION, f"snap install microk8s --classic --channel={channel}")
-        yield command(f"{SNAPD} &&", mark_installed("microk8s"), store, timeout_s=900)
+        yield command(f"{SNAPD} && {_SEEDED} &&", mark_installed("microk8s"), store, timeout_s=900)
 
 
 def _require_snap(name: str, channel: str) -> str:

@@ -16,7 +16,7 @@ discard errors. If the directory ``DOUBLES_PARSERS`` has the real ctr, kubectl o
 A host is configured in ``nature.json``: ``internet``, ``gpus``, ``driver``, ``knows_nvidia`` (a containerd that
 is not the fleet's), ``approval``, ``sick``, ``helm_s``, ``helm_fails``, ``capability``, ``cuda_error``,
 ``storage_class`` (the default one of an existing cluster), ``checks`` (the conformance test's results), ``old_image``
-(one without that test), ``start_fails``. All calls are recorded in ``log``.
+(one without that test), ``start_fails``, ``first_boot``. All calls are recorded in ``log``.
 ``DOUBLES_ROOT`` is the host's root, if that is a folder.
 """
 
@@ -50,6 +50,7 @@ GRAMMAR = {
     "snap": {
         "list": "NAME",
         "ack": "FILE",
+        "wait system seed.loaded": "",
         "install": "NAME --classic --channel=",
         "refresh": "NAME --hold --channel=",
         "enable": "NAME",
@@ -296,7 +297,11 @@ def snap(words):
         print(f"{names[0]}  v1.34.1  {entry['revision']}  {entry['channel']}  canonical✓  {entry['notes']}")
     elif command == "ack":
         state["acked"] += re.findall(r"^snap-name: (\S+)", read(names[0]), re.MULTILINE)
+    elif command == "wait system seed.loaded":
+        state["is_seeded"] = True
     elif command == "install":
+        if nature("first_boot") and not state.get("is_seeded"):
+            return fail("error: too early for operation, device not yet seeded or device model not acknowledged")
         if status := install_snap(state, names[0], flags):
             return status
     elif command == "refresh" and "--hold" in flags:
