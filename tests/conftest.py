@@ -12,6 +12,8 @@ pytest_plugins = [f"tests.support.suite.{name}" for name in ("processes", "tiers
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # onnxruntime reads it on import; child processes inherit it
 os.environ["MLFLOW_DISABLE_TELEMETRY"] = "true"
 os.environ["FLWR_TELEMETRY_ENABLED"], os.environ["FLWR_DISABLE_UPDATE_CHECK"] = "0", "1"
+# No file can exist at this path, so no test uses or replaces the developer's login. A test that logs in sets its own.
+os.environ["FEDFLEET_LOGIN_FILE"] = os.path.join(os.devnull, "login.json")
 # Idle compute threads would otherwise spin, on the cores that the other workers need.
 os.environ["OMP_WAIT_POLICY"], os.environ["OPENBLAS_THREAD_TIMEOUT"] = "passive", "4"
 

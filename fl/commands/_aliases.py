@@ -103,6 +103,9 @@ OPTIONS: Mapping[tuple[str, str], tuple[str, ...]] = {
 }
 """The earlier and the visible name of an option, with the commands that have it, by their earlier names."""
 
+DEFAULTS: Mapping[str, str] = {"server roster": "install"}
+"""Groups that were commands, each with the subcommand that takes the earlier arguments."""
+
 INTERNAL = ("server gateway", "server prepare", "site check-cluster", "site enrol")
 """Commands that only the supervisor and the Helm charts call. They are hidden, and have no other name."""
 

@@ -36,6 +36,9 @@ def _arrange(root: Group) -> None:
             command.hidden, command._successor = True, "" if visible.startswith("-") else visible
     for command in filter(None, (_find(root, path) for path in _aliases.INTERNAL)):
         command.hidden = True
+    for path, name in _aliases.DEFAULTS.items():
+        if isinstance(group := _find(root, path), Group):
+            group._default = name
     shown = {name for names in SECTIONS["fl"].values() for name in names}
     for name in root.commands.keys() & {path.split()[0] for path in _aliases.COMMANDS} - shown:
         root.commands[name].hidden = True

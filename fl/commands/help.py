@@ -33,6 +33,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
     },
     "server": {
         "Operate the centre": ("init", "up", "status", "notify", "backup", "restore", "confirm"),
+        "Work from another computer": ("login", "whoami", "logout"),
         "Control access": ("site", "user", "roster", "audit", "rotate-ca"),
     },
     "site": {
@@ -155,9 +156,18 @@ class Command(_Layout, TyperCommand):
 class Group(_Layout, TyperGroup):
     """A command group whose help has the sections of ``SECTIONS``."""
 
+    _default = ""
+    """The subcommand for arguments that name none."""
+
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         self.commands = dict(self.commands)  # a copy, because commands are added under their visible names
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments, as those of the default subcommand if they name no other."""
+        if self._default and args and args[0] not in (*self.commands, *ctx.help_option_names):
+            args = [self._default, *args]
+        return super().parse_args(ctx, args)
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         """Return the usage, without a command if all are hidden."""

@@ -7,6 +7,7 @@ be edited anywhere, and only ``init`` and ``sign`` need the roster signing key, 
 from __future__ import annotations
 
 import dataclasses
+import re
 import time
 from pathlib import Path
 from typing import Annotated
@@ -17,7 +18,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from fl import console
 from fl.commands._options import AsJson, PasswordFile
 from fl.config import check_site_name
-from fl.errors import ConfigError
+from fl.errors import ConfigError, FLError
+from fl.secagg._roster_review import compare, read_record, record_file
 from fl.secagg.documents import text_of
 from fl.secagg.errors import RosterSiteError
 from fl.secagg.identity import Identity, fingerprint
@@ -52,7 +54,10 @@ def init(roster: File = ROSTER, key: Key = KEY, password_file: PasswordFile = No
     write_private_key(key, authority.key, _password(password_file))
     now_s = int(time.time())
     empty = Roster(version=1, authority=authority.public, issued_s=now_s, expires_s=now_s + days * DAY_S, sites={})
-    write_atomic(roster, sign_roster(empty, authority))
+    data = sign_roster(empty, authority)
+    write_atomic(roster, data)
+    write_atomic(record_file(key), data)
+    _write_public_key(key, authority.public)
     console.say(f"wrote {roster} and the roster signing key {key}; sites pin this public key:")
     console.out.print(authority.public.hex(), markup=False, soft_wrap=True)
 
@@ -95,12 +100,17 @@ def sign(
     password_file: PasswordFile = None,
     days: Annotated[int, typer.Option(min=1, help="Validity period in days.")] = 365,
 ) -> None:
-    """Sign the roster as its next version."""
+    """Sign a roster file as its next version, without any confirmation."""
     content = parse_roster(read_roster_file(roster))
     authority = read_identity(key, "authority", _password(password_file))
     now_s = int(time.time())
     content = dataclasses.replace(content, version=content.version + 1, issued_s=now_s, expires_s=now_s + days * DAY_S)
-    write_atomic(roster, sign_roster(content, authority))
+    data = sign_roster(content, authority)
+    write_atomic(roster, data)
+    try:
+        _update_record(key, content, data)
+    except FLError as err:  # scripts may keep the key on a read-only volume
+        console.warn(f"the record of the last signed roster was not updated: {err.message}")
     console.say(
         f"signed version {content.version} with {counted(len(content.active()), 'site')}, valid until "
         f"{iso(content.expires_s)}; send {roster} to the centre"
@@ -143,6 +153,29 @@ def show(
     console.out.print(f"{state}; signing key {fingerprint(content.authority)}", markup=False)
     if signed and not authority:
         console.say("compare the signing key's fingerprint with one that you received through a trusted channel")
+
+
+def _write_public_key(key: Path, public: bytes) -> None:
+    """Write the public key beside the private one, without a newline, which Helm's ``--set-file`` would keep."""
+    file = key.with_name(f"{key.name.removesuffix('.key')}.pub")
+    if file.exists() and not re.fullmatch(rb"([0-9a-f]{64})?", file.read_bytes().strip()):
+        console.warn(f"the public key was not written to {file}, which has other content")
+        return
+    write_atomic(file, public.hex())
+    console.say(f"wrote the public key to {file}")
+
+
+def _update_record(key: Path, signed: Roster, data: bytes) -> None:
+    """Record a signed roster, and list the changes, which ``fl server roster sign`` trusts from now on."""
+    record = read_record(key, signed.authority)
+    if record and record.version > signed.version:
+        raise ConfigError(f"this key has already signed version {record.version}, and sites refuse an older one")
+    for change in compare(record, signed):
+        if change.is_removal:
+            console.say(f"{change.site} leaves the roster")
+        else:
+            console.say(f"{change.site} {change.kind.value}: {fingerprint(signed.key_of(change.site))}")
+    write_atomic(record_file(key), data)
 
 
 def _password(path: Path | None) -> bytes | None:

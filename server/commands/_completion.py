@@ -37,12 +37,9 @@ def models(ctx: typer.Context) -> Iterator[str]:
 
 
 def sites(ctx: typer.Context) -> Iterator[str]:
-    """Yield the sites of the centre on this machine."""
-    from server.home import choose
-    from server.registry.registrar import Registrar
-
-    with contextlib.suppress(FLError, OSError), contextlib.closing(Registrar(choose(_centre(ctx).home))) as centre:
-        yield from (record.site for record in centre.registry.all())
+    """Yield the sites of the centre."""
+    with contextlib.suppress(FLError, OSError), _centre(ctx).site_admin(is_quiet=True) as admin:
+        yield from admin.site_ids()
 
 
 def _centre(ctx: typer.Context) -> Centre:

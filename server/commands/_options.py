@@ -2,7 +2,6 @@
 
 import functools
 import inspect
-import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -10,11 +9,17 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
+from fl.system import _login
 from server.commands import connect
 
 if TYPE_CHECKING:
     from server.client import Client
+    from server.client._membership import RemoteSiteAdmin
+    from server.commands.access._site_admin import LocalSiteAdmin
 
+HomeOption = Annotated[
+    Path | None, typer.Option("--home", help="The centre's state directory. [dim]default: .fedfleet/server[/]")
+]
 Labels = Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="Only sites with this label; repeatable.")]
 NumSites = Annotated[int, typer.Option(help="Number of sites.")]
 TokenOut = Annotated[Path | None, typer.Option(help="Write the token to this file (mode 0600) instead of stdout.")]
@@ -34,9 +39,14 @@ class Centre(NamedTuple):
         return connect.uses_local_federation(self.home, self.server)
 
     @property
+    def is_remembered(self) -> bool:
+        """Whether the options address the centre of ``fl server login``."""
+        return _login.is_selected(self.home, self.server)
+
+    @property
     def journals(self) -> Path | None:
         """The directory of journals; ``None`` if the control plane is remote."""
-        is_remote = self.server is not None or connect.SERVER_VARIABLE in os.environ
+        is_remote = connect._is_remote(self.home, self.server)
         return None if is_remote else connect.choose_home(self.home).resolve() / "runs"
 
     def client(self) -> AbstractContextManager["Client"]:
@@ -45,16 +55,34 @@ class Centre(NamedTuple):
 
     def optional_client(self) -> AbstractContextManager["Client | None"]:
         """Connect to the control plane if it is running; see ``connect.optional_client``."""
-        return connect.optional_client(connect.choose_home(self.home), self.server, self.token_file, self.ca)
+        return connect.optional_client(*self)
+
+    def site_admin(self, *, is_quiet: bool = False) -> AbstractContextManager["LocalSiteAdmin | RemoteSiteAdmin"]:
+        """Open the centre's registry and roster; see ``_site_admin.site_admin``."""
+        from server.commands.access._site_admin import site_admin
+
+        return site_admin(*self, is_quiet=is_quiet)
 
 
 def connected(command: Callable[..., None]) -> Callable[..., None]:
     """Replace a command's ``centre`` parameter, if any, with the fields of ``Centre``, for Typer and Python callers."""
+    return _expand(command, list(inspect.signature(Centre).parameters.values()))
+
+
+def administers(command: Callable[..., None]) -> Callable[..., None]:
+    """Like ``connected``, for a command that was released with only ``home``: the other fields are keyword-only."""
+    home, *remote = inspect.signature(Centre).parameters.values()
+    keywords = [field.replace(kind=field.KEYWORD_ONLY) for field in remote]
+    return _expand(command, [home.replace(annotation=HomeOption), *keywords])
+
+
+def _expand(command: Callable[..., None], fields: list[inspect.Parameter]) -> Callable[..., None]:
     declared = inspect.signature(command, eval_str=True)
     if "centre" not in declared.parameters:
         return command
     parameters, place = list(declared.parameters.values()), list(declared.parameters).index("centre")
-    parameters[place : place + 1] = inspect.signature(Centre).parameters.values()
+    parameters[place : place + 1] = fields
+    parameters.sort(key=lambda parameter: parameter.kind)
     expanded = declared.replace(parameters=parameters)
 
     @functools.wraps(command)

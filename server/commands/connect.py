@@ -1,4 +1,4 @@
-"""Shared connection options: commands use the control plane of a local state directory, or that of ``--server``."""
+"""Shared connection options: commands use ``--server``, else a local state directory, else the remembered centre."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 import typer
 
 from fl.errors import ConfigError, UnreachableError
+from fl.system import _login
 from fl.system.files import check_exists
 from server.home import DEFAULT, VARIABLE
 from server.processes import discovery
@@ -81,7 +82,7 @@ def is_local_federation(home: Path) -> bool:
 
 @contextlib.contextmanager
 def optional_client(
-    home: Path, server: str | None, token_file: Path | None, ca: Path | None
+    home: Path | None, server: str | None, token_file: Path | None, ca: Path | None
 ) -> Iterator[Client | None]:
     """Yield a client for the selected control plane, or ``None`` if no local one is running.
 
@@ -107,8 +108,7 @@ def required_client(
     Raises:
         UnreachableError: If none is running.
     """
-    where = choose_home(home)
-    with optional_client(where, server, token_file, ca) as client:
+    with optional_client(home, server, token_file, ca) as client:
         if client is None:
             raise _not_running(home)
         yield client
@@ -118,14 +118,28 @@ def _centre(home: Path) -> Path:
     return home / CENTRE if is_local_federation(home) else home
 
 
-def _is_available(home: Path, server: str | None) -> bool:
-    return bool(server) or SERVER_VARIABLE in os.environ or _is_listening(_centre(home) / CONTROL)
+def _is_remote(home: Path | None, server: str | None) -> bool:
+    return bool(server) or SERVER_VARIABLE in os.environ or _login.is_selected(home, server)
 
 
-def _open(kind: type[_C], home: Path, server: str | None, token_file: Path | None, ca: Path | None) -> _C:
+def _is_available(home: Path | None, server: str | None) -> bool:
+    return _is_remote(home, server) or _is_listening(_centre(choose_home(home)) / CONTROL)
+
+
+def _open(kind: type[_C], home: Path | None, server: str | None, token_file: Path | None, ca: Path | None) -> _C:
+    if _login.is_selected(home, server):
+        from server.client._remembered import open_client
+
+        if token_file or ca or _path(TOKEN_VARIABLE):  # ignoring a token would act as another user
+            raise ConfigError(
+                f"--token-file, --ca and {TOKEN_VARIABLE} do not apply to the remembered centre",
+                hint="omit them, or add --server URL",
+                code="needs_server",
+            )
+        return open_client(kind, _login.load())
     url = server or os.environ.get(SERVER_VARIABLE)
     if url is None:
-        return kind.of_home(_centre(home))
+        return kind.of_home(_centre(choose_home(home)))
     file = token_file or _path(TOKEN_VARIABLE)
     if file is None:
         raise ConfigError(
@@ -141,6 +155,10 @@ def _not_running(home: Path | None) -> UnreachableError:
     missing = ": no such directory" if home is not None and not home.exists() else ""
     is_starting = any(map(discovery._is_locked, {where, home or discovery.choose_home(None)}))
     hint = "it is still starting or stopping; wait until it prints that it is ready" if is_starting else None
+    if hint is None and home is None and _login.exists():
+        hint = (
+            f"{begin} --home {where}; the remembered centre is not used, because {_login.selector()} selects this one"
+        )
     return UnreachableError(f"no federation is running in {where}{missing}", hint=hint or f"{begin} --home {where}")
 
 

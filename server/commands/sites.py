@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import json
 import sys
@@ -23,12 +22,9 @@ from fl.secagg.identity import fingerprint
 from fl.secagg.roster import iso
 from fl.system.files import write_atomic
 from server.commands import _completion
-from server.commands._options import TokenOut
-from server.commands.centre.server import HomeOption, age
-from server.commands.local_actions import open_actions
-from server.home import choose
+from server.commands._options import Centre, TokenOut, administers
+from server.commands.centre.server import age
 from server.registry import enrolment
-from server.registry.registrar import Registrar
 from server.registry.sites import SiteRecord
 
 if TYPE_CHECKING:
@@ -48,29 +44,32 @@ def site() -> None:
 
 
 @app.command()
+@administers
 def add(
-    site: Site, hours: Hours = None, out: TokenOut = None, home: HomeOption = None, as_json: AsJson = False
+    site: Site, hours: Hours = None, out: TokenOut = None, centre: Centre = Centre(), as_json: AsJson = False
 ) -> None:
     """Invite a new site and print its single-use join token."""
-    with open_actions(home) as (actions, actor):
-        _output_token(actions.sites.invite(actor, site, hours=hours), out, as_json)
+    with centre.site_admin() as admin:
+        _output_token(admin.invite(site, hours), out, as_json)
 
 
 @app.command()
+@administers
 def rejoin(
-    site: Site, hours: Hours = None, out: TokenOut = None, home: HomeOption = None, as_json: AsJson = False
+    site: Site, hours: Hours = None, out: TokenOut = None, centre: Centre = Centre(), as_json: AsJson = False
 ) -> None:
     """Issue a new join token for an existing site.
 
     Use it if the site lost its keys, was offline until its certificate expired, or was revoked.
     """
-    with open_actions(home) as (actions, actor):
-        _output_token(actions.sites.reinvite(actor, site, hours=hours), out, as_json)
+    with centre.site_admin() as admin:
+        _output_token(admin.reinvite(site, hours), out, as_json)
     if not as_json:
         console.say("the site keeps its policy and privacy ledger only if it joins with its existing state directory")
 
 
 @app.command()
+@administers
 def approve(
     site: Annotated[
         str | None,
@@ -84,22 +83,22 @@ def approve(
     refuse: Annotated[
         str | None, typer.Option("--reject", "--refuse", metavar="REASON", help="Reject the site with this reason.")
     ] = None,
-    home: HomeOption = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Approve a pending site, or list pending sites.
 
     Approve only if the fingerprint matches the one that the site's owner sees.
     """
-    with open_actions(home) as (actions, actor):
-        known = enrolment.waiting(actions.registrar.enrolment)
+    with centre.site_admin() as admin:
         if site is None:
-            _list_waiting(known, as_json)
+            _list_waiting(admin.waiting(), as_json)
         elif refuse is not None:
-            actions.sites.refuse(actor, site, refuse)
+            admin.refuse(site, refuse)
             console.say(f"{site} is rejected; its token cannot be used again")
         else:
-            lines = actions.sites.approve(actor, site, fingerprint or _confirmed_fingerprint(site, known))
+            confirmed = fingerprint or _confirmed_fingerprint(site, admin.waiting())
+            lines = admin.approve(site, confirmed or "none")  # the centre explains why the site is not pending
             _print_lines(f"{site} is approved", lines)
 
 
@@ -118,21 +117,17 @@ def _confirmed_fingerprint(site: str, known: list[enrolment.WaitingSite]) -> str
             hint=f"ask the owner, then run fl server site approve {site} --fingerprint FINGERPRINT",
         )
     if shown:
-        console.say(f"{site} requests approval with fingerprint {shown}")
+        console.say(f"{site} requests approval with fingerprint {printable(shown)}")
         typer.confirm("Does the site's owner see the same fingerprint?", abort=True, err=True)
     return shown
 
 
 @app.command("list")
-def list_sites(home: HomeOption = None, as_json: AsJson = False) -> None:
+@administers
+def list_sites(centre: Centre = Centre(), as_json: AsJson = False) -> None:
     """List sites with their condition, certificate and traffic."""
-    from server.views.site import fleet
-
-    with contextlib.closing(Registrar(choose(home))) as centre:
-        records = centre.registry.all()
-        with centre.registry.store.read() as session:
-            found = {row.id: row for row in fleet.site_rows(session, time.time())}
-    pairs = [(record, found[record.site]) for record in records if record.site in found]
+    with centre.site_admin() as admin:
+        pairs = [(site.record, site.row) for site in admin.registered_sites()]
     rows = [
         (
             record.site,
@@ -152,17 +147,15 @@ def list_sites(home: HomeOption = None, as_json: AsJson = False) -> None:
 
 
 @app.command()
-def show(site: Site, home: HomeOption = None, as_json: AsJson = False) -> None:
+@administers
+def show(site: Site, centre: Centre = Centre(), as_json: AsJson = False) -> None:
     """Show a site's condition, errors, fingerprint and history."""
-    from server.views.site import fleet
-
-    with contextlib.closing(Registrar(choose(home))) as centre:
-        record, events = centre.registry.show(site), centre.registry.events(site)
-        with centre.registry.store.read() as session:
-            found = fleet.site(session, time.time(), site)
+    with centre.site_admin() as admin:
+        found = admin.registered_site(site)
+    record = found.record
     row = found.row
     if as_json:
-        history = [{"at": iso(at_s), "what": what, "words": detail} for at_s, what, detail in events]
+        history = [{"at": iso(at_s), "what": what, "words": detail} for at_s, what, detail in found.events]
         errors = [dataclasses.asdict(error) for error in found.errors]
         console.print_json({**_facts(record, row), "report": record.report, "errors": errors, "events": history})
         return
@@ -190,7 +183,7 @@ def show(site: Site, home: HomeOption = None, as_json: AsJson = False) -> None:
     )
     if found.errors:
         console.print_table(["error", "count", "last", "reason", "action"], map(_error_row, found.errors), prose=True)
-    console.print_table(["time", "event", ""], [(iso(at_s), what, detail) for at_s, what, detail in events])
+    console.print_table(["time", "event", ""], [(iso(at_s), what, detail) for at_s, what, detail in found.events])
 
 
 def _policy(row: SiteRow) -> str:
@@ -206,38 +199,41 @@ def _error_row(error: SiteError) -> tuple[str, ...]:
 
 
 @app.command()
+@administers
 def quarantine(
     site: Site,
     reason: Reason = "",
     release: Annotated[bool, typer.Option("--release", help="End the quarantine.")] = False,
-    home: HomeOption = None,
+    centre: Centre = Centre(),
 ) -> None:
     """Quarantine a site, or release it.
 
     From its next message on, a quarantined site receives no work, but it stays connected.
     """
-    with open_actions(home) as (actions, actor):
+    with centre.site_admin() as admin:
         if release:
-            _print_lines(f"{site} is active again", actions.sites.release(actor, site))
+            _print_lines(f"{site} is active again", admin.end_quarantine(site))
         else:
-            _print_lines(f"{site} is in quarantine", actions.sites.quarantine(actor, site, reason))
+            _print_lines(f"{site} is in quarantine", admin.quarantine(site, reason))
 
 
 @app.command()
-def revoke(site: Site, reason: Reason = "", home: HomeOption = None) -> None:
+@administers
+def revoke(site: Site, reason: Reason = "", centre: Centre = Centre()) -> None:
     """Revoke a site's access.
 
     Takes effect with its next message, even during a run. Its keys are never accepted again.
     """
-    with open_actions(home) as (actions, actor):
-        _print_lines(f"{site} is revoked", actions.sites.revoke(actor, site, reason))
+    with centre.site_admin() as admin:
+        _print_lines(f"{site} is revoked", admin.revoke(site, reason))
 
 
 @app.command()
+@administers
 def label(
     site: Site,
     labels: Annotated[list[str], typer.Argument(metavar="KEY=VALUE", help="A label; an empty value removes it.")],
-    home: HomeOption = None,
+    centre: Centre = Centre(),
 ) -> None:
     """Set or remove a site's labels.
 
@@ -249,25 +245,26 @@ def label(
         if not key or not equals:
             raise ConfigError(f"{text[:80]} is not a valid label", hint=f"fl server site label {site} region=north")
         changes[key] = value or None
-    with open_actions(home) as (actions, actor):
-        actions.sites.label(actor, site, changes)
+    with centre.site_admin() as admin:
+        admin.label(site, changes)
     console.say(f"{site} is labelled {', '.join(labels)}")
 
 
 @app.command()
+@administers
 def rename(
     site: Site,
     new: Annotated[str, typer.Argument(metavar="NEW", help="The new id.")],
     out: TokenOut = None,
-    home: HomeOption = None,
+    centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
     """Change a site's id.
 
     Its history is kept. The site must enrol again with the join token that this command prints.
     """
-    with open_actions(home) as (actions, actor):
-        token, lines = actions.sites.rename(actor, site, new)
+    with centre.site_admin() as admin:
+        token, lines = admin.rename(site, new)
         _print_lines(f"{site} is now {new}, and cannot connect until it joins again", lines)
         _output_token(token, out, as_json)
 

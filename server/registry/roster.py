@@ -102,22 +102,19 @@ class Rosters:
             A description of the result; empty if the roster is already up to date.
         """
         with self._locked():
-            current, authority, now_s = self.current(), self.authority, int(time.time())
-            version = max(current.version if current else 0, self._min_version())
-            before = current.sites if current else {}
-            sites = merge(before, identities(), version + 1)
-            is_unchanged = current is not None and current.version == version and sites == dict(before)
+            current = self.current()
+            draft = self._draft(current, identities())
+            is_unchanged = current is not None and current.version == draft.version and current.sites == draft.sites
             if current and is_unchanged and not self._needs_renewal(current, days):
                 self.draft_file.unlink(missing_ok=True)
                 return ""
-            draft = Roster(version=version, authority=authority, issued_s=now_s, expires_s=now_s, sites=sites)
             if not self.signs_here:
                 write_atomic(self.draft_file, draft.body() + b"\n")
                 if current and is_unchanged:
-                    return f"the roster expires on {iso(current.expires_s)}; sign {self.draft_file}"
-                return f"the roster needs to be signed: {self.draft_file}"
+                    return f"the roster expires on {iso(current.expires_s)}; renew it with fl server roster sign"
+                return "the roster needs to be signed: fl server roster sign"
             signer = read_identity(self.directory / AUTHORITY_KEY, "authority")
-            done = dataclasses.replace(draft, version=version + 1, expires_s=now_s + days * DAY_S)
+            done = dataclasses.replace(draft, version=draft.version + 1, expires_s=draft.issued_s + days * DAY_S)
             write_atomic(self.directory / ROSTER, sign_roster(done, signer))
             (self.directory / MIN_VERSION).unlink(missing_ok=True)
             self.draft_file.unlink(missing_ok=True)
@@ -135,7 +132,7 @@ class Rosters:
             if current and roster.version <= current.version and data != self.signed():
                 raise RosterRollbackError(
                     f"this roster has version {roster.version}, the centre has version {current.version}",
-                    hint=f"sign the newest draft, {self.draft_file}",
+                    hint="sign the newest draft: fl server roster sign",
                 )
             write_atomic(self.directory / ROSTER, data)
             (self.directory / MIN_VERSION).unlink(missing_ok=True)
@@ -149,6 +146,13 @@ class Rosters:
         """
         write_atomic(self.directory / MIN_VERSION, f"{int(now_s)}\n")
         self.draft_file.unlink(missing_ok=True)
+
+    def _draft(self, current: Roster | None, identities: Mapping[str, bytes]) -> Roster:
+        """Return the unsigned successor of a roster. Signing increments its version and sets its dates."""
+        version = max(current.version if current else 0, self._min_version())
+        sites = merge(current.sites if current else {}, identities, version + 1)
+        now_s = int(time.time())
+        return Roster(version=version, authority=self.authority, issued_s=now_s, expires_s=now_s, sites=sites)
 
     def _needs_renewal(self, roster: Roster, days: int) -> bool:
         """Return whether a roster has under a third of its life left, or is dated in the future."""

@@ -193,10 +193,10 @@ def share_routes(app):
             app.router.routes[place] = _PREPARED.setdefault(id(router), route)
 
 
-def create(folder, **options):
+def create(folder, centre=None, **options):
     """Create a control plane; only SuperLink's list of nodes is faked."""
     home, live = folder / "home", EventHub()
-    centre = make_centre(home)
+    centre = centre or make_centre(home)
     actions = Actions(centre, live)
     access = AccessConfig(**options.pop("access", {}))
     app = create_app(
@@ -213,12 +213,13 @@ def create(folder, **options):
 
 
 @contextlib.contextmanager
-def served(control_plane):
-    """Serve a control plane on loopback, for a browser, and yield its URL."""
+def served(control_plane, tls=None):
+    """Serve a control plane on loopback, and yield its URL. ``tls`` has ``server.crt`` and ``server.key``."""
     import uvicorn
 
+    files = {"ssl_certfile": tls / "server.crt", "ssl_keyfile": tls / "server.key"} if tls else {}
     config = uvicorn.Config(
-        control_plane.app, port=ports.free_port(), log_level="warning", ws="none", timeout_graceful_shutdown=1
+        control_plane.app, port=ports.free_port(), log_level="warning", ws="none", timeout_graceful_shutdown=1, **files
     )
     server = uvicorn.Server(config)
     thread = threading.Thread(target=server.run)
@@ -226,7 +227,7 @@ def served(control_plane):
     try:
         while thread.is_alive() and not server.started:
             thread.join(0.02)
-        yield f"http://127.0.0.1:{config.port}"
+        yield f"{'https' if tls else 'http'}://127.0.0.1:{config.port}"
     finally:
         server.should_exit = True
         thread.join()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -11,11 +12,13 @@ import typer
 from fl import console
 from fl.commands._options import AsJson
 from fl.commands._output import print_rows
+from fl.config import unknown
 from fl.errors import StorageError
 from fl.system.files import write_atomic
 from server.commands._options import Centre, ConnectedGroup, TokenOut
 
 if TYPE_CHECKING:
+    from fl.system._login import Login
     from server.commands.access.user_admin import UserAdmin
 
 app = ConnectedGroup(help="Manage users, roles and access tokens.", no_args_is_help=True)
@@ -29,6 +32,9 @@ Permission = Annotated[
     str, typer.Argument(metavar="PERMISSION", help="submit-code: upload a custom task or a Flower app.")
 ]
 Days = Annotated[float, typer.Option(help="Validity of the token.")]
+_AsLogin = Annotated[
+    bool, typer.Option("--login", help="Add the centre's CA and address to the token, for fl server login.")
+]
 
 
 @app.command()
@@ -40,16 +46,28 @@ def add(
     out: TokenOut = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
+    *,
+    permission: Annotated[
+        str | None, typer.Option("--grant", metavar="PERMISSION", help="submit-code: upload custom tasks and apps.")
+    ] = None,
+    as_login: _AsLogin = False,
 ) -> None:
     """Create a user and their first access token.
 
     The token is shown only once, and works for the dashboard and the API.
     """
+    from server.actions.users import SUBMIT_CODE
+
+    if permission not in (None, SUBMIT_CODE):
+        raise unknown("permission", str(permission), [SUBMIT_CODE])
     _check_out(out)
+    login = _login_template(centre) if as_login else None
     with _admin(centre) as admin:
         admin.add_user(name, role, projects or ["*"])
+        if permission is not None:
+            admin.set_permission(name, permission, is_granted=True)
         new_token = admin.add_token(name, "first", days)
-    _output_token(name, new_token.secret, new_token.expires_s, out, as_json)
+    _output_token(name, new_token.secret, new_token.expires_s, out, as_json, login)
 
 
 @app.command()
@@ -63,19 +81,22 @@ def token(
     out: TokenOut = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
+    *,
+    as_login: _AsLogin = False,
 ) -> None:
     """Create or revoke an access token.
 
     A new token is shown only once.
     """
     _check_out(out)
+    login = _login_template(centre) if as_login else None
     with _admin(centre) as admin:
         if revoke is not None:
             admin.revoke_token(name, revoke)
             console.say(f"token {revoke} of {name} is revoked")
             return
         new_token = admin.add_token(name, purpose, days)
-    _output_token(name, new_token.secret, new_token.expires_s, out, as_json)
+    _output_token(name, new_token.secret, new_token.expires_s, out, as_json, login)
 
 
 @app.command("list")
@@ -166,7 +187,20 @@ def _admin(centre: Centre) -> AbstractContextManager[UserAdmin]:
     return user_admin(*centre)
 
 
-def _output_token(name: str, secret: str, expires_s: float, out: Path | None, as_json: bool) -> None:
+def _login_template(centre: Centre) -> Login:
+    from server.commands.access._login import template
+
+    return template(centre)
+
+
+def _output_token(
+    name: str, secret: str, expires_s: float, out: Path | None, as_json: bool, login: Login | None
+) -> None:
+    if login is not None:
+        secret = dataclasses.replace(login, token=secret, user=name, expires=_date(expires_s)).encode()
+        if out is None:
+            typer.echo(secret)
+            return
     if out is not None:
         write_atomic(out, secret + "\n", mode=0o600)
     if as_json:
@@ -175,6 +209,9 @@ def _output_token(name: str, secret: str, expires_s: float, out: Path | None, as
     console.say(f"token of {name}, valid until {_date(expires_s)}; it is shown only once")
     if out is None:
         console.out.print(secret, markup=False, soft_wrap=True)
+    elif login is not None:
+        command = "fl server login" if login.url else "fl server login URL"
+        console.say(f"wrote {out}; send it as you would a password; {name} runs: {command} < {out.name}")
     else:
         console.say(f"wrote {out}")
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Protocol
 
 from server.actions.users import UserActions
-from server.commands.connect import choose_home, optional_client
+from server.commands.connect import optional_client
 from server.commands.local_actions import operator
 from server.home import choose
 from server.store.audit import Actor
@@ -84,7 +84,7 @@ def user_admin(home: Path | None, server: str | None, token_file: Path | None, c
     Raises:
         ConfigError: If neither is available.
     """
-    with optional_client(choose_home(home), server, token_file, ca) as client:
+    with optional_client(home, server, token_file, ca) as client:
         if client is not None:
             yield client
             return

@@ -7,7 +7,6 @@ import dataclasses
 import json
 import sys
 import time
-from collections import Counter
 from pathlib import Path
 from typing import Annotated, Literal, cast
 
@@ -19,14 +18,17 @@ from fl.commands._output import print_rows
 from fl.config import unknown
 from fl.errors import ConfigError, UnreachableError
 from fl.secagg.identity import fingerprint
-from fl.secagg.roster import iso
+from fl.secagg.roster import iso, parse_roster
 from fl.secagg.storage import read_public_key, read_roster_file
 from fl.system import state_directory
 from fl.system.files import check_exists
 from fl.system.text import counted
+from server.commands._options import Centre, administers
+from server.commands._options import HomeOption as HomeOption
+from server.commands.access import _login
+from server.commands.centre import _roster
 from server.commands.centre.recovery import as_facts, print_restored_access, print_rollback
 from server.commands.local_actions import open_actions, operator
-from server.flower import certificates
 from server.home import choose
 from server.registry.ca import TransportCA
 from server.registry.registrar import Registrar, init_home
@@ -36,10 +38,11 @@ from server.settings.notify import DEFAULT_KINDS
 from server.settings.server import EnrolmentConfig, ServerConfig
 
 app = typer.Typer(help="Run and administer the centre.", no_args_is_help=True)
+app.command()(_login.login)
+app.command()(_login.logout)
+app.command()(_login.whoami)
+app.add_typer(_roster.app, name="roster")
 
-HomeOption = Annotated[
-    Path | None, typer.Option("--home", help="The centre's state directory. [dim]default: .fedfleet/server[/]")
-]
 JournalsOption = Annotated[
     str, typer.Option(help="The journals to include, with their checkpoints: none, unfinished or all.")
 ]
@@ -118,82 +121,48 @@ def _warn_about_ports(config: ServerConfig, config_file: Path) -> None:
 
 
 @app.command()
-def show(home: HomeOption = None, as_json: AsJson = False) -> None:
+@administers
+def show(centre: Centre = Centre(), as_json: AsJson = False) -> None:
     """Show the centre's addresses, CA, roster and site counts."""
-    from server.actions.recovery import unconfirmed
-
-    where = choose(home)
-    centre = Registrar(where)
-    pending = unconfirmed(centre.registry, where)
-    states = Counter(record.state for record in centre.registry.all())
-    current = centre.rosters.current()
-    authorities = centre.ca.trusted()
-    facts = {
-        "home": str(where.path),
-        "addresses": list(centre.config.addresses),
-        "listen": list(centre.config.gateway.listen),
-        "approval": centre.config.enrolment.approval,
-        "certificate_days": centre.config.enrolment.certificate_days,
-        "sites": dict(states),
-        "authorities": [
-            {
-                "number": authority.number,
-                "fingerprint": authority.fingerprint,
-                "pem": certificates.pem(authority.certificate).decode(),
-                "expires": iso(authority.expires_s),
-                "serves_from": iso(authority.serves_from_s) if authority.serves_from_s else None,
-            }
-            for authority in authorities
-        ],
-        "roster_authority": centre.rosters.authority.hex(),
-        "roster_version": current.version if current else 0,
-        "roster_expires": iso(current.expires_s) if current else None,
-        "roster_draft": str(centre.rosters.draft_file) if centre.rosters.draft_file.exists() else None,
-        "unconfirmed_restore": as_facts(pending) if pending else None,
-    }
-    serving = authorities[-1]
+    with centre.site_admin() as admin:
+        facts = admin.settings()
+    *successors, serving = facts["authorities"]
+    expires = facts["roster_expires"]
     rows = [
-        ("gateway", ", ".join(centre.config.addresses)),
-        ("approval", centre.config.enrolment.approval),
-        ("sites", ", ".join(f"{number} {state}" for state, number in sorted(states.items())) or "none yet"),
-        ("CA", f"{serving.number}, until {iso(serving.expires_s)}"),
-        ("", serving.fingerprint),
+        ("gateway", ", ".join(facts["addresses"])),
+        ("approval", facts["approval"]),
+        ("sites", ", ".join(f"{number} {state}" for state, number in sorted(facts["sites"].items())) or "none yet"),
+        ("CA", f"{serving['number']}, until {serving['expires']}"),
+        ("", serving["fingerprint"]),
         *(
-            ("successor", f"{authority.number}, signs the gateway's certificate from {iso(authority.serves_from_s)}")
-            for authority in authorities[:-1]
+            ("successor", f"{authority['number']}, signs the gateway's certificate from {authority['serves_from']}")
+            for authority in successors
         ),
-        ("roster", f"version {current.version}, until {iso(current.expires_s)}" if current else "not signed yet"),
-        ("", fingerprint(centre.rosters.authority)),
+        ("roster", f"version {facts['roster_version']}, until {expires}" if expires else "not signed yet"),
+        ("", fingerprint(bytes.fromhex(facts["roster_authority"]))),
     ]
-    if facts["roster_draft"]:
-        rows.append(("draft", f"{facts['roster_draft']} must be signed with fl server roster --sign"))
-    if pending:
-        rows.append(("restore", f"from the backup of {iso(pending.backup_s)}; run fl server confirm"))
+    if facts["roster_needs_signature"]:
+        rows.append(("draft", "must be signed with fl server roster sign"))
+    if pending := facts.get("unconfirmed_restore"):
+        rows.append(("restore", f"from the backup of {pending['backup']}; run fl server confirm"))
     print_rows(facts, ["", ""], rows, as_json=as_json)
 
 
-@app.command()
+@_roster.app.command("install")
+@administers
 def roster(
     file: Annotated[Path, typer.Argument(help="The roster, signed by fl server roster --sign.")],
-    home: HomeOption = None,
+    centre: Centre = Centre(),
 ) -> None:
     """Install a roster that was signed elsewhere.
 
     Sites receive it with their next request.
     """
     check_exists(file)
-    with open_actions(home) as (actions, actor):
-        signed, lines = actions.server.install_roster(actor, read_roster_file(file))
-        console.say(
-            f"the roster has version {signed.version}, "
-            f"{counted(len(signed.active()), 'site')}, until {iso(signed.expires_s)}"
-        )
-        for line in lines:
-            console.say(line)
-        known = actions.registrar.registry.identities()
-        listed = {(site, entry.key) for site, entry in signed.sites.items() if not entry.revoked}
-        if missing := sorted(site for site, key in known.items() if (site, key) not in listed):
-            console.say(f"not in the roster: {', '.join(missing)}; sign {actions.registrar.rosters.draft_file}")
+    data = read_roster_file(file)
+    with centre.site_admin() as admin:
+        notes = admin.install_roster(data)
+    _roster.print_installed(parse_roster(data), notes)
 
 
 @app.command("rotate-ca")

@@ -279,7 +279,8 @@ def note(
 def show(reference: Reference, centre: Centre = Centre(), as_json: AsJson = False) -> None:
     """Show a run's rounds, sites, metrics and usage, or its result."""
     where = choose_home(centre.home)
-    if centre.server is None and offline.is_simulation(reference):
+    is_local_journal = centre.is_remembered and offline._is_journal(reference)
+    if is_local_journal or (centre.server is None and offline.is_simulation(reference)):
         offline.show(where, reference, as_json=as_json)
         return
     with centre.optional_client() as client:
@@ -309,7 +310,8 @@ def log(
     verbose = bool(click.get_current_context().find_root().params.get("verbose"))
     where, name = choose_home(centre.home), Path(reference).name
     has_runs = any((where / folder).is_dir() for folder in ("runs", "run-logs"))
-    if offline.is_simulation(reference) or (centre.journals and not has_runs and offline._is_journal(reference)):
+    reads_paths = centre.journals is not None or centre.is_remembered
+    if offline.is_simulation(reference) or (reads_paths and not has_runs and offline._is_journal(reference)):
         from server.commands.run.run_log import _print_journal
 
         if follow:

@@ -48,7 +48,8 @@ def connect(
     """Connect to the federation that the ``fl`` commands would use in this directory.
 
     Args:
-        server: The URL of a remote control plane; by default ``FEDFLEET_SERVER``, or else the local one.
+        server: The URL of a remote control plane; by default ``FEDFLEET_SERVER``, else the local one, else the centre
+            that ``fl server login`` remembered.
         token_file: A file (0600) with an access token for ``server``; by default ``FEDFLEET_TOKEN_FILE``.
         ca: The CA certificate of ``server``; by default ``FEDFLEET_CA_FILE``, or else the system's.
         home: The state directory of ``fl up`` or of a centre on this computer.
@@ -58,7 +59,7 @@ def connect(
         ConfigError: If ``server`` is not a URL, or has no token.
     """
     given, token, authority = (None if path is None else Path(path) for path in (home, token_file, ca))
-    where = discovery.choose_home(given).absolute()
+    where = None if discovery._is_remote(given, server) else discovery.choose_home(given).absolute()
     if server and "://" not in str(server):
         raise ConfigError(f"{server} is not a URL", hint='use "https://HOST:8444", or home= for a state directory')
     if server and not (token or os.environ.get(discovery.TOKEN_VARIABLE)):

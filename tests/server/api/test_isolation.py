@@ -295,6 +295,12 @@ ROUTES = {
     f"POST {API}/fleets/{{fleet}}/rollouts": [
         Rule("operator-of-all", "", {"rollout": "1", "what": "end", "version": "1", "status": "ok"}, {"fleet": "f"})
     ],
+    f"GET {API}/authorities": [READ],
+    **{
+        f"GET {API}/{path}": [Rule("operator-of-all")]
+        for path in ("centre", "roster", "registry/sites", "registry/sites/{id}", "registry/requests")
+    },
+    f"PUT {API}/roster": [Rule("operator-of-all", body={"signed": "{}"})],
     f"GET {API}/me": [READ],
     f"DELETE {API}/session": [READ],
     f"GET {API}/users": [ADMIN],

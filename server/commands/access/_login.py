@@ -1,0 +1,236 @@
+"""``fl server login``, ``logout`` and ``whoami``, and the login that ``fl server user`` issues."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import re
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_rows
+from fl.config.names import printable
+from fl.errors import ConfigError, FLError, UnreachableError
+from fl.link.identity import GATEWAY_NAME
+from fl.system import _login
+from fl.system._file_errors import reading
+from fl.system._login import Login
+from fl.system.files import read_secret
+from server.commands import connect
+from server.commands._options import Centre
+from server.home import Home, choose
+
+if TYPE_CHECKING:
+    from server.client import Me
+
+MAX_INPUT_BYTES = 1 << 20
+RETRY_DELAY_S = 2.0
+
+
+def login(
+    url: Annotated[
+        str | None,
+        typer.Argument(metavar="[URL]", help="The control plane, https://HOST:8444. [dim]default: the login's[/]"),
+    ] = None,
+    token_file: Annotated[
+        Path | None, typer.Option(help="File (0600) with a login or an access token. [dim]default: stdin[/]")
+    ] = None,
+    ca: Annotated[
+        Path | None, typer.Option(help="CA certificate of URL. [dim]default: the login's, or the system's CAs[/]")
+    ] = None,
+    tls_name: Annotated[
+        str, typer.Option(metavar="NAME", help="The name in the certificate, if that lacks the host of URL.")
+    ] = "",
+    timeout_s: Annotated[
+        float, typer.Option("--timeout", min=0, help="Seconds to wait for a centre that is still starting.")
+    ] = 60.0,
+) -> None:
+    """Verify and remember a centre's address, CA and your token.
+
+    Reads the output of fl server user add --login, or an access token. Without a URL and input, updates the CA of the
+    remembered centre. Commands use that centre unless an option, a variable or a local state directory selects one.
+    """
+    given = _read_login(url, token_file)
+    if ca is not None:
+        given = dataclasses.replace(given, ca=_read_certificates(ca))
+    try:
+        candidates = list(_candidates(given, url, tls_name, is_ca_explicit=ca is not None))
+        verified, user = _verify_when_reachable(candidates, timeout_s)
+        verified = _with_current_authorities(dataclasses.replace(verified, user=printable(user.name)))
+    except FLError:
+        if given.user and url and token_file is None:
+            console.say(f"nothing was saved; for another login, use fl server user token {given.user} --login")
+        raise
+    with contextlib.suppress(ConfigError):
+        if (previous := _login.load()).url != verified.url:
+            console.say(f"this replaces the login to {previous.url}")
+    _login.save(verified)
+    console.say(f"logged in to {verified.url} as {verified.user} ({printable(user.role)}); saved in {_login.path()}")
+    _warn_if_overridden()
+
+
+def logout() -> None:
+    """Forget the remembered centre.
+
+    The token stays valid until it expires; revoke it with fl server user token NAME --revoke ID.
+    """
+    if not _login.exists():
+        console.say("no centre is remembered")
+        return
+    _login.path().unlink()
+    console.say(f"deleted {_login.path()}; its token stays valid until it expires or is revoked")
+
+
+def whoami(as_json: AsJson = False) -> None:
+    """Show the remembered centre, and check your access to it."""
+    remembered = _login.load()
+    _warn_if_overridden()
+    user = _authenticate(remembered)
+    facts = {
+        "url": remembered.url,
+        "user": user.name,
+        "role": user.role,
+        "expires": remembered.expires or None,
+        "ca": "remembered" if remembered.ca else "system",
+        "tls_name": remembered.tls_name or None,
+        "file": str(_login.path()),
+    }
+    rows = [(key.replace("_", " "), printable(value)) for key, value in facts.items() if value]
+    print_rows({**facts, "overridden_by": _login.selector() or None}, ["", ""], rows, as_json=as_json)
+
+
+def template(centre: Centre) -> Login:
+    """Return a login without a token for the selected centre. A centre does not know how its users reach it."""
+    if centre.is_remembered:
+        remembered = _login.load()
+        return Login(url=remembered.url, ca=remembered.ca, tls_name=remembered.tls_name)
+    if url := centre.server or os.environ.get(connect.SERVER_VARIABLE):
+        ca = centre.ca or os.environ.get(connect.CA_VARIABLE)
+        pem = _read_certificates(Path(ca)) if ca else ""
+        return Login(url=url, ca=pem, tls_name=os.environ.get(connect.TLS_NAME_VARIABLE, ""))
+    from server.registry.ca import TransportCA
+
+    home = Home(connect._centre(connect.choose_home(centre.home)))
+    if not home.config_file.exists():
+        home = choose(centre.home)
+    home.config()  # refuses a directory without a centre
+    return Login(ca=TransportCA(home.ca).bundle().decode())
+
+
+def _read_login(url: str | None, token_file: Path | None) -> Login:
+    if token_file is not None:
+        text = read_secret(token_file)
+    elif not sys.stdin.isatty():
+        text = sys.stdin.buffer.read(MAX_INPUT_BYTES).decode(errors="replace").strip()
+    elif url is not None:
+        text = typer.prompt("Access token", hide_input=True, err=True).strip()
+    else:
+        text = ""
+    if _login.is_token(text):
+        return Login(token=text)
+    if text:
+        return _login.decode(text, str(token_file or "the input"))
+    if url is not None:  # the remembered token must not go to an address from the command line
+        raise ConfigError(
+            "stdin has no login or access token",
+            hint="pipe fl server user add NAME --login into this command; if NAME exists, use token instead of add",
+            code="no_token",
+        )
+    remembered = _login.load()
+    console.say("no new login was given, so the remembered token is kept")
+    return remembered
+
+
+def _read_certificates(file: Path) -> str:
+    """Return only the certificates of a PEM file, which may also contain a private key."""
+    with reading(file):
+        text = file.read_text(encoding="ascii", errors="ignore")
+    blocks = re.findall(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----", text)
+    if not blocks:
+        raise ConfigError(f"{file} has no certificate in PEM format", hint="check --ca")
+    return "\n".join(blocks) + "\n"
+
+
+def _candidates(given: Login, url: str | None, tls_name: str, *, is_ca_explicit: bool) -> Iterator[Login]:
+    """Yield the ways to verify the server. The token is sent only after a TLS handshake has succeeded."""
+    address = (url or given.url).rstrip("/")
+    _login.check_url(address)
+    if address == given.url:
+        yield dataclasses.replace(given, tls_name=tls_name or given.tls_name)
+        return
+    direct = dataclasses.replace(given, url=address, tls_name=tls_name)
+    yield direct
+    if given.ca and not tls_name:  # the centre's own certificate has this name, whichever address reaches it
+        yield dataclasses.replace(direct, tls_name=GATEWAY_NAME)
+    if given.ca and not is_ca_explicit:  # an Ingress with a public certificate
+        yield dataclasses.replace(direct, ca="")
+
+
+def _verify_when_reachable(candidates: list[Login], timeout_s: float) -> tuple[Login, Me]:
+    """Wait for the address, because a new centre's pod is ready before its load balancer is."""
+    from server.client._remembered import UNTRUSTED
+
+    deadline = time.monotonic() + timeout_s
+    is_reported = False
+    while True:
+        try:
+            return _verify_any(candidates)
+        except UnreachableError as err:
+            if err.code == UNTRUSTED or time.monotonic() >= deadline:
+                raise
+            if not is_reported:
+                console.say(f"{err.message}; trying again for up to {timeout_s:g} s")
+                is_reported = True
+        time.sleep(RETRY_DELAY_S)
+
+
+def _verify_any(candidates: list[Login]) -> tuple[Login, Me]:
+    """Return the first candidate that works, with its user."""
+    from server.client._remembered import UNTRUSTED
+
+    errors: list[UnreachableError] = []
+    for candidate in candidates:
+        try:
+            return candidate, _authenticate(candidate)
+        except UnreachableError as err:
+            if err.code != UNTRUSTED:
+                raise
+            errors.append(err)
+    raise errors[0]
+
+
+def _authenticate(candidate: Login) -> Me:
+    from server.client._remembered import LoginClient, open_client
+
+    with open_client(LoginClient, candidate) as client:
+        return client.me()
+
+
+def _with_current_authorities(verified: Login) -> Login:
+    """Adopt the centre's current CAs, which include any successor, if they are the ones that certify this address."""
+    from server.client._remembered import LoginClient, open_client
+    from server.client.errors import CentreTooOldError
+
+    if not verified.ca:
+        return verified
+    try:
+        with open_client(LoginClient, verified) as client:
+            updated = dataclasses.replace(verified, ca=client.authorities())
+    except CentreTooOldError:
+        return verified
+    if not updated.ca or not updated.ca.isascii() or updated == verified:
+        return verified
+    return _verify_any([updated, verified])[0]
+
+
+def _warn_if_overridden() -> None:
+    if selector := _login.selector():
+        console.warn(f"commands here do not use the remembered centre, because {selector} selects one")
