@@ -78,7 +78,7 @@ class CentreCommand:
 
     def authorities(self) -> str:
         """Return the centre's CA certificates in PEM format. Centres of earlier releases report none."""
-        return "".join(entry.get("pem", "") for entry in self._run(["server", "show", "--json"])["authorities"])
+        return "".join(entry.get("pem", "") for entry in self._describe()["authorities"])
 
     def open_rounds(self) -> Mapping[str, int]:
         """See ``Centre``."""
@@ -112,6 +112,9 @@ class CentreCommand:
         except UnreachableError as error:
             return error.message
         return "" if result["status"] == "completed" else f"run {result['run']} {result['status']}"
+
+    def _describe(self) -> Any:
+        return self._run(["server", "show", "--json"])
 
     def _run(self, args: Sequence[str], *, home: bool = True, timeout_s: float | None = None, stdin: str = "") -> Any:
         home_args = ["--home", self._config.home] if home and self._config.home else []

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edge.fleet import _architectures, _task_gpus, distros, gpu, task_images, tools
+from edge.fleet import _architectures, _smoke_data, _task_gpus, distros, gpu, task_images, tools
 from edge.fleet.config import Fleet, merged, serving_config
 from edge.fleet.config.proxy_config import PROXY_SECRET, Proxy
 from edge.fleet.config.site_config import Site
@@ -242,7 +242,8 @@ def chart_values(fleet: Fleet, site: Site, images: tuple[Image, ...]) -> dict[st
             for key in reversed(image.value.split(".")):
                 image_values = {key: image_values}
             values = merged(values, image_values)
-    return merged(values, site.values)
+    values = merged(values, site.values)
+    return _smoke_data.added_to(values) if site.smoke_data else values
 
 
 def _parts(manifest: Manifest, site: Site) -> tuple[tuple[File, ...], tuple[Image, ...]]:

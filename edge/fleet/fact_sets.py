@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from urllib.parse import urlsplit
 
-from edge.fleet import _task_gpus, tools
+from edge.fleet import _smoke_data, _task_gpus, tools
 from edge.fleet.config import serving_config
 from edge.fleet.deploys import _ownership, _renewal, k3s_files, tcp
 from edge.fleet.deploys.site import PLUGIN, placement_facts, preflight_facts
@@ -138,6 +138,8 @@ def _files(desired: DesiredState) -> list[str]:
         files += [f"{tools.HOME}/values-{site.release_name}.yaml"]
     if site.distro != "existing":
         files += [_renewal.SERVICE_FILE, _renewal.TIMER_FILE]
+    if site.smoke_data:
+        files += [_smoke_data.FILE]
     if tcp.is_tuned(site):
         files += [tcp.SYSCTL]
     if site.distro == "k3s":

@@ -21,7 +21,7 @@ def node_name(desired: DesiredState, answers: Answers) -> tuple[str, str]:
     """Return the node to pin the pods to, or an empty string. The second item is a warning, or empty."""
     site, values = desired.site, desired.site.values
     nodes = fact_value(answers, "Nodes") or ()
-    has_local_files = bool(site.data) or (site.distro == "existing" and bool(desired.images))
+    has_local_files = bool(site.data) or site.smoke_data or (site.distro == "existing" and bool(desired.images))
     tasks, gpu = values.get("tasks") or {}, values.get("gpu") or {}
     selectors = (values.get("nodeSelector"), values.get("affinity"), tasks.get("nodeSelector"), gpu.get("nodeSelector"))
     uses_other_gpus = bool(gpu.get("count")) and not site.gpu.count

@@ -38,6 +38,7 @@ from edge.fleet import _conformance, _task_gpus, fact_sets, gate, placement  # n
 from edge.fleet.config.proxy_config import read_credentials  # noqa: E402
 from edge.fleet.deploys import _gpu_pod, collection, removal, site  # noqa: E402
 from edge.fleet.desired_state import DesiredState  # noqa: E402
+from edge.fleet.facts import _machine  # noqa: E402
 from edge.fleet.facts.cluster import Nodes  # noqa: E402
 from edge.fleet.facts.network import LOGIN_VARIABLE  # noqa: E402
 from edge.fleet.facts.survey import Part, Survey, plain  # noqa: E402
@@ -54,7 +55,7 @@ CONNECTION_ERRORS = (TimeoutError, OSError, SSHException, EOFError)
 STEP, ON_STEP = "fedfleet_step", "fedfleet_tell"
 """Keys in ``host.connector_data`` for the current operation's name and the progress callback."""
 
-FINAL_ACTIONS = ("plan", "examine", "collect", "remove")
+FINAL_ACTIONS = ("plan", "examine", "collect", "remove", "detect")
 """Actions after which a host's connection is closed, because no further request follows."""
 
 NO_SUDO = "sudo was refused: it requires a password, or does not allow the needed commands"
@@ -119,6 +120,7 @@ class Worker:
         self.state.add_callback_handler(Steps())  # type: ignore[no-untyped-call]
         self._hosts = {str(host.data.get("fedfleet_site") or host.name): host for host in inventory}
         self._actions: dict[str, Callable[..., Any]] = {
+            "detect": self._detect,
             "survey": self._survey,
             "plan": self._plan,
             "stage": self._stage,
@@ -166,6 +168,10 @@ class Worker:
             self._connection.sendall(line.encode())
 
     # ---- actions ----
+
+    def _detect(self, host: Host, kubectls: list[str], directories: list[str]) -> dict[str, Any]:
+        self._log_in(host)
+        return self._collect_facts(host, _machine.parts(kubectls, directories), SURVEY_TIMEOUT_S)
 
     def _survey(self, host: Host) -> dict[str, Any]:
         desired = self._connect(host)
@@ -244,7 +250,12 @@ class Worker:
     # ---- helpers ----
 
     def _connect(self, host: Host) -> DesiredState:
-        """Connect if necessary, check that sudo needs no password, and return the desired state."""
+        """Log in, and return the desired state."""
+        self._log_in(host)
+        return DesiredState.from_dict(host.data.get("fedfleet"))
+
+    def _log_in(self, host: Host) -> None:
+        """Connect if necessary, and check that sudo needs no password."""
         client = getattr(host.connector, "client", None)
         transport = client.get_transport() if client is not None else None
         if host.connected and client is not None and (transport is None or not transport.is_active()):
@@ -264,7 +275,6 @@ class Worker:
             if not ok:
                 raise SiteError("refused", f"{NO_SUDO} ({_last_line(output.output_lines)})")
             host.connector_data["fedfleet_sudo"] = True
-        return DesiredState.from_dict(host.data.get("fedfleet"))
 
     def _collect_facts(
         self, host: Host, parts: list[Part], timeout_s: int, *, remember: bool = False, proxy_login: str = ""

@@ -32,12 +32,75 @@ def _choices() -> dict[str, Path]:
     return {name: root / "_templates" / name for name in templates} | examples
 
 
-def init(name: Name = None, to: Directory = None, as_json: AsJson = False) -> None:
+def _fleet_option(flag: str, metavar: str, text: str, **limits: Any) -> Any:
+    return typer.Option(flag, metavar=metavar, help=text, **limits)
+
+
+def init(
+    name: Name = None,
+    to: Directory = None,
+    as_json: AsJson = False,
+    *,
+    hosts: Annotated[
+        list[str] | None, _fleet_option("--host", "HOST", "An SSH host or alias, or ID=USER@HOST:PORT; repeatable.")
+    ] = None,
+    hosts_file: Annotated[
+        Path | None, _fleet_option("--hosts", "FILE", "A list, CSV table or Ansible inventory of hosts.")
+    ] = None,
+    centre: Annotated[
+        str | None, _fleet_option("--centre", "HOST:PORT", "The gateway, if not the local or remembered centre's.")
+    ] = None,
+    datasets: Annotated[
+        list[str] | None, _fleet_option("--dataset", "NAME=DIR", "A directory that every host offers; repeatable.")
+    ] = None,
+    distro: Annotated[
+        str | None, _fleet_option("--distro", "NAME", "For hosts without Kubernetes: k3s (default) or microk8s.")
+    ] = None,
+    kubeconfig: Annotated[
+        str | None, _fleet_option("--kubeconfig", "PATH", "Where else to look for a cluster on the hosts.")
+    ] = None,
+    ssh_key: Annotated[
+        Path | None, _fleet_option("--ssh-key", "FILE", "The login key, if ssh does not find it.")
+    ] = None,
+    fingerprints: Annotated[
+        list[str] | None, _fleet_option("--fingerprint", "SHA256:…", "Accept only these host keys; repeatable.")
+    ] = None,
+    proxy: Annotated[str | None, _fleet_option("--proxy", "URL", "The sites' HTTP proxy.")] = None,
+    soak_s: Annotated[
+        int | None, _fleet_option("--soak", "SECONDS", "Soak time of each wave. [dim]default: 300[/]", min=0)
+    ] = None,
+    signing_key: Annotated[
+        Path | None, _fleet_option("--signing-key", "FILE", "An SSH key that signs bundles, instead of a new one.")
+    ] = None,
+) -> None:
     """Start a project from a template, or copy an example.
 
     Without NAME, lists the templates and examples. A template is a small project with sample data that runs at once.
     An example is copied to examples/NAME by default; give that as NAME if a template has the same name.
+
+    With hosts, fl init fleet examines them over SSH, and writes the files that fl fleet needs to roll them out.
+    All options but --json are for that.
     """
+    fleet: dict[str, Any] = {
+        "hosts": hosts,
+        "hosts_file": hosts_file,
+        "centre": centre,
+        "datasets": datasets,
+        "distro": distro,
+        "kubeconfig": kubeconfig,
+        "ssh_key": ssh_key,
+        "fingerprints": fingerprints,
+        "proxy": proxy,
+        "soak_s": soak_s,
+        "signing_key": signing_key,
+    }
+    if any(value is not None for value in fleet.values()):
+        if name != "fleet":
+            raise ConfigError("the options for a fleet need the name fleet", hint="fl init fleet DIR --host HOST")
+        from edge.fleet._init.command import Options, write_fleet
+
+        write_fleet(to or Path(name), Options(**fleet), as_json=as_json)
+        return
     choices, templates = _choices(), _templates()
     if name is None:
         columns = ("name", "kind", "description")
@@ -45,6 +108,8 @@ def init(name: Name = None, to: Directory = None, as_json: AsJson = False) -> No
         print_rows([dict(zip(columns, row, strict=True)) for row in rows], columns, rows, as_json=as_json)
     elif name.startswith("examples/") or (name in choices and name not in templates):
         path = str(example._copy(name.removeprefix("examples/").rstrip("/"), to))
+        if name == "fleet" and not as_json:
+            console.say("copied the example; for your own hosts: fl init fleet --host USER@HOST")
         print_result({"directory": path}, lambda: console.print_text(path), as_json=as_json)
     elif (key := name.replace("_", "-")) in templates:
         to, template = to or Path(key), templates[key]

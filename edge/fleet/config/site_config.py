@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from edge.fleet import gpu
+from edge.fleet import _smoke_data, gpu
 from edge.fleet.config.dataset_config import DatasetConfig
 from edge.fleet.config.proxy_config import ProxyConfig
 from edge.fleet.config.serving_config import ServingConfig
@@ -318,6 +318,10 @@ class Site:
     """Named datasets within ``data``; a site's list replaces that of ``defaults``. A task pod mounts only its run's
     dataset. Unset: the first entry of ``data`` is the default dataset, and task pods mount all entries."""
 
+    smoke_data: bool = False
+    """Also offer the dataset ``smoke``: a synthetic table that ``apply`` writes to the host, with a privacy budget of
+    its own. Needs ``datasets``, which may be empty."""
+
     wheelhouse: str = ""
     """Name of the entry of ``data`` that is a directory of wheels, from which an admitted Flower app's missing
     requirements are installed. Empty installs nothing."""
@@ -378,6 +382,8 @@ class Site:
         Raises:
             ConfigError: If a name occurs twice, a volume is unknown, or the site's column mapping would be ignored.
         """
+        if self.smoke_data:
+            self._check_smoke_data()
         if not self.datasets and not self.wheelhouse:
             return
         volumes = [entry.get("name") for entry in self.values.get("data") or ()] or [mount.name for mount in self.data]
@@ -404,6 +410,21 @@ class Site:
                     f"values.site.{key} of site {self.id} does not apply to named datasets",
                     hint="move it into the entries of datasets",
                 )
+
+    def _check_smoke_data(self) -> None:
+        if self.datasets is None:
+            raise ConfigError(
+                f"site {self.id} has smoke_data but no datasets, so it would offer nothing else",
+                hint="list its datasets, or set datasets: []",
+            )
+        taken = [mount.name for mount in self.data]
+        for dataset in self.datasets:
+            taken += [dataset.name, dataset.population or ""]
+        if _smoke_data.NAME in taken:
+            raise ConfigError(
+                f"site {self.id} has smoke_data, and another dataset, population or entry of data called smoke",
+                hint="rename that one",
+            )
 
     def has_labels(self, wanted: Mapping[str, str]) -> bool:
         """Whether the site has all these labels."""

@@ -12,7 +12,7 @@ from pyinfra import logger
 from pyinfra.api.deploy import deploy
 from pyinfra.context import host
 
-from edge.fleet import _architectures, _task_gpus, gate, placement, preflight, task_images, tools
+from edge.fleet import _architectures, _smoke_data, _task_gpus, gate, placement, preflight, task_images, tools
 from edge.fleet.config import serving_config
 from edge.fleet.config.proxy_config import read_credentials
 from edge.fleet.deploys import _gpu_pod, _ownership, _renewal, k3s_files, tcp
@@ -86,6 +86,8 @@ def stage(requires_task_image: bool = False) -> None:
     files.blobs(name="host: upload the bundle's files", sources=sources, _timeout=TRANSFER_TIMEOUT_S)
     if _sets_up_gpus(desired):
         _toolkit(desired)  # first, because K3s looks for it when it starts
+    if desired.site.smoke_data:
+        files.text(name="host: write the synthetic dataset", path=_smoke_data.FILE, content=_smoke_data.table())
     tcp.tune(desired.site)
     if desired.site.distro == "k3s":
         _k3s(desired)

@@ -7,7 +7,7 @@ from pathlib import PurePosixPath
 from pyinfra.api.operation import operation
 from pyinfra.context import host
 
-from edge.fleet import tools
+from edge.fleet import _smoke_data, tools
 from edge.fleet.facts.system import FileOf
 from edge.fleet.operations import _owner_files, gpu, gpu_test, k3s
 from edge.fleet.operations.command import Commands, command, read_fact
@@ -35,7 +35,7 @@ def removed() -> Commands:
     if read_fact(FileOf, path=tools.HOME) is None:
         host.noop(f"{tools.HOME} is not there")
         return
-    editable = [tools.SIGNERS, f"{tools.PROGRAMS}/helm"]
+    editable = [tools.SIGNERS, f"{tools.PROGRAMS}/helm", _smoke_data.FILE]
     values = "values-*.yaml"
     directories = f"{tools.BLOBS} {tools.BUNDLE} {tools.PROGRAMS} {tools.HOME} {PurePosixPath(tools.SIGNERS).parent}"
     steps = [
@@ -43,6 +43,6 @@ def removed() -> Commands:
         _owner_files.keep([f"{tools.HOME}/"], only=["-maxdepth", "1", "-name", values]),
         f"rm -f {' '.join(editable)} {tools.HOME}/{values}",
         f"rm -rf {' '.join(_STATE)}",
-        f"{{ rmdir {directories} 2>/dev/null || true; }}",
+        f"{{ rmdir {_smoke_data.DIRECTORY} {directories} 2>/dev/null || true; }}",
     ]
     yield command(" && ".join(steps), timeout_s=120)
