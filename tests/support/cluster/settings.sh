@@ -29,7 +29,7 @@ VM_ADDRESS=10.231.$INDEX.2
 VM_PODS=10.245.$INDEX.0/24
 # The first cluster records here what all of them change on this machine, and the last one restores it.
 SHARED=/run/fedfleet-clusters
-NODE_DIRECTORIES="/var/log /var/lib/kubelet /var/lib/cni"   # fixed paths, over which each node mounts its own
+NODE_DIRECTORIES="/var/log /var/lib/kubelet /var/lib/cni /var/lib/fedfleet"   # fixed paths, over which each node mounts its own
 SYSCTLS="vm.overcommit_memory kernel.panic kernel.panic_on_oops"   # written by kubelet, for the whole machine
 
 say() { printf '%s cluster: %s\n' "$(date +%T)" "$*" >&2; }

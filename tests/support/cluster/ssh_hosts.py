@@ -7,7 +7,7 @@ import subprocess
 
 import yaml
 
-from edge.fleet import bundle
+from edge.fleet import _smoke_data, bundle
 from helm.tools import program
 from tests.support.cluster.built import TESTED
 from tests.support.cluster.centre import HOME, NAMESPACE
@@ -16,35 +16,62 @@ from tests.support.cluster.sites import by_digest
 from tests.support.fleet import hosts
 
 NAMES = ("oslo", "riga", "bonn")
-AT_HOST = "/etc/fedfleet-test.kubeconfig"
+AT_HOST = "/root/.kube/config"
 FL = str(ROOT / ".venv/bin/fl")
 
 
 @contextlib.contextmanager
-def cluster_hosts(folder, count, *reachable):
-    """Yield a network of hosts that manage the cluster. They have no name server, and routes to ``reachable`` only."""
+def cluster_hosts(folder, count, *reachable, state=STATE):
+    """Yield a network of hosts that manage the cluster. They have no name server, and routes to ``reachable`` only.
+
+    Like the node itself, they have its containerd and its ``/srv``. ``state`` is ``Kube.state``.
+    """
     forwards = hosts.run("sysctl", "-n", "net.ipv4.ip_forward").stdout.strip()
     with contextlib.ExitStack() as stack:
         stack.callback(hosts.run, "sysctl", "-qw", f"net.ipv4.ip_forward={forwards}")
         hosts.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
-        stack.callback((STATE / "hosts").unlink, missing_ok=True)
+        stack.callback((state / "hosts").unlink, missing_ok=True)
         net = stack.enter_context(hosts.Net(folder))
-        (STATE / "hosts").write_text(f"{net.name} {net.bridge} {forwards} {net.folder}\n")  # for down.sh
-        for host in net.add(count):
+        (state / "hosts").write_text(f"{net.name} {net.bridge} {forwards} {net.folder}\n")  # for down.sh
+        served = stack.enter_context(_node_srv(state))
+        net.add(count)
+        # Only the first host, the canary, shares this one: the others would race to remove the same file.
+        _bind(state / f"private{_smoke_data.DIRECTORY}", net.hosts[0].file(_smoke_data.DIRECTORY))
+        for host in net.hosts:
+            _bind(served, host.file("/srv"))
             for name, path in (("kubectl", program("kubectl")), ("ctr", shutil.which("ctr"))):
                 shutil.copy(path, host.root / "usr/local/bin" / name)
-            shutil.copy(KUBECONFIG, host.file(AT_HOST))
+            host.file(AT_HOST).parent.mkdir()
+            shutil.copy(state / "pki/admin.kubeconfig", host.file(AT_HOST))
             host.file(AT_HOST).chmod(0o600)
             hosts.run("ip", "-n", host.netns, "route", "del", "default")
             for address in reachable:
                 hosts.run("ip", "-n", host.netns, "route", "add", address, "via", f"{net.prefix}.1")
-            # Its containerd is the node's.
-            (host.root / "run/containerd").mkdir()
-            hosts.run("mount", "--bind", STATE / "containerd", host.root / "run/containerd")
+            _bind(state / "containerd", host.root / "run/containerd")
             host.reboot()
         for host in net.hosts:
             host.wait()
         yield net
+
+
+def _bind(source, target):
+    for directory in (source, target):
+        directory.mkdir(parents=True, exist_ok=True)
+    hosts.run("mount", "--bind", source, target)
+
+
+@contextlib.contextmanager
+def _node_srv(state):
+    """Yield an empty directory that the node sees as ``/srv``."""
+    directory = state / "private/srv"
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir()
+    on_node = ("nsenter", "--target", (state / "init").read_text().strip(), "--mount", "--pid")
+    hosts.run(*on_node, "mount", "--bind", directory, "/srv")
+    try:
+        yield directory
+    finally:
+        hosts.run(*on_node, "umount", "--lazy", "/srv", check=False)
 
 
 class HostFleet:
