@@ -6,17 +6,24 @@ Files are content-addressed, so releases share identical files and a host is nev
 
 from __future__ import annotations
 
-import dataclasses
+import contextlib
 import json
 import re
 import shutil
 import subprocess
 import tarfile
-import zipfile
-from collections.abc import Iterator, Mapping
+import tempfile
+from collections.abc import Callable, Container, Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any
 
+from edge.fleet import _architectures, _bundle_file, _bundle_parts
+from edge.fleet._bundle_file import BundleSource as BundleSource
+from edge.fleet._bundle_file import HelmSource as HelmSource
+from edge.fleet._bundle_file import ImageSource as ImageSource
+from edge.fleet._bundle_file import K3sSource as K3sSource
+from edge.fleet._bundle_file import SnapSource as SnapSource
+from edge.fleet._downloads.registry import PulledImage
 from edge.fleet.manifest import (
     BLOBS,
     MANIFEST,
@@ -25,127 +32,42 @@ from edge.fleet.manifest import (
     Blob,
     File,
     Image,
-    Kind,
     Manifest,
-    Only,
     digest_of,
     dump_manifest,
     read_manifest,
 )
-from fl.config import load
-from fl.config.yaml import read_yaml
+from fl import console
 from fl.errors import ConfigError, InputError, ProcessError, StorageError
-from fl.system.files import sync_directory, write_atomic
+from fl.system.files import Lock, sync_directory, write_atomic
 
 SIGNER, NAMESPACE = "fleet", "fedfleet-bundle"
 SIGN_TIMEOUT_S = 120
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class ImageSource:
-    """One entry of ``images``."""
-
-    reference: str
-    """Full image name, with registry and tag, as the chart refers to it."""
-
-    archive: Path
-    """OCI archive: ``skopeo copy … oci-archive:FILE``, ``podman save --format oci-archive``, ``docker buildx build -o
-    type=oci``."""
-
-    value: str = ""
-    """Dotted Helm value that receives the repository, tag and digest. Empty: the chart already names the image. An
-    image for ``serving.image`` is sent only to sites with ``serving.enabled``."""
-
-    only: Only = ""
-    """Send the image only to sites with this distribution, or with a GPU. Empty: all sites."""
-
-    def __post_init__(self) -> None:
-        name, _, tag = self.reference.rpartition(":")
-        if not name or "/" in tag or tag == "latest" or "@" in self.reference:
-            raise ConfigError(
-                f"images.reference is {self.reference!r}, must have a tag other than latest",
-                hint="registry.example.org/fl-site:0.3.0",
-            )
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class K3sSource:
-    """The ``k3s`` key."""
-
-    version: str
-    """Version as printed by ``k3s --version``, such as ``v1.34.1+k3s1``."""
-
-    binary: Path
-    """The K3s binary of that version."""
-
-    install: Path
-    """K3s' ``install.sh``."""
-
-    images: Path | None = None
-    """``k3s-airgap-images-<arch>.tar.zst`` of that release; unset: hosts pull the K3s images."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class SnapSource:
-    """One entry of ``snaps``, from ``snap download``."""
-
-    file: Path
-    """The snap file. List ``snapd`` and ``core22`` before ``microk8s``."""
-
-    assertion: Path
-    """Its ``.assert`` file."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class HelmSource:
-    """The ``helm`` key."""
-
-    version: str
-    """Version as printed by ``helm version``, such as ``v4.1.4``."""
-
-    binary: Path
-    """The Helm binary."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class BundleSource:
-    """The bundle specification, ``bundle.yaml``."""
-
-    version: str
-    """Release version of the bundle."""
-
-    chart: Path
-    """The ``fl-site`` chart, packaged with ``helm package``."""
-
-    images: tuple[ImageSource, ...] = ()
-    """Container images."""
-
-    helm: HelmSource | None = None
-    """Helm to install on the hosts. Unset: each host must already have Helm 4."""
-
-    k3s: K3sSource | None = None
-    """K3s files, for sites with ``distro: k3s``."""
-
-    snaps: tuple[SnapSource, ...] = ()
-    """Snaps for MicroK8s sites, with ``microk8s`` last. Empty: hosts install from the snap store."""
-
-    gpu_chart: Path | None = None
-    """The chart of the NVIDIA device plugin, packaged with ``helm package``."""
-
-    gpu_packages: tuple[Path, ...] = ()
-    """Debian packages of the NVIDIA container toolkit and its dependencies."""
-
-    wheels: Path | None = None
-    """Directory of Python wheels to include, for a package mirror at the site."""
-
-
-def build(source: Path, out: Path, *, key: Path | None = None) -> Manifest:
+def build(
+    source: Path,
+    out: Path,
+    *,
+    key: Path | None = None,
+    architecture: str | None = None,
+    mirror: str | None = None,
+    ca: Path | None = None,
+    engine: str | None = None,
+    base: str | None = None,
+) -> Manifest:
     """Build or update a bundle.
 
     Args:
         source: The bundle specification. Relative paths in it are resolved against its directory.
         out: Directory of the bundle.
         key: Private SSH key to sign with, or the public key of one held by ssh-agent.
+        architecture: The architecture to build; required if the specification lists several.
+        mirror: Address from which ``https://HOST/PATH`` is downloaded as ``MIRROR/HOST/PATH``. Defaults to
+            ``FEDFLEET_MIRROR``.
+        ca: PEM certificates that downloads trust in addition to the system's.
+        engine: ``docker``, ``podman`` or ``buildah``, which builds fedfleet's images. Detected by default.
+        base: Base image of fedfleet's images.
 
     Guarantees:
         The same files give a bit-identical manifest. An existing bundle stays valid until the new manifest replaces
@@ -153,27 +75,29 @@ def build(source: Path, out: Path, *, key: Path | None = None) -> Manifest:
 
     Raises:
         ConfigError: If the specification or a file it names is invalid.
+        UnreachableError: If a download fails.
+        InputError: If a download does not have the expected digest.
     """
-    spec = load(BundleSource, read_yaml(source))
-    base_dir = source.resolve().parent
-    blobs = out / BLOBS
-    blobs.mkdir(parents=True, exist_ok=True)
-    files = [
-        _store_file(blobs, base_dir / path, kind, version) for path, kind, version in _source_files(spec, base_dir)
-    ]
-    images = tuple(_store_image(blobs, base_dir / image.archive, image) for image in spec.images)
-    manifest = Manifest(version=spec.version, files=tuple(files), images=images)
-    text = dump_manifest(manifest)
-    write_atomic(out / SBOM, sbom(manifest))
-    (out / SIGNATURE).unlink(missing_ok=True)
-    write_atomic(out / MANIFEST, text)
-    if key is not None:
-        _sign(out, key)
-    for stale in blobs.iterdir():
-        is_blob = re.fullmatch(r"\.?[0-9a-f]{64}(\.part)?", stale.name)
-        if is_blob and stale.name not in manifest.blobs:
-            stale.unlink()
-    sync_directory(blobs)
+    spec = _bundle_file.read(source)
+    architecture = _select_architecture(spec, architecture)
+    _bundle_parts.check_engine(spec, architecture, engine, base)
+    if key is not None and spec.distro:
+        _signature("", key)  # an unusable key fails now, and not after the images are built
+    with _writing(out) as scratch:
+        with _bundle_parts.open_catalogue(source, mirror, ca) as catalogue:
+            parts = _bundle_parts.Parts(spec, source, architecture, catalogue, scratch)
+            catalogue.download()
+        blobs = out / BLOBS
+        files = tuple(_store_file(blobs, part.unpacked(scratch)) for part in parts.files)
+        images = [_store_image(blobs, content, image) for image, content in parts.images]
+        own_images = [
+            _store_image(blobs, archive, image)
+            for image, archive in _bundle_parts.build_images(spec, architecture, engine, base)
+        ]
+        manifest = Manifest(version=parts.version, files=files, images=(*own_images, *images))
+        if spec.distro:
+            _check_architecture(out, manifest, architecture)
+        _publish(out, manifest, key)
     return manifest
 
 
@@ -221,38 +145,57 @@ def sbom(manifest: Manifest) -> str:
     return json.dumps(document, indent=1, sort_keys=True) + "\n"
 
 
-def _source_files(spec: BundleSource, base_dir: Path) -> Iterator[tuple[Path, Kind, str]]:
-    """Yield the path, kind and version of each file in the specification."""
-    yield spec.chart, "chart", spec.version
-    if spec.helm:
-        yield spec.helm.binary, "helm", spec.helm.version
-    if spec.k3s:
-        yield spec.k3s.binary, "k3s", spec.k3s.version
-        yield spec.k3s.install, "k3s-install", spec.k3s.version
-        if spec.k3s.images:
-            yield spec.k3s.images, "k3s-images", spec.k3s.version
-    for snap in spec.snaps:
-        yield snap.assertion, "snap-assertion", ""
-        yield snap.file, "snap", _snap_revision(base_dir / snap.assertion)
-    if spec.gpu_chart:
-        yield spec.gpu_chart, "gpu-chart", ""
-    for package in spec.gpu_packages:
-        yield package, "gpu-package", ""
-    if spec.wheels:
-        for wheel in sorted((base_dir / spec.wheels).glob("*.whl")):
-            yield wheel, "wheel", _wheel_version(wheel)
+def _select_architecture(spec: BundleSource, requested: str | None) -> str:
+    available = _bundle_file.listed(spec.architecture)
+    if requested is None and len(available) == 1:
+        return available[0]
+    if requested is None or requested not in available:
+        raise ConfigError(f"the bundle file is for {' and '.join(available)}", hint="pass one of them as architecture")
+    return requested
 
 
-def _snap_revision(assertion: Path) -> str:
-    """Return a snap's revision from its store assertion, or an empty string if it has none."""
+@contextlib.contextmanager
+def _writing(out: Path) -> Iterator[Path]:
+    """Lock a bundle, because another build would delete this one's blobs as stale. Yield a scratch directory."""
     try:
-        found = re.search(rb"^snap-revision: (\d+)$", assertion.read_bytes(), re.MULTILINE)
-    except OSError:
-        return ""  # _store_file reports the unreadable file
-    return found[1].decode() if found else ""
+        (out / BLOBS).mkdir(parents=True, exist_ok=True)
+        with Lock(out / ".lock", hint="wait for that build"), tempfile.TemporaryDirectory() as scratch:
+            yield Path(scratch)
+    except OSError as err:
+        raise StorageError(f"cannot build {out}: {err}", hint="check the free disk space and permissions") from err
 
 
-def _store_file(blobs: Path, path: Path, kind: Kind, version: str) -> File:
+def _check_architecture(out: Path, manifest: Manifest, architecture: str) -> None:
+    for name, available in _architectures.read(out, manifest).items():
+        if architecture not in available:
+            raise ConfigError(
+                f"architecture is {architecture}, but {name} is for {' and '.join(available)}",
+                hint="replace that entry, or use one bundle file for each architecture",
+            )
+
+
+def _publish(out: Path, manifest: Manifest, key: Path | None) -> None:
+    """Replace the manifest and its signature, and then delete the blobs that only the old manifest named."""
+    text = dump_manifest(manifest)
+    signature = None if key is None else _signature(text, key)
+    write_atomic(out / SBOM, sbom(manifest))
+    (out / SIGNATURE).unlink(missing_ok=True)
+    write_atomic(out / MANIFEST, text)
+    if signature is not None:
+        write_atomic(out / SIGNATURE, signature)
+    for stale in (out / BLOBS).iterdir():
+        is_blob = re.fullmatch(r"\.?[0-9a-f]{64}(\.part)?", stale.name)
+        if is_blob and stale.name not in manifest.blobs:
+            stale.unlink()
+    sync_directory(out / BLOBS)
+
+
+def _store_file(blobs: Path, part: _bundle_parts.FilePart) -> File:
+    blob = _store_blob(blobs, part.path)
+    return File(kind=part.kind, name=part.name, version=part.version, sha256=blob.sha256, size_bytes=blob.size_bytes)
+
+
+def _store_blob(blobs: Path, path: Path) -> Blob:
     """Copy a file into the bundle under its digest."""
     try:
         sha256, size_bytes = digest_of(path)
@@ -261,14 +204,28 @@ def _store_file(blobs: Path, path: Path, kind: Kind, version: str) -> File:
             part = blobs / f".{sha256}.part"
             shutil.copyfile(path, part)
             part.replace(target)
-    except FileNotFoundError as err:
-        raise ConfigError(f"no such file: {path}, the bundle's {kind}") from err
     except OSError as err:
         raise StorageError(f"cannot copy {path} into the bundle: {err.strerror}") from err
-    return File(kind=kind, name=path.name, version=version, sha256=sha256, size_bytes=size_bytes)
+    return Blob(sha256=sha256, size_bytes=size_bytes)
 
 
-def _store_image(blobs: Path, path: Path, source: ImageSource) -> Image:
+def _store_image(blobs: Path, content: Path | PulledImage, source: ImageSource) -> Image:
+    with console.busy(f"adding {source.reference}"):
+        if isinstance(content, Path):
+            return _store_archive(blobs, content, source)
+        stored = tuple(_store_blob(blobs, path) for path in content.blobs)
+    return Image(
+        reference=source.reference,
+        digest=f"sha256:{stored[0].sha256}",
+        media_type=content.media_type,
+        size_bytes=stored[0].size_bytes,
+        value=source.value,
+        only=source.only,
+        blobs=stored,
+    )
+
+
+def _store_archive(blobs: Path, path: Path, source: ImageSource) -> Image:
     """Copy an OCI archive into the bundle blob by blob, so that shared layers are stored and sent only once."""
     try:
         with tarfile.open(path) as archive:
@@ -284,17 +241,18 @@ def _store_image(blobs: Path, path: Path, source: ImageSource) -> Image:
                 raise ConfigError(f"{path} holds {len(manifests)} images, must be one")
             top = manifests[0]
             found: dict[str, int] = {}
-            for descriptor in _descriptors(top, lambda digest: json.loads(read(f"blobs/sha256/{digest}"))):
+            descriptors = list(_descriptors(top, read, members))
+            if all(_is_index(descriptor) for descriptor in descriptors):
+                raise ValueError("it has the manifest of no platform")
+            for descriptor in descriptors:
                 digest = descriptor["digest"].removeprefix("sha256:")
-                name = f"blobs/sha256/{digest}"
+                name = _member_name(descriptor)
                 if name not in members:
                     continue  # a blob for another platform, omitted by the export tool
                 found[digest] = members[name].size
                 file = archive.extractfile(members[name])
                 assert file is not None
                 _store_stream(blobs, digest, file, path)
-    except FileNotFoundError as err:
-        raise ConfigError(f"no such file: {path}, the archive of {source.reference}") from err
     except (tarfile.TarError, KeyError, ValueError) as err:
         raise ConfigError(f"{path} is not an OCI archive: {err}", hint="skopeo copy … oci-archive:FILE") from err
     return Image(
@@ -308,14 +266,28 @@ def _store_image(blobs: Path, path: Path, source: ImageSource) -> Image:
     )
 
 
-def _descriptors(top: Mapping[str, Any], read: Any) -> Iterator[Mapping[str, Any]]:
+def _member_name(descriptor: Mapping[str, Any]) -> str:
+    """Return a blob's name in an archive. The digest also becomes a file name, and part of a command at hosts."""
+    if not re.fullmatch(r"sha256:[0-9a-f]{64}", descriptor["digest"]):
+        raise ValueError(f"{descriptor['digest']!r} is not a SHA-256 digest")
+    return f"blobs/{descriptor['digest'].replace(':', '/')}"
+
+
+def _is_index(descriptor: Mapping[str, Any]) -> bool:
+    return any(kind in descriptor.get("mediaType", "") for kind in ("index", "manifest.list"))
+
+
+def _descriptors(
+    top: Mapping[str, Any], read: Callable[[str], bytes], members: Container[str]
+) -> Iterator[Mapping[str, Any]]:
     """Yield the descriptor of a manifest or index and, recursively, everything it references."""
     yield top
-    if "index" in top["mediaType"] or "manifest.list" in top["mediaType"]:
-        for below in read(top["digest"].removeprefix("sha256:"))["manifests"]:
-            yield from _descriptors(below, read)
+    if _is_index(top):
+        for below in json.loads(read(_member_name(top)))["manifests"]:
+            if _member_name(below) in members:  # ``docker save`` also lists the platforms that it has not pulled
+                yield from _descriptors(below, read, members)
     elif "manifest" in top["mediaType"]:
-        document = read(top["digest"].removeprefix("sha256:"))
+        document = json.loads(read(_member_name(top)))
         yield document["config"]
         yield from document["layers"]
 
@@ -335,21 +307,13 @@ def _store_stream(blobs: Path, digest: str, file: IO[bytes], path: Path) -> None
         part.unlink(missing_ok=True)
 
 
-def _wheel_version(wheel: Path) -> str:
-    """Read the version from the wheel's metadata, because the file name can be wrong."""
-    with zipfile.ZipFile(wheel) as archive:
-        name = next(entry for entry in archive.namelist() if entry.endswith(".dist-info/METADATA"))
-        for line in archive.read(name).decode().splitlines():
-            if line.startswith("Version: "):
-                return line.removeprefix("Version: ").strip()
-    return ""
-
-
-def _sign(bundle: Path, key: Path) -> None:
-    done = _ssh_keygen(["-Y", "sign", "-f", str(key), "-n", NAMESPACE], (bundle / MANIFEST).read_bytes())
+def _signature(text: str, key: Path) -> bytes:
+    done = _ssh_keygen(["-Y", "sign", "-f", str(key), "-n", NAMESPACE], text.encode())
     if done.returncode != 0:
-        raise ProcessError(f"ssh-keygen could not sign the bundle: {done.stderr.decode(errors='replace').strip()}")
-    write_atomic(bundle / SIGNATURE, done.stdout)
+        cause = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        hint = "--key takes a private SSH key with mode 600, or the .pub file of a key in ssh-agent"
+        raise ProcessError(f"ssh-keygen could not sign the bundle: {cause}", hint=hint)
+    return done.stdout
 
 
 def _check_signature(bundle: Path, signers: Path) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -12,6 +12,15 @@ from fl.commands._options import AsJson
 from fl.commands._output import print_result
 from fl.system.files import check_exists
 from fl.system.text import counted
+
+if TYPE_CHECKING:
+    from edge.fleet.manifest import Manifest
+
+_BundleFile = Annotated[Path, typer.Argument(metavar="BUNDLE.yaml", help="The bundle specification.")]
+_Mirror = Annotated[
+    str | None, typer.Option(metavar="URL", help="Download everything from URL/HOST/PATH; default: FEDFLEET_MIRROR.")
+]
+_Ca = Annotated[Path | None, typer.Option(help="PEM file of a further CA to trust for downloads.")]
 
 app = typer.Typer(help="Build and verify bundles for air-gapped sites.", no_args_is_help=True)
 
@@ -23,17 +32,36 @@ def bundle() -> None:
 
 @app.command()
 def build(
-    file: Annotated[Path, typer.Argument(metavar="BUNDLE.yaml", help="The bundle specification.")],
+    file: _BundleFile,
     out: Annotated[Path, typer.Option(help="Directory of the bundle.")] = Path("bundle"),
     key: Annotated[Path | None, typer.Option(help="SSH signing key, or the .pub file of a key in ssh-agent.")] = None,
     as_json: AsJson = False,
+    *,
+    mirror: _Mirror = None,
+    ca: _Ca = None,
+    engine: Annotated[str | None, typer.Option(help="docker, podman or buildah; default: detected.")] = None,
+    base: Annotated[str | None, typer.Option(help="Base of fedfleet's images; default: FEDFLEET_BASE_IMAGE.")] = None,
 ) -> None:
-    """Build or update a bundle, and sign it."""
-    from edge.fleet import bundle
+    """Build or update a bundle, and sign it.
 
-    check_exists(key)
-    manifest = bundle.build(file, out, key=key)
-    _report(out, manifest.version, manifest.blobs, len(manifest.files), len(manifest.images), as_json)
+    With distro in the bundle file, it downloads the pinned files, builds the images and packages the chart.
+    """
+    from edge.fleet import _bundle_file, _bundle_parts, bundle
+
+    check_exists(key, ca)
+    spec = _bundle_file.read(file)
+    architectures = _bundle_file.listed(spec.architecture)
+    for architecture in architectures[1:]:  # before the first bundle is built
+        _bundle_parts.check_engine(spec, architecture, engine, base)
+    summaries = []
+    for architecture in architectures:
+        directory = out if len(architectures) == 1 else Path(f"{out}-{architecture}")
+        manifest = bundle.build(
+            file, directory, key=key, architecture=architecture, mirror=mirror, ca=ca, engine=engine, base=base
+        )
+        summaries.append(_summary(directory, manifest))
+    facts, lines = zip(*summaries, strict=True)
+    print_result(facts[0] if len(facts) == 1 else {"bundles": facts}, "\n".join(lines), as_json=as_json)
     if key is None:
         console.say("the bundle is not signed: pass --key, and set release.signers in the fleet file")
 
@@ -49,15 +77,50 @@ def verify(
 
     check_exists(signers)
     manifest = bundle.verify(out, signers=signers)
-    _report(out, manifest.version, manifest.blobs, len(manifest.files), len(manifest.images), as_json)
+    print_result(*_summary(out, manifest), as_json=as_json)
     if signers is None:
         console.say("the signature was not verified: pass --signers")
 
 
-def _report(out: Path, version: str, blobs: dict[str, int], files: int, images: int, as_json: bool) -> None:
-    size = sum(blobs.values())
-    facts = {"bundle": str(out), "version": version, "files": files, "images": images, "size_bytes": size}
-    message = (
-        f"{out}: release {version}, {counted(files, 'file')}, {counted(images, 'image')}, {console.human_bytes(size)}"
-    )
-    print_result(facts, message, as_json=as_json)
+@app.command("urls")
+def _urls(file: _BundleFile, mirror: _Mirror = None, ca: _Ca = None, as_json: AsJson = False) -> None:
+    """List the addresses that a mirror must have, and write the lock file."""
+    from edge.fleet import _bundle_parts
+    from edge.fleet._downloads.client import shown
+
+    check_exists(ca)
+    with _bundle_parts.open_catalogue(file, mirror, ca) as catalogue:
+        _bundle_parts.add_all(catalogue, file)
+        catalogue.save_lock()
+    urls = sorted(shown(url) for url in catalogue.paths)
+    print_result({"urls": urls}, lambda: console.print_text("\n".join(urls)), as_json=as_json)
+
+
+@app.command("mirror")
+def _mirror(
+    file: _BundleFile,
+    out: Annotated[Path, typer.Option(help="Directory for a web server to serve.")] = Path("mirror"),
+    mirror: _Mirror = None,
+    ca: _Ca = None,
+    as_json: AsJson = False,
+) -> None:
+    """Download a bundle's third-party files into a mirror, and write the lock file."""
+    from edge.fleet import _bundle_parts
+
+    check_exists(ca)
+    with _bundle_parts.open_catalogue(file, mirror, ca) as catalogue:
+        _bundle_parts.add_all(catalogue, file)
+        catalogue.download()
+    with console.busy(f"writing {out}"):
+        catalogue.export(out)
+    files = len(catalogue.paths)
+    print_result({"mirror": str(out), "files": files}, f"{out}: {counted(files, 'file')}", as_json=as_json)
+
+
+def _summary(out: Path, manifest: Manifest) -> tuple[dict[str, Any], str]:
+    size = sum(manifest.blobs.values())
+    files = len(manifest.files)
+    images = len(manifest.images)
+    facts = {"bundle": str(out), "version": manifest.version, "files": files, "images": images, "size_bytes": size}
+    contents = f"{counted(files, 'file')}, {counted(images, 'image')}, {console.human_bytes(size)}"
+    return facts, f"{out}: release {manifest.version}, {contents}"
