@@ -22,7 +22,7 @@ properties:
     type: object
     description: The roster signing key, which determines the sites that take part in secure aggregation. Used only when the state directory is first created.
     properties:
-      publicKey: {type: string, pattern: "^([0-9a-fA-F]{64}\\s*)?$", default: "", description: "Public half of a roster signing key kept on another machine, from `fl server roster --init`. `--set-file` can read it."}
+      publicKey: {type: string, pattern: "^([0-9a-fA-F]{64}\\s*)?$", default: "", description: "Public half of a roster signing key kept on another machine, from `fl server roster init`. `--set-file` can read it."}
       keyHere: {type: boolean, default: false, description: "Keep the signing key in the volume instead. Anyone who controls the centre can then add sites."}
   settings: {type: object, additionalProperties: true, default: {}, description: "Extra `server.toml` settings, by table and key: `{gateway: {calls_per_s: 100}}`. Do not put secrets here."}
   listen: {type: string, default: "0.0.0.0", description: "Address on which all ports listen; `[::]` accepts IPv4 and IPv6 if nodes have IPv6."}

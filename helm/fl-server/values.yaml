@@ -40,7 +40,7 @@ enrolment:
 # The roster signing key, which determines the sites that take part in secure aggregation. Used only when the state
 # directory is first created.
 rosterAuthority:
-  # Public half of a roster signing key kept on another machine, from `fl server roster --init`. `--set-file` can read
+  # Public half of a roster signing key kept on another machine, from `fl server roster init`. `--set-file` can read
   # it.
   publicKey: ""
   # Keep the signing key in the volume instead. Anyone who controls the centre can then add sites.

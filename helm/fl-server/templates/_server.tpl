@@ -191,7 +191,7 @@ token=$($centre fl server user add gitops --role operator --project {{ $pipeline
 {{- fail "rosterAuthority has both publicKey and keyHere: set only one" -}}
 {{- end -}}
 {{- if not (or $authority.publicKey $authority.keyHere) -}}
-{{- fail "rosterAuthority.publicKey is empty: run fl server roster --init on another machine to get it (or set rosterAuthority.keyHere: true)" -}}
+{{- fail "rosterAuthority.publicKey is empty: run fl server roster init, and add --set-file rosterAuthority.publicKey=roster-authority.pub (or set rosterAuthority.keyHere: true)" -}}
 {{- end -}}
 {{- range $key := list "addresses" -}}
 {{- if hasKey $.Values.settings $key }}{{ fail (printf "settings.%s is not allowed: use the top-level value %s" $key $key) }}{{ end -}}
