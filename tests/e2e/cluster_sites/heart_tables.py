@@ -1,7 +1,7 @@
-"""The tables of three hospitals of the UCI Heart Disease data set, or generated ones of the same form.
+"""The tables of three hospitals of the UCI Heart Disease data set.
 
 ``FEDFLEET_HEART_DATA`` names the directory with the data set's files ``processed.HOSPITAL.data``. If it is not
-set, the tables are generated.
+set, the sites keep the tutorial's sample data.
 """
 
 import os
@@ -9,18 +9,16 @@ from pathlib import Path
 
 import numpy as np
 
-from tests.e2e.cluster_sites.heart_task import SPREAD, TYPICAL
-
 HEADER = "age,sex,cp,trestbps,chol,fbs,restecg,thalach,exang,oldpeak,num"
-COMPLETE_ROWS = {"cleveland": 303, "hungarian": 261, "va": 130}
 
 
-def write(hospital, directory):
-    """Write a hospital's ``train.csv`` and ``test.csv``."""
+def replace_samples(hospital, directory):
+    """Write a hospital's ``train.csv`` and ``test.csv``, if the data set is available."""
     source = os.environ.get("FEDFLEET_HEART_DATA")
-    rows = _read(Path(source, f"processed.{hospital}.data")) if source else _generate(COMPLETE_ROWS[hospital])
+    if not source:
+        return
+    rows = _read(Path(source, f"processed.{hospital}.data"))
     is_test = np.arange(len(rows)) % 3 == 0
-    directory.mkdir(parents=True)
     np.savetxt(directory / "train.csv", rows[~is_test], "%g", ",", header=HEADER, comments="")
     np.savetxt(directory / "test.csv", rows[is_test], "%g", ",", header=HEADER, comments="")
 
@@ -28,11 +26,3 @@ def write(hospital, directory):
 def _read(file):
     rows = np.genfromtxt(file, delimiter=",", usecols=(*range(10), 13))  # the other three columns are mostly missing
     return rows[~np.isnan(rows).any(axis=1)]
-
-
-def _generate(count):
-    generator = np.random.default_rng(count)
-    hospital_shift = generator.normal(scale=0.3, size=10)
-    standardised = generator.normal(hospital_shift, size=(count, 10))
-    risk = standardised @ np.linspace(-1, 1, 10) + generator.logistic(size=count)
-    return np.column_stack([standardised * SPREAD + TYPICAL, risk > 0])

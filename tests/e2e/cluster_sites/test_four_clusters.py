@@ -1,45 +1,33 @@
-"""The main job, with a centre and three sites in four clusters and the charts' defaults: ``bash .ci/cluster sites``."""
+"""The main job, with a centre and three sites in four clusters and the charts' defaults: ``bash .ci/cluster sites``.
 
-import contextlib
+The Helm tutorial installs them. After its run, one owner adds a GPU, and another changes to the mode ``warm``.
+"""
+
 import copy
 import json
+import runpy
 import shutil
 import socket
+import tomllib
 
 import pytest
 import torch
+import yaml
 from safetensors.torch import load_file
 from torch.nn.functional import cross_entropy
 
-from tests.e2e.cluster_sites import heart_tables, heart_task
-from tests.support.cluster import closed_network, k3s_addons, network_policies
-from tests.support.cluster.releases import CONTROL_PORT, GATEWAY_PORT, CentreRelease, SiteRelease, image_values
+from tests.e2e.cluster_sites.machines import provide, tables_of
+from tests.e2e.cluster_sites.tutorial import Tutorial
+from tests.support.cluster import k3s_addons, network_policies
+from tests.support.cluster.releases import CONTROL_PORT, GATEWAY_PORT, Laptop
 
 pytestmark = [pytest.mark.cluster, pytest.mark.extended("sites"), pytest.mark.timeout(3600)]
 
 GPU_SITE = "cleveland"
 CPU_SITE = "hungarian"
 WARM_SITE = "va"
-CENTRE_INDEX = 2
-SITE_INDEXES = {GPU_SITE: 3, CPU_SITE: 4, WARM_SITE: 5}
-
 ROUNDS = 2
-EPOCHS = 5
-LEARNING_RATE = 0.1
-# One batch holds a whole table, so that the plain loop need not imitate the shuffling.
-RUN = f"""
-[run]
-name = "heart"
-rounds = {ROUNDS}
-dataset = "heart"
-[task]
-name = "heart_task:Heart"
-[training]
-epochs = {EPOCHS}
-learning_rate = {LEARNING_RATE}
-batch_size = 256
-[secagg]
-"""
+
 PRINT_REACHABLE = """
 import json, socket, sys
 for name, address in json.load(sys.stdin).items():
@@ -50,76 +38,67 @@ for name, address in json.load(sys.stdin).items():
 """
 
 
-def tables_of(site):
-    return site.kube.state / "tables/heart"
+@pytest.fixture(scope="module")
+def machines(tmp_path_factory):
+    with provide(tmp_path_factory.mktemp("homes")) as machines:
+        yield machines
 
 
-def values_of(site):
-    values = {
-        "data": [{"name": "tables", "hostPath": str(tables_of(site).parent)}],
-        "datasets": [{"name": "heart", "volume": "tables", "subPath": "heart"}],
+@pytest.fixture(scope="module")
+def tutorial(machines):
+    tutorial = Tutorial(machines)
+    try:
+        with machines.site_policies_enforced():
+            tutorial.follow()
+    finally:
+        print(machines.describe())
+    return tutorial
+
+
+@pytest.fixture(scope="module")
+def centre(machines, tutorial):
+    return machines.centre
+
+
+@pytest.fixture(scope="module")
+def sites(machines, tutorial):
+    """The sites by id, each in another mode."""
+    images = yaml.safe_load((tutorial.directory / "fl-site-images.yaml").read_text())
+    changes = {
+        GPU_SITE: {"gpu": {"count": 1}},
+        WARM_SITE: {"runner": {"mode": "warm"}, "image": images["tasks"]["image"]},
     }
-    if site.id == WARM_SITE:
-        values |= {"runner": {"mode": "warm"}, "image": image_values("site-torch")}
-    else:
-        values["tasks"] = {"image": image_values("site-torch")}
-    if site.id == GPU_SITE:
-        values["gpu"] = {"count": 1}
-    return values
-
-
-@pytest.fixture(scope="module")
-def centre(tmp_path_factory):
-    with closed_network.cluster(CENTRE_INDEX, "server") as kube, network_policies.enforced(kube):
-        closed_network.forward_only(kube.node_address, GATEWAY_PORT)
-        centre = CentreRelease(kube, tmp_path_factory.mktemp("centre"))
-        centre.install()
-        yield centre
-
-
-@pytest.fixture(scope="module")
-def sites(centre, tmp_path_factory):
-    """The sites by id, enrolled and in the roster. Their clusters enforce NetworkPolicies only where a test says so."""
-    sites = {}
-    with contextlib.ExitStack() as stack:
-        for site_id, index in SITE_INDEXES.items():
-            images = ["site-torch"] if site_id == WARM_SITE else ["site", "site-torch"]
-            kube = stack.enter_context(closed_network.cluster(index, *images))
-            site = SiteRelease(site_id, kube, tmp_path_factory.mktemp(site_id))
-            heart_tables.write(site_id, tables_of(site))
-            if site_id == GPU_SITE:
-                k3s_addons.advertise_gpu(kube)
-            site.install(centre, values_of(site))
-            sites[site_id] = site
-        for site in sites.values():
-            centre.approve(site)
-        centre.sign_roster()
-        for site in sites.values():
-            site.wait_ready()
-        yield sites
+    k3s_addons.advertise_gpu(machines.sites[GPU_SITE].kube)
+    for site_id, values in changes.items():
+        tutorial.add_values(site_id, yaml.safe_dump(values))
+        machines.owners[site_id].start(f"sh invitation-{site_id}/install.sh")
+    for site_id in changes:
+        assert f"{site_id} is connected" in machines.owners[site_id].finish()
+        machines.sites[site_id].wait_ready()
+    return machines.sites
 
 
 @pytest.fixture(autouse=True)
-def diagnostics(centre, sites):
+def diagnostics(machines):
     """Print the state of all clusters, which pytest shows after a failure."""
     yield
-    for release in (centre, *sites.values()):
-        print(release.describe())
+    print(machines.describe())
 
 
 def statuses(checks):
     return {name: check["status"] for name, check in checks.items()}
 
 
-def plain_fedavg(tables):
-    model = heart_task.network()
+def plain_fedavg(model, tables, training):
+    # One batch holds a whole table, so that this loop need not imitate the shuffling.
+    assert all(len(targets) <= training["batch_size"] for _, targets in tables)
     total_rows = sum(len(targets) for _, targets in tables)
     for _ in range(ROUNDS):
         mean = dict.fromkeys(model.state_dict(), 0)
         for features, targets in tables:
             local = copy.deepcopy(model)
-            optimiser = torch.optim.SGD(local.parameters(), lr=LEARNING_RATE, momentum=0.9)
-            for _ in range(EPOCHS):
+            optimiser = torch.optim.SGD(local.parameters(), lr=training["learning_rate"], momentum=0.9)
+            for _ in range(training["epochs"]):
                 optimiser.zero_grad()
                 cross_entropy(local(features), targets).backward()
                 optimiser.step()
@@ -129,12 +108,48 @@ def plain_fedavg(tables):
     return model
 
 
+def assert_secure_fedavg(result, directory, sites):
+    """Check a run of the task in a directory, which also has its exported model."""
+    assert result["status"] == "completed"
+    assert result["is_secure"]
+    assert [round_["survivors"] for round_ in result["rounds"]] == [len(sites)] * ROUNDS
+    task = runpy.run_path(str(directory / "heart_task.py"))
+    training = tomllib.loads((directory / "run.toml").read_text())["training"]
+    tables = [task["read_table"](tables_of(site) / "train.csv") for site in sites.values()]
+    expected = plain_fedavg(task["network"](), tables, training)
+    trained = load_file(directory / "model.safetensors")
+    torch.testing.assert_close(trained, dict(expected.state_dict()), rtol=0, atol=1e-6)
+
+
+def test_the_tutorials_secure_run_equals_plain_fedavg(machines, tutorial):
+    result = json.loads(machines.centre.fl("run", "show", tutorial.run, "--json"))
+    assert_secure_fedavg(result, tutorial.directory, machines.sites)
+
+
+def test_the_clusters_have_pulled_their_images_from_the_registry(machines, tutorial):
+    for release in (machines.centre, *machines.sites.values()):
+        image = yaml.safe_load((tutorial.directory / f"{release.chart}-images.yaml").read_text())["image"]
+        (container,) = release.wait_ready()["status"]["containerStatuses"]
+        assert container["imageID"] == "{repository}@{digest}".format(**image)
+        assert image["repository"].startswith(machines.substitutions["registry.example.org"])
+
+
+def test_only_the_operators_network_reaches_the_control_plane(machines, centre):
+    control_plane = (centre.kube.node_address, CONTROL_PORT)
+    socket.create_connection(control_plane, 30, source_address=(centre.kube.outer_address, 0)).close()
+    with pytest.raises(TimeoutError):
+        socket.create_connection(control_plane, 5, source_address=(machines.sites[CPU_SITE].kube.outer_address, 0))
+    (port,) = centre.kube.get("Service", "fl-server-control", centre.namespace)["spec"]["ports"]
+    assert "nodePort" not in port
+
+
 def test_a_site_reaches_only_the_port_of_the_gateway(centre, sites):
     centre_pod = centre.wait_ready()["status"]["podIP"]
     with socket.create_server(("", 0)) as router:
         for site in sites.values():
             listeners = {
                 "gateway": (centre.kube.node_address, GATEWAY_PORT),
+                "control-load-balancer": (centre.kube.node_address, CONTROL_PORT),
                 "control-service": (centre.control_address(), CONTROL_PORT),
                 "control-pod": (centre_pod, CONTROL_PORT),
                 "api-server": (centre.kube.node_address, 6443),
@@ -199,19 +214,20 @@ def test_conformance_fails_if_task_pods_may_not_read_a_dataset(sites):
     assert "10001" in check["fix"]
 
 
-def test_a_remote_users_task_is_approved_and_its_secure_run_equals_plain_fedavg(centre, sites):
+def test_a_remote_users_task_is_approved_and_its_secure_run_equals_plain_fedavg(machines, tutorial, centre, sites):
     # When a pod is replaced, the kubelet applies fsGroup to the keys that are already in its volume.
     for release in (centre, *sites.values()):
         release.restart()
         release.wait_ready()
-    laptop = centre.add_researcher("rita")
-    shutil.copy(heart_task.__file__, laptop.directory)
-    (laptop.directory / "run.toml").write_text(RUN)
-    start = ("run", "start", "run.toml", "--purpose", "Predict heart disease", "--idempotency-key", "heart", "--json")
+    directory = centre.directory / "rita"
+    laptop = Laptop(directory, FEDFLEET_LOGIN_FILE=str(directory / "login.json"))
+    machines.operator.run("fl server user add rita --role operator --grant submit-code --login --out rita.login")
+    laptop.fl("server", "login", input=(tutorial.directory / "rita.login").read_text())
+    for name in ("heart_task.py", "run.toml"):
+        shutil.copy(tutorial.directory / name, laptop.directory)
+    start = ("run", "start", "run.toml", "--purpose", "Reproduce the model", "--idempotency-key", "heart", "--json")
 
-    with contextlib.ExitStack() as stack:
-        for site in sites.values():
-            stack.enter_context(network_policies.enforced(site.kube))
+    with machines.site_policies_enforced():
         run = json.loads(laptop.fl(*start, "--detach"))["run"]
         studies = {site: site.pending_study()["id"] for site in sites.values()}
         assert "waiting for approval" in laptop.fl("run", "show", run)
@@ -221,9 +237,6 @@ def test_a_remote_users_task_is_approved_and_its_secure_run_equals_plain_fedavg(
         laptop.fl(*start, timeout_s=2400)  # with the same key, it follows that run to its end
 
     result = json.loads(laptop.fl("run", "show", run, "--json"))
-    assert result["status"] == "completed"
-    assert result["is_secure"]
-    assert [round_["survivors"] for round_ in result["rounds"]] == [len(sites)] * ROUNDS
     (warning,) = result["data_warnings"]
     assert "GPU" in warning["message"]
     assert warning["sites"] == [GPU_SITE]
@@ -232,6 +245,4 @@ def test_a_remote_users_task_is_approved_and_its_secure_run_equals_plain_fedavg(
 
     (model,) = result["models"]
     laptop.fl("model", "export", "--weights", str(model), "model.safetensors")
-    expected = plain_fedavg([heart_task.read_table(tables_of(site) / "train.csv") for site in sites.values()])
-    trained = load_file(laptop.directory / "model.safetensors")
-    torch.testing.assert_close(trained, dict(expected.state_dict()), rtol=0, atol=1e-6)
+    assert_secure_fedavg(result, laptop.directory, sites)

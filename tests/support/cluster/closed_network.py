@@ -47,19 +47,21 @@ def add_vm(kube, *images):
         raise
 
 
-def forward_only(address, port):
-    """Put every cluster behind NAT, from where it can connect to one port and to nothing else."""
+def forward_only(address, port, *, registry):
+    """Put every cluster behind NAT, from where it can connect only to one port, and to a registry on the router."""
     _require_closed()
+    registry_host, registry_port = registry.split(":")
     rules = f"""\
 *filter
 -A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT
+-A INPUT -d {registry_host} -p tcp --dport {registry_port} -j ACCEPT
 -A INPUT ! -i lo -j REJECT
 -A FORWARD -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT
 -A FORWARD -d {address} -p tcp --dport {port} -j ACCEPT
 -A FORWARD -j REJECT
 COMMIT
 *nat
--A POSTROUTING -d {address} -j MASQUERADE
+-A POSTROUTING -d {address} -p tcp --dport {port} -j MASQUERADE
 COMMIT
 """
     subprocess.run(["iptables-restore"], input=rules, text=True, check=True)

@@ -1,6 +1,9 @@
 """The objects that K3s's own controllers would create, and on which the charts' K3s presets rely."""
 
+import contextlib
+import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 NODE = "n1"
 
@@ -36,6 +39,26 @@ def provide_load_balancer(kube, namespace, service):
     """Open the port of a LoadBalancer Service at the node's address."""
     status = {"loadBalancer": {"ingress": [{"ip": kube.node_address}]}}
     kube.core.patch_namespaced_service_status(service, namespace, {"status": status})
+
+
+@contextlib.contextmanager
+def load_balancers(kube):
+    """Provide each LoadBalancer Service that is created until the block ends."""
+    stopped = threading.Event()
+
+    def keep_providing():
+        while not stopped.wait(3):
+            for service in kube.list("Service"):
+                if service["spec"]["type"] == "LoadBalancer" and not service["status"]["loadBalancer"]:
+                    provide_load_balancer(kube, service["metadata"]["namespace"], service["metadata"]["name"])
+
+    with ThreadPoolExecutor(1) as pool:
+        controller = pool.submit(keep_providing)
+        try:
+            yield
+        finally:
+            stopped.set()
+            controller.result()
 
 
 def advertise_gpu(kube):

@@ -20,7 +20,6 @@ from tests.support.cluster.sites import helm
 
 GATEWAY_PORT = 8443
 CONTROL_PORT = 8444
-CENTRE_HOME = "/var/lib/fedfleet/server"
 SITE_HOME = "/var/lib/fedfleet/site"
 TIMEOUT_S = 1200
 
@@ -131,29 +130,6 @@ class CentreRelease(Release):
         fingerprint = site.fingerprint()
         self.kube.wait(lambda: fingerprint in self.fl("server", "site", "approve"), f"the request of {site.id}", 300)
         self.fl("server", "site", "approve", site.id, "--fingerprint", fingerprint)
-
-    def sign_roster(self):
-        roster = self._signer.directory / "draft.roster"
-        roster.write_text(self.execute("cat", f"{CENTRE_HOME}/secagg/draft.roster").stdout)
-        self._signer.fl("server", "roster", "--sign", "--roster", roster.name)
-        self.execute("sh", "-c", "cat >/tmp/signed.roster", stdin=roster.read_text())
-        self.fl("server", "roster", "/tmp/signed.roster")
-
-    def add_researcher(self, name):
-        """Create a user who may submit code but is no admin, and return their laptop."""
-        self.fl("server", "user", "add", name, "--role", "operator", "--out", f"/tmp/{name}.token")
-        self.fl("server", "user", "role", name, "--grant", "submit-code")
-        laptop = Laptop(
-            self.directory / name,
-            FEDFLEET_SERVER=f"https://{self.control_address()}:{CONTROL_PORT}",
-            FEDFLEET_TLS_SERVER_NAME="gateway.fedfleet",
-            FEDFLEET_TOKEN_FILE="token",
-            FEDFLEET_CA_FILE="ca.pem",
-        )
-        (laptop.directory / "token").touch(mode=0o600)
-        (laptop.directory / "token").write_text(self.execute("cat", f"/tmp/{name}.token").stdout)
-        (laptop.directory / "ca.pem").write_text(self.execute("cat", f"{CENTRE_HOME}/control/authorities.pem").stdout)
-        return laptop
 
 
 class SiteRelease(Release):
