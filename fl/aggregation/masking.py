@@ -24,7 +24,7 @@ from fl.system.text import counted
 
 log = logging.getLogger(__name__)
 
-NOT_IN_ROSTER = "the site is not in the roster; run fl server roster --add, then fl server roster --sign"
+NOT_IN_ROSTER = "the site is not in the roster; run fl server roster sign"
 NO_SHARES = "sent no shares, and the sparse mask graph needs every site's"
 
 

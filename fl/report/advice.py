@@ -43,7 +43,7 @@ ADVICE = {
     "no_examples": "add training data at the site, or remove the site from the federation",
     "no_parameters": "check the task: its model has no parameters",
     "not_finite": "lower training.learning_rate, and check the site's data for missing or infinite values",
-    "not_on_roster": "run fl server roster --add, then --sign, where the roster signing key is; restart the run",
+    "not_on_roster": "run fl server roster sign where the roster signing key is; restart the run",
     "overdue": "check in the site's log that the task makes progress; if it does, raise round.deadline_max_s",
     "refused": "contact the site's owner: the site's policy refused the request",
     "reply_lost": "check the site's SuperNode: it was restarted or lost its connection before it replied",

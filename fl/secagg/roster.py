@@ -98,7 +98,7 @@ class Roster:
         if now_s > self.expires_s + CLOCK_TOLERANCE_S:
             raise RosterExpiredError(
                 f"the roster expired on {iso(self.expires_s)}",
-                hint="fl server roster --sign, with the roster signing key",
+                hint="fl server roster sign, with the roster signing key",
             )
         if now_s < self.issued_s - CLOCK_TOLERANCE_S:
             raise RosterExpiredError(

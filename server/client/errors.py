@@ -45,7 +45,7 @@ def translated_errors(url: str) -> Iterator[None]:
         message = str(err) or type(err).__name__
         hint = None
         if "CERTIFICATE_VERIFY_FAILED" in message:
-            hint = "pass the CA certificate with --ca: gateway/authorities.pem in the centre's state directory"
+            hint = "pass the CA certificate of the centre or its Ingress with --ca, or use fl server login"
         raise UnreachableError(f"the control plane at {url} is unreachable: {message}", hint=hint) from err
     except ValidationError as err:
         hint = "use the same release of fedfleet at both ends"

@@ -144,7 +144,7 @@ def _open(kind: type[_C], home: Path | None, server: str | None, token_file: Pat
     if file is None:
         raise ConfigError(
             "--server needs an access token",
-            hint="create one with fl server user token NAME, and pass --token-file FILE",
+            hint="create one with fl server user token NAME, and pass --token-file FILE; or use fl server login",
         )
     return kind.at(url, file, ca=ca or _path(CA_VARIABLE), name=os.environ.get(TLS_NAME_VARIABLE))
 

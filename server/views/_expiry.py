@@ -174,10 +174,7 @@ def _roster(home: Home, now_s: float) -> Iterator[Expiry]:
     if now_s < issued_s - CLOCK_TOLERANCE_S:
         due_s = ends_s = now_s - now_s % DAY_S
         cause = f"the roster, which secure runs need, is dated {iso(issued_s)}, in the future by the centre's clock"
-    command = (
-        "copy secagg/draft.roster to the signing key: fl server roster --sign --roster draft.roster; "
-        "then at the centre: fl server roster draft.roster"
-    )
+    command = "where the signing key is: fl server roster sign"
     if rosters.signs_here:
         command = "check the log of fl server up, which should have renewed it"
     yield Expiry(subject="roster", due_s=due_s, ends_s=ends_s, cause=cause, command=command, is_critical=True)
@@ -201,7 +198,7 @@ def _rotation(home: Home, now_s: float) -> Iterator[Expiry]:
             due_s=newest.certificate.not_valid_before_utc.timestamp() + BACKDATED_S,
             ends_s=newest.serves_from_s,
             cause=f"CA {newest.number} takes over on {iso(newest.serves_from_s)}; sites receive it automatically",
-            command="replace the API clients' copies of control/authorities.pem; fl server backup FILE",
+            command="users run fl server login; replace other copies of control/authorities.pem; fl server backup FILE",
         )
 
 

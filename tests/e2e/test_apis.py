@@ -8,6 +8,7 @@ import subprocess
 import httpx
 import pytest
 
+from fl import cli
 from fl.errors import UnreachableError
 from fl.system import ports
 from fl.system.processes import program
@@ -87,6 +88,22 @@ def change(api, path, body):
     with httpx.Client(verify=trust, headers={"Authorization": f"Bearer {api.token}"}) as http:
         answer = http.post(f"{api.url}/api/v1{path}", json=body)
         assert answer.status_code == 204, answer.text
+
+
+def test_an_operator_logs_in_to_a_replica_and_signs_the_roster(centre, apis, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("FEDFLEET_LOGIN_FILE", str(tmp_path / "login.json"))
+    issue = f"{program('fl')} server user token ada --login --home {centre.home.path}"
+    subprocess.run(["sh", "-c", f"{issue} | {program('fl')} server login {apis[0].url}"], check=True, timeout=120)
+    with contextlib.closing(Registrar(centre.home)) as registrar:
+        centre.wait(lambda: len(registrar.rosters.current().active()) == 2, "both sites")
+        options = [f"--fingerprint={site.site}={site.fingerprint}" for site in registrar.registry.all()]
+        key = (centre.home.secagg / "authority.key").rename(tmp_path / "roster-authority.key")
+        try:
+            assert cli.run(["server", "roster", "sign", *options]) == 0
+        finally:
+            key.rename(centre.home.secagg / "authority.key")
+        assert registrar.rosters.signed() == (tmp_path / "roster-authority.key.signed").read_bytes()
 
 
 def test_a_run_is_started_at_one_replica_and_followed_at_another(centre, apis):

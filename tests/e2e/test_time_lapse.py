@@ -166,8 +166,7 @@ def test_the_ca_rotates_by_itself_and_people_act_only_when_warned(tmp_path, stac
 
 def renew_roster(federation, warning):
     assert Rosters(federation.home.secagg).current().expires_s - federation.clock.now() > 30 * DAY_S
-    assert "fl server roster --sign --roster draft.roster" in warning.command
-    assert "fl server roster draft.roster" in warning.command
+    assert "fl server roster sign" in warning.command
     await_notification(federation, "roster")
     federation.sign_roster()
     assert "roster" not in federation.problems()

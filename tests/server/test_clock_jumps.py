@@ -103,7 +103,7 @@ def test_an_offline_key_gets_a_draft_and_sixty_days_of_warning(centre, jump):
         assert not expiring(centre)
         jump(2 * DAY_S)
         assert expiring(centre)["roster"].level == "warn"
-        assert "fl server roster --sign" in expiring(centre)["roster"].command
+        assert "fl server roster sign" in expiring(centre)["roster"].command
         jump(60 * DAY_S)
         assert expiring(centre)["roster"].level == "bad"
         draft = parse_roster(centre.rosters.draft_file.read_bytes())

@@ -156,6 +156,7 @@ class Session:
         monkeypatch.setenv("LOGNAME", "ada")
         for name in [name for name in os.environ if name.startswith("FEDFLEET_")]:
             monkeypatch.delenv(name)
+        monkeypatch.setenv("FEDFLEET_LOGIN_FILE", str(directory / ".config" / "login.json"))
 
     def follow(self, page, *, before=None, without=(), waiting=None):
         """Run a page's commands, and fail at the first one whose output differs.

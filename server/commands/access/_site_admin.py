@@ -104,7 +104,7 @@ class LocalSiteAdmin:
         centre = self._actions.registrar
         listed = {(site, signed.key_of(site)) for site in signed.active()}
         if missing := sorted(site for site, _ in centre.registry.identities().items() - listed):
-            notes.append(f"not in the roster: {', '.join(missing)}; sign {centre.rosters.draft_file}")
+            notes.append(f"not in the roster: {', '.join(missing)}; run fl server roster sign")
         return notes
 
 

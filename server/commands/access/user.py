@@ -211,7 +211,7 @@ def _output_token(
         console.out.print(secret, markup=False, soft_wrap=True)
     elif login is not None:
         command = "fl server login" if login.url else "fl server login URL"
-        console.say(f"wrote {out}; send it as you would a password; {name} runs: {command} < {out.name}")
+        console.say(f"wrote {out}; send it as you would a password; to log in: {command} < {out.name}")
     else:
         console.say(f"wrote {out}")
 

@@ -53,4 +53,4 @@ def print_restored_access(registrar: Registrar, backup_s: float, *, is_confirmed
 
 def _print_roster_advice(registrar: Registrar) -> None:
     if not registrar.rosters.signs_here:
-        console.say("install the newest signed roster again, because sites refuse older ones: fl server roster FILE")
+        console.say("install the newest signed roster again, as sites refuse older ones: fl server roster install FILE")

@@ -412,7 +412,7 @@ def test_a_site_missing_from_the_roster_is_excluded_and_named(tmp_path: Path) ->
     assert state.rounds[1].opened[0].cohort == ("site-1", "site-2", "site-3", "site-4")
     assert reasons(tmp_path / "run")["new"] == (
         "not_on_roster",
-        "the site is not in the roster; run fl server roster --add, then fl server roster --sign",
+        "the site is not in the roster; run fl server roster sign",
     )
     assert not [request for request in simulator.sites["new"].asked if request.phase == "secagg"]
 

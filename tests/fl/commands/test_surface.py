@@ -23,7 +23,7 @@ FL = str(Path(sys.executable).with_name("fl"))
 def shown(command=COMMANDS[""], path=""):
     """Yield each command that the help lists and that can be run."""
     below = {name: it for name, it in getattr(command, "commands", {}).items() if not it.hidden}
-    if not below:
+    if not below or command._forms:
         yield path.strip(), command
     for name, it in below.items():
         yield from shown(it, f"{path} {name}")

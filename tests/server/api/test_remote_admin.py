@@ -206,9 +206,9 @@ def test_a_colleague_logs_in_with_one_file_until_disabled(run, centre):
     shown = run("server whoami --json").out
     assert json.loads(shown).items() >= {"user": "bob", "role": "viewer", "url": centre.url}.items()
     assert _login.load().token not in shown
-    assert "requires operator" in run("server site invite berlin", status=3).err
+    assert "requires operator" in run("server site invite berlin", status=2).err
     centre.control_plane.users.disable_user(control_planes.OPERATOR, "bob")
-    assert "fl server user token bob --login" in run("run list", status=3).err
+    assert "fl server user token bob --login" in run("run list", status=2).err
 
 
 @pytest.mark.extended

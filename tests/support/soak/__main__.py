@@ -42,6 +42,7 @@ def main():
         argv = [*ISOLATED, sys.executable, "-m", __package__, *sys.argv[1:], "--isolated"]
         # A developer's own settings, such as the URL of a store, must not reach the federation.
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("FEDFLEET_")}
+        inherited["FEDFLEET_LOGIN_FILE"] = os.path.join(os.devnull, "login.json")
         os.execvpe(argv[0], argv, inherited | ENVIRONMENT)
 
     command = f"make soak SEED={options.seed} FAULTS={options.faults} STORE={options.store}"
