@@ -23,7 +23,7 @@ import click
 import typer
 
 from edge.datasets import Dataset
-from edge.fleet.bundle import BundleSource
+from edge.fleet._bundle_file import BundleSource, Download
 from edge.fleet.config import Fleet
 from edge.fleet.config.site_config import Site
 from edge.home import SiteFile
@@ -433,7 +433,9 @@ def _fleet_site() -> str:
 
 
 def _bundle_file() -> str:
-    return _keys(BundleSource) + "\n\n" + _plain_sections(BundleSource, ["images", "helm", "k3s", "snaps"])
+    sections = _plain_sections(BundleSource, ["images", "helm", "k3s", "snaps"])
+    download = f"### Downloads\n\nWhere the type is path or table, the table has these keys.\n\n{_keys(Download)}"
+    return f"{_keys(BundleSource)}\n\n{sections}\n\n{download}"
 
 
 def _plain_sections(cls: type, names: Iterable[str]) -> str:
@@ -453,7 +455,7 @@ def _plain_sections(cls: type, names: Iterable[str]) -> str:
 
 
 def _has_table(hint: Any) -> bool:
-    return any(dataclasses.is_dataclass(part) for part in (hint, *typing.get_args(hint)))
+    return any(dataclasses.is_dataclass(part) and part is not Download for part in (hint, *typing.get_args(hint)))
 
 
 # ---- commands ----
