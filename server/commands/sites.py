@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
+import os
 import sys
 import time
 from pathlib import Path
@@ -28,6 +30,7 @@ from server.registry import enrolment
 from server.registry.sites import SiteRecord
 
 if TYPE_CHECKING:
+    from server.commands._invitation import Invitations
     from server.views.site.fleet import SiteRow
     from server.views.site.site_errors import SiteError
 
@@ -36,6 +39,23 @@ app = typer.Typer(help="Run a site, and control what leaves it.", no_args_is_hel
 Site = Annotated[str, typer.Argument(metavar="ID", help="The site's id.", autocompletion=_completion.sites)]
 Reason = Annotated[str, typer.Option(help="The reason, which is shown to the site's owner.")]
 Hours = Annotated[float | None, typer.Option(help="Validity of the join token. [dim]default: enrolment.token_hours[/]")]
+_MoreSites = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Further sites, with --cluster.")]
+_Out = Annotated[
+    Path | None,
+    typer.Option(help="File for the token (mode 0600) instead of stdout; with --cluster, the parent directory."),
+]
+_Cluster = Annotated[
+    str | None,
+    typer.Option(
+        metavar="KIND", help="Write an invitation for k3s, microk8s, kubernetes, openshift, or none (a host)."
+    ),
+]
+_Values = Annotated[
+    list[Path] | None, typer.Option(metavar="FILE", help="Chart values with the invitation's images; repeatable.")
+]
+_Namespace = Annotated[
+    str | None, typer.Option(help="The invitation's namespace; {site} stands for the id. [dim]default: fl-system[/]")
+]
 
 
 @app.callback()
@@ -46,26 +66,112 @@ def site() -> None:
 @app.command()
 @administers
 def add(
-    site: Site, hours: Hours = None, out: TokenOut = None, centre: Centre = Centre(), as_json: AsJson = False
+    site: Site,
+    hours: Hours = None,
+    out: _Out = None,
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+    *,
+    more: _MoreSites = None,
+    cluster: _Cluster = None,
+    values: _Values = None,
+    namespace: _Namespace = None,
 ) -> None:
-    """Invite a new site and print its single-use join token."""
-    with centre.site_admin() as admin:
-        _output_token(admin.invite(site, hours), out, as_json)
+    """Invite a new site and print its single-use join token.
+
+    With --cluster, write the directory invitation-ID instead: the token, the Helm chart, and the site's commands.
+    """
+    sites = [site, *(more or ())]
+    _invite(centre, sites, hours, out, cluster, values or [], namespace, is_rejoining=False, as_json=as_json)
 
 
 @app.command()
 @administers
 def rejoin(
-    site: Site, hours: Hours = None, out: TokenOut = None, centre: Centre = Centre(), as_json: AsJson = False
+    site: Site,
+    hours: Hours = None,
+    out: _Out = None,
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+    *,
+    more: _MoreSites = None,
+    cluster: _Cluster = None,
+    values: _Values = None,
+    namespace: _Namespace = None,
 ) -> None:
     """Issue a new join token for an existing site.
 
-    Use it if the site lost its keys, was offline until its certificate expired, or was revoked.
+    Use it if the site lost its keys, was offline until its certificate expired, or was revoked, or if its invitation
+    expired unused.
     """
-    with centre.site_admin() as admin:
-        _output_token(admin.reinvite(site, hours), out, as_json)
+    sites = [site, *(more or ())]
+    _invite(centre, sites, hours, out, cluster, values or [], namespace, is_rejoining=True, as_json=as_json)
     if not as_json:
         console.say("the site keeps its policy and privacy ledger only if it joins with its existing state directory")
+
+
+def _invite(
+    centre: Centre,
+    sites: list[str],
+    hours: float | None,
+    out: Path | None,
+    cluster: str | None,
+    values: list[Path],
+    namespace: str | None,
+    *,
+    is_rejoining: bool,
+    as_json: bool,
+) -> None:
+    if hours is not None and not math.isfinite(hours):
+        raise ConfigError(f"--hours is {hours}", hint="give a number, such as 24")
+    if cluster is not None:
+        from server.commands._invitation import Invitations
+
+        invitations = Invitations(
+            sites,
+            kind=cluster,
+            value_files=values,
+            namespace=namespace,
+            parent=out or Path(),
+            is_rejoining=is_rejoining,
+        )
+        _write_invitations(centre, invitations, hours, as_json)
+        return
+    if len(sites) > 1 or values or namespace is not None:
+        raise ConfigError("several sites, --values and --namespace need --cluster", hint="add --cluster KIND")
+    _check_token_file(out)
+    with centre.site_admin() as admin:
+        create_token = admin.reinvite if is_rejoining else admin.invite
+        _output_token(create_token(sites[0], hours), out, as_json)
+    if not as_json:
+        command = f"fl server site invite {sites[0]} --rejoin --cluster KIND"
+        console.say(f"for Kubernetes, replace this token with an invitation that has the chart and commands: {command}")
+
+
+def _write_invitations(centre: Centre, invitations: Invitations, hours: float | None, as_json: bool) -> None:
+    if hours is not None and not 0 < hours <= 720:
+        raise ConfigError(f"--hours is {hours:g}", hint="give more than 0 and at most 720")
+    facts = []
+    with centre.site_admin() as admin:
+        invitations.check_against(admin.site_ids())
+        create_token = admin.reinvite if invitations.is_rejoining else admin.invite
+        for site in invitations.sites:
+            token = invitations.write(site, lambda site: create_token(site, hours))
+            directory = str(invitations.directory(site))
+            facts.append(_token_facts(token) | {"directory": directory})
+            console.say(f"invitation for {site}: works once, until {iso(token.expires_s)}; gateway {token.gateways[0]}")
+            if not as_json:
+                console.out.print(directory, markup=False, emoji=False, soft_wrap=True)
+    if invitations.unset_images:
+        unset = " and ".join(invitations.unset_images)
+        console.warn(f"--values sets no {unset}, so the owner of a new site must; fl fleet images --push writes them")
+    if as_json:
+        console.print_json(facts)
+        return
+    console.say(f"CA fingerprint {token.fingerprint}")
+    console.say(f"roster signing key {fingerprint(token.roster_authority)}")
+    console.say("send each directory as you would a password; the site's owner follows its README.txt")
+    console.say("then, with the owner's fingerprint: fl server site approve ID --fingerprint FINGERPRINT")
 
 
 @app.command()
@@ -258,35 +364,55 @@ def rename(
     out: TokenOut = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
+    *,
+    cluster: Annotated[str | None, typer.Option(hidden=True)] = None,
+    values: Annotated[list[Path] | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Change a site's id.
 
     Its history is kept. The site must enrol again with the join token that this command prints.
     """
+    if cluster is not None or values:
+        raise ConfigError(
+            "an invitation cannot change a site's id",
+            hint="leave out --cluster and --values; the owner stores the token, and sets site.id with helm upgrade",
+        )
+    _check_token_file(out)
     with centre.site_admin() as admin:
         token, lines = admin.rename(site, new)
         _print_lines(f"{site} is now {new}, and cannot connect until it joins again", lines)
         _output_token(token, out, as_json)
 
 
+def _check_token_file(out: Path | None) -> None:
+    """Refuse a file that cannot be written before the token exists, because a token cannot be retrieved again."""
+    if out is None:
+        return
+    if not out.parent.is_dir():
+        raise StorageError(f"no such directory: {out.parent}")
+    if out.is_dir() or not os.access(out.parent, os.W_OK):
+        raise StorageError(f"cannot write {out}", hint="give --out a file in a writable directory")
+
+
+def _token_facts(token: JoinToken) -> dict[str, object]:
+    return {
+        "site": token.site,
+        "token_id": token.id,
+        "expires": iso(token.expires_s),
+        "gateways": list(token.gateways),
+        "authority": token.fingerprint,
+        "roster_authority": token.roster_authority.hex(),
+        "new_keys": token.new_keys,
+    }
+
+
 def _output_token(token: JoinToken, out: Path | None, as_json: bool) -> None:
     """Print a token, or write it into a file that only its owner can read."""
     line = token.encode()
     if out is not None:
-        if not out.parent.is_dir():
-            raise StorageError(f"no such directory: {out.parent}")
         write_atomic(out, line + "\n", mode=0o600)
     if as_json:
-        facts = {
-            "site": token.site,
-            "token_id": token.id,
-            "expires": iso(token.expires_s),
-            "gateways": list(token.gateways),
-            "authority": token.fingerprint,
-            "roster_authority": token.roster_authority.hex(),
-            "new_keys": token.new_keys,
-        }
-        console.print_json(facts | ({} if out else {"token": line}))
+        console.print_json(_token_facts(token) | ({} if out else {"token": line}))
         return
     console.say(f"join token for {token.site}: works once, until {iso(token.expires_s)}; gateway {token.gateways[0]}")
     console.say(f"CA fingerprint {token.fingerprint}")
