@@ -1,6 +1,6 @@
 """One fleet over SSH on a real cluster, behind Squid and HAProxy, from its installation to its removal.
 
-The operator installs it by the tutorial, and later upgrades it to the example's fleet file and bundle.
+The operator installs it by the tutorial, and later upgrades it to the example's fleet file.
 """
 
 import datetime
@@ -9,18 +9,19 @@ import re
 import time
 import uuid
 
+import onnxruntime
 import psutil
 import pytest
 
 from edge.runner.pods.spec import MANAGED_BY
 from fl.privacy import ledger
-from tests.support import proxies
+from tests.support import proxies, walkthrough
 from tests.support.cluster.held_run import HeldRun, app_digest
-from tests.support.cluster.hospitals import CENTRE, LOGIN, SITES, Hospitals, documented, example_files
+from tests.support.cluster.hospitals import APPROVAL, CENTRE, LOGIN, SITES, TUTORIAL, Hospitals, example_files
 from tests.support.cluster.sites import helm
 from tests.support.fleet import hosts
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500), pytest.mark.extended]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(2400), pytest.mark.extended]
 
 CERTIFICATE_S = 120
 REGRESSION = """
@@ -63,9 +64,13 @@ def installation(hospitals):
             waiting.add(site)
             assert statuses(hospitals, site) == ["deployed"]
 
-    hospitals.run("fl fleet doctor fleet.yaml")
+    hospitals.write_fleet_file(file="small.yaml")  # the hosts have less disk than the default requires
+    hospitals.run("fl fleet doctor small.yaml")
     hospitals.run("fl fleet plan fleet.yaml", status=2)
-    output = hospitals.apply(watch=check_that_helm_does_not_wait)
+    output = hospitals.apply(watch=check_that_helm_does_not_wait, command=hospitals.page.take("fl fleet apply"))
+    _, fingerprint, executed = APPROVAL.findall(output)[0]
+    hospitals.page.substitutions["3f9c-01d2-88ab-42ee-7c10"] = fingerprint
+    assert hospitals.page.take("fl server site approve").strip() == executed
     assert waiting == set(SITES)
     return output
 
@@ -87,10 +92,10 @@ def upgrade(hospitals, long_certificates):
     policy = policy.replace("allow = []", f'allow = ["{app_digest()}"]')
     old = {site: hospitals.ready_pod(site) for site in SITES}
     for site, pod in old.items():  # as the owners, because the fleet never replaces a policy
-        kube.patch("ConfigMap", "fl-site-policy", {"data": {"policy.toml": policy}}, f"fl-hospital-{site}")
+        kube.patch("ConfigMap", "fl-site-policy", {"data": {"policy.toml": policy}}, f"fl-{site}")
         # A change to the pod makes the kubelet update its volumes now.
-        kube.patch("Pod", pod, {"metadata": {"annotations": {"example.org/policy": "2"}}}, f"fl-hospital-{site}")
-    hospitals.use(files | {"policy.toml": policy})
+        kube.patch("Pod", pod, {"metadata": {"annotations": {"example.org/policy": "2"}}}, f"fl-{site}")
+    hospitals.use_example(files | {"policy.toml": policy})
     kube.wait(lambda: all(policy_of(hospitals, site) == policy for site in SITES), "the new policies")
     log = egress_log(hospitals)
 
@@ -100,7 +105,7 @@ def upgrade(hospitals, long_certificates):
         def release_rounds(output):
             for number in re.findall(r"waiting for round (\d+) of", output):
                 run.gate.allow(int(number))
-            for site in [site for site, pod in old.items() if not kube.get("Pod", pod, f"fl-hospital-{site}")]:
+            for site in [site for site, pod in old.items() if not kube.get("Pod", pod, f"fl-{site}")]:
                 del old[site]
                 run.gate.allow(run.gate.allowed + 1)
 
@@ -113,14 +118,12 @@ def upgrade(hospitals, long_certificates):
 
 def statuses(hospitals, site):
     """Return the status of each revision of a site's release, oldest first."""
-    labels = [
-        it["metadata"]["labels"] for it in hospitals.kube.list("Secret", f"fl-hospital-{site}", selector="owner=helm")
-    ]
+    labels = [it["metadata"]["labels"] for it in hospitals.kube.list("Secret", f"fl-{site}", selector="owner=helm")]
     return [it["status"] for it in sorted(labels, key=lambda it: int(it["version"]))]
 
 
 def assert_rolled_back(site):
-    last = json.loads(helm("history", "fl-site", "-n", f"fl-hospital-{site}", "-o", "json"))[-1]
+    last = json.loads(helm("history", "fl-site", "-n", f"fl-{site}", "-o", "json"))[-1]
     assert (last["status"], last["description"].split()[0]) == ("deployed", "Rollback"), last
 
 
@@ -133,7 +136,7 @@ def certificates_left_s(hospitals):
 
 def policy_of(hospitals, site):
     file = "/var/lib/fedfleet/site/policy.toml"
-    return hospitals.kube.run(f"fl-hospital-{site}", hospitals.ready_pod(site), "cat", file, container="site")
+    return hospitals.kube.run(f"fl-{site}", hospitals.ready_pod(site), "cat", file, container="site")
 
 
 def egress_log(hospitals):
@@ -141,7 +144,7 @@ def egress_log(hospitals):
 
 
 def task_pod(hospitals, site):
-    (pod,) = hospitals.kube.pods(f"fl-hospital-tasks-{site}", f"app.kubernetes.io/managed-by={MANAGED_BY}")
+    (pod,) = hospitals.kube.pods(f"fl-{site}-tasks", f"app.kubernetes.io/managed-by={MANAGED_BY}")
     return pod
 
 
@@ -159,21 +162,18 @@ def test_hosts_have_no_internet(hospitals):
 
 def test_the_doctor_names_the_issuer_of_a_tls_inspecting_proxy(hospitals):
     with hospitals.proxy(login=LOGIN, inspect=True) as inspecting:
-        hospitals.write_fleet_file(lyon_proxy=inspecting)
-        try:
-            output = hospitals.run("fl fleet doctor fleet.yaml --site lyon || echo failed")
-        finally:
-            hospitals.write_fleet_file()
+        hospitals.write_fleet_file(lyon_proxy=inspecting, file="inspected.yaml")
+        output = hospitals.run("fl fleet doctor inspected.yaml --site lyon || echo failed")
     assert proxies.INSPECTION_CA in " ".join(output.split()), output
     assert "TLS inspection" in output
     assert output.endswith("failed\n")
 
 
 def test_sites_whose_only_way_out_is_a_proxy_are_rolled_out_and_enrol(hospitals, installation):
-    assert "smoke run run.toml with berlin\n" in installation
+    assert "smoke run smoke.toml with berlin\n" in installation
     for site in SITES:
         assert statuses(hospitals, site) == ["deployed"]
-        assert hospitals.kube.get("Secret", "fl-site-join", f"fl-hospital-{site}") is None
+        assert hospitals.kube.get("Secret", "fl-site-join", f"fl-{site}") is None
     assert hospitals.run("fl fleet plan fleet.yaml").count("up to date") == len(SITES)
     assert CENTRE in hospitals.balancer.server_names()  # its only route
     assert {request.user for request in hospitals.lyon_proxy.requests() if request.status == 200} == {"lyon"}
@@ -188,18 +188,41 @@ def test_the_gate_runs_the_conformance_test_at_each_site(installation):
         )
 
 
-def test_the_tutorial_ends_with_secure_rounds_in_task_pods(hospitals, installation):
-    output = hospitals.run(documented("fl run start secure.toml"))
-    assert "round 2: 3 sites" in output
-    assert "run completed: 2 of 2 rounds" in output
-    for site in SITES:
-        assert hospitals.kube.pods(f"fl-hospital-tasks-{site}", f"app.kubernetes.io/managed-by={MANAGED_BY}")
+def test_the_tutorial_ends_with_secure_rounds_of_the_readers_code_in_task_pods(hospitals, installation):
+    page = hospitals.page
+    with_task_pods = set()
+
+    def find_task_pods():
+        for site in SITES:
+            pods = hospitals.kube.pods(f"fl-{site}-tasks", f"app.kubernetes.io/managed-by={MANAGED_BY}")
+            if "/data/sepsis" in json.dumps(pods):
+                with_task_pods.add(site)
+
+    page.run("fl run check")
+    commands = [page.take(start) for start in ("fl run start", "kubectl", "kubectl")]
+    output, reviews = hospitals.run_study(*commands, watch=find_task_pods)
+    assert all("def read(site):" in reviews[site] for site in SITES)
+    assert "run completed: 3 of 3 rounds" in output
+    assert with_task_pods == set(SITES)
+    name = re.search(r"\d[\w-]*-sepsis", output)[0]
+    run = json.loads(hospitals.run(f"fl run show {name} --json"))
+    assert run["is_secure"]
+    assert [round_["survivors"] for round_ in run["rounds"]] == [3, 3, 3]
+
+    assert name in page.run("fl model list")
+    page.substitutions["MODEL"] = run["models"][-1]
+    page.run("fl model export")
+    page.finish()
+    model = onnxruntime.InferenceSession(hospitals.folder / "sepsis.onnx")
+    (probabilities,) = model.run(["probabilities"], {"input": [[0.0, -1.5], [0.0, 1.5]]})  # a CRP of 13, and of 187
+    assert probabilities[0, 1] < 0.2 < 0.8 < probabilities[1, 1]
 
 
 def test_one_command_brings_back_an_expired_site_with_its_keys_and_privacy_ledger(hospitals, installation):
-    private = (hospitals.folder / "secure.toml").read_text().replace("weight_cap = 400", "[privacy]\nepsilon = 4.0")
+    private = example_files()["secure.toml"].replace("weight_cap = 400", "[privacy]\nepsilon = 4.0")
     (hospitals.folder / "private.toml").write_text(private)
-    hospitals.run("fl run start private.toml")
+    as_owner = [step.text for step in walkthrough.steps(TUTORIAL) if step.text.startswith("kubectl")]
+    hospitals.run_study("fl run start private.toml", *as_owner)
     ledger_file = hospitals.state_file("lyon", f"secagg/{ledger.FILE}")
     # Only the TLS key is replaced. The roster names the identity key, and SuperLink the node key.
     kept = [ledger_file, *(hospitals.state_file("lyon", name) for name in ("keys/node.key", "secagg/identity.key"))]
@@ -219,10 +242,7 @@ def test_one_command_brings_back_an_expired_site_with_its_keys_and_privacy_ledge
 
     assert certificates_left_s(hospitals)["lyon"] > 0
     after = [path.read_bytes() for path in kept]
-    assert after[1:] == before[1:]
-    assert after[0].startswith(before[0])
-    # The rollout's smoke test has no noise, which the ledger records without a charge.
-    assert all("unprotected" in json.loads(line) for line in after[0].removeprefix(before[0]).splitlines())
+    assert after == before  # the rollout's smoke run has no noise, but its synthetic dataset has a ledger of its own
     assert "round 2: 3 sites" in hospitals.run("fl run start private.toml")
     assert ledger_file.read_bytes().startswith(after[0])
     assert ledger_file.stat().st_size > len(after[0])
@@ -234,7 +254,7 @@ def test_a_missing_image_stops_at_the_canary_and_is_rolled_back(hospitals, long_
     hospitals.apply(status=1)
     assert_rolled_back("berlin")
     assert [statuses(hospitals, site) for site in SITES[1:]] == others
-    assert f"{0:064}" not in json.dumps(hospitals.kube.get("Pod", hospitals.ready_pod("berlin"), "fl-hospital-berlin"))
+    assert f"{0:064}" not in json.dumps(hospitals.kube.get("Pod", hospitals.ready_pod("berlin"), "fl-berlin"))
 
 
 def test_a_helm_that_is_killed_in_the_middle_is_recovered(hospitals, long_certificates):
@@ -282,7 +302,7 @@ def test_a_regression_is_fitted_from_masked_sums_in_task_pods(hospitals, upgrade
 
 
 def test_the_egress_log_and_the_policy_survive_an_upgrade_and_a_restart(hospitals, upgrade):
-    kube, namespace = hospitals.kube, "fl-hospital-berlin"
+    kube, namespace = hospitals.kube, "fl-berlin"
     log = egress_log(hospitals)
     assert '"sepsis"' in json.dumps(upgrade["log"])
     assert log[: len(upgrade["log"])] == upgrade["log"]

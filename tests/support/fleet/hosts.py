@@ -20,7 +20,7 @@ RECORDED = ("systemctl", "snap", "sysctl", "journalctl")
 HERE = Path(__file__).parent
 
 SUDOERS = "fleet ALL=(root) NOPASSWD: /bin/sh, /usr/bin/sh, /usr/bin/true\n"
-"""As docs/tutorials/roll-out-a-fleet.md has it."""
+"""As docs/how-to/create-a-fleet.md has it."""
 
 INSTALL_SH = """\
 #!/bin/sh
