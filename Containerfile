@@ -2,44 +2,65 @@
 #
 #   docker build -f Containerfile --build-arg IMAGE=site-torch -t fl-site-torch .
 #
-# See docs/how-to/install-a-site-on-kubernetes.md. images/build.sh uses this file too, with wheels that it has collected beforehand.
+# `fl fleet images` and images/build.sh use this file too. See docs/reference/images.md.
 
 # server, site, site-torch, site-cuda, site-cuda12, site-jetson or serving. images/wheels.py lists the packages of each.
 ARG IMAGE=site
 # A Debian or Ubuntu image with Python 3.11 or later and pip. For site-jetson, NVIDIA's PyTorch image for Jetson.
 ARG BASE=docker.io/library/python:3.11-slim-bookworm
 
-FROM ${BASE} AS dependencies
+# The stages that do not declare IMAGE are built once for all images.
+FROM ${BASE} AS system
+# Slim bases lack the compiled standard library. With a read-only root, every process would compile it again.
+# Group 0 can write to the state directory because OpenShift runs a container with an arbitrary UID and GID 0.
+RUN python3 -B -m compileall -q -f --invalidation-mode checked-hash -x '/(test|site-packages|idlelib|lib2to3)/' \
+        "$(python3 -B -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')" \
+    && echo 'fedfleet:x:10001:10001::/tmp:/usr/sbin/nologin' >>/etc/passwd \
+    && echo 'fedfleet:x:10001:' >>/etc/group \
+    && install -d -o 10001 -g 0 -m 0770 /var/lib/fedfleet
+
+# Reduces the checkout to the files and lines that determine the dependencies, so that other changes keep their layer.
+FROM system AS inputs
+# An app's requirements file, relative to the root of the checkout.
+ARG REQUIREMENTS=images/requirements.txt
+COPY pyproject.toml constraints.txt images/inputs.py images/install.sh images/wheels.py /context/
+COPY ${REQUIREMENTS} /context/requirements.txt
+RUN python3 /context/inputs.py /context /inputs.sha256
+
+FROM system AS dependencies
+# The inputs are mounted, because a requirements file can contain a password. Their checksum is copied, because
+# buildah's cache ignores the content of a mount.
+COPY --from=inputs /inputs.sha256 /inputs.sha256
 ARG IMAGE
 # Additional extras of pyproject.toml, separated by commas.
 ARG EXTRAS=""
-# An app's requirements file, relative to the root of the checkout.
-ARG REQUIREMENTS=images/requirements.txt
 ARG SOURCE_DATE_EPOCH=1767225600
-COPY pyproject.toml constraints.txt /context/
-COPY images /context/images
-COPY ${REQUIREMENTS} /context/requirements.txt
-# Both secrets are optional. They configure pip for a package mirror and are not stored in any layer.
-RUN --mount=type=secret,id=pip.conf --mount=type=secret,id=ca.crt sh /context/images/install.sh dependencies
+# The secrets are optional. They configure pip for a package mirror and are not stored in any layer.
+RUN --mount=type=secret,id=pip.conf --mount=type=secret,id=ca.crt --mount=type=secret,id=client.pem --mount=type=secret,id=netrc \
+    --mount=type=bind,from=inputs,source=/context,target=/mnt --mount=type=cache,id=fedfleet-pip,target=/var/cache/pip \
+    sh /mnt/install.sh dependencies
 
-FROM dependencies AS package
-ARG IMAGE
+FROM system AS package
+COPY images/install.sh /context/
+RUN --mount=type=secret,id=pip.conf --mount=type=secret,id=ca.crt --mount=type=secret,id=client.pem --mount=type=secret,id=netrc \
+    sh /context/install.sh tools
+# No later step uses the network.
 ARG SOURCE_DATE_EPOCH=1767225600
-COPY README.md LICENSE /context/
-COPY fl /context/fl
+COPY pyproject.toml README.md LICENSE images/package.sh images/check_jetson.py /context/
+COPY simulations /context/simulations
 COPY server /context/server
 COPY edge /context/edge
-COPY simulations /context/simulations
-RUN sh /context/images/install.sh package
+COPY fl /context/fl
+RUN sh /context/package.sh build
 
 # The metadata in which the images differ. IMAGE selects one of these stages; they are not build targets.
-FROM ${BASE} AS metadata-server
+FROM dependencies AS metadata-server
 # gateway, control plane
 EXPOSE 8443 8444
 ENTRYPOINT ["fl"]
 CMD ["server", "up", "--home", "/var/lib/fedfleet"]
 
-FROM ${BASE} AS metadata-site
+FROM dependencies AS metadata-site
 # probes, the runner's endpoint for task pods
 EXPOSE 8080 9443
 ENTRYPOINT ["fl"]
@@ -65,7 +86,7 @@ LABEL dev.fedfleet.torch=jetson
 ENV NVIDIA_VISIBLE_DEVICES=all NVIDIA_DRIVER_CAPABILITIES=all
 
 # Only the model server: this image has no `fl` command.
-FROM ${BASE} AS metadata-serving
+FROM dependencies AS metadata-serving
 # inference, status
 EXPOSE 8080 8081
 ENV ORT_DISABLE_TELEMETRY=1
@@ -74,16 +95,10 @@ CMD ["--help"]
 
 FROM metadata-${IMAGE}
 ARG IMAGE
-# Slim bases lack the compiled standard library. With a read-only root, every process would compile it again.
-# Group 0 can write to the state directory because OpenShift runs a container with an arbitrary UID and GID 0.
-RUN python3 -B -m compileall -q -f --invalidation-mode checked-hash -x '/(test|site-packages|idlelib|lib2to3)/' \
-        "$(python3 -B -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')" \
-    && echo 'fedfleet:x:10001:10001::/tmp:/usr/sbin/nologin' >>/etc/passwd \
-    && echo 'fedfleet:x:10001:' >>/etc/group \
-    && install -d -o 10001 -g 0 -m 0770 /var/lib/fedfleet
-# Two layers, so that upgrading only fedfleet downloads just the second, a few MB.
-COPY --from=dependencies /opt/fedfleet /opt/fedfleet
+ARG SOURCE_DATE_EPOCH=1767225600
+# A layer of its own, so that upgrading only fedfleet downloads a few MB.
 COPY --from=package /package /opt/fedfleet
+RUN --mount=type=bind,from=package,source=/,target=/mnt sh /mnt/context/package.sh check
 # Without USER and HOME, getpass.getuser() and Path.home() raise an error under a UID that is not in /etc/passwd.
 # Without TORCH_DISABLE_NATIVE_JIT, PyTorch sends some CUDA operators to Triton, which needs a C compiler at run time.
 ENV PATH=/opt/fedfleet/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \

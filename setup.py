@@ -1,4 +1,4 @@
-"""Adds the Helm charts, examples and pinned versions to the built package. All other settings are in pyproject.toml."""
+"""Adds the Helm charts, examples and the images' recipe to the built package. Other settings are in pyproject.toml."""
 
 from pathlib import Path
 from shutil import copy, copytree, ignore_patterns
@@ -15,10 +15,11 @@ class BuildWithFolders(build_py):
         super().run()
         if self.editable_mode:
             return
-        for name in ("helm/fl-server", "helm/fl-site", "examples"):
+        for name in ("helm/fl-server", "helm/fl-site", "examples", "images"):
             to = Path(self.build_lib, "fl", "carried_folders", name)
             copytree(name, to, ignore=ignore_patterns("ci", "minilm", "__pycache__", "*.py[cod]"), dirs_exist_ok=True)
-        copy("constraints.txt", Path(self.build_lib, "fl", "carried_folders"))
+        for name in ("Containerfile", ".dockerignore", "pyproject.toml", "constraints.txt", "README.md", "LICENSE"):
+            copy(name, Path(self.build_lib, "fl", "carried_folders"))
 
 
 setup(cmdclass={"build_py": BuildWithFolders})

@@ -2,21 +2,27 @@
 # Build the base image localhost/debian:bookworm-python from a Debian mirror, for machines without a container registry.
 #
 # usage: base.sh        run as root; takes about a minute unless cached; set ARCH=arm64 for another architecture
-# It replaces BASE in build.sh: Debian 12 with Python 3.11, without pip and the files that only apt needs.
+# This is the base `own`: Debian 12 with Python 3.11 and pip, without the files that only apt needs.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 # shellcheck source-path=SCRIPTDIR source=settings.sh
 . "$here/settings.sh"
 
-"${BUILDAH[@]}" inspect --type image "$OWN_BASE" >/dev/null 2>&1 && exit 0
-can_run
 root=$CACHE/images/debian$SUFFIX
-if [ ! -e "$root/.whole" ]; then
+mkdir -p "$CACHE/images"
+exec 9>"$root.lock"
+flock 9
+# Earlier releases built this image without pip.
+has_pip() { [ -e "$root/usr/bin/pip3" ]; }
+has_pip && "${BUILDAH[@]}" inspect --type image "$OWN_BASE" >/dev/null 2>&1 && exit 0
+can_run
+if [ ! -e "$root/.whole" ] || ! has_pip; then
+    "${BUILDAH[@]}" rmi "$OWN_BASE" >/dev/null 2>&1 || true
     rm -rf "$root"
     mkdir -p "$root"
     say "debootstrap"
     SOURCE_DATE_EPOCH=$EPOCH nice -n 19 debootstrap --arch="$ARCH" --variant=minbase \
-        --include=python3,ca-certificates,libstdc++6 bookworm "$root" >"$CACHE/images/debootstrap$SUFFIX.log"
+        --include=python3,python3-pip,ca-certificates,libstdc++6 bookworm "$root" >"$CACHE/images/debootstrap$SUFFIX.log"
     touch "$root/.whole"
 fi
 container=$("${BUILDAH[@]}" from --arch "$ARCH" scratch)

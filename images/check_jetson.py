@@ -1,4 +1,4 @@
-"""Check an environment that shares the packages of NVIDIA's base image. install.sh runs this for site-jetson.
+"""Check an environment that shares the packages of NVIDIA's base image. package.sh runs this for site-jetson.
 
 Usage: ``python check_jetson.py PIP``, with the environment's Python. PIP is the path of pip's package.
 """

@@ -27,7 +27,7 @@ def debian(root: Path) -> list[dict[str, Any]]:
 
 
 def python(root: Path) -> list[dict[str, Any]]:
-    """Return the Python packages that install.sh listed."""
+    """Return the Python packages that package.sh listed."""
     packages = json.loads((root / "opt/fedfleet/packages.json").read_text(encoding="utf-8"))
     found = []
     for package in packages:

@@ -6,10 +6,13 @@ import re
 import shlex
 import shutil
 import subprocess
+import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 
+from edge.fleet._images import recipe
 from edge.fleet.task_images import UNLABELLED
 from edge.status.selftest import MIN_DRIVERS
 from images.wheels import IMAGES
@@ -25,13 +28,45 @@ def labels(image):
     return dict(pair.removeprefix("dev.fedfleet.").split("=") for pair in pairs)
 
 
-def test_the_containerfile_the_script_and_the_reference_list_the_same_images():
-    accepted = re.findall(r"^([a-z][\w |-]*)\) ", (ROOT / "images/build.sh").read_text(), re.MULTILINE)
+def test_the_containerfile_the_builder_and_the_reference_list_the_same_images():
     page = (ROOT / "docs/reference/images.md").read_text()
     documented = re.findall(r"^\| `((?:server|serving|site)[\w-]*)` \|", page, re.M)
     assert re.findall(r" AS metadata-(\S+)", CONTAINERFILE) == list(IMAGES)
-    assert " | ".join(accepted).split(" | ") == list(IMAGES)
+    assert list(recipe.NAMES) == list(IMAGES)
     assert set(documented) == set(IMAGES)
+
+
+def test_the_builder_and_the_containerfile_have_the_same_arguments_and_defaults():
+    arguments = recipe.Recipe(name="site", architecture="amd64", base=recipe.DEFAULT_BASE).arguments()
+    arguments["REQUIREMENTS"] = "images/requirements.txt"
+    assert set(re.findall(r'^ARG (\w+)="?([^"\n]*)', CONTAINERFILE, re.MULTILINE)) == arguments.items()
+
+
+def test_the_script_needs_only_the_standard_library():
+    env = {"ARCH": "amd64", "EPOCH": "0"}
+    command = [sys.executable, "-S", "-m", "images.build", "gpu"]
+    result = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, check=False)
+    assert result.returncode == 2
+    assert "there is no image 'gpu'" in result.stderr
+
+
+def test_a_new_version_keeps_the_layer_of_the_dependencies_and_a_new_requirement_does_not(tmp_path):
+    shutil.copytree(ROOT / "images", tmp_path, dirs_exist_ok=True)
+    shutil.copy(ROOT / "constraints.txt", tmp_path)
+    project = (ROOT / "pyproject.toml").read_text()
+
+    def checksum(text):
+        (tmp_path / "pyproject.toml").write_text(text)
+        subprocess.run([sys.executable, "inputs.py", ".", "checksum"], cwd=tmp_path, check=True)
+        return (tmp_path / "checksum").read_text()
+
+    first = checksum(project)
+    reduced = tomllib.loads((tmp_path / "pyproject.toml").read_text())
+    assert reduced["project"]["dependencies"] == tomllib.loads(project)["project"]["dependencies"]
+    assert checksum(project.replace('\nversion = "', '\nversion = "1')) == first
+    assert checksum(project.replace("numpy>=", "numpy>")) != first
+    (tmp_path / "requirements.txt").write_text("monai\n")
+    assert checksum(project) != first
 
 
 @pytest.mark.parametrize("image", CUDA_IMAGES)

@@ -11,7 +11,7 @@ set -euo pipefail
 PACKAGES="etcd-server containerd runc containernetworking-plugins iptables iproute2 conntrack ethtool util-linux
     buildah catatonit busybox-static debootstrap skopeo jq rsync pigz"
 # The tests' own programs. They are installed here, so that no cluster test is skipped.
-PACKAGES+=" squid-openssl haproxy openssl openssh-server openssh-client procps"
+PACKAGES+=" squid-openssl haproxy openssl openssh-server openssh-client procps docker-registry"
 for name in chromium npm; do command -v $name >/dev/null || PACKAGES+=" $name"; done
 compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || PACKAGES+=" postgresql"
 

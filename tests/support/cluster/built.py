@@ -54,7 +54,7 @@ def make(name):
     with (BUILT / "build.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not noted.exists() or noted.read_text() != recipe(name):
-            script("images/build.sh", name, BASE="own", UNPACKED="1")
+            script("images/build.sh", name, BASE="own")
             noted.write_text(recipe(name))
         (TESTED / f"{name}.digest").write_text(_add_layer(BUILT / f"{name}.tar", _sources(), TESTED / f"{name}.tar"))
 
