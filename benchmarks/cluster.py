@@ -132,7 +132,7 @@ def image_mb(quick: bool) -> list[Row]:
     for name, target in (("server", 250), ("site", 300), ("site-torch", 0)):
         if quick and not (CACHE / "images" / f"{name}.tar").exists():
             continue
-        script("images/build.sh", name, BASE="own", UNPACKED="1")
+        script("images/build.sh", name, BASE="own")
         fetched = (CACHE / "images" / f"{name}.tar").stat().st_size / 1e6
         on_disk = (CACHE / "images" / f"{name}.mb").read_text().strip()
         words = f"≤ {target} MB" if target else "stated"
