@@ -19,6 +19,7 @@ from fl.system.text import counted
 
 if TYPE_CHECKING:
     from edge.fleet.commands.session import Session
+    from edge.fleet.config.site_config import Site
     from edge.fleet.connections import Answer
 
 app = typer.Typer()
@@ -59,7 +60,7 @@ def remove(
         listed = join_names([site.id for site in session.sites])
         typer.confirm(f"Remove {listed}, with their keys?", abort=True, err=True)
     with session.store.lock:
-        answers = run_on_sites(session, "remove", parallel)
+        answers = _remove_sites(session, parallel)
     if as_json:
         console.print_json([{"site": result.site, "ok": result.ok, "error": result.error} for result in answers])
     for answer in answers:
@@ -227,6 +228,23 @@ def run_on_sites(
             failed += not answer.ok
             progress(f"{len(found)} of {total} hosts" + (f", {failed} failed" if failed else ""))
     return [found[site.id] for site in session.sites]
+
+
+def _remove_sites(session: Session, parallel: int) -> list[Answer]:
+    """Remove the selected sites. A shared host's cluster and files go with its first site, which is therefore last."""
+    first_on_host: dict[object, Site] = {}
+    owners = {}
+    for site in sorted(session.fleet.sites, key=lambda site: site.distro == "existing"):
+        first = first_on_host.setdefault((site.host, site.ssh.port, site.ssh.jump), site)
+        if site.namespace != first.namespace:
+            owners[site.id] = first.id
+    answers = []
+    if guests := {name: desired for name, desired in session.wanted.items() if name in owners}:
+        answers += run_on_sites(dataclasses.replace(session, wanted=guests), "remove", parallel, {"keeps_host": True})
+    excluded = {*guests, *(owners[answer.site] for answer in answers if not answer.ok)}
+    if others := {name: desired for name, desired in session.wanted.items() if name not in excluded}:
+        answers += run_on_sites(dataclasses.replace(session, wanted=others), "remove", parallel)
+    return answers
 
 
 def _raise_for_failures(answers: list[Any]) -> None:

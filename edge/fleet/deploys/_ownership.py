@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+import shlex
 from pathlib import PurePosixPath
 
 from edge.fleet.config.site_config import Site
@@ -55,6 +56,17 @@ def check_volumes(site: Site) -> None:
             raise FactError(
                 f"removing {distro} would delete {join_names(paths, 3)}: move that data out of {root} first"
             )
+
+
+def volume_patterns(site: Site) -> list[str]:
+    """Return shell patterns for the directories of a site's volumes in a cluster that the fleet installed."""
+    patterns = []
+    for distro in sorted(read_fact(InstalledParts) & _VOLUMES.keys()):
+        root, subdirectory, pattern = _VOLUMES[distro]
+        for claim in _own_claims(site):
+            name = pattern.format(namespace=site.namespace, claim=shlex.quote(claim))
+            patterns.append(f"{root}/{subdirectory}/{name}")
+    return patterns
 
 
 def check_claims(desired: DesiredState) -> None:
