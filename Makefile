@@ -10,7 +10,7 @@ INSTALLED := .venv/.installed
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo docs test test-required test-extended test-all test-cluster times mutants soak flower lint format types headline benchmarks charts proto constraints clean
+.PHONY: help install demo docs test test-required test-extended test-all test-cluster test-host times mutants soak flower lint format types headline benchmarks charts proto constraints clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-14s %s\n", $$1, $$2}'
@@ -55,6 +55,15 @@ test-all:  ## run both tiers
 
 test-cluster: $(INSTALLED)  ## run the tests on a real Kubernetes; needs root on Debian 12
 	@bash .ci/cluster
+
+# Only make's own arguments count, because some shells export HOST as the name of this machine.
+option = $(if $(filter command line,$(origin $(1))),--$(2)='$($(1))')
+
+test-host: $(INSTALLED)  ## follow the fleet tutorial on a disposable host: make test-host HOST=user@address DISTRO=k3s
+	$(if $(and $(call option,HOST),$(call option,DISTRO)),,$(error name a disposable host: make test-host HOST=user@address DISTRO=k3s|microk8s))
+	exec $(BIN)/python -m tests.support.acceptance $(strip $(call option,HOST,host) $(call option,DISTRO,distro) \
+		$(call option,FINGERPRINT,fingerprint) $(call option,SSH_KEY,ssh-key) $(call option,BUNDLE_EXTRA,bundle-extra) \
+		$(call option,REPORT,report) $(call option,KEEP,keep) $(call option,YES,yes))
 
 times:  ## print the durations of the required tier's slowest tests
 	PYTEST_ADDOPTS=--durations=100 HYPOTHESIS_PROFILE=fedfleet bash .ci/run install test suite
