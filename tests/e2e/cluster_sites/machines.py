@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import os
 import subprocess
+from pathlib import Path
 
 from helm import tools
 from tests.e2e.cluster_sites.terminal import Terminal
@@ -64,6 +65,7 @@ def provide(directory):
         env = {**os.environ, **images.env, **_cluster_env(centre.kube, os.environ["PATH"])}
         env["FEDFLEET_BASE_IMAGE"] = "own"
         env["FEDFLEET_CACHE"] = str(CACHE)
+        env.setdefault("XDG_CONFIG_HOME", str(Path.home() / ".config"))  # pip's settings
         env["FEDFLEET_LOGIN_FILE"] = str(directory / "operator/.config/fedfleet/login.json")
         operator = Terminal(directory / "operator", env, directory=ROOT)
         stack.callback(operator.close)
