@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from edge.fleet import smoke
+from edge.fleet import _remembered, smoke
 from edge.fleet.config import CentreSection
 from fl.errors import UnreachableError
 
@@ -74,6 +74,9 @@ class CentreCommand:
 
     def version(self) -> str:
         """See ``Centre``."""
+        # With a remembered centre, fl version describes only this machine.
+        if _remembered.is_used(self._config) and (version := self._describe().get("version")):
+            return str(version)
         return str(self._run(["version", "--json"], home=False)["fedfleet"])
 
     def authorities(self) -> str:

@@ -67,7 +67,7 @@ def init(
     ] = None,
     proxy: Annotated[str | None, _fleet_option("--proxy", "URL", "The sites' HTTP proxy.")] = None,
     soak_s: Annotated[
-        int | None, _fleet_option("--soak", "SECONDS", "Soak time of each wave. [dim]default: 300[/]", min=0)
+        int | None, _fleet_option("--soak-seconds", "N", "Soak time of each wave. [dim]default: 300[/]", min=0)
     ] = None,
     signing_key: Annotated[
         Path | None, _fleet_option("--signing-key", "FILE", "An SSH key that signs bundles, instead of a new one.")

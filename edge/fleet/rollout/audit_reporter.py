@@ -8,9 +8,11 @@ from typing import Literal
 
 import httpx
 
+from edge.fleet import _remembered
 from edge.fleet.config import CentreSection
 from edge.fleet.rollout.state import RolloutState
 from fl import __version__
+from fl.system import _login
 from fl.system._file_errors import reading
 from fl.system.files import read_secret
 
@@ -24,7 +26,8 @@ class AuditReporter:
     Reporting is best effort: the first failure is printed, and the rollout continues.
 
     Args:
-        config: Provides ``room``, ``token_file`` and ``ca_file``. Without ``room``, nothing is reported.
+        config: Provides ``room``, ``token_file`` and ``ca_file``. Without ``room``, only a remembered centre gets
+            reports.
         say: Called with the message for the first failure.
         transport: For tests.
 
@@ -41,6 +44,8 @@ class AuditReporter:
     ) -> None:
         self._say, self._has_warned = say, False
         self._http: httpx.Client | None = None
+        if config is not None and config.room is None and _remembered.is_used(config):
+            self._http = _client_for(_login.load(), config.timeout_s)
         if config is None or config.room is None or config.token_file is None:
             return
         verify: ssl.SSLContext | bool = True
@@ -85,6 +90,22 @@ class AuditReporter:
         if not self._has_warned:
             self._say(f"could not record this rollout in the control plane's audit log: {reason}")
         self._has_warned = True
+
+
+def _client_for(login: _login.Login, timeout_s: float) -> httpx.Client:
+    def name_certificate(request: httpx.Request) -> None:
+        request.extensions["sni_hostname"] = login.tls_name or request.url.host
+
+    with reading(_login.path()):
+        context = ssl.create_default_context(cadata=login.ca or None)
+    return httpx.Client(
+        base_url=f"{login.url.rstrip('/')}/api/v1/",
+        verify=context,
+        headers={"Authorization": f"Bearer {login.token}", "User-Agent": f"fl/{__version__}"},
+        timeout=timeout_s,
+        event_hooks={"request": [name_certificate]},
+        trust_env=False,
+    )
 
 
 def _error_detail(answer: httpx.Response) -> str:

@@ -1,6 +1,8 @@
 """``fl init fleet`` over real SSH, on isolated hosts."""
 
+import contextlib
 import json
+import os
 import shutil
 import stat
 import subprocess
@@ -8,10 +10,15 @@ from pathlib import Path
 
 import pytest
 
+from edge.fleet.centre import CentreCommand
 from edge.fleet.config import Fleet
+from edge.fleet.rollout.audit_reporter import AuditReporter
+from edge.fleet.rollout.state import begin
+from fl import __version__
 from fl.config.yaml import read_yaml
-from fl.system import processes
-from tests.support.fleet import hosts
+from fl.system import ports, processes
+from tests.support.fleet import hosts, made, mirror
+from tests.support.sessions import Beside
 
 pytestmark = [
     pytest.mark.ssh,
@@ -145,3 +152,57 @@ def test_two_hundred_sites_do_not_overload_one_sshd(net):
     Path("hosts.txt").write_text("".join(f"site-{number}=fleet@{host.address}\n" for number in range(200)))
     fl("init", "fleet", CENTRE, "--hosts=hosts.txt")
     assert len(fleet().sites) == 200
+
+
+@pytest.mark.parametrize("distro", ["k3s", "microk8s"])
+def test_the_files_install_a_cluster_and_the_smoke_data_on_a_bare_host(net, monkeypatch, distro):
+    """The images are tiny, and the rollout ends before the release, because the doubles run no pods."""
+    (host,) = net.add(1)
+    remember(host)
+    init = (CENTRE, f"--host=fleet@{host.address}", f"--distro={distro}", "--json")
+    build, apply = json.loads(fl("init", "fleet", ".", *init).stdout)["next_steps"]
+    with Path("bundle.yaml").open("a") as file:
+        file.write(f"images: {json.dumps(mirror.own_images(Path.cwd()))}\n")
+    monkeypatch.setenv("FEDFLEET_CACHE", str(Path("cache").resolve()))
+    with mirror.Mirror() as publishers:
+        fl(*build.split()[1:], "--mirror", publishers.url)
+    assert "there is no join token" in fl(*apply.split()[1:], "--without-centre", status=1).stderr
+    table = host.file("/var/lib/fedfleet/smoke/points.csv")
+    assert [stat.S_IMODE(path.stat().st_mode) for path in (table.parent, table)] == [0o755, 0o644]
+
+    assert "--signing-key" in fl("init", "fleet", *init, status=3).stderr
+    fl("init", "fleet", *init, "--signing-key=keys/bundle")
+    assert fleet().sites[0].distro == distro
+    fl("fleet", "remove", "fleet.yaml", "--yes")
+    assert not host.file("/var/lib/fedfleet").exists()
+
+
+def test_the_remembered_centre_gives_its_address_and_tokens_and_records_the_rollout(net, tmp_path, monkeypatch):
+    (host,) = net.add(1)
+    remember(host)
+    monkeypatch.setenv("FEDFLEET_LOGIN_FILE", str(tmp_path / "login.json"))
+    monkeypatch.setenv("PATH", str(Path(processes.program("fl")).parent), prepend=os.pathsep)
+    gateway, control = (f"127.0.0.1:{ports.free_port()}" for _ in range(2))
+    fl("server", "init", "--address=fl.example.org:8443", f"--listen={gateway}", "--roster-key-here", "--home=centre")
+    with Path("centre/server.toml").open("a") as file:
+        file.write(f'\n[control]\nlisten = "{control}"\n')
+    running = Beside("fl server up --home centre", tmp_path / "centre.log")
+    try:
+        running.until("listening on")
+        login = fl("server", "user", "add", "ada", "--role=admin", "--login", "--home=centre").stdout
+        fl("server", "login", f"https://{control}", typed=login)
+        fl("init", "fleet", f"--host=fleet@{host.address}")
+        assert (fleet().gateway.addresses, fleet().centre.home) == (("fl.example.org:8443",), None)
+
+        centre = CentreCommand(fleet().centre)
+        assert centre.version() == __version__
+        assert "BEGIN CERTIFICATE" in centre.authorities()
+        assert centre.join_token("berlin") != centre.join_token("berlin")
+        assert list(centre.sites()) == ["berlin"]
+        assert centre.open_rounds() == {}
+        session = made.fake_fleet(tmp_path, {"berlin": {}})
+        with contextlib.closing(AuditReporter(fleet().centre, pytest.fail)) as reporter:
+            reporter.report(begin(session.fleet, session.wanted, force=False), "begin")
+        assert "fleet.begin" in fl("server", "audit", "--action=fleet", "--home=centre").stdout
+    finally:
+        running.end()
