@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import fl
+from edge.fleet import _images
 from edge.fleet._bundle_file import (
     CUDA_IMAGES,
     BundleSource,
@@ -184,8 +185,6 @@ def add_all(catalogue: Catalogue, source: Path) -> None:
 def check_engine(spec: BundleSource, architecture: str, engine: str | None, base: str | None) -> None:
     """Check quickly that ``build_images`` can work."""
     if names := list(_own_images(spec)):
-        from edge.fleet import _images
-
         _images.check(names, architecture=architecture, engine=engine, base=base)
 
 
@@ -194,8 +193,6 @@ def build_images(
 ) -> Iterator[tuple[ImageSource, Path]]:
     """Build those of fedfleet's images that the bundle needs, and yield each with its archive."""
     for name, (value, only) in _own_images(spec).items():
-        from edge.fleet import _images
-
         reference, archive = _images.build(name, architecture=architecture, engine=engine, base=base)
         yield ImageSource(reference=reference, archive=archive, value=value, only=only), archive
 

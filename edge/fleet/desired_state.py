@@ -171,7 +171,8 @@ def wanted(fleet: Fleet) -> dict[str, DesiredState]:
         if site.is_serving and "image" not in parsed["serving"]:
             raise ConfigError(
                 f"site {site.id} has no image for its model servers",
-                hint="add fl-serving to bundle.yaml with value: serving.image, or set values.serving.image",
+                hint="add fl-serving to bundle.yaml with serving: true or value: serving.image, "
+                "or set values.serving.image",
             )
         values = dump_yaml(parsed)
         task_image = task_images.reference(parsed, manifest.version)

@@ -73,7 +73,7 @@ def select(site: Site, images: tuple[Image, ...], cuda: Mapping[str, CudaRequire
         if not candidates:
             raise ConfigError(
                 f"gpu.cuda of site {site.id} is {site.gpu.cuda}, but the bundle's CUDA versions are: {available}",
-                hint="add such an image to bundle.yaml, with value: tasks.image and only: gpu",
+                hint="set gpu and cuda in bundle.yaml, or add such an image with value: tasks.image and only: gpu",
             )
     candidates.sort(key=lambda image: numbers(cuda[image.reference].cuda))
     # Later entries win, so the newest CUDA version is preferred to older ones and to images without labels.
@@ -125,7 +125,7 @@ def problem(site: Site, values: Mapping[str, Any], version: str, available: Iter
     if _task_gpus.are_used(site) and image.rpartition("/")[2].startswith(("fl-site-torch:", "fl-site-torch@")):
         return (
             f"site {site.id} has GPUs, but its task image fl-site-torch supports only CPUs: add a GPU image such as "
-            "fl-site-cuda to bundle.yaml with value: tasks.image and only: gpu, or set gpu.count to 0"
+            "fl-site-cuda to bundle.yaml with gpu: true (or value: tasks.image and only: gpu), or set gpu.count to 0"
         )
     return ""
 

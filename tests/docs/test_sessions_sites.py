@@ -1,27 +1,28 @@
 """The commands of the pages on sites, charts and fleets work as shown."""
 
-import shutil
-
 import pytest
+import yaml
 
 from tests.support import pages
-from tests.support.fleet import made
+from tests.support.fleet.mirror import Mirror, own_images
 from tests.support.sessions import only_installed, steps
 
-BUNDLES = ["docs/how-to/operate-a-fleet.md#build-a-bundle-for-air-gapped-sites", "docs/tutorials/roll-out-a-fleet.md"]
+BUNDLE = "docs/how-to/build-a-bundle.md"
 CHARTS = ["docs/how-to/install-a-site-on-kubernetes.md", "docs/how-to/install-the-centre-on-kubernetes.md"]
 
 
 @only_installed
-def test_a_bundle_is_built_as_the_pages_say(session, helm):
-    """The chart and the signature are real; the downloads for hosts are placeholder files."""
-    files = made.bundle_source(session.directory / "files").parent
-    for name in ("fl-site-torch.tar", "k3s-airgap-images-amd64.tar.zst"):
-        shutil.copy(files / "fl-site.tar", files / name)
-    (session.directory / "bundle.yaml").write_text(pages.fences(BUNDLES[0], "yaml")[0])
+def test_a_bundle_is_built_as_the_page_says(session, monkeypatch):
+    """The chart and the signature are real; the downloads and fedfleet's images are placeholders."""
+    images = yaml.safe_dump({"images": own_images(session.directory)})
+    (session.directory / "bundle.yaml").write_text(f"{pages.fences(BUNDLE, 'yaml')[0]}\n{images}")
     session.prepare("ssh-keygen -q -t ed25519 -N '' -f .ssh/fleet", "echo fleet $(< .ssh/fleet.pub) > allowed_signers")
-    for page in BUNDLES:
-        session.follow(page)
+    monkeypatch.setenv("FEDFLEET_CACHE", str(session.directory / "cache"))
+    with Mirror() as mirror:
+        monkeypatch.setenv("FEDFLEET_MIRROR", mirror.url)
+        session.names["https://mirror.example.org/fedfleet"] = mirror.url
+        session.follow(BUNDLE)
+    assert (session.directory / "mirror/get.helm.sh").is_dir()
 
 
 @pytest.mark.parametrize("page", CHARTS)

@@ -73,7 +73,7 @@ class Client:
     def __init__(self, mirror: str | None = None, ca: Path | None = None) -> None:
         self._mirror = parse(mirror, "--mirror or FEDFLEET_MIRROR") if mirror else None
         self._ca = ca
-        self._transports: dict[httpx.URL | None, httpx.HTTPTransport] = {}
+        self._transports: dict[tuple[str, httpx.URL | None], httpx.HTTPTransport] = {}
         if ca is not None:
             _trust(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ca)
 
@@ -188,16 +188,19 @@ class Client:
 
     def _transport(self, url: httpx.URL) -> httpx.HTTPTransport:
         proxy_url = _proxy(url)
-        if proxy_url not in self._transports:
-            context = httpx.create_ssl_context(trust_env=False)
-            context.load_default_certs()
+        key = (url.scheme, proxy_url)
+        if key not in self._transports:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            if url.scheme == "https" or proxy_url is not None:  # loading the CAs is slow
+                context = httpx.create_ssl_context(trust_env=False)
+                context.load_default_certs()
             if self._ca is not None:
                 _trust(context, self._ca)
             proxy = None
             if proxy_url is not None:
                 proxy = httpx.Proxy(proxy_url, ssl_context=context if proxy_url.scheme == "https" else None)
-            self._transports[proxy_url] = httpx.HTTPTransport(verify=context, proxy=proxy)
-        return self._transports[proxy_url]
+            self._transports[key] = httpx.HTTPTransport(verify=context, proxy=proxy)
+        return self._transports[key]
 
     def _check_status(self, url: httpx.URL, response: httpx.Response) -> None:
         status = response.status_code

@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import subprocess
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -16,8 +17,9 @@ from edge.fleet.distros import microk8s
 from edge.fleet.gpu import nvidia
 from edge.fleet.manifest import read_manifest
 from edge.fleet.rollout import plan
-from fl.errors import ConfigError, InputError
+from fl.errors import ConfigError, InputError, ProcessError
 from tests.support.fleet import made
+from tests.support.fleet.mirror import Mirror, own_images, sha256, tar
 
 EXAMPLE = Path(__file__).parents[3] / "examples/fleet"
 
@@ -104,7 +106,6 @@ def test_a_bundle_file_that_cannot_be_used_is_refused(tmp_path, out, changes, wo
 
 def test_a_damaged_layer_is_rejected(tmp_path, out):
     import io
-    import tarfile
 
     source = made.bundle_source(tmp_path / "source")
     path = tmp_path / "source/fl-site.tar"
@@ -143,13 +144,58 @@ def stand_in(folder, name):
         path.write_text(name)
 
 
-def test_the_examples_bundle_is_built_signed_and_has_all_that_its_sites_need(tmp_path):
+def test_a_released_bundle_file_gives_the_manifest_of_its_release(tmp_path, out):
+    """The file is the example of 0.3.0, and the digest is of the manifest that 0.3.0 builds from it."""
+    source = shutil.copyfile(Path(__file__).with_name("released_bundle.yaml"), tmp_path / "bundle.yaml")
+    for name in re.findall(r"files/[\w.+-]+", source.read_text()):
+        stand_in(tmp_path, name)
+    bundle.build(source, out)
+    assert (
+        sha256((out / "bundle.json").read_bytes()) == "0363a26443a1fe35e32f6bf10f868fc1895d789c3db2afae926ad7dedea21ec4"
+    )
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["bundle", "bundle.yaml", "files"]
+
+
+def test_an_archive_may_lack_platforms_of_its_index_but_not_all(tmp_path, out):
+    """``docker save`` writes such archives with the containerd image store."""
+    source = made.bundle_source(tmp_path / "source")
+    path = tmp_path / "source/fl-site.tar"
+    with tarfile.open(path) as archive:
+        members = {member.name: archive.extractfile(member).read() for member in archive}
+    (present,) = json.loads(members["index.json"])["manifests"]
+    absent = {**present, "digest": f"sha256:{sha256(b'arm64')}"}
+
+    def build(*manifests):
+        index = json.dumps({"manifests": manifests}).encode()
+        top = {"mediaType": "application/vnd.oci.image.index.v1+json", "digest": f"sha256:{sha256(index)}"}
+        members["index.json"] = json.dumps({"manifests": [{**top, "size": len(index)}]}).encode()
+        path.write_bytes(tar({**members, f"blobs/sha256/{sha256(index)}": index}))
+        return bundle.build(source, out)
+
+    assert sha256(b"top layer") in build(absent, present).blobs
+    with pytest.raises(ConfigError, match="no platform"):
+        build(absent)
+    with pytest.raises(ConfigError, match="not a SHA-256"):
+        build(present, {**present, "digest": "sha256:../../outside"})
+
+
+def test_a_key_that_cannot_sign_leaves_the_earlier_bundle(tmp_path, out):
+    first = bundle.build(made.bundle_source(tmp_path / "source"), out)
+    source = made.bundle_source(tmp_path / "source", layers=[b"newer"])
+    with pytest.raises(ProcessError):
+        bundle.build(source, out, key=source)
+    assert bundle.verify(out) == first
+
+
+def test_the_examples_bundle_is_built_signed_and_has_all_that_its_sites_need(tmp_path, monkeypatch):
+    monkeypatch.setenv("FEDFLEET_CACHE", str(tmp_path / "cache"))
     folder = shutil.copytree(EXAMPLE, tmp_path / "example")
-    for name in re.findall(r"files/[\w.+-]+", (folder / "bundle.yaml").read_text()):
-        stand_in(folder, name)
+    with (folder / "bundle.yaml").open("a") as file:
+        yaml.safe_dump({"images": own_images(folder)}, file)
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / "key"], check=True)
     (folder / "allowed_signers").write_text(f"fleet {(folder / 'key.pub').read_text()}")
-    bundle.build(folder / "bundle.yaml", folder / "bundle", key=folder / "key")
+    with Mirror() as mirror:
+        bundle.build(folder / "bundle.yaml", folder / "bundle", key=folder / "key", mirror=mirror.url)
     bundle.verify(folder / "bundle", signers=folder / "allowed_signers")
 
     sites = wanted(Fleet.from_dict(yaml.safe_load((folder / "fleet.yaml").read_text()), beside=folder))

@@ -17,14 +17,16 @@ import pytest
 import yaml
 
 import fl
-from edge.fleet import _architectures, _bundle_file, bundle
+from edge.fleet import _architectures, _bundle_file, _bundle_parts, bundle
 from edge.fleet._downloads import client
+from edge.fleet._images.recipe import Recipe
 from fl import console
 from fl.cli import run
 from fl.errors import BusyError, ConfigError, FLError, InputError, ProcessError, StorageError, UnreachableError
-from fl.system import _charts
+from fl.system import _charts, ports
 from fl.system.files import Lock
 from tests.support.charts import tools
+from tests.support.cluster import registry
 from tests.support.errors import raises_error
 from tests.support.fleet import made
 from tests.support.fleet.mirror import DOUBLES, IMAGES, K3S, Mirror, own_images, serving, sha256
@@ -34,6 +36,8 @@ from tests.support.waiting import wait_until
 
 PROGRAM = f"{K3S}/k3s"
 EVERYTHING = {"distro": ["k3s", "microk8s", "existing"], "gpu": True}
+FILE_PATTERNS = ("/k3s$", "sh$", "tar.gz$", "deb$", "tgz$", "snap$", "/assertions/", "/blobs/", "/manifests/sha256")
+INDEX_PATTERNS = ("sha256sum-amd64", "sha256$", "Packages", "index.yaml", "/info/", "/manifests/v")
 
 
 class Project:
@@ -125,6 +129,7 @@ def test_an_existing_cluster_needs_only_helm(project, mirror):
     assert {request.path.partition("/")[0] for request in mirror.requests} == {"get.helm.sh"}
 
 
+@pytest.mark.extended
 def test_the_lock_file_gives_the_same_bundle_offline_and_after_channels_and_tags_have_moved(project, mirror):
     project.write(**EVERYTHING)
     first = project.build()
@@ -151,17 +156,8 @@ def test_the_lock_file_refuses_a_file_that_was_replaced_with_its_checksum(projec
     assert bundle.verify(project.out) == first
 
 
-@pytest.mark.parametrize(
-    "pattern",
-    [
-        r"/k3s$",
-        r"sha256sum-amd64",
-        *(
-            pytest.param(pattern, marks=pytest.mark.extended)
-            for pattern in r"\.sh$ \.gz$ \.sha256$ \.deb$ Packages \.tgz$ index \.snap$ /info/ /assert /blobs/".split()  # noqa: SIM905
-        ),
-    ],
-)
+@pytest.mark.extended
+@pytest.mark.parametrize("pattern", [*FILE_PATTERNS, *INDEX_PATTERNS])
 def test_a_login_page_in_place_of_a_file_is_refused_and_not_remembered(project, mirror, pattern):
     project.write(**EVERYTHING)
     originals = dict(mirror.files)
@@ -209,6 +205,7 @@ def test_a_damaged_file_in_the_cache_is_downloaded_again(project):
     assert project.build() == first
 
 
+@pytest.mark.extended
 def test_concurrent_builds_download_a_file_once(project, mirror, monkeypatch):
     is_waiting = threading.Event()
     monkeypatch.setattr(console, "say", lambda text: text.endswith("writes k3s") and is_waiting.set())
@@ -337,6 +334,7 @@ def test_a_login_goes_only_to_the_mirror_and_is_never_shown(project, mirror, mon
     assert "secret" not in "".join(capsys.readouterr()) + project.lock.read_text()
 
 
+@pytest.mark.extended
 def test_a_login_can_be_in_netrc_but_its_default_entry_is_not_sent(project, mirror):
     mirror.login = "me:secret"
     project.write(distro="existing")
@@ -358,12 +356,14 @@ def test_a_private_ca_must_be_named_and_redirects_stay_on_https(project, mirror,
     assert mirror.requests == []
 
 
+@pytest.mark.extended
 def test_a_redirect_loop_ends(project, mirror):
     mirror.faults[PROGRAM] = [f"/{PROGRAM}"] * 20
     with pytest.raises(UnreachableError, match="redirects"):
         project.build()
 
 
+@pytest.mark.extended
 def test_a_plain_web_server_can_serve_the_listed_addresses(project, capsys):
     project.write(**EVERYTHING)
     assert run(["fleet", "bundle", "urls", "bundle.yaml"]) == 0
@@ -444,3 +444,29 @@ def test_the_bundle_installs_k3s_and_microk8s_with_gpus_on_hosts_without_interne
     for host in hosts:
         assert "secret/fl-site-identity" in host.state["objects"]
         assert host.state["revisions"]["nvidia-device-plugin"][-1]["status"] == "deployed"
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(
+    not all(map(shutil.which, ("docker-registry", "skopeo"))), reason="needs docker-registry and skopeo"
+)
+def test_an_image_from_a_real_registry_has_the_digest_that_skopeo_pushed(project, tls, monkeypatch):
+    ca = project.directory / "ca.pem"
+    monkeypatch.setenv("REGISTRY_HTTP_TLS_CERTIFICATE", str(ca))
+    monkeypatch.setenv("REGISTRY_HTTP_TLS_KEY", str(ca.with_suffix(".key")))
+    with registry.serve(port=ports.free_port()) as server:
+        reference = f"{server.address}/team/tasks:7"
+        push = f"skopeo copy --dest-tls-verify=false --digestfile digest oci-archive:site.tar docker://{reference}"
+        subprocess.run(push.split(), check=True)
+        project.write(version="1", chart="site.tar", images=[{"reference": reference}])
+        (image,) = project.build(mirror=f"https://{server.address}", ca=ca).images
+    assert image.digest == (project.directory / "digest").read_text()
+    assert len(image.blobs) == 3
+
+
+def test_the_images_to_build_follow_the_keys_and_the_entries(project):
+    project.write(distro="k3s", gpu=True, cuda=[12, 13], serving=True, images=[project.images[1]])
+    names = _bundle_parts._own_images(_bundle_file.read(project.source))
+    references = [Recipe(name=name, architecture="amd64", base="own").reference for name in names]
+    expected = ("site", "site-cuda12", "site-cuda", "serving")
+    assert references == [f"localhost/fl-{name}:{fl.__version__}" for name in expected]

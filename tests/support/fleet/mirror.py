@@ -77,7 +77,7 @@ def debian_package(name):
     control = f"Package: {name}\nVersion: 1.20.2-1\nArchitecture: all\nMaintainer: x\nDescription: x\n"
     if TOOLKIT[name]:
         control += f"Depends: {TOOLKIT[name]}\n"
-    data = {"./usr": None, "./usr/bin": None}
+    data = {"./usr": None, "./usr/bin": None, f"./usr/{name}.txt": b""}  # dpkg forgets a package without files
     if name.endswith("base"):
         for program in ("nvidia-ctk", "nvidia-container-runtime"):
             data[f"./usr/bin/{program}"] = b"#!/bin/sh\necho NVIDIA Container Toolkit CLI version 1.20.2\n"
@@ -282,7 +282,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             return self.headers["Snap-Device-Series"] == "16" and "User-Agent" in self.headers
         if "/assertions/" in path:
             return self.headers["Accept"] == "application/x.ubuntu.assertion"
-        if "/manifests/" in path:
+        if "/manifests/" in path and self.server.mirror.files[path].startswith(b"{"):
             return json.loads(self.server.mirror.files[path])["mediaType"] in self.headers.get("Accept", "")
         return True
 
