@@ -162,7 +162,7 @@ class Client:
         raise _failure(url, "it redirects endlessly")
 
     def _token(self, url: httpx.URL, challenge: str) -> str:
-        """Get a registry's token (``docs/content/spec/auth/token.md`` in distribution/distribution)."""
+        """Get a registry's token ("Token Authentication Specification" in distribution/distribution)."""
         fields = dict(re.findall(r'(\w+)="([^"]*)"', challenge))
         realm = parse(fields.get("realm", ""), f"the token service of {shown(url)}")
         query = {name: fields[name] for name in ("service", "scope") if name in fields}

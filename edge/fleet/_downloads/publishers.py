@@ -31,7 +31,7 @@ def k3s_binary(catalogue: Catalogue, version: str, architecture: str) -> Remote:
 
 
 def k3s_images(catalogue: Catalogue, version: str, architecture: str) -> Remote:
-    """The system images of K3s (k3s-io/docs, ``docs/installation/airgap.md``)."""
+    """The system images of K3s (k3s-io/docs, the page "Air-Gap Install")."""
     return _k3s_asset(catalogue, version, architecture, f"k3s-airgap-images-{architecture}.tar.zst")
 
 
