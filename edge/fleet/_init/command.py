@@ -97,7 +97,7 @@ def _entries(options: Options) -> list[host_list.Entry]:
     entries = list(dict.fromkeys(entries))  # an inventory can list a host in several groups
     for name, count in Counter(entry.id for entry in entries if entry.id).items():
         if count > 1:
-            raise ConfigError(f"{count} hosts have the ID {name}", hint="give each site its own ID")
+            raise ConfigError(f"several hosts have the ID {name}", hint="give each site its own ID")
     for fingerprint in options.fingerprints or ():
         host_list.check_fingerprint(fingerprint)
     check_exists(options.ssh_key)
