@@ -164,7 +164,7 @@ def _write_invitations(centre: Centre, invitations: Invitations, hours: float | 
                 console.out.print(directory, markup=False, emoji=False, soft_wrap=True)
     if invitations.unset_images:
         unset = " and ".join(invitations.unset_images)
-        console.warn(f"a new site's owner must set {unset}; or pass the file of fl fleet images --push as --values")
+        console.warn(f"a new site's owner must set {unset}; or pass --values with the file from fl fleet images")
     if as_json:
         console.print_json(facts)
         return
