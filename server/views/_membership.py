@@ -49,6 +49,7 @@ class RosterState:
 def registered_sites(centre: Registrar) -> list[RegisteredSite]:
     """Return all sites, sorted by ID."""
     records = [dataclasses.replace(record, report={}) for record in centre.registry.all()]
+    records.sort(key=lambda record: record.site)  # PostgreSQL's order depends on its collation
     with centre.registry.store.read() as session:
         rows = {row.id: row for row in fleet.site_rows(session, time.time())}
     return [RegisteredSite(record, rows[record.site]) for record in records if record.site in rows]

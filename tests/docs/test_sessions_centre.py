@@ -20,7 +20,8 @@ RECOVERY = "docs/how-to/back-up-and-restore.md"
 @also_installed
 def test_people_sign_in_as_the_page_says(session):
     session.type("fl server init --address fl.example.org:8443 --roster-key-here")
-    remote = ["fl run list", "kubectl", "fl server login"]  # see tests/server/api/test_remote_admin.py
+    # These need a running centre; see tests/server/api/test_remote_admin.py.
+    remote = ["fl run list", "kubectl", "fl server user add carol", "cat carol.login"]
     session.follow("docs/how-to/authentication.md", without=remote)
 
 
