@@ -434,7 +434,9 @@ def _encode(record: Record, previous: str) -> tuple[bytes, str]:
             fields[name] = dataclasses.asdict(value) if isinstance(value, Tables) else value
     for name in texts:
         if isinstance(text := fields.get(name), str):
-            fields[name] = state_directory.abbreviate(text)
+            # A file name that is not UTF-8 has lone surrogates, which neither a journal nor the store can hold.
+            encodable = text.encode(errors="backslashreplace").decode()
+            fields[name] = state_directory.abbreviate(encodable)
     return encode_line(fields, previous)
 
 

@@ -4,8 +4,8 @@ import shutil
 
 import pytest
 
-from fl.journal import stored_paths
-from fl.journal.event_log import Journal, load_config
+from fl.journal import events, stored_paths
+from fl.journal.event_log import Journal, load_config, read
 from tests.support.stored_paths import occurrences
 
 MODELS = ("models/1.safetensors", "runs/20261126-first/rounds/0003/model.safetensors")
@@ -46,3 +46,11 @@ def test_a_missing_model_of_another_centre_is_not_replaced_by_this_centres(old, 
     Journal.create(old / "runs/trial", stored_paths.for_journal(tables(other), old / "runs/trial")).close()
     shutil.rmtree(other)
     assert load_config(old / "runs/trial") == tables(other)
+
+
+def test_a_run_can_fail_on_a_file_whose_name_is_not_utf_8(old):
+    name = b"caf\xe9.csv".decode(errors="surrogateescape")
+    with Journal.create(old / "runs/trial", tables(old)) as journal:
+        journal.append(events.RunEnded(status="failed", reason=f"cannot read {name}"))
+    *_, last = read(old / "runs/trial")
+    assert last.event.reason == r"cannot read caf\udce9.csv"
