@@ -3,6 +3,7 @@
 #
 # usage: build.sh [vm]        vm adds QEMU and the file system of the node that vm.sh starts
 #        build.sh containerd  adds Debian 13's containerd, in the cache
+#        build.sh engines     installs only the programs that build and store images
 # Needs root and micromamba, mamba or conda. What is there already is not fetched again.
 set -euo pipefail
 # shellcheck source-path=SCRIPTDIR source=settings.sh
@@ -80,6 +81,10 @@ make_vm_root() {
 }
 
 [ "$(id -u)" -eq 0 ] || { say "root is needed: it installs packages"; exit 2; }
+if [ "${1:-}" = engines ]; then
+    install_packages buildah podman runc docker-registry busybox-static
+    exit
+fi
 # shellcheck disable=SC2086
 install_packages $PACKAGES
 fetch "$KUBERNETES" "kubernetes-server=$KUBERNETES_VERSION"
