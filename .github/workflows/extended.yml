@@ -15,7 +15,7 @@ jobs:
       fail-fast: false
       matrix:
         # All parts but gpu, because these runners have none.
-        part: [slow, federations, cluster, kernel, sites, flower, lowest, newest, benchmarks, workflows]
+        part: [slow, federations, cluster, kernel, sites, host, flower, lowest, newest, benchmarks, workflows]
     uses: ./.github/workflows/make.yml
     with:
       target: test-extended

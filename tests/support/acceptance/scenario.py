@@ -182,8 +182,8 @@ class Scenario:
         self.shell.run(self._page.script("export", {"MODEL": newest}))
 
     def _diagnose(self):
-        if not self.is_installed or self._report.result not in ("failed", "interrupted"):
-            raise NotApplicable("only needed after a failure with the cluster")
+        if not self.is_installed:
+            raise NotApplicable("nothing was installed")
         self.shell.services.clear()  # one of them may be what failed
         for template in host.DIAGNOSTICS:
             script = template.format(kubectl=self._distro.kubectl_within(20), units=" ".join(self._distro.units))
@@ -191,6 +191,9 @@ class Scenario:
         for script in ("fl fleet status fleet.yaml", "fl server site list", "fl fleet doctor fleet.yaml"):
             self.shell.run(script, check=False, quiet=True)
         self.shell.run("tail -n 100 .fedfleet/fleet/*/worker.log", check=False, quiet=True)
+        commands = self._report.current.commands
+        succeeded = sum(command.status == "exit status 0" for command in commands)
+        return f"{succeeded} of {len(commands)} commands exited with status 0"
 
     def _clean_up(self):
         self.shell.stop_all()

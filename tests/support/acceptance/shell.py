@@ -80,7 +80,7 @@ class Shell:
         }
         self._env["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         self._env["FEDFLEET_LOGIN_FILE"] = str(directory / "login.json")
-        self._env |= {"NO_COLOR": "1", "COLUMNS": "200", "PYTHONUNBUFFERED": "1"}
+        self._env |= {"NO_COLOR": "1", "COLUMNS": "200", "PYTHONUNBUFFERED": "1", "FEDFLEET_LOG_FORMAT": "text"}
 
     def start(self, script, *, place="On this machine", argv=None, stdin=subprocess.DEVNULL):
         argv = argv or ["bash", "-eo", "pipefail", "-c", script.strip()]

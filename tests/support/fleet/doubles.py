@@ -456,7 +456,7 @@ def kubectl(words, is_up):
         state["objects"][name] = document
     elif command.startswith("create "):
         kind = command.split()[1]
-        write(f"{HOME}/secret", sys.stdin.read())
+        write(f"{HOME}/{kind}", sys.stdin.read())
         made = {"kind": kind.capitalize(), "metadata": {"name": names[0]}}
         state["objects"][f"{kind}/{names[0]}"] = made | ({"data": {"token": ""}} if kind == "secret" else {})
     elif command == "delete":

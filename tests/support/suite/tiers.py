@@ -15,12 +15,13 @@ from typing import Any
 import pytest
 
 REQUIRED = ("test", "suite", "charts")
-EXTENDED = ("slow", "federations", "cluster", "kernel", "sites", "gpu")
+EXTENDED = ("slow", "federations", "cluster", "kernel", "sites", "host", "gpu")
 CLUSTER_DIRECTORIES = {
     "charts": "tests/e2e/cluster",
     "cluster": "tests/e2e/cluster",
     "kernel": "tests/e2e/cluster_kernel",
     "sites": "tests/e2e/cluster_sites",
+    "host": "tests/e2e/cluster_host",
 }
 """Where ``.ci/cluster`` looks for the tests of each of its parts."""
 EXPECTED_SKIPS = (

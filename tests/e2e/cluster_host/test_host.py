@@ -9,7 +9,7 @@ from tests.support.cluster.ssh_hosts import cluster_hosts
 from tests.support.fleet.acceptance_run import HostTest
 from tests.support.fleet.mirror import Mirror
 
-pytestmark = [pytest.mark.cluster, pytest.mark.extended("sites"), pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.extended("host"), pytest.mark.timeout(3600)]
 
 DEFAULT_CLASS = """
 apiVersion: storage.k8s.io/v1
@@ -37,7 +37,8 @@ def test_the_host_test_passes_on_an_existing_cluster(tmp_path_factory):
             assert test.process.wait() == 0, test.report
 
         others = {title: status for title, status in test.statuses.items() if status != "passed"}
-        assert others == {"Verify the use of the GPU": "not applicable", "Collect diagnostics": "not applicable"}
+        assert others == {"Verify the use of the GPU": "not applicable"}
         assert "3 secure rounds with 3 sites" in test.report
+        assert "[pod/fl-site-" in test.report, "the diagnostics have the pods' logs"
         assert not test.leftovers()
         assert not kube.list("Deployment", version="apps/v1")
