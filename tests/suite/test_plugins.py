@@ -58,6 +58,7 @@ def test_each_test_runs_in_exactly_one_part(project, part):
         "e2e/cluster/test_centre.py": marked("charts", "cluster") + marked("cluster", "cluster", "extended"),
         "e2e/cluster_kernel/test_b.py": marked("kernel", "cluster", "extended('kernel')"),
         "e2e/cluster_sites/test_c.py": marked("sites", "cluster", "extended('sites')"),
+        "e2e/cluster_host/test_d.py": marked("host", "cluster", "extended('host')"),
     }
     assert project(files, f"--part={part}")[2] == [f"test_{part}"]
 
