@@ -32,6 +32,7 @@ def test_words_are_compared_and_figures_are_not():
 def test_every_page_with_a_command_is_tested():
     tests = [*(pages.ROOT / "tests/docs").glob("test_sessions*.py"), *(pages.ROOT / "tests/e2e").glob("test_*.py")]
     tests.append(pages.ROOT / "tests/e2e/cluster/test_project.py")
+    tests.append(pages.ROOT / "tests/e2e/cluster_sites/tutorial.py")
     named = {page for test in tests for page in re.findall(r"docs/[\w/-]+\.md", test.read_text())}
     assert {page for page in pages.pages() if any(is_for_here(command) for command, _ in steps(page))} - named == set()
 
