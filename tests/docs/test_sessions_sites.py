@@ -29,6 +29,8 @@ def test_a_bundle_is_built_as_the_page_says(session, monkeypatch):
 @only_installed
 def test_helm_renders_the_documented_install_command(session, helm, page):
     line = " && ".join(command for command, _ in steps(page) if command.startswith(("chart=", "helm upgrade")))
-    for shown, here in {"upgrade --install": "template", "64-hexadecimal-digits": "ab" * 32, "…": "ab" * 32}.items():
-        line = line.replace(shown, here)
+    line = line.replace("upgrade --install", "template")
+    (session.directory / "roster-authority.pub").write_text("ab" * 32)
+    for chart in ("fl-server", "fl-site"):
+        (session.directory / f"{chart}-images.yaml").write_text(f"image: {{repository: registry.example.org/{chart}}}")
     assert "kind: Deployment" in session.prepare(line)
