@@ -23,7 +23,7 @@ from fl.system.files import write_atomic
 from helm.tools import program
 from tests.support.cluster.built import TESTED
 from tests.support.cluster.centre import USER
-from tests.support.cluster.kube import CACHE, INNER, OUTER, ROOT, STATE
+from tests.support.cluster.kube import CACHE, OUTER, ROOT
 from tests.support.cluster.ssh_hosts import AT_HOST, cluster_hosts
 from tests.support.fleet import hosts
 from tests.support.fleet.mirror import Mirror
@@ -37,7 +37,7 @@ SITES = ("berlin", "lyon", "porto")
 CENTRE = "fl.example.org"
 LOGIN = "lyon:p#ss/w?rd%41"
 STORAGE_CLASS = "hospitals"
-VOLUMES = STATE / "volumes/hospitals"
+VOLUMES = "volumes/hospitals"
 NAMESPACES = [f"fl-{site}{suffix}" for site in SITES for suffix in ("", "-tasks")]
 APPROVAL = re.compile(r"(\w+) is waiting for approval: keys (\S+), confirmed by the site: (.*)\n")
 FLEET = """
@@ -62,7 +62,7 @@ def empty_hosts(kube, home):
     _remove_sites(kube)  # after an interrupted run in a cluster that was kept
     try:
         _provide_volumes(kube)
-        with cluster_hosts(home, len(SITES), INNER, OUTER) as net:
+        with cluster_hosts(home, len(SITES), kube.node_address, kube.outer_address, state=kube.state) as net:
             (home / ".ssh").mkdir(mode=0o700)
             shutil.copy(net.key, home / ".ssh/id_ed25519")
             yield net.hosts
@@ -78,9 +78,9 @@ def _provide_volumes(kube):
         f"{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: {STORAGE_CLASS}}}, "
         "provisioner: example.org/absent, volumeBindingMode: WaitForFirstConsumer}"
     )
-    shutil.rmtree(VOLUMES, ignore_errors=True)
+    shutil.rmtree(kube.state / VOLUMES, ignore_errors=True)
     for name in SITES:
-        state = VOLUMES / name
+        state = kube.state / VOLUMES / name
         state.mkdir(parents=True)
         os.chown(state, USER, USER)
         kube.wait_gone("PersistentVolume", f"hospital-{name}")
@@ -234,7 +234,7 @@ class Hospitals:
 
     def state_file(self, site, name):
         """Return the path of a file in a site's state directory, on its persistent volume."""
-        return VOLUMES / site / "site" / name
+        return self.kube.state / VOLUMES / site / "site" / name
 
     def ready_pod(self, site):
         """Wait until a site's own pod is ready, and return its name."""
