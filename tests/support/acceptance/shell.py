@@ -26,6 +26,7 @@ class Command:
         self.place = place
         self.status = "running"
         self.seconds = 0.0
+        self.is_announced = False
         self._log = log
         self._shown_lines = 0
         self._began = time.monotonic()
@@ -106,7 +107,8 @@ class Shell:
     def follow(self, command, condition, *, timeout_s=900, quiet=False, on_line=lambda line: None):
         """Show a command's output until the condition is true, and return the condition's value."""
         began = last_shown = time.monotonic()
-        if not quiet:
+        if not quiet and not command.is_announced:
+            command.is_announced = True
             self._report.say(f"    $ {command.script}")
         while True:
             has_ended = command.has_ended()
