@@ -160,7 +160,7 @@ def _jump(settings: dict[str, str]) -> str | None:
     """Return ``ProxyJump`` with its aliases resolved."""
     if settings.get("proxyjump", "none") == "none":
         return None
-    hops = []
+    hops: list[str] = []
     for text in settings["proxyjump"].split(","):
         hop = _settings(host_list.parse(text))
         if hop.get("proxyjump", "none") != "none" and not hops:
