@@ -67,7 +67,12 @@ class Engine(abc.ABC):
 
     def build_options(self, epoch: int, mounts: Mapping[Path, str]) -> list[str]:
         """Return the engine's own options of ``build``. Podman and buildah pass on the proxy variables themselves."""
-        options = ["--layers", "--force-rm", f"--timestamp={epoch}"]
+        options = ["--layers", "--force-rm"]
+        # The versions that have this option refuse --timestamp together with the build argument SOURCE_DATE_EPOCH.
+        if "--source-date-epoch" in self.query("build", "--help").stdout:
+            options += [f"--source-date-epoch={epoch}", "--rewrite-timestamp"]
+        else:
+            options.append(f"--timestamp={epoch}")
         options += [f"--volume={path}:{target}:ro" for path, target in mounts.items()]
         if mounts:
             # SELinux would deny the access, and the alternative is to relabel the user's files.
@@ -125,6 +130,9 @@ class Docker(Engine):
             return f"cannot reach its engine ({_last_line(result.stderr)})"
         if self.query("buildx", "version").returncode:
             return "lacks the buildx plugin"
+        is_snap = Path(shutil.which(self.name) or "").resolve().name == "snap"  # /snap/bin links to this launcher
+        if is_snap and not _can_snap_read(cache_directory()):
+            return f"is a snap, which cannot read {cache_directory()} (set FEDFLEET_CACHE=~/fedfleet-cache)"
         return None
 
     def can_emulate(self, architecture: str) -> bool:
@@ -171,6 +179,11 @@ def find(name: str | None) -> Engine:
     raise InputError(
         f"cannot build images: {'; '.join(problems)}", hint="install Podman, buildah, or Docker 23 or later with buildx"
     )
+
+
+def _can_snap_read(path: Path) -> bool:
+    """Return whether a path is in the home directory, and not in a hidden entry of it (canonical/docker-snap#334)."""
+    return not os.path.relpath(path.resolve(), Path.home().resolve()).startswith(".")
 
 
 def _last_line(text: str) -> str:

@@ -158,6 +158,24 @@ def test_bad_input_is_refused_before_any_build(arguments, message, refused, dock
     assert calls(docker, "build") == []
 
 
+def test_the_snap_of_docker_needs_a_cache_that_it_can_read(refused, docker, tmp_path, monkeypatch):
+    (docker / "docker").rename(docker / "snap")
+    (docker / "docker").symlink_to("snap")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert engines.find(None).name == "docker"
+    monkeypatch.delenv("FEDFLEET_CACHE")
+    assert "docker is a snap" in refused("site")
+
+
+@pytest.mark.parametrize("name", ["podman", "buildah"])
+@pytest.mark.parametrize("option", ["--timestamp", "--source-date-epoch"])
+def test_an_engine_gets_only_one_of_the_options_that_set_the_time(name, option, docker):
+    (docker / name).write_text(f"#!/bin/sh\necho --timestamp {option}\n")
+    (docker / name).chmod(0o755)
+    options = engines.ENGINES[name].build_options(7, {})
+    assert [given for given in options if given.endswith("=7")] == [f"{option}=7"]
+
+
 def test_docker_does_not_ignore_a_local_directory_of_wheels(refused, checkout, monkeypatch):
     monkeypatch.setenv("PIP_FIND_LINKS", str(checkout))
     assert "which a Docker build cannot mount" in refused("site")
