@@ -24,7 +24,8 @@ Architecture = Literal["amd64", "arm64"]
 CUDA_IMAGES = {12: "site-cuda12", 13: "site-cuda"}
 
 _FILE_KEYS = r"chart|gpu_chart|gpu_packages\[\d+\]|k3s\.images|.+\.(archive|binary|install|file|assertion)"
-_PULLABLE = r"[\w-]+[.:][\w.:-]+(/[a-z0-9][a-z0-9._-]*)+:[\w.-]+"
+# Docker Hub and containerd know an official image only under docker.io/library/.
+_PULLABLE = r"(?!docker\.io/[^/]+$)[\w-]+[.:][\w.:-]+(/[a-z0-9][a-z0-9._-]*)+:[\w.-]+"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,7 +80,7 @@ class ImageSource:
             )
         if self.archive is None and not re.fullmatch(_PULLABLE, self.reference):
             raise ConfigError(
-                f"the image {self.reference} has no archive, and no registry to pull it from",
+                f"the image {self.reference} has no archive, and no registry and full path to pull it from",
                 hint="set archive, or write the full name, such as docker.io/library/busybox:1.28.4",
             )
 

@@ -15,6 +15,7 @@ from edge.fleet._downloads.catalogue import Catalogue
 from edge.fleet.distros import microk8s
 from edge.fleet.gpu import nvidia
 from fl.config.yaml import parse_generated
+from fl.errors import InputError
 
 K3S_VERSION: Final = "v1.34.1+k3s1"
 HELM_VERSION: Final = "v4.1.4"
@@ -27,12 +28,17 @@ PLUGIN_IMAGE: Final = f"nvcr.io/nvidia/{nvidia.PLUGIN_IMAGE}:v{PLUGIN_VERSION}"
 def k3s_binary(catalogue: Catalogue, version: str, architecture: str) -> Remote:
     """The K3s binary (k3s-io/k3s, ``.github/workflows/release.yml``)."""
     name = "k3s" if architecture == "amd64" else f"k3s-{architecture}"
-    return _k3s_asset(catalogue, version, architecture, name)
+    return _k3s_asset(catalogue, version, name, f"sha256sum-{architecture}.txt")
 
 
 def k3s_images(catalogue: Catalogue, version: str, architecture: str) -> Remote:
     """The system images of K3s (k3s-io/docs, the page "Air-Gap Install")."""
-    return _k3s_asset(catalogue, version, architecture, f"k3s-airgap-images-{architecture}.tar.zst")
+    stem = f"k3s-airgap-images-{architecture}"
+    try:
+        return _k3s_asset(catalogue, version, f"{stem}.tar.zst", f"sha256sum-{architecture}.txt")
+    except InputError:
+        # Before k3s-io/k3s#13340, a separate job published the images, with a checksum file of their own.
+        return _k3s_asset(catalogue, version, f"{stem}.tar.zst", f"{stem}.sha256sum")
 
 
 def k3s_installer(catalogue: Catalogue, version: str) -> Remote:
@@ -66,9 +72,9 @@ def microk8s_images(channel: str) -> list[str]:
     return [f"registry.k8s.io/{name}" if name.startswith("pause:") else f"docker.io/{name}" for name in names]
 
 
-def _k3s_asset(catalogue: Catalogue, version: str, architecture: str, name: str) -> Remote:
+def _k3s_asset(catalogue: Catalogue, version: str, name: str, index: str) -> Remote:
     directory = f"https://github.com/k3s-io/k3s/releases/download/{quote(version)}"
-    return _file(catalogue, directory, name, f"sha256sum-{architecture}.txt", _from_sha256sum)
+    return _file(catalogue, directory, name, index, _from_sha256sum)
 
 
 def _file(catalogue: Catalogue, directory: str, name: str, index: str, find: Callable[[str, str], str]) -> Remote:

@@ -257,6 +257,13 @@ def test_every_file_can_be_an_address_with_a_checksum(project, mirror):
     assert not project.lock.exists()
 
 
+def test_the_images_of_k3s_can_have_their_own_checksum_file(project, mirror):
+    *images, binary = mirror.files[f"{K3S}/sha256sum-amd64.txt"].splitlines(keepends=True)
+    mirror.files[f"{K3S}/sha256sum-amd64.txt"] = binary
+    mirror.files[f"{K3S}/k3s-airgap-images-amd64.sha256sum"] = b"".join(images)
+    assert project.content(project.build().first("k3s-images")) == b"images for amd64"
+
+
 def test_entries_override_the_pinned_files(project, mirror):
     mirror.publish_k3s("amd64", b"newer", K3S.replace("34.1", "35.2"))
     (project.directory / "own.sh").write_text("own")
@@ -272,6 +279,7 @@ def test_entries_override_the_pinned_files(project, mirror):
     ("keys", "words"),
     [
         ({"distro": "k8s"}, "distro"),
+        ({"images": [{"reference": "docker.io/busybox:1"}]}, "full path"),
         ({"architecture": "x86_64"}, "arm64"),
         ({"architecture": []}, "architecture"),
         ({"gpu": True, "cuda": 11}, "cuda"),
