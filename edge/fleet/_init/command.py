@@ -153,14 +153,14 @@ def _centre(address: str | None) -> tuple[list[str], Path | None]:
         if not address:
             raise InputError(f"no centre was found: {err.message}", hint=f"pass --centre HOST:PORT, or {fix}") from err
         console.warn(f"no centre was found; before fl fleet apply, {fix}")
-        return [address], None
+        facts = {"addresses": [address]}
     if address and address not in facts["addresses"]:
         console.warn(f"--centre is {address}, but fl commands here use the centre at {join_names(facts['addresses'])}")
     addresses = [address] if address else facts["addresses"]
     if all(re.match(r"localhost:|127\.|\[::1?\]|0\.0\.0\.0:", text) for text in addresses):
         raise InputError(
             f"a site's pod cannot reach the centre at {addresses[0]}",
-            hint="add the address at which the hosts reach it to addresses in server.toml",
+            hint="use the address at which the hosts reach it, in --centre and in addresses of server.toml",
         )
     return addresses, Path(facts["home"]).resolve() if facts.get("home") else None
 

@@ -25,7 +25,7 @@ _SYNONYMS = {
     "user": ("user", "username", "ansible_user"),
     "port": ("port", "ansible_port"),
     "fingerprint": ("fingerprint",),
-    "key_file": ("key_file", "ansible_ssh_private_key_file"),
+    "key_file": ("key_file", "private_key_file", "ansible_private_key_file"),
 }
 """The columns of a table and the variables of an Ansible inventory, by field. The first with a value is used."""
 
@@ -93,7 +93,7 @@ def read(path: Path) -> list[Entry]:
     lines = {number: line for number, line in enumerate(read_text(path).split("\n"), 1) if _has_content(line)}
     first = next(iter(lines.values()), "")
     delimiter = next((character for character in "\t;," if character in first), " ")
-    header = [cell.lower().replace(" ", "_") for cell in _cells(first, delimiter)]
+    header = [_field_name(cell) for cell in _cells(first, delimiter)]
     is_table = any(name in header for name in _SYNONYMS["host"]) and "#" not in first
     if is_table:
         del lines[min(lines)]
@@ -108,6 +108,11 @@ def read(path: Path) -> list[Entry]:
     if not entries:
         raise ConfigError(f"{path} lists no host", hint=FORM)
     return entries
+
+
+def _field_name(text: str) -> str:
+    """Normalise a column or variable, such as ``SSH port`` or ``ansible_ssh_port``."""
+    return re.sub(r"[ -]", "_", text.lower()).replace("ssh_", "")
 
 
 def _has_content(line: str) -> bool:
@@ -142,8 +147,10 @@ def _from_line(line: str) -> Entry:
         key, _, value = word.partition("=")
         if word.startswith("SHA256:"):
             fields["fingerprint"] = word
+        elif re.fullmatch(r"ansible_ssh_(\w+_)?args", key):
+            raise ConfigError(f"{key} is not read", hint="move these options, such as ProxyJump, to ~/.ssh/config")
         elif key.startswith("ansible_"):
-            fields[key] = value
+            fields[_field_name(key)] = value
         else:
             names.append(word)
     if len(names) == 1:

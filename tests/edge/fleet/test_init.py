@@ -70,6 +70,8 @@ def test_a_host_is_parsed(text, entry):
         "berlin\tada@192.0.2.10:2222\n- lyon.example\n",
         "ada@192.0.2.10:2222 berlin\nlyon.example,\n",
         'Site;IP address;User;Port;Notes\r\nberlin;192.0.2.10;ada;2222;"a; b"\r\n;lyon.example;;;\r\n;;;;\r\n',
+        "Site-ID,Host,SSH user,SSH port\nberlin,192.0.2.10,ada,2222\n,lyon.example\n",
+        "berlin ansible_ssh_host=192.0.2.10 ansible_ssh_user=ada ansible_ssh_port=2222\nlyon.example\n",
         "[edge]\nberlin ansible_host=192.0.2.10 ansible_user='ada' ansible_port=2222\n[more]\nlyon.example\n",
     ],
 )
@@ -79,7 +81,20 @@ def test_a_list_is_read_as_people_save_it(tmp_path, text, encoding):
     assert host_list.read(tmp_path / "hosts") == [berlin, Entry(host="lyon.example")]
 
 
-@pytest.mark.parametrize("line", ["a b", "-v", "a:0", "a:b", "a[1:3]", "[all:vars]", "ada:hunter2@a", "a SHA256:b"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "a b",
+        "-v",
+        "a:0",
+        "a:b",
+        "a[1:3]",
+        "[all:vars]",
+        "ada:hunter2@a",
+        "a SHA256:b",
+        "a ansible_ssh_common_args='-J b'",
+    ],
+)
 def test_a_bad_line_is_located(tmp_path, line):
     (tmp_path / "hosts").write_text(f"good\n\n{line}\n")
     with pytest.raises(ConfigError, match="line 3") as raised:
@@ -120,6 +135,13 @@ def test_the_smoke_dataset_shares_neither_a_volume_nor_a_budget_with_records(tmp
 def test_an_owners_cluster_is_used_as_it_is(path):
     host = detected(clusters={path: [{"name": "n", "boot_id": "here"}]})
     assert (host.distro, host.kubernetes) == ("existing", {"kubeconfig": path})
+
+
+@pytest.mark.extended
+def test_a_loopback_address_is_refused_before_the_centre_exists(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert cli.run(["init", "fleet", "new", "--host", "127.0.0.1:1", "--centre", "localhost:8443"]) == 2
+    assert "cannot reach the centre" in capsys.readouterr().err
 
 
 def test_a_kubeconfig_for_a_cluster_elsewhere_is_ignored():
