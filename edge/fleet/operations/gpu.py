@@ -76,7 +76,7 @@ def toolkit(packages: Sequence[str] = ()) -> Commands:
         missing = f"dpkg refused gpu_packages of the bundle; it needs all of {', '.join(nvidia.TOOLKIT_PACKAGES)}"
         # unattended-upgrades holds the lock for minutes after a first boot, and dpkg has no option to wait for it.
         attempt = f"report=$(LC_ALL=C dpkg -i {' '.join(files)} 2>&1)"
-        wait_or_fail = f'*"locked by another process"*) sleep 5;; *) echo {shlex.quote(missing)} >&2; exit 1;;'
+        wait_or_fail = f'*"locked by "*" process"*) sleep 5;; *) echo {shlex.quote(missing)} >&2; exit 1;;'
         dpkg_install = f'until {attempt}; do echo "$report" >&2; case "$report" in {wait_or_fail} esac; done'
         install = f"{copies} && {dpkg_install} && rm -f {' '.join(files)}"
     else:
