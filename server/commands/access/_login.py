@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import json
 import os
 import re
 import sys
@@ -126,10 +127,13 @@ def template(centre: Centre) -> Login:
 
 
 def _read_login(url: str | None, token_file: Path | None) -> Login:
+    if url is not None and os.path.isfile(url):
+        raise ConfigError(f"{url} is a file, not an address", hint="pipe it into fl server login", code="invalid_url")
     if token_file is not None:
-        text = read_secret(token_file)
+        text = read_secret(token_file).removeprefix("\ufeff")
     elif not sys.stdin.isatty():
-        text = sys.stdin.buffer.read(MAX_INPUT_BYTES).decode(errors="replace").strip()
+        data = sys.stdin.buffer.read(MAX_INPUT_BYTES)
+        text = data.decode(json.detect_encoding(data), errors="replace").strip()
     elif url is not None:
         text = typer.prompt("Access token", hide_input=True, err=True).strip()
     else:
@@ -184,8 +188,11 @@ def _verify_when_reachable(candidates: list[Login], timeout_s: float) -> tuple[L
         try:
             return _verify_any(candidates)
         except UnreachableError as err:
-            if err.code == UNTRUSTED or time.monotonic() >= deadline:
+            if err.code == UNTRUSTED:
                 raise
+            if time.monotonic() >= deadline:
+                hint = "use the control plane's port (8444 by default), not the gateway's, and check who may reach it"
+                raise UnreachableError(err.message, hint=err.hint or hint, code=err.code) from err
             if not is_reported:
                 console.say(f"{err.message}; trying again for up to {timeout_s:g} s")
                 is_reported = True

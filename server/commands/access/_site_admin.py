@@ -15,6 +15,7 @@ from server.actions import Actions, recovery
 from server.commands import connect
 from server.commands.centre.recovery import as_facts
 from server.commands.local_actions import open_actions
+from server.home import choose
 from server.registry import enrolment
 from server.store.audit import Actor
 from server.views import _membership as views
@@ -125,6 +126,6 @@ def site_admin(
             yield client
         return
     if home is None and is_local and (has_variable or _login.exists()) and not is_quiet:
-        console.say(f"note: {_login.local_selector()} selects the centre on this computer, not the remote one")
+        console.say(f"note: using {choose(home).path} and not the remote centre, because of {_login.local_selector()}")
     with open_actions(home) as (actions, actor):
         yield LocalSiteAdmin(actions, actor)

@@ -15,6 +15,7 @@ import fl
 from fl import cli
 from fl.link.token import decode
 from fl.system import _login
+from fl.system.ports import free_port
 from server.commands import _completion
 from server.registry import ca
 from server.views import _membership
@@ -30,9 +31,9 @@ def run(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path / "laptop")
     monkeypatch.setenv(_login.VARIABLE, str(tmp_path / "config" / "login.json"))
 
-    def call(line, stdin="", *, status=0, is_terminal=False):
+    def call(line, stdin="", *, status=0, is_terminal=False, encoding="utf-8"):
         capsys.readouterr()
-        stream = io.TextIOWrapper(io.BytesIO(stdin.encode()))
+        stream = io.TextIOWrapper(io.BytesIO(stdin.encode(encoding)))
         stream.isatty = lambda: is_terminal
         monkeypatch.setattr(sys, "stdin", stream)
         actual = cli.run(line.split())
@@ -250,6 +251,16 @@ def test_a_centre_without_the_routes_is_reported_as_too_old(run, centre):
     run("server site revoke berlin")
     for command in ("roster sign", "site list"):
         assert "too old" in run(f"server {command}", status=2).err
+
+
+@pytest.mark.extended
+def test_a_login_is_read_as_windows_saves_it_and_mistakes_get_a_hint(run, centre, monkeypatch):
+    for encoding in ("utf-8-sig", "utf-16"):
+        run(f"server login {centre.url}", centre.login.replace("\n", "\r\n"), encoding=encoding)
+    assert "is a file" in run(f"server login {_login.path()}", status=2).err
+    assert "8444" in run(f"server login https://127.0.0.1:{free_port()} --timeout 0", centre.login, status=4).err
+    monkeypatch.setenv("FEDFLEET_HOME", "elsewhere")
+    assert "using .fedfleet/server" in run("server site list", status=2).err
 
 
 def test_bad_input_is_refused_without_quoting_a_secret(run):
