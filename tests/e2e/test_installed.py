@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from edge.fleet._images import recipe
 from tests.support.installed import installed, run
 from tests.support.pages import ROOT
 from tests.support.sessions import Beside
@@ -54,6 +55,18 @@ def test_the_package_includes_the_charts_and_examples(install, folder):
         theirs = {path.relative_to(folder) for path in (folder / "examples" / name).rglob("*") if path.is_file()}
         tracked = run("git", "ls-files", f"examples/{name}", cwd=ROOT).splitlines()
         assert theirs >= set(map(Path, tracked))
+
+
+def test_the_package_includes_the_build_context_of_the_images(install, folder):
+    program = (
+        "from edge.fleet._images import recipe\n"
+        "print(recipe.root(), *recipe.Recipe(name='site', architecture='amd64', base='own').read_context(), sep='\\n')"
+    )
+    root, *context = run(install / "python", "-P", "-c", program).splitlines()
+    assert Path(root).is_relative_to(install.parent)
+    tracked = run("git", "ls-files", *recipe.BUILD_FILES, *recipe.PACKAGES, cwd=ROOT).splitlines()
+    assert {Path(name).suffix for name in set(tracked) - set(context)} <= {".proto"}
+    assert not any("carried_folders" in name for name in context)
 
 
 def test_the_package_includes_the_versions_of_the_task_image(install, folder):

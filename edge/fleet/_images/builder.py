@@ -31,8 +31,14 @@ Progress = Callable[[str], object]
 KEEP_REPLACED_S = 3600
 """How long after its last use a replaced archive is kept, since a bundle may still be reading it."""
 CREDENTIALS = re.compile(r"(?<=://)[^/\s]+@")
-CAUSES = (r"images: error: (?!.*is above)(.+)", r"(?m)^(?:#\d+ [\d.]+ )?ERROR: (.+)", r"(.+)\s*\Z")
-"""Where a failed command states its cause, most specific first: our scripts, pip or BuildKit, and the last line."""
+CAUSES = (
+    r"images: error: (?!.*is above)(.+)",  # our scripts
+    r"(?m)^(?:#\d+ [\d.]+ )?ERROR: (.+)",  # pip or BuildKit
+    r'(?m)^(?!.*STEP )(.+)\n(?:subprocess exited.*\n)*Error: building at STEP "RUN',  # the last output of a step
+    r'Error: building at STEP ".*?": (.+)',
+    r"(?m)^(.+)\s*\Z",
+)
+"""Where a failed command states its cause, most specific first."""
 
 
 def select_engine(recipe: Recipe, name: str | None) -> Engine:
@@ -127,7 +133,8 @@ class Job:
 
     def build_base(self) -> None:
         """Build the base image from a Debian mirror, unless it exists."""
-        command = ["env", f"ARCH={self._recipe.architecture}", "bash", str(root() / "images/base.sh")]
+        # debootstrap runs programs in a chroot, where that directory does not exist.
+        command = ["env", "--unset=TMPDIR", f"ARCH={self._recipe.architecture}", "bash", str(root() / "images/base.sh")]
         self._run("build the base of", command)
 
     def build(self, *, refresh: bool = False) -> str:
@@ -181,6 +188,7 @@ class Job:
             self.log.open("a", encoding="utf-8", buffering=1) as log,
             subprocess.Popen(
                 command,
+                env=engines.environment(),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,

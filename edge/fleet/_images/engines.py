@@ -29,6 +29,20 @@ def cache_directory() -> Path:
     return Path(os.environ.get("FEDFLEET_CACHE") or Path.home() / ".cache/fedfleet").absolute()
 
 
+def environment() -> dict[str, str]:
+    """Return the variables of a long command.
+
+    buildah 1.28 and Podman 4.3 keep pip's cache in TMPDIR under one name for all users, so they get a private one.
+    Without root or XDG_RUNTIME_DIR it is unchanged, because their sockets and logins may then be in it.
+    """
+    variables = dict(os.environ)
+    if os.geteuid() == 0 or variables.get("XDG_RUNTIME_DIR"):
+        private = cache_directory() / "images/tmp"
+        private.mkdir(mode=0o700, exist_ok=True)
+        variables["TMPDIR"] = str(private)
+    return variables
+
+
 class Engine(abc.ABC):
     """A program that builds images. The defaults are those that Podman and buildah share."""
 

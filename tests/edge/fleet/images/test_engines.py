@@ -79,8 +79,9 @@ def test_two_commands_at_once_build_and_export_only_once(checkout):
     assert not Path("cache/images/built/site.log").exists()  # the later one ran no step
 
 
-def test_a_failed_build_names_pips_error_without_the_password(refused, engine, checkout):
-    (checkout / "images/step.sh").write_text("echo ERROR: $(grep index-url /run/secrets/pip.conf); exit 1")
+@pytest.mark.parametrize("prefix", ["ERROR:", ""])
+def test_a_failed_build_names_the_steps_error_without_the_password(prefix, refused, engine, checkout):
+    (checkout / "images/step.sh").write_text(f"echo {prefix} $(grep index-url /run/secrets/pip.conf); exit 1")
     assert f"{engine} could not build site: index-url = https://****@mirror.test/simple" in refused("site", 1)
     assert "hunter2" not in Path("cache/images/built/site.log").read_text()
     assert {path.name for path in Path("cache/images/built").iterdir()} == {"lock", "site.log"}
