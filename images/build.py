@@ -5,6 +5,7 @@ It runs the builder of ``fl fleet images``, and writes the archive, its digest, 
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import os
 import subprocess
@@ -62,6 +63,7 @@ def publish(recipe: Recipe, engine: engines.Engine, job: builder.Job) -> None:
 def main(name: str) -> None:
     """Build the image that the variables describe."""
     requirements = os.environ.get("REQUIREMENTS")
+    pip = importlib.util.find_spec("pip")
     recipe = Recipe(
         name=name,
         architecture=os.environ["ARCH"],
@@ -69,6 +71,7 @@ def main(name: str) -> None:
         extras=tuple(os.environ.get("EXTRAS", "").replace(",", " ").split()),
         requirements=Path(requirements) if requirements else None,
         epoch=int(os.environ["EPOCH"]),
+        host_pip=Path(pip.origin).parent if pip and pip.origin else None,
     )
     engine = builder.select_engine(recipe, "buildah")
     with builder.start(recipe, engine, lambda _: None) as job:

@@ -8,7 +8,7 @@
 # EXTRAS                 additional extras of pyproject.toml, separated by commas
 # REQUIREMENTS           path of an app's requirements file
 # BASE                   base image; `own` builds one from a Debian mirror, so no container registry is needed
-# PYTHON                 any Python 3.11 or later (default .venv/bin/python)
+# PYTHON                 any Python 3.11 or later (default .venv/bin/python); a base without pip uses its pip
 # ARCH                   amd64 or arm64 (default: this machine's); other architectures are built under qemu
 # SOURCE_DATE_EPOCH      the timestamp written into the image (default 1 January 2026)
 # FEDFLEET_CACHE         output directory for images/NAME.tar, NAME.digest, NAME.sbom.json (default ~/.cache/fedfleet);

@@ -11,6 +11,8 @@ import sys
 from pathlib import Path
 
 MIN_PYTHON = (3, 11)
+HOST_PIP = Path("/run/host-python/pip")
+"""Mounted by build.sh."""
 
 
 def reduce_project(path: Path) -> None:
@@ -27,7 +29,8 @@ def reduce_project(path: Path) -> None:
 
 def main() -> None:
     """Check the base image, and prepare the inputs."""
-    if sys.version_info < MIN_PYTHON or not importlib.util.find_spec("pip"):
+    has_pip = importlib.util.find_spec("pip") or (HOST_PIP / "__main__.py").exists()
+    if sys.version_info < MIN_PYTHON or not has_pip:
         sys.exit("images: error: the base image must have Python 3.11 or later and pip")
     context, checksum = map(Path, sys.argv[1:])
     reduce_project(context / "pyproject.toml")

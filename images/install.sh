@@ -12,6 +12,7 @@ export PYTHONDONTWRITEBYTECODE=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_A
 [ ! -s /run/secrets/ca.crt ] || export PIP_CERT=/run/secrets/ca.crt
 [ ! -s /run/secrets/client.pem ] || export PIP_CLIENT_CERT=/run/secrets/client.pem
 [ ! -s /run/secrets/netrc ] || export NETRC=/run/secrets/netrc
+python3 -c 'import pip' 2>/dev/null || export PYTHONPATH=/run/host-python    # build.sh mounts the host's pip there
 
 compile() {
     # Compile once and never revalidate, because the root file system is read-only. Hash-based .pyc files contain no

@@ -1,4 +1,4 @@
-"""Collect the wheels of an image's dependencies: ``python wheels.py IMAGE CONTEXT [--extras A,B]``.
+"""Collect the wheels of an image's dependencies: ``python wheels.py IMAGE CONTEXT [--extras A,B] [--machine aarch64]``.
 
 CONTEXT contains pyproject.toml, constraints.txt and requirements.txt. The wheels are written to CONTEXT/images/wheels.
 The Containerfile runs this script with the base image's Python, so the wheels match its version and architecture.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -96,7 +97,7 @@ def is_torch_available(version: str) -> bool:
     return version in subprocess.run(line, capture_output=True, text=True, check=False).stdout.replace(",", " ").split()
 
 
-def collect(image: str, context: Path, additional: str) -> None:
+def collect(image: str, context: Path, additional: str, machine: str) -> None:
     """Download or build the wheels."""
     project = tomllib.loads((context / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     extras = select_extras(project, image, additional)
@@ -109,9 +110,17 @@ def collect(image: str, context: Path, additional: str) -> None:
         torch_constraint.write_text(f"torch==={torch}\n", encoding="utf-8")
         wanted: list[str | Path] = [*select_requirements(project, image, extras)]
         wanted += ["-r", context / "requirements.txt", "-c", context / "constraints.txt", "-c", torch_constraint]
-        if build and needs_torch(extras) and not is_torch_available(torch):
+        if build and needs_torch(extras) and (machine or not is_torch_available(torch)):
             wanted += ["--extra-index-url", f"{TORCH_INDEX}/{build}"]
         pip("wheel", "--wheel-dir", wheels, *wanted)
+        if machine:
+            # pip cannot build for another architecture, so only the pure Python wheels of the first step are reused.
+            native = shutil.move(wheels, scratch)
+            releases = [*(f"_2_{minor}" for minor in range(36, 16, -1)), "2014"]  # Debian 12's glibc, and older ones
+            platforms = [f"--platform=manylinux{release}_{machine}" for release in releases]
+            pip("download", "--only-binary=:all:", *platforms, "--find-links", native, "--dest", wheels, *wanted)
+    # These two build and install fedfleet, and are not installed themselves.
+    pip("wheel", "--wheel-dir", wheels / "tools", "pip", "setuptools>=77")
 
 
 def main() -> None:
@@ -120,8 +129,9 @@ def main() -> None:
     parser.add_argument("image")
     parser.add_argument("context", type=Path)
     parser.add_argument("--extras", default="")
+    parser.add_argument("--machine", default="", help="another architecture: x86_64 or aarch64")
     args = parser.parse_args()
-    collect(args.image, args.context, args.extras)
+    collect(args.image, args.context, args.extras, args.machine)
 
 
 if __name__ == "__main__":

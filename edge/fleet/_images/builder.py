@@ -147,7 +147,10 @@ class Job:
             "org.opencontainers.image.revision": _revision(),
             "dev.fedfleet.code": self._code,
         }
-        options = self._engine.build_options(recipe.epoch, pip.mounts)
+        mounts = dict(pip.mounts)
+        if recipe.host_pip is not None:
+            mounts[recipe.host_pip] = "/run/host-python/pip"
+        options = self._engine.build_options(recipe.epoch, mounts)
         # In the host's network, a proxy or mirror on its loopback interface or VPN is reachable.
         options += ["--network=host", f"--platform=linux/{recipe.architecture}", f"--tag={self._tag}"]
         options += [f"--build-arg={name}={value}" for name, value in arguments.items()]

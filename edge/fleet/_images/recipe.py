@@ -55,6 +55,8 @@ class Recipe:
     requirements: Path | None = None
     epoch: int = EPOCH
     """The timestamp of the image's files. A fixed one lets releases share the layer of their dependencies."""
+    host_pip: Path | None = None
+    """The directory of a pip package, for a base without one. Docker cannot mount it."""
 
     def __post_init__(self) -> None:
         if self.name not in NAMES:
