@@ -18,6 +18,7 @@ from edge.fleet._images import builder, engines
 from edge.fleet._images.recipe import Recipe, select_base
 from fl import __version__
 from fl.errors import FLError, ProcessError
+from fl.system._cache import cache_directory
 from fl.system.files import write_atomic
 
 
@@ -34,7 +35,7 @@ def output(command: list[str | Path]) -> str:
 def publish(recipe: Recipe, engine: engines.Engine, job: builder.Job) -> None:
     """Write the results. The archive is last, because it marks them as up to date."""
     name = recipe.name + recipe.suffix
-    target = engines.cache_directory() / f"images/{name}.tar"
+    target = cache_directory() / f"images/{name}.tar"
     archive = job.archive()
     if target.exists() and target.samefile(archive):
         say(f"{name} is up to date")

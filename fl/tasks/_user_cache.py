@@ -9,6 +9,8 @@ import shutil
 import time
 from pathlib import Path
 
+from fl.system._cache import cache_directory
+
 KEPT_S = 90 * 86_400.0
 _ENTRY = re.compile(r".*-[0-9a-f]{32}\.safetensors|[0-9a-f]{64}|tmp\w{8}")
 """A conversion, a base, or the temporary directory of a killed process. Other files are left alone."""
@@ -16,7 +18,7 @@ _ENTRY = re.compile(r".*-[0-9a-f]{32}\.safetensors|[0-9a-f]{64}|tmp\w{8}")
 
 def directory(name: str) -> Path:
     """Return a directory of the cache, which need not exist."""
-    return Path(os.environ.get("FEDFLEET_CACHE") or Path.home() / ".cache/fedfleet").resolve() / name
+    return cache_directory().resolve() / name
 
 
 def note_use(entry: Path) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import hashlib
-import os
 import re
 import time
 from collections.abc import Iterator, Mapping
@@ -14,6 +13,7 @@ from pathlib import Path
 from edge.fleet._downloads.client import Client, shown
 from fl import console
 from fl.errors import BusyError, ConfigError, InputError, StorageError
+from fl.system._cache import cache_directory
 from fl.system.files import Lock, write_atomic
 
 POLL_S = 0.1
@@ -42,7 +42,7 @@ class Cache:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._directory = Path(os.environ.get("FEDFLEET_CACHE") or Path.home() / ".cache" / "fedfleet") / "downloads"
+        self._directory = cache_directory() / "downloads"
 
     def path(self, remote: Remote) -> Path:
         """Return where ``fetch`` puts a file."""

@@ -24,6 +24,7 @@ from edge.fleet._images.engines import Engine
 from edge.fleet._images.recipe import OWN_BASE, Recipe, context_digest, root, write_context
 from fl import __version__
 from fl.errors import InputError, ProcessError
+from fl.system._cache import cache_directory
 from fl.system.files import write_atomic
 
 Progress = Callable[[str], object]
@@ -60,7 +61,7 @@ def select_engine(recipe: Recipe, name: str | None) -> Engine:
 @contextlib.contextmanager
 def start(recipe: Recipe, engine: Engine, progress: Progress, *, refresh: bool = False) -> Iterator[Job]:
     """Wait for other builds, and yield the job. ``refresh`` pulls the base and rebuilds every layer first."""
-    directory = engines.cache_directory() / "images/built"
+    directory = cache_directory() / "images/built"
     directory.mkdir(parents=True, exist_ok=True)
     with (directory / "lock").open("w") as lock:
         try:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import abc
 import os
+import platform
 import re
 import shutil
 import subprocess
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import ClassVar
@@ -15,6 +15,7 @@ from typing import ClassVar
 from edge.fleet._images import docker_archive
 from edge.fleet._images.recipe import MACHINES
 from fl.errors import InputError, ProcessError
+from fl.system._cache import cache_directory
 
 Run = Callable[[Sequence[str | Path]], str]
 """Runs a long command with progress, and returns its output."""
@@ -22,11 +23,6 @@ Run = Callable[[Sequence[str | Path]], str]
 QUERY_TIMEOUT_S = 120
 BINFMT = Path("/proc/sys/fs/binfmt_misc")
 PROXY_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY")
-
-
-def cache_directory() -> Path:
-    """Return the directory of buildah's storage and of the archives, as images/settings.sh does."""
-    return Path(os.environ.get("FEDFLEET_CACHE") or Path.home() / ".cache/fedfleet").absolute()
 
 
 def environment() -> dict[str, str]:
@@ -70,7 +66,7 @@ class Engine(abc.ABC):
 
     def can_emulate(self, architecture: str) -> bool:
         """Return whether a build can run another architecture's programs."""
-        if sys.platform == "linux":
+        if platform.system() == "Linux":
             handler = BINFMT / f"qemu-{MACHINES[architecture]}"
             return handler.exists() and handler.read_bytes().startswith(b"enabled")
         return True  # Podman's virtual machine decides
