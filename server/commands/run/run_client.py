@@ -185,6 +185,8 @@ def _follow(
                 console.print_text(str(analysis))
         if journal := _journal(row, journals):
             console.say(f"for an HTML report: fl run report {journal}")
+        elif run.models and row.state == "completed":
+            console.say(f"for the final model: fl model show {max(run.models)}")
     if as_json:
         facts = {
             "run": name,

@@ -132,6 +132,13 @@ def test_a_strategys_rounds_are_shown_compared_and_traced(play, capsys, monkeypa
     assert (names.count("train"), names.count("evaluate"), names.count("round 2")) == (4, 4, 1)
 
 
+def test_a_remote_user_learns_the_number_of_the_final_model(play, capsys):
+    train(play)
+    name = train(play, 3)
+    run_client.follow(play.client, name, None, follow=True, as_json=False)
+    assert shown(capsys).endswith("fl model show 2")
+
+
 def test_the_offline_table_prefers_the_sites_evaluation_loss_and_has_no_site_count_for_round_0(play, capsys):
     name = train(play)
     capsys.readouterr()
