@@ -32,8 +32,8 @@ from edge.fleet._downloads.catalogue import Catalogue
 from edge.fleet._downloads.client import Client
 from edge.fleet.distros import microk8s
 from edge.fleet.manifest import Kind, Only
+from fl.config import _charts
 from fl.errors import ConfigError
-from fl.system import _charts
 
 MAX_PROGRAM_BYTES = 1 << 30
 

@@ -10,11 +10,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from edge.fleet._init.detection import OWN_KUBECONFIGS, Host
 from edge.fleet._init.host_list import is_ip_address
 from fl import __version__
+from fl.config.yaml import parse_generated
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -184,5 +183,5 @@ def _inline(value: Any) -> str:
         return "{" + ", ".join(f"{key}: {_inline(item)}" for key, item in value.items()) + "}"
     if isinstance(value, list):
         return "[" + ", ".join(map(_inline, value)) + "]"
-    is_word = isinstance(value, str) and re.fullmatch(r"[a-z/~][\w./-]+", value) and yaml.safe_load(value) == value
+    is_word = isinstance(value, str) and re.fullmatch(r"[a-z/~][\w./-]+", value) and parse_generated(value) == value
     return str(value) if is_word else json.dumps(value, ensure_ascii=False)

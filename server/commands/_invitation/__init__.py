@@ -16,13 +16,12 @@ from typing import Any
 
 import jinja2
 
-from fl.config import names, unknown
+from fl.config import _charts, names, unknown
 from fl.config.yaml import dump_yaml, read_yaml
 from fl.errors import ConfigError, StorageError
 from fl.link.token import JoinToken
 from fl.secagg.identity import fingerprint
 from fl.secagg.roster import iso
-from fl.system import _charts
 from fl.system._file_errors import writing
 from fl.system.files import write_atomic
 from server.commands._invitation import values

@@ -22,8 +22,9 @@ from edge.fleet._downloads import client
 from edge.fleet._images.recipe import Recipe
 from fl import console
 from fl.cli import run
+from fl.config import _charts
 from fl.errors import BusyError, ConfigError, FLError, InputError, ProcessError, StorageError, UnreachableError
-from fl.system import _charts, ports
+from fl.system import ports
 from fl.system.files import Lock
 from tests.support.charts import tools
 from tests.support.cluster import registry

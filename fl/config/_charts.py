@@ -9,8 +9,7 @@ import tarfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-import yaml
-
+from fl.config.yaml import read_yaml
 from fl.system import resources
 from fl.system.files import write_atomic
 
@@ -22,7 +21,7 @@ def directory(name: str) -> Path:
 
 def version(name: str) -> str:
     """Return a chart's version."""
-    return str(yaml.safe_load((directory(name) / "Chart.yaml").read_bytes())["version"])
+    return str(read_yaml(directory(name) / "Chart.yaml")["version"])
 
 
 def package(name: str, out: Path) -> Path:
