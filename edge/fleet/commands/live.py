@@ -1,4 +1,4 @@
-"""Show a rollout's progress: a live table on a terminal, otherwise one line per event."""
+"""Show a rollout's progress: a live table on a terminal, otherwise events and periodic reports."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ COLOURS = {
 }
 MAX_ROWS = 30
 """Row limit on a terminal. Sites that are in progress or have a problem are shown first."""
+_REPORT_EVERY_S = 60.0
 
 
 def table(state: RolloutState, *, most: int | None = None) -> Table:
@@ -42,6 +43,23 @@ def title(state: RolloutState) -> str:
     return f"{state.fleet} {state.version}: {state.status}; {counts}"
 
 
+def _periodic_report(state: RolloutState) -> Callable[[], None]:
+    """Return a function that prints the sites in progress, unless it has done so recently."""
+    reported_s = time.monotonic()
+
+    def report() -> None:
+        nonlocal reported_s
+        if time.monotonic() - reported_s < _REPORT_EVERY_S:
+            return
+        reported_s = time.monotonic()
+        active = [name for name, site in state.sites.items() if site.status in ("staging", "releasing", "released")]
+        for name in active[:MAX_ROWS]:
+            site = state.sites[name]
+            console.say(f"{name}: {site.step or site.status}")
+
+    return report
+
+
 @contextlib.contextmanager
 def live_progress(state: RolloutState) -> Iterator[tuple[Callable[[str], None], Callable[[], None]]]:
     """Display a rollout while it runs.
@@ -50,7 +68,7 @@ def live_progress(state: RolloutState) -> Iterator[tuple[Callable[[str], None], 
         A function that prints a line, and a function to call when the state has changed.
     """
     if not console.err.is_terminal:
-        yield console.say, lambda: None
+        yield console.say, _periodic_report(state)
         return
     last = 0.0
     with Live(table(state, most=MAX_ROWS), console=console.err, auto_refresh=False) as live:

@@ -288,6 +288,7 @@ class Rollout:
             polled_at = time.monotonic()
             self._poll_health(wave, watch)
             self._record_approval_status(watch, sites)
+            self._show_waits(watch.waiting)
             is_over = watch.is_over(time.monotonic())
             for name, reason in watch.unhealthy.items():
                 if self._status(name) != "unhealthy":
@@ -335,6 +336,7 @@ class Rollout:
     ) -> None:
         """Run the conformance test at the sites in ``restarts``, which has their pods' restart counts."""
         began_s = time.monotonic()
+        self._show_waits(dict.fromkeys(restarts, "running the conformance test"))
         for answer in self._each(wave, restarts, "conformance"):
             name = answer.site
             if answer.kind == UNREACHABLE:
@@ -380,6 +382,16 @@ class Rollout:
                 self._set(name, AWAITING_APPROVAL, reason)
             elif was_pending and not reason:
                 self._set(name, "released")
+
+    def _show_waits(self, reasons: Mapping[str, str]) -> None:
+        """Put what the gate waits for into the progress display and ``fl fleet status``."""
+        sites = self.state.sites
+        outdated = [name for name in reasons if sites[name].status == "released" and sites[name].step != reasons[name]]
+        for name in outdated:
+            sites[name].step = reasons[name]
+        if outdated:
+            self._save()
+            self._changed()
 
     def _check_approved(self, wave: WaveState, healthy: Sequence[str]) -> None:
         """Pause if no site of the wave was approved, because the wave has then not tested the release."""

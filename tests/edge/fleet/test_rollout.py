@@ -10,6 +10,7 @@ import yaml
 from edge.fleet import bundle
 from edge.fleet import rollout as machine
 from edge.fleet.centre import CentreSiteStatus
+from edge.fleet.commands import live
 from edge.fleet.commands.session import open_fleet
 from edge.fleet.gate import HealthGate
 from edge.fleet.rollout import Rollout
@@ -122,6 +123,19 @@ def test_a_rollback_has_its_scope(fleet, scope, back):
     hosts = FakeHosts(session, natures)
     roll(session, hosts)
     assert [name for name in SITES if hosts.running[name] == "old"] == back
+
+
+def test_a_log_shows_what_the_gate_waits_for(fleet, monkeypatch, capsys):
+    monkeypatch.setattr(live, "_REPORT_EVERY_S", 0)
+    session = fleet()
+    hosts = FakeHosts(session, {"s1": {"sick": "Pending"}})
+    state = begin(session.fleet, session.wanted, force=False)
+    with live.live_progress(state) as (say, changed):
+        Rollout(session.fleet, session.wanted, state, session.store, hosts, Centre(), say=say, changed=changed).run()
+    lines = capsys.readouterr().err.splitlines()
+    assert "s0: running the conformance test" in lines
+    assert "s1: pod fl-site-0 is not ready: Pending" in lines
+    assert not any(site.step for site in state.sites.values())
 
 
 def test_a_site_without_a_release_before_has_none_after_its_rollback(fleet):
