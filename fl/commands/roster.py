@@ -58,6 +58,7 @@ def init(roster: File = ROSTER, key: Key = KEY, password_file: PasswordFile = No
     write_atomic(roster, data)
     write_atomic(record_file(key), data)
     _write_public_key(key, authority.public)
+    console.say(f"the key's fingerprint is {fingerprint(authority.public)}")
     console.say(f"wrote {roster} and the roster signing key {key}; sites pin this public key:")
     console.out.print(authority.public.hex(), markup=False, soft_wrap=True)
 

@@ -103,7 +103,7 @@ def init(
     init_home(where, config, roster_authority=public)
     authority, public = TransportCA(where.ca).serving(), Rosters(where.secagg).authority
     console.say(f"wrote {where.path}; CA fingerprint {authority.fingerprint}")
-    console.say(f"roster signing key {fingerprint(public)}; next: fl server site invite ID")
+    console.say(f"roster signing key {fingerprint(public)}; next: fl server site invite ID, or fl init fleet --help")
     if not listen:
         _warn_about_ports(config, where.config_file)
 
