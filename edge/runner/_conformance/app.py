@@ -48,7 +48,8 @@ def try_opening(root: str) -> dict[str, Any]:
                 os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
                 has_readable_file = True
         except OSError as err:
-            error = error or f"{err.strerror}{_describe_permissions(path)}"
+            place = "" if path == root else " for an entry inside it"
+            error = error or f"{err.strerror}{_describe_permissions(path)}{place}"
     return {"has_readable_file": has_readable_file, "error": error, "user": os.getuid(), "group": os.getgid()}
 
 

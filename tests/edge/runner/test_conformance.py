@@ -158,6 +158,7 @@ def test_unreadable_files_are_described_without_their_names(tmp_path):
     unprivileged = ["setpriv", "--bounding-set=-all"] if os.geteuid() == 0 else []
     finding = subprocess.check_output([*unprivileged, sys.executable, "-c", program], text=True)
     assert "'has_readable_file': False, 'error': 'Permission denied (owner" in finding
+    assert ") for an entry inside it'" in finding
     assert "Jane" not in finding
 
 
