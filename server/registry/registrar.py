@@ -282,12 +282,14 @@ class Registrar(Closing):
         return [message] if message else []
 
     def _sync(self) -> list[str]:
+        is_in_standby = self.home._standby.exists()
         try:
-            if self.home._standby.exists() and flower_nodes._is_current(self.registry):
+            if is_in_standby and flower_nodes._is_current(self.registry):
                 return []  # a call would start SuperLink
             with self._connect() as control:
                 return flower_nodes.sync(self.registry, control)
         except UnreachableError as err:
-            return [f"nodes will be synchronised later: {err.message}"]
+            cause = "the centre was in standby" if is_in_standby else err.message
+            return [f"nodes will be synchronised later: {cause}"]
         except FLError as err:
             return [f"nodes were not synchronised: {err.message}"]

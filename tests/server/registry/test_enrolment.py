@@ -382,6 +382,14 @@ def test_nodes_are_registered_again_when_superlink_has_lost_them(centre):
     assert centre.registry.node_of("berlin") == next(iter(centre.superlink.known))
 
 
+def test_a_slow_start_from_standby_is_not_reported_as_a_failure(centre):
+    centre.superlink.reachable = False
+    centre.home._standby.parent.mkdir(exist_ok=True)
+    centre.home._standby.touch()
+    members.join(centre, "berlin")
+    assert centre.apply() == ["nodes will be synchronised later: the centre was in standby"]
+
+
 def test_a_node_that_another_process_registered_is_found(centre):
     centre.superlink.reachable = False
     joined = members.join(centre, "berlin")
