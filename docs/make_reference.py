@@ -372,6 +372,7 @@ def _type(hint: Any) -> str:
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin is typing.Literal:
         return " or ".join(_value(argument) for argument in arguments)
+    hint = getattr(hint, "__supertype__", hint)  # of a NewType
     if dataclasses.is_dataclass(hint):
         return "table"
     if origin in (typing.Union, types.UnionType):
@@ -455,7 +456,7 @@ def _plain_sections(cls: type, names: Iterable[str]) -> str:
 
 
 def _has_table(hint: Any) -> bool:
-    return any(dataclasses.is_dataclass(part) and part is not Download for part in (hint, *typing.get_args(hint)))
+    return any(dataclasses.is_dataclass(part) for part in (hint, *typing.get_args(hint)))
 
 
 # ---- commands ----

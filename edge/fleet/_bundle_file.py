@@ -6,7 +6,7 @@ import dataclasses
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, NewType, TypeVar
 
 import fl
 from edge.fleet._downloads.client import parse
@@ -53,6 +53,10 @@ class Download:
         return parse(self.url, "url").path.rpartition("/")[2]
 
 
+Url = NewType("Url", Download)
+"""A download as the value of a key. Tools that list a file's keys would take the dataclass itself for a section."""
+
+
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ImageSource:
     """One entry of ``images``."""
@@ -60,7 +64,7 @@ class ImageSource:
     reference: str
     """Full image name, with registry and tag, as the chart refers to it."""
 
-    archive: Path | Download | None = None
+    archive: Path | Url | None = None
     """OCI archive: ``skopeo copy … oci-archive:FILE``, ``podman save --format oci-archive``, ``docker buildx build -o
     type=oci``. Unset: the image is pulled from its registry."""
 
@@ -92,13 +96,13 @@ class K3sSource:
     version: str
     """Version as printed by ``k3s --version``, such as ``v1.34.1+k3s1``."""
 
-    binary: Path | Download | None = None
+    binary: Path | Url | None = None
     """The K3s binary of that version. Required without ``distro``."""
 
-    install: Path | Download | None = None
+    install: Path | Url | None = None
     """K3s' ``install.sh``. Required without ``distro``."""
 
-    images: Path | Download | None = None
+    images: Path | Url | None = None
     """``k3s-airgap-images-<arch>.tar.zst`` of that release. Unset without ``distro``: hosts pull the K3s images."""
 
 
@@ -106,10 +110,10 @@ class K3sSource:
 class SnapSource:
     """One entry of ``snaps``, from ``snap download``."""
 
-    file: Path | Download
+    file: Path | Url
     """The snap file. List ``snapd`` and ``core22`` before ``microk8s``."""
 
-    assertion: Path | Download
+    assertion: Path | Url
     """Its ``.assert`` file."""
 
 
@@ -120,7 +124,7 @@ class HelmSource:
     version: str
     """Version as printed by ``helm version``, such as ``v4.1.4``."""
 
-    binary: Path | Download | None = None
+    binary: Path | Url | None = None
     """The Helm binary. A download may also be a release's ``.tar.gz``. Required without ``distro``."""
 
 
@@ -150,7 +154,7 @@ class BundleSource:
     version: str = ""
     """Release version of the bundle. Required without ``distro``; otherwise it defaults to fedfleet's."""
 
-    chart: Path | Download | None = None
+    chart: Path | Url | None = None
     """The ``fl-site`` chart, packaged with ``helm package``. Required without ``distro``."""
 
     images: tuple[ImageSource, ...] = ()
@@ -165,10 +169,10 @@ class BundleSource:
     snaps: tuple[SnapSource, ...] = ()
     """Snaps for MicroK8s sites, with ``microk8s`` last. Empty without ``distro``: hosts use the snap store."""
 
-    gpu_chart: Path | Download | None = None
+    gpu_chart: Path | Url | None = None
     """The chart of the NVIDIA device plugin, packaged with ``helm package``."""
 
-    gpu_packages: tuple[Path | Download, ...] = ()
+    gpu_packages: tuple[Path | Url, ...] = ()
     """Debian packages of the NVIDIA container toolkit and its dependencies."""
 
     wheels: Path | None = None

@@ -249,6 +249,7 @@ def resolve_types() -> None:
 
 def _convert(hint: Any, value: Any, name: str) -> Any:
     """Convert ``value`` to a field's type. TOML types stay distinct: ``true`` is not a number."""
+    hint = getattr(hint, "__supertype__", hint)  # of a NewType
     if isinstance(value, Retyped):
         value = as_typed(hint, value, name)
     if isinstance(hint, type) and dataclasses.is_dataclass(hint):
@@ -337,6 +338,7 @@ def _convert_scalar(hint: Any, value: Any, name: str) -> Any:
 
 
 def _describe_type(hint: Any) -> str:
+    hint = getattr(hint, "__supertype__", hint)  # of a NewType
     if get_origin(hint) is Literal:
         return " or ".join(repr(arg) for arg in get_args(hint))
     if get_origin(hint) in (tuple, list):

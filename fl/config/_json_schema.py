@@ -67,6 +67,7 @@ def _american_pattern(name: str) -> str | None:
 
 def _value(hint: Any, overrides: Mapping[str, Schema | None]) -> Schema:
     origin, arguments = get_origin(hint), get_args(hint)
+    hint = getattr(hint, "__supertype__", hint)  # of a NewType
     if dataclasses.is_dataclass(hint) and isinstance(hint, type):
         return table_schema(hint, overrides)
     if origin is Literal:
