@@ -39,6 +39,7 @@ def _arrange(root: Group) -> None:
     for path, name in _aliases.DEFAULTS.items():
         if isinstance(group := _find(root, path), Group):
             group._default = name
+            group.params = group.commands[name].params
     shown = {name for names in SECTIONS["fl"].values() for name in names}
     for name in root.commands.keys() & {path.split()[0] for path in _aliases.COMMANDS} - shown:
         root.commands[name].hidden = True

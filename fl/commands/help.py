@@ -157,11 +157,16 @@ class Group(_Layout, TyperGroup):
     """A command group whose help has the sections of ``SECTIONS``."""
 
     _default = ""
-    """The subcommand for arguments that name none."""
+    """The subcommand for arguments that name none. The group accepts its ``params``, and forwards them."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         self.commands = dict(self.commands)  # a copy, because commands are added under their visible names
+
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        """Return the parameters that the group parses itself."""
+        forwarded = self.params if self._default else []
+        return [parameter for parameter in super().get_params(ctx) if parameter not in forwarded]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, as those of the default subcommand if they name no other."""

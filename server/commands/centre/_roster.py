@@ -24,7 +24,10 @@ from fl.system.files import Lock, write_atomic
 from fl.system.text import counted
 from server.commands._options import Centre, ConnectedGroup
 
-app = ConnectedGroup(help="Sign and install the list of sites for secure aggregation.", no_args_is_help=True)
+app = ConnectedGroup(
+    help="Sign and install the list of sites for secure aggregation.\n\nWithout a command, installs FILE.",
+    no_args_is_help=True,
+)
 app.command()(offline.init)
 
 
