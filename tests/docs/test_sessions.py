@@ -98,7 +98,12 @@ def test_monitoring_sign_in_and_enrolment_work_as_the_pages_say(postgres, collec
     listen_here(session, pages.fences(WATCHED, "toml")[0].replace("/etc/fedfleet", session.names["/etc/fedfleet"]))
     session.follow(WATCHED)
     session.beside[-1].until("the control plane is at")
-    session.follow("docs/how-to/authentication.md", without=["fl server audit"])  # the page shows an idle centre's log
+    # The page shows an idle centre's log, and a list of users without Carol.
+    colleague = ["fl server user add carol", "cat carol.login"]
+    session.follow("docs/how-to/authentication.md", without=["fl server audit", *colleague])
+    session.follow("docs/how-to/authentication.md#log-in")
+    assert "carol" in session.prepare("fl server whoami")
+    session.prepare("fl server logout")
     session.follow(REPLICAS)
 
     def approve():
