@@ -48,7 +48,7 @@ def undisturbed(centre: RealCentre, config: dict, folder: Path) -> bytes:
     names = sorted(path.parent.name for path in centre.folder.glob("site-*/data"))
     for name in names:
         (data / name).symlink_to(centre.folder / name / "data")
-    simulate(RunConfig.from_dict(config), folder / "undisturbed", sites=len(names), data=data)
+    simulate(RunConfig.from_dict(config), folder / "undisturbed", sites=len(names), data=data, exact=True)
     return model_of(folder / "undisturbed", config["run"]["rounds"])
 
 

@@ -52,5 +52,5 @@ def test_a_run_across_two_versions_ends_with_the_model_of_its_simulation(tmp_pat
     (tmp_path / "data").mkdir()
     for site in ("site-1", "site-2"):
         (tmp_path / "data" / site).symlink_to(tmp_path / site / "data")
-    simulate(RunConfig.from_dict(RUN), tmp_path / "simulated", sites=2, data=tmp_path / "data")
+    simulate(RunConfig.from_dict(RUN), tmp_path / "simulated", sites=2, data=tmp_path / "data", exact=True)
     assert model_of(centre.home.runs / name) == model_of(tmp_path / "simulated")
