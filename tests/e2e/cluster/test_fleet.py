@@ -24,6 +24,7 @@ from tests.support.fleet import hosts
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(2400), pytest.mark.extended]
 
 CERTIFICATE_S = 120
+AS_OWNER = [step.text for step in walkthrough.steps(TUTORIAL) if step.text.startswith("kubectl")]
 REGRESSION = """
 [run]
 dataset = "sepsis"
@@ -99,8 +100,11 @@ def upgrade(hospitals, long_certificates):
     kube.wait(lambda: all(policy_of(hospitals, site) == policy for site in SITES), "the new policies")
     log = egress_log(hospitals)
 
+    def approve():  # the tutorial's dataset does not declare the run's classes
+        hospitals.approve_study(*AS_OWNER)
+
     # Each wave waits for one round to close, and replaces its site's pod in the next.
-    with HeldRun(hospitals, files["secure.toml"], 2 * len(SITES) + 1, hospitals.folder) as run:
+    with HeldRun(hospitals, files["secure.toml"], 2 * len(SITES) + 1, hospitals.folder, approve) as run:
 
         def release_rounds(output):
             for number in re.findall(r"waiting for round (\d+) of", output):
@@ -221,8 +225,7 @@ def test_the_tutorial_ends_with_secure_rounds_of_the_readers_code_in_task_pods(h
 def test_one_command_brings_back_an_expired_site_with_its_keys_and_privacy_ledger(hospitals, installation):
     private = example_files()["secure.toml"].replace("weight_cap = 400", "[privacy]\nepsilon = 4.0")
     (hospitals.folder / "private.toml").write_text(private)
-    as_owner = [step.text for step in walkthrough.steps(TUTORIAL) if step.text.startswith("kubectl")]
-    hospitals.run_study("fl run start private.toml", *as_owner)
+    hospitals.run_study("fl run start private.toml", *AS_OWNER)
     ledger_file = hospitals.state_file("lyon", f"secagg/{ledger.FILE}")
     # Only the TLS key is replaced. The roster names the identity key, and SuperLink the node key.
     kept = [ledger_file, *(hospitals.state_file("lyon", name) for name in ("keys/node.key", "secagg/identity.key"))]

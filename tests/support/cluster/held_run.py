@@ -57,9 +57,11 @@ class HeldRun:
         text: A run file with the task ``digits`` or ``tabular``.
         rounds: The number of rounds.
         folder: For the run file and the output.
+        approve: Called after the submission, for a run that waits for the sites' owners.
     """
 
-    def __init__(self, federation, text, rounds, folder):
+    def __init__(self, federation, text, rounds, folder, approve=lambda: None):
+        self._approve = approve
         self._federation, self._tables, self._rounds, self._folder = federation, tomllib.loads(text), rounds, folder
 
     def __enter__(self):
@@ -77,6 +79,7 @@ class HeldRun:
                 self._folder / "held.log", "run", "start", self._folder / "held.toml"
             )
             stack.callback(self._stop)
+            self._approve()
             self.reach(1)
             self._stack = stack.pop_all()
         return self

@@ -207,24 +207,38 @@ class Hospitals:
         script = substitute(script, {"fl-system": f"fl-{site}"})
         return hosts.run(*ssh, f"fleet@{host.address}", f"sudo sh -ec {shlex.quote(script)}", check=False, timeout=300)
 
+    def approve_study(self, show, approve, check=lambda: None):
+        """Have each owner wait for a study, review it and approve it. Return the review of each site."""
+        reviews = {}
+
+        def have_all_approved():
+            for site in [site for site in SITES if site not in reviews]:
+                shown = self.on_host(site, show)
+                check()
+                if match := re.search(r"to approve: .*study approve (\S+)", shown.stderr):
+                    reviews[site] = shown.stdout
+                    approved = self.on_host(site, substitute(approve, {"STUDY": match[1]}))
+                    assert approved.returncode == 0, approved.stderr
+            return len(reviews) == len(SITES)
+
+        self.kube.wait(have_all_approved, "the owners' approvals", 500, self.namespaces)
+        return reviews
+
     def run_study(self, start, show, approve, watch=lambda: None):
         """Start a run that each owner reviews and approves. Return its output, and the review of each site."""
         process = self.start(f"exec {start}", "study.log")
         log = self.folder / "study.log"
-        reviews = {}
+
+        def check_waiting():
+            assert process.poll() is None
+            assert "round 1: 3 sites" not in log.read_text()
 
         def has_ended():
-            for site in [site for site in SITES if site not in reviews]:
-                shown = self.on_host(site, show)
-                if match := re.search(r"to approve: .*study approve (\S+)", shown.stderr):
-                    reviews[site] = shown.stdout
-                    assert "round 1: 3 sites" not in log.read_text()
-                    approved = self.on_host(site, substitute(approve, {"STUDY": match[1]}))
-                    assert approved.returncode == 0, approved.stderr
             watch()
             return process.poll() is not None
 
         try:
+            reviews = self.approve_study(show, approve, check_waiting)
             self.kube.wait(has_ended, "the end of the run", 900, self.namespaces)
         finally:
             process.kill()
