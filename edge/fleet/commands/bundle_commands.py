@@ -84,7 +84,10 @@ def verify(
 
 @app.command("urls")
 def _urls(file: _BundleFile, mirror: _Mirror = None, ca: _Ca = None, as_json: AsJson = False) -> None:
-    """List the addresses that a mirror must have, and write the lock file."""
+    """List the addresses that a mirror must have.
+
+    Also writes the lock file.
+    """
     from edge.fleet import _bundle_parts
     from edge.fleet._downloads.client import shown
 
@@ -104,7 +107,10 @@ def _mirror(
     ca: _Ca = None,
     as_json: AsJson = False,
 ) -> None:
-    """Download a bundle's third-party files into a mirror, and write the lock file."""
+    """Download a bundle's third-party files into a mirror.
+
+    Also writes the lock file.
+    """
     from edge.fleet import _bundle_parts
 
     check_exists(ca)
