@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime
 import functools
 import json
 import time
@@ -15,11 +14,11 @@ from fastapi import Request
 from fastapi.responses import HTMLResponse, RedirectResponse, Response
 from markupsafe import Markup
 
-from fl import __version__
+from fl._web import layout
+from fl._web.layout import when as when
 from fl.console import human_seconds
 from fl.errors import FLError, InputError
 from fl.report import formatting
-from fl.report.render.page import asset
 from fl.report.render.page import environment as report_environment
 from server.api.auth import SAFE_METHODS, CurrentUser, check_csrf, current_user
 from server.api.context import context_of
@@ -30,9 +29,8 @@ from server.views.site.condition import span
 from server.web import _text
 
 STATIC: Mapping[str, tuple[str, str, str]] = {
-    "report.css": ("fl.report", "page.css", "text/css"),
+    **layout.STYLES,
     "data.css": ("fl.report", "data.css", "text/css"),
-    "room.css": ("server.web", "static/room.css", "text/css"),
     "runs.css": ("server.web", "static/runs.css", "text/css"),
     "charts.js": ("fl.report", "page.js", "text/javascript"),
     "room.js": ("server.web", "static/room.js", "text/javascript"),
@@ -63,7 +61,6 @@ def render(
             address=str(request.url.path) + (f"?{request.url.query}" if request.url.query else ""),
             query=request.query_params,
             now_s=time.time(),
-            version=__version__,
             oidc_title=getattr(request.app.state, "oidc_title", ""),
             **facts,
         )
@@ -116,19 +113,13 @@ def number(text: str, what: str, *, least: int, most: int) -> int:
 
 def serve(name: str) -> Response:
     """Serve a static file; 404 for unknown names."""
-    if name not in STATIC:
-        return Response(status_code=404)
-    package, path, kind = STATIC[name]
-    return Response(
-        asset(path, package), media_type=kind, headers={"Cache-Control": "no-cache", "ETag": f'"{__version__}"'}
-    )
+    return layout.serve_static(name, STATIC)
 
 
 @functools.cache
 def _environment() -> jinja2.Environment:
-    environment = report_environment("server.web")
+    environment = layout.add_layout(report_environment("server.web"))
     environment.filters |= {
-        "when": when,
         "span": span,
         "milliseconds": lambda value: f"{value:,.{0 if value >= 1 else 1}f} ms",
         "sentence": _text.sentence,
@@ -139,7 +130,6 @@ def _environment() -> jinja2.Environment:
         "remaining_advice": _text.remaining_advice,
         "time": human_seconds,
         "pretty": lambda value: json.dumps(value, indent=2, sort_keys=True, ensure_ascii=False),
-        "query": lambda value: urllib.parse.urlencode({k: v for k, v in value.items() if v not in ("", None)}),
     }
     environment.globals["nothing"] = formatting.NOTHING
     environment.globals["cached_rows"] = _cached_rows
@@ -154,19 +144,6 @@ def _cached_rows(macro: str, rows: Iterable[Hashable], *arguments: Hashable) -> 
 @functools.lru_cache(maxsize=1024)
 def _render_row(macro: str, *arguments: Hashable) -> str:
     return str(getattr(_environment().get_template("templates/rows.html").module, macro)(*arguments))
-
-
-def when(time_s: float | None, *, seconds: bool = False) -> str:
-    """Format a Unix time in UTC, to match the logs, and in the style of the status texts.
-
-    Example:
-        >>> when(56_000), when(56_000, seconds=True)
-        ('1 Jan 1970 15:33 UTC', '1 Jan 1970 15:33:20 UTC')
-    """
-    if time_s is None:
-        return formatting.NOTHING
-    at = datetime.datetime.fromtimestamp(time_s, datetime.UTC)
-    return f"{at.day} {at:%b %Y %H:%M}{f':{at:%S}' if seconds else ''} UTC"
 
 
 def authenticate_view(request: Request, *, role: Role = "viewer") -> CurrentUser:
