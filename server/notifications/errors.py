@@ -1,23 +1,6 @@
-"""Errors of notification delivery, shared by the webhook and e-mail senders."""
+"""The public names of ``fl._notify.errors``."""
 
 from __future__ import annotations
 
-import re
-
-from fl.errors import FLError
-from server.notifications.messages import one_line
-
-
-class DeliveryRejectedError(FLError):
-    """A webhook or a mail server responded, but rejected the notification."""
-
-
-def describe_error(err: Exception) -> str:
-    """Describe a connection error in one line, without the errno and C source location.
-
-    Example:
-        >>> describe_error(ConnectionRefusedError(111, "Connection refused"))
-        'Connection refused'
-    """
-    text = re.sub(r"\[Errno -?\d+\] | \(_ssl\.c:\d+\)", "", str(err))
-    return one_line(text)[:200] or type(err).__name__
+from fl._notify.errors import DeliveryRejectedError as DeliveryRejectedError
+from fl._notify.errors import describe_error as describe_error

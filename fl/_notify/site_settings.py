@@ -1,0 +1,76 @@
+"""The ``[notify]`` table of ``site.toml``. Only a site that has the table imports this module."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Literal, get_args
+
+from fl._notify.settings import EmailConfig, WebhookConfig
+from fl.config import load
+from fl.config._bounds import Range, check_bounds
+from fl.errors import ConfigError
+
+Kind = Literal["study.waits", "approval.ends", "budget.ends"]
+KINDS: tuple[Kind, ...] = get_args(Kind)
+
+_PROXY = re.compile(r"http://(?:[A-Za-z0-9._-]+|\[[0-9A-Fa-f:]+\]):(?P<port>[0-9]{1,5})/?")
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class NotifySettings:
+    """Notifications to the site's owner. Relative paths start at the state directory."""
+
+    about: tuple[Kind, ...] = KINDS
+    """The kinds to send."""
+
+    approval_ends_days: Annotated[float, Range(above=0, at_most=365)] = 14.0
+    """Days before an approval expires at which `approval.ends` is sent, but not before half of its term has passed."""
+
+    budget_fraction: Annotated[float, Range(above=0, below=1)] = 0.8
+    """Fraction of the policy's `privacy.epsilon` at which `budget.ends` is sent."""
+
+    email: EmailConfig | None = None
+    """E-mail settings, with the same keys as in [`server.toml`](server-file.md)."""
+
+    webhook: WebhookConfig | None = None
+    """Webhook settings, with the same keys as in [`server.toml`](server-file.md)."""
+
+    proxy: str = ""
+    """HTTP CONNECT proxy for the webhook, `http://host:port`; empty connects directly. The link's `proxy` and the
+    environment variable `https_proxy` are ignored."""
+
+    proxy_credentials_file: Path | None = None
+    """File (mode 0600) with `user:password` for that proxy's Basic authentication, not URL-encoded."""
+
+    def __post_init__(self) -> None:
+        check_bounds(self, "notify.")
+        if self.email is None and self.webhook is None:
+            raise ConfigError("notify has no destination", hint="add [notify.email] or [notify.webhook], or remove it")
+        if not self.about:
+            raise ConfigError("notify.about is empty", hint=f"list any of {', '.join(KINDS)}, or omit it")
+        if self.proxy:
+            self._check_proxy()
+        elif self.proxy_credentials_file:
+            raise ConfigError("notify.proxy_credentials_file is set without notify.proxy", hint="set both, or neither")
+
+    def _check_proxy(self) -> None:
+        address = _PROXY.fullmatch(self.proxy)
+        if address is None or not 0 < int(address["port"]) < 65536:
+            raise ConfigError(
+                "notify.proxy must be http://host:port",
+                hint="put any user and password in notify.proxy_credentials_file",
+            )
+        if self.webhook is None:
+            raise ConfigError("notify.proxy applies only to a webhook", hint="remove it, and use a local mail relay")
+
+
+def parse(table: Mapping[str, object]) -> NotifySettings:
+    """Validate the table.
+
+    Raises:
+        ConfigError: If it is invalid.
+    """
+    return load(NotifySettings, table, table="notify")
