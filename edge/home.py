@@ -8,6 +8,7 @@
     datasets.toml        the owner's named datasets (edge.datasets)
     removed-datasets.toml    the populations of removed datasets (edge.datasets.dataset_edits)
     approvals/           studies that wait for the owner, and the owner's decisions (edge.approvals)
+    notify/              which notifications the owner has been sent, and failed deliveries (edge._notify)
     egress/              the log of everything that left the site (edge.egress)
     studies/             what the centre stated about each Flower run (edge.spool.studies)
     keys/                transport.key, node.key, executor.secret, serving.token: generated here, mode 0600
@@ -198,8 +199,15 @@ class SiteFile:
     serving: ServingSettings = dataclasses.field(default_factory=ServingSettings)
     """The [model server](../how-to/release-a-model.md). Relative paths start at the state directory."""
 
+    notify: Mapping[str, object] | None = None
+    """[Notifications to the owner](../how-to/notify-the-owner.md) by e-mail or webhook; unset sends none."""
+
     def __post_init__(self) -> None:
         check_site_name(self.id)
+        if self.notify:
+            from fl._notify import site_settings  # costs memory in each process, so only if it is used
+
+            site_settings.parse(self.notify)
         check_bounds(self)
         check_range("partition_id", self.partition_id, at_least=0, below=self.num_partitions)
         if not isinstance(self.data_parallel, bool):
