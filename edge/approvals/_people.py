@@ -8,12 +8,15 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Literal
 
 from edge import datasets
-from edge.approvals import _rows, store
+from edge.approvals import _refusals, _rows, store
+from edge.approvals._refusals import Refusal
 from edge.approvals._rows import USED, Reading
 from edge.approvals.scope import Scope
 from edge.home import Home
 from fl.analyses._study import Study
+from fl.analyses.kaplan_meier import KaplanMeier
 from fl.config import load
+from fl.config._task_specs import kinds_in
 from fl.data import _row_rule, data_warnings
 from fl.data._declarations import Declarations
 from fl.data.column_mapping import SiteTask
@@ -21,12 +24,45 @@ from fl.data.holdout import Holdout, holdout_of
 from fl.errors import FLError, TaskError
 from fl.policy._selections import COMPLETE_CASES, EXPRESSIONS, HOLDOUT, Selection, selections_of
 from fl.policy.loader import Policy
+from fl.protocol.protection import MinimumProtection
 from fl.tasks.site import Site
 
 MAX_LINES, MAX_GROUPS = 12, 4
 _Rule = Literal["terms", "columns"]
 _FAILURES = (FLError, OSError, ValueError, TypeError)
 """Stored settings are untrusted, and need not be valid."""
+
+_CUSTOM_CODE = "custom code chooses its own rows"
+_ONLY_IN_PODS = "only task pods can read this site's data"
+_INTERVALS = (
+    "A survival curve counts the events and the ends of follow-up in each interval of time, and an interval often has "
+    "only one person. This is so for every curve, and needs no accepted risk. The policy's analyses.min_time_step "
+    "sets the shortest interval."
+)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Risk:
+    """A reason for a closer look, which the owner must accept under a version 3 policy."""
+
+    kind: Literal["small_group", "custom_code", "not_counted"]
+    sentence: str
+    """Starts with "This study". It has no count, and no text from the centre."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Part:
+    """A ``[task]`` table that runs alone, or as an analysis or subgroup of a study."""
+
+    task: Mapping[str, Any]
+    analysis: str = ""
+    subgroup: str = ""
+
+
+def _label(analysis: str, subgroup: str) -> str:
+    if subgroup:
+        return f"analysis {analysis} ({subgroup})"
+    return f"analysis {analysis}" if analysis else "the study"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -37,11 +73,19 @@ class Count:
     groups: dict[str, int]
     warning: bool
     not_counted: str = ""
+    analysis: str = dataclasses.field(default="", compare=False)
+    """The first analysis that has this count; a study's analyses share selections."""
+    subgroup: str = dataclasses.field(default="", compare=False)
+    is_total: bool = False
+    """Whether it counts all people whom an analysis uses and drops."""
+    is_inherent: bool = False
+    """Whether the groups are a curve's intervals, which ``People.inherent`` covers."""
 
     def describe(self) -> str:
         groups = ", ".join(f"{name}: {size:,}" for name, size in list(self.groups.items())[:MAX_GROUPS])
         found = f"not counted: {self.not_counted}" if self.not_counted else groups
-        return f"{self.what} -> {found}{', ...' * (len(self.groups) > MAX_GROUPS)}"
+        where = f"{_label(self.analysis, self.subgroup)}: " if self.analysis and not self.is_total else ""
+        return f"{where}{self.what} -> {found}{', ...' * (len(self.groups) > MAX_GROUPS)}"
 
 
 @dataclasses.dataclass(kw_only=True)
@@ -51,26 +95,65 @@ class People:
     min_cell: int
     unit: str = "people"
     counts: list[Count] = dataclasses.field(default_factory=list)
+    risks: list[Risk] = dataclasses.field(default_factory=list)
+    """At most one of each kind."""
+    inherent: list[str] = dataclasses.field(default_factory=list)
+    """Sentences on the small groups that a kind of analysis always forms."""
+    refusals: list[Refusal] = dataclasses.field(default_factory=list)
 
     @property
     def warning(self) -> str:
-        """Why the study needs a closer look; empty if it does not."""
-        marked = [it for it in self.counts if it.warning]
-        if any(it.groups for it in marked):
-            return f"sets apart fewer than {self.min_cell} {self.unit}, whose records its results can reveal"
-        return "may set apart single people, because not everything could be counted" if marked else ""
+        """The risks as a phrase that follows "this study"; empty if there are none."""
+        return "; it also ".join(risk.sentence.removeprefix("This study ").removesuffix(".") for risk in self.risks)
 
-    def add(self, what: str, sizes: Iterable[tuple[str, int]], *, is_required: bool = True) -> None:
+    def add(
+        self,
+        what: str,
+        sizes: Iterable[tuple[str, int]],
+        part: _Part | None = None,
+        *,
+        is_required: bool = True,
+        is_total: bool = False,
+        is_inherent: bool = False,
+    ) -> None:
         """Evaluate ``sizes``, and keep the smallest size above 0 of each name."""
         groups: dict[str, int] = {}
         try:
             for size, name in sorted((size, name) for name, size in sizes if size):
                 groups.setdefault(name, size)
         except _FAILURES as err:
-            self.counts.append(Count(what, {}, is_required, err.message if isinstance(err, FLError) else repr(err)))
+            reason = err.message if isinstance(err, FLError) else repr(err)
+            counted = Count(what, {}, is_required, reason, is_total=is_total)
         else:
-            found = Count(what, groups, any(size < self.min_cell for size in groups.values()))
-            self.counts += [found] * (found not in self.counts)  # a study's analyses share selections
+            is_small = any(size < self.min_cell for size in groups.values())
+            counted = Count(what, groups, is_small and not is_inherent, is_total=is_total, is_inherent=is_inherent)
+        if part:
+            counted = dataclasses.replace(counted, analysis=part.analysis, subgroup=part.subgroup)
+        if counted not in self.counts:
+            self.counts.append(counted)
+        if counted.warning:
+            risk = self._risk_of(counted)
+            self.risks = [*(other for other in self.risks if other.kind != risk.kind), risk]
+
+    def _risk_of(self, counted: Count) -> Risk:
+        if counted.groups:
+            return Risk(
+                "small_group",
+                f"This study sets apart fewer than {self.min_cell} {self.unit}, whose records its results can reveal.",
+            )
+        if not counted.is_total:
+            cause = "the site cannot count the effect of a setting, or the difference from an earlier study"
+        elif counted.not_counted == _CUSTOM_CODE:
+            return Risk(
+                "custom_code",
+                "This study runs custom code, which can read the whole dataset, set apart single people and send "
+                "their records.",
+            )
+        elif counted.not_counted == _ONLY_IN_PODS:
+            cause = f"{_ONLY_IN_PODS}, so the review can neither count people nor check the policy's minimums"
+        else:
+            cause = "the review cannot read its data, and so cannot count people"
+        return Risk("not_counted", f"This study may set apart single people, because {cause}.")
 
     def describe(self) -> Iterator[str]:
         """Yield the lines of the review, with the warnings first. They contain untrusted text."""
@@ -96,8 +179,10 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
 
     def site_of(it: Scope, rule: _Rule) -> Site:
         if it.kind != "built-in task":
-            raise TaskError("custom code chooses its own rows")
+            raise TaskError(_CUSTOM_CODE)
         dataset = dataset_of(it)
+        if home.site().pods and not _is_mounted(dataset):
+            raise TaskError(_ONLY_IN_PODS)
         access = dataset.access(policy)
         columns = None if access.columns is None else (*access.columns, *(it.columns or ()))
         return Site(
@@ -119,21 +204,33 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
             yield from ((f"other {what} than an earlier analysis", size) for what, size in found)
 
     def against(other: Scope) -> Iterator[tuple[str, int]]:
-        for _, task, rule in _variants(other):
-            theirs = _rows.read(task, site_of(other, rule))
+        for part, rule in _variants(other):
+            theirs = _rows.read(part.task, site_of(other, rule))
             for own in readings:
                 yield from _rows.differences(own, theirs, with_split=bool(scope.holdout or other.holdout))
 
+    if _has_exact_curve(scope):
+        people.inherent.append(_INTERVALS)
     with data_warnings.collect():  # fl site dataset check shows them
-        for name, task, rule in _variants(scope):
+        for part, rule in _variants(scope):
+            task = part.task
             suffix = ", if all incomplete rows are dropped" if scope.row_rule and rule == _row_rule.BY_COLUMN else ""
-            people.add(name + suffix, itself(task, rule), is_required=policy.controls_selections)
+            what = _label(part.analysis, part.subgroup) + suffix
+            people.add(what, itself(task, rule), part, is_required=policy.controls_selections, is_total=True)
             if people.counts[-1].not_counted:
                 return people
             site, own = site_of(scope, rule), readings[-1]
             for it in (selections := selections_of(task, site.split)):
-                people.add(it.description + suffix, _set_apart(it, selections, task, site, own))
-            people.add(f"against the declared baseline{suffix}", _baseline(task, site, own, dataset_of(scope).allow))
+                sizes = _set_apart(it, selections, task, site, own)
+                people.add(it.description + suffix, sizes, part, is_inherent=it.key in own.intervals)
+            if own.curves:
+                sizes = ((name, len(own.who(rows_N))) for name, rows_N in own.curves.items())
+                people.add(f"the groups of the curve{suffix}", sizes, part)
+            sizes = _baseline(task, site, own, dataset_of(scope).allow)
+            people.add(f"against the declared baseline{suffix}", sizes, part)
+        with contextlib.suppress(*_FAILURES):  # invalid data is no refusal by the policy; the data check reports it
+            site = site_of(scope, scope.row_rule or _row_rule.BY_COLUMN)
+            people.refusals.extend(_refusals.find(policy, scope, site, readings[0]))
         population = dataset_of(scope).population
         unrelated = {name for name, it in datasets.load(home).items() if it.population != population}
         for other in store.entries(home):
@@ -145,21 +242,34 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
     return people
 
 
-def _variants(scope: Scope) -> Iterator[tuple[str, Mapping[str, Any], _Rule]]:
-    """Yield each of ``_tasks`` under each row rule that an approval covers, because the centre can subtract them."""
-    for name, task in _tasks(scope).items():
-        yield name, task, scope.row_rule or _row_rule.BY_COLUMN
-        if scope.row_rule and _row_rule.nullable_in_task(task):
-            yield name, task, _row_rule.BY_COLUMN
+def _is_mounted(dataset: datasets.Dataset) -> bool:
+    path = dataset.path
+    return path is not None and (any(path.iterdir()) if path.is_dir() else path.exists())
 
 
-def _tasks(scope: Scope) -> dict[str, Mapping[str, Any]]:
-    """Return the ``[task]`` tables of a study, by the names of their counts."""
+def _has_exact_curve(scope: Scope) -> bool:
+    if scope.kind != "built-in task" or MinimumProtection.decode(scope.protection).epsilon is not None:
+        return False
+    return KaplanMeier.kind in kinds_in(scope.settings)
+
+
+def _variants(scope: Scope) -> Iterator[tuple[_Part, _Rule]]:
+    """Yield each of ``_parts`` under each row rule that an approval covers, because the centre can subtract them."""
+    for part in _parts(scope):
+        yield part, scope.row_rule or _row_rule.BY_COLUMN
+        if scope.row_rule and _row_rule.nullable_in_task(part.task):
+            yield part, _row_rule.BY_COLUMN
+
+
+def _parts(scope: Scope) -> list[_Part]:
     options = dict(scope.settings)
     if options.pop("name", "") == Study.kind:
         with contextlib.suppress(*_FAILURES):  # reading the rows reports the fault
-            return {f"analysis {name}": table for name, table in load(Study, options)._tables().items()}
-    return {"the study": scope.settings}
+            return [
+                _Part(table, subgroup.parent, f"{subgroup.by}: {subgroup.level}") if subgroup else _Part(table, name)
+                for name, (table, _, subgroup) in load(Study, options)._expanded.items()
+            ]
+    return [_Part(scope.settings)]
 
 
 def _set_apart(

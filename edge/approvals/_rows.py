@@ -34,6 +34,7 @@ from fl.tasks.site import Site
 
 Mask = npt.NDArray[np.bool_]
 USED = "rows used"
+_TRAINING = "training set"
 
 
 @dataclasses.dataclass
@@ -50,6 +51,14 @@ class Reading:
     """By column, the rows that are dropped for lack of a value."""
     apart: dict[str, dict[str, Mask]] = dataclasses.field(default_factory=dict)
     """The groups that each criterion and derived term forms, by its text."""
+    intervals: tuple[str, ...] = ()
+    """The keys of ``levels`` that only divide a curve's time axis."""
+    curves: dict[str, Mask] = dataclasses.field(default_factory=dict)
+    """The groups that a curve shows on any grid, and that no selection counts."""
+
+    def num_training_rows(self) -> int:
+        """Return the size of the smallest training set of any fold."""
+        return min(int(rows_N.sum()) for name, rows_N in self.sets.items() if name.startswith(_TRAINING))
 
     def who(self, chosen: Mask | I64) -> npt.NDArray[Any]:
         return np.unique((self.rows_N if self.people_N is None else self.people_N)[chosen])
@@ -101,14 +110,7 @@ def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] |
     if isinstance(source, TabularData):
         _read_expressions(found, source, table, criteria, expressions("task.formula", options.get("formula") or ()))
     if isinstance(task, KaplanMeier):
-        grid = task.grid()
-        index_N = np.minimum(grid.indices(np.nan_to_num(found.values[task.time])), grid.shape[2])
-        found.values[f"{task.time} on the grid"] = index_N.astype(np.float64)
-        found.levels["task.until"] = {"followed longer": index_N == grid.shape[2], "others": index_N < grid.shape[2]}
-        found.levels["task.step"] = {f"interval {i}": index_N == i for i in np.unique(index_N)}
-        if task.times:
-            period_N = np.searchsorted(task._named(), index_N)
-            found.levels["task.times"] = {f"period {i}": period_N == i for i in np.unique(period_N)}
+        _read_curve(found, task)
     if isinstance(task, Cox) and task.strata and used_N.any():
         parts_N = [found.values[name] for name in task.strata if name in found.values]
         parts_N += [it.astype(np.float64) for name in task.strata for it in found.levels.get(name, {}).values()]
@@ -127,9 +129,29 @@ def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] |
             choose = source._chosen if isinstance(source, Images) else source._rows
             parts = {"training": choose(at, "training")[1], "evaluation": choose(at, "evaluation")[1]}
         for part, rows in parts.items():
-            label = ("training set" if part == "training" else "test set") + f" {fold}" * bool(holdout.folds)
+            label = (_TRAINING if part == "training" else "test set") + f" {fold}" * bool(holdout.folds)
             found.sets[label] = used_N & np.isin(np.arange(len(used_N)), rows)
     return found
+
+
+def _read_curve(found: Reading, task: KaplanMeier) -> None:
+    grid = task.grid()
+    used_N = found.sets[USED]
+    time_N = found.values[task.time]
+    index_N = np.minimum(grid.indices(np.nan_to_num(time_N)), grid.shape[2])
+    is_on_grid_N = index_N < grid.shape[2]
+    found.values[f"{task.time} on the grid"] = index_N.astype(np.float64)
+    found.levels["task.until"] = {"followed longer": ~is_on_grid_N, "others": is_on_grid_N}
+    found.levels["task.step"] = {f"interval {i}": index_N == i for i in np.unique(index_N)}
+    if task.times:
+        period_N = np.searchsorted(task._named(), index_N)
+        found.levels["task.times"] = {f"period {i}": period_N == i for i in np.unique(period_N)}
+    if len(np.unique(time_N[used_N])) > 2:  # the intervals of a binary column are its two groups
+        found.intervals = ("task.step", "task.times")
+    for column in (task.by, task.event):
+        if column and column not in task.categories:
+            levels = found.levels[column]
+            found.curves |= {f"{name} of {column}": rows_N & used_N for name, rows_N in levels.items()}
 
 
 def _of_table(table: tables.Table, site: Site) -> Reading:
