@@ -1,0 +1,16 @@
+"""Writes a command as the site's owner types it, which depends on whether the Helm chart runs the site."""
+
+from __future__ import annotations
+
+import os
+
+
+def owner_command(command: str) -> str:
+    """Return an ``fl site`` command, within ``kubectl exec`` if this process runs in the site's pod."""
+    namespace = os.environ.get("FEDFLEET_NAMESPACE")
+    pod = os.environ.get("FEDFLEET_POD_NAME")
+    if not namespace or not pod:
+        return command
+    # A message can outlive the pod, whose name is its Deployment's with two suffixes.
+    deployment = pod.rsplit("-", 2)[0]
+    return f"kubectl -n {namespace} exec deployment/{deployment} -- {command}"
