@@ -9,6 +9,7 @@
     removed-datasets.toml    the populations of removed datasets (edge.datasets.dataset_edits)
     approvals/           studies that wait for the owner, and the owner's decisions (edge.approvals)
     notify/              which notifications the owner has been sent, and failed deliveries (edge._notify)
+    console/users/       who may sign in to the owner's console (edge._console.users)
     egress/              the log of everything that left the site (edge.egress)
     studies/             what the centre stated about each Flower run (edge.spool.studies)
     keys/                transport.key, node.key, executor.secret, serving.token: generated here, mode 0600
@@ -102,6 +103,72 @@ class ServingSettings:
                 key="serving.tls_key",
             )
         check_bounds(self)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class _ConsoleSettings:
+    """The owner's console."""
+
+    enabled: bool = False
+    """Whether `fl site run` also runs the console."""
+
+    address: str = "127.0.0.1:8600"
+    """Address, `host:port`, on which the console listens. Beyond loopback, it needs `url`, `tls_cert` and `tls_key`."""
+
+    url: str = ""
+    """The console's address in a browser and in messages, such as `https://console.example.org:8600`; empty derives
+    it from `address`. Requests for other host names are refused, except for loopback."""
+
+    tls_cert: Path | None = None
+    """The console's certificate chain, as PEM. A renewed certificate takes effect without a restart."""
+
+    tls_key: Path | None = None
+    """The private key of `tls_cert`."""
+
+    def __post_init__(self) -> None:
+        if not re.search(r":[0-9]+$", self.address):
+            raise ConfigError(
+                f"console.address {self.address!r} has no port", hint="such as 127.0.0.1:8600", key="console.address"
+            )
+        host, _ = split_address(self.address)
+        if (self.tls_cert is None) != (self.tls_key is None):
+            raise ConfigError(
+                "only one of console.tls_cert and console.tls_key is set",
+                hint="set both, or neither",
+                code="conflict",
+                key="console.tls_key",
+            )
+        if not _is_loopback(host) and not (self.tls_cert and self.url):
+            raise ConfigError(
+                f"console.address {self.address} is not on loopback, so the console needs TLS and a URL",
+                hint="set console.tls_cert, console.tls_key and console.url, or use a tunnel to 127.0.0.1",
+                key="console.address",
+            )
+        if self.url:
+            self._check_url()
+
+    @property
+    def base_url(self) -> str:
+        """The start of every link, in the form of a browser's ``Origin`` header."""
+        scheme = "https" if self.tls_cert else "http"
+        url = (self.url or f"{scheme}://{self.address}").lower().rstrip("/")
+        return url.removesuffix(":443" if url.startswith("https:") else ":80")
+
+    def _check_url(self) -> None:
+        parts = re.fullmatch(r"(https?)://([a-z0-9_.:\[\]-]+)", self.base_url)
+        if parts is None:
+            raise ConfigError(
+                "console.url must have only a scheme, a host and a port",
+                hint="such as https://console.example.org:8600",
+                key="console.url",
+            )
+        host, _ = split_address(parts[2])
+        if parts[1] == "http" and (self.tls_cert or not _is_loopback(host)):
+            raise ConfigError(
+                f"console.url is {self.url}, must start with https://",
+                hint="http:// is only for a console on loopback without a certificate",
+                key="console.url",
+            )
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -201,6 +268,9 @@ class SiteFile:
 
     notify: Mapping[str, object] | None = None
     """[Notifications to the owner](../how-to/notify-the-owner.md) by e-mail or webhook; unset sends none."""
+
+    console: _ConsoleSettings = dataclasses.field(default_factory=_ConsoleSettings)
+    """The [owner's console](../how-to/use-the-owners-console.md). Relative paths start at the state directory."""
 
     def __post_init__(self) -> None:
         check_site_name(self.id)
@@ -388,6 +458,13 @@ def split_address(address: str, default_port: int = DEFAULT_PORT) -> tuple[str, 
         hint = f"[{address}]:{default_port}" if _is_v6(address) else f"gateway.example.org:{default_port}"
         raise ConfigError(f"{address!r} is not a host:port address", hint=hint, code="invalid_address")
     return bare, int(port)
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
 
 
 def _is_v6(text: str) -> bool:

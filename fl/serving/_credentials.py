@@ -16,6 +16,7 @@ from fl.serving.protocol import RequestError
 
 log = logging.getLogger(__name__)
 
+MODEL_SERVER = "the model server"
 UNNAMED = "default"
 EXPIRY_WARNING = datetime.timedelta(days=30)
 _NAMED_TOKEN = re.compile(r"([A-Za-z0-9][A-Za-z0-9_.-]{0,62}):(?:\s+(.*))?")
@@ -35,12 +36,14 @@ class WatchedFiles:
         what: The files' purpose, for messages.
         paths: The files.
         apply: Reads and applies them, or raises ``ConfigError`` without any effect.
+        holder: The process that uses them, for messages.
 
     Attributes:
         problem: Why the current contents are not in use; empty if they are.
     """
 
-    def __init__(self, what: str, *paths: Path, apply: Callable[[], None]) -> None:
+    def __init__(self, what: str, *paths: Path, apply: Callable[[], None], holder: str = MODEL_SERVER) -> None:
+        self._holder = holder
         self.what, self._paths, self._apply, self.problem = what, paths, apply, ""
         self._tried = self._polled = self._contents()
         apply()
@@ -54,7 +57,7 @@ class WatchedFiles:
         try:
             self._apply()
         except ConfigError as err:
-            self.problem = f"the model server keeps its previous {self.what}: {err.message_with_hint}"
+            self.problem = f"{self._holder} keeps its previous {self.what}: {err.message_with_hint}"
             log.error("%s", self.problem)
         else:
             self.problem = ""
@@ -124,15 +127,16 @@ class Certificate:
         files: The certificate's files.
     """
 
-    def __init__(self, certificate: Path, key: Path) -> None:
+    def __init__(self, certificate: Path, key: Path, *, holder: str = MODEL_SERVER) -> None:
         def load() -> None:
             # A new context, because a failed load would leave the old one with a certificate but without its key.
             self._current = _tls_context(certificate, key)
             self._validity = _validity(certificate)
 
         self._path = certificate
+        self._holder = holder
         self._logged_on: datetime.date | None = None
-        self.files = WatchedFiles("certificate", certificate, key, apply=load)
+        self.files = WatchedFiles("certificate", certificate, key, apply=load, holder=holder)
         self.context = self._current
         self.context.sni_callback = self._select  # also called if the client sends no server name
 
@@ -145,7 +149,7 @@ class Certificate:
         if ends - now > min(EXPIRY_WARNING, (ends - begins) / 4):
             return ""
         verb = "expires" if ends > now else "expired"
-        return f"the model server's certificate {verb} on {ends:%Y-%m-%d}; replace {self._path} and its key"
+        return f"{self._holder}'s certificate {verb} on {ends:%Y-%m-%d}; replace {self._path} and its key"
 
     def log_expiry(self) -> None:
         """Log that warning, at most once a day."""

@@ -127,10 +127,12 @@ class MemoryGuard:
 
     Args:
         on_full: Called from that thread, repeatedly, while the cgroup is within its margin. It must kill at once.
+        margins: A multiple of the margin, for a process that must give way before a task does.
     """
 
-    def __init__(self, on_full: Callable[[MemoryLimit], None]) -> None:
+    def __init__(self, on_full: Callable[[MemoryLimit], None], *, margins: int = 1) -> None:
         self._on_full = on_full
+        self._margins = margins
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -149,14 +151,14 @@ class MemoryGuard:
     def _watch(self, limit: MemoryLimit) -> None:
         while True:
             free_bytes = limit.free_bytes()
-            if free_bytes < limit.margin_bytes:
+            if free_bytes < self._margins * limit.margin_bytes:
                 current = memory_limit()  # Kubernetes can resize a running container
                 if current is None:
                     return
                 if current == limit:
                     self._on_full(limit)
                 limit = current
-            interval_s = (free_bytes - limit.margin_bytes) / FASTEST_GROWTH_BYTES_PER_S
+            interval_s = (free_bytes - self._margins * limit.margin_bytes) / FASTEST_GROWTH_BYTES_PER_S
             if self._stopped.wait(min(max(interval_s, MIN_INTERVAL_S), MAX_INTERVAL_S)):
                 return
 
