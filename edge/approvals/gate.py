@@ -242,6 +242,7 @@ def _register(
         except (StoreFullError, StorageError):
             if standing != "allowed" and entry.decision is None:
                 raise
+        store._delete_superseded(home, entry)
         return entry
     if kept := [gap for gap in idle_gaps if gap in known.gaps]:
         standing, gaps = "pending", (*gaps, *kept)
@@ -250,6 +251,7 @@ def _register(
         store.keep_code(home, scope, request.bundle)
         if (known.study, known.standing, known.gaps) != (entry.study, standing, gaps):
             store.update(home, entry)
+            store._delete_superseded(home, entry)
         elif now_s - known.last_s > store.TOUCH_INTERVAL_S or known.state(known.last_s) != known.state(now_s):
             store.touch(home, known.scope, now_s)
     return entry

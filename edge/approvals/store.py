@@ -279,6 +279,23 @@ def _read(path: Path, _inode: int, _changed_ns: int) -> Entry:
     return Entry(**fields | {"scope": scope, "study": study, "gaps": tuple(fields["gaps"]), "last_s": 0.0})
 
 
+def _delete_superseded(home: Home, entry: Entry) -> None:
+    """Delete the same submitter's undecided study that only lacks this one's purpose, as after a data check.
+
+    No decision carries over. If a run still waits for the deleted study, its next request restores it.
+    """
+    if not entry.scope.purpose:
+        return
+    unstated = dataclasses.replace(entry.scope, purpose="")
+    directory = _study_path(home, unstated).parent
+    for other in list(_read_all(home, directory.glob("*.json"))):
+        is_undecided = other.standing == "pending" and not _decision_path(home, other.scope).exists()
+        if is_undecided and other.study.submitter == entry.study.submitter and unstated.includes(other.scope):
+            with contextlib.suppress(OSError):
+                _study_path(home, other.scope).unlink()
+                directory.rmdir()
+
+
 def _has_room(home: Home, new: Entry, size_bytes: int) -> bool:
     is_allowed = new.standing == "allowed"
     undecided = [entry for entry in entries(home) if not entry.decision and (entry.standing == "allowed") == is_allowed]
