@@ -42,6 +42,7 @@ def _offer(home: Home, say: Callable[[str], None]) -> str | None:
     if not is_terminal or is_enrolled(home) or _has_policy(home) or pinned_key(home.policy):
         return None
     say("Without a policy, this site runs any code. The strict policy allows only built-in tasks on declared datasets.")
+    say("Built-in training then needs no approval, unless you set approvals.every_study = true.")
     sys.stderr.write("Install the strict policy (recommended)? [y/N]: ")
     sys.stderr.flush()
     answer = sys.stdin.readline() if select.select([sys.stdin], [], [], _ANSWER_WAIT_S)[0] else ""

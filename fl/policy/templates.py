@@ -93,7 +93,11 @@ min_cell = 5                                     # smaller counts are suppressed
 """
 """The policy of ``fl site join --policy safe``. Its first and last line reveal truncation, also of an edited copy."""
 
-_STRICT_POLICY = SAFE_POLICY.replace("version = 2", "version = 3").replace("enabled = false", "enabled = true ")
+_STRICT_POLICY = SAFE_POLICY.replace("version = 2", "version = 3").replace(
+    "[approvals]\nenabled = false",
+    "# Built-in training and statistics on declared data need no approval, unless you set every_study to true.\n"
+    "[approvals]\nenabled = true ",
+)
 
 _PRESETS = {"strict": _STRICT_POLICY, "safe": SAFE_POLICY}
 """The policies that ``--policy`` installs, by name."""
