@@ -10,6 +10,8 @@ from edge.approvals.scope import Scope
 from fl.analyses import Analysis
 from fl.analyses._study import Study
 from fl.config._fields import field_values
+from fl.config._task_specs import ANALYSES
+from fl.data.holdout import Holdout
 from fl.policy import analysis_checks, minimums
 from fl.policy._request import DecodedRequest
 from fl.policy.loader import Policy
@@ -50,6 +52,8 @@ def find(policy: Policy, scope: Scope, site: Site, reading: Reading) -> Iterator
     owner_policy = OwnerPolicy(**field_values(policy)).with_aliases()
     options = dict(scope.settings)
     task = registry.create(options.pop("name"), options)
+    if isinstance(task, Analysis) and not (scope.holdout or ANALYSES[task.kind].holds_out):
+        site = dataclasses.replace(site, split=Holdout(fraction=0).as_split())
     operation = CheckData()
     job = DecodedRequest(
         request=operation.request(round=0, attempt=1, seed=0),

@@ -131,7 +131,7 @@ def test_the_study_tutorial_ends_with_the_odds_ratios_of_the_pooled_data(session
 
     session.copy("study")
     session.follow(STUDY)
-    patients = pd.read_csv("examples/study/patients.csv").dropna().query("age >= 50")
+    patients = pd.read_csv("examples/study/patients.csv").dropna().query("age >= 60")
     formula = "y ~ age + bmi + smoker + C(approach, levels=['open', 'laparoscopic', 'robotic']) + hospital"
     pooled = smf.logit(formula, patients.assign(y=(patients["complication"] == "yes") * 1)).fit(disp=0)
     found = pd.read_csv("paper/report-complications-coefficients.csv", index_col="term")

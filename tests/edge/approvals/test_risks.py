@@ -1,0 +1,187 @@
+"""Only a real selection needs an accepted risk, and the review foresees the policy's minimum counts."""
+
+import csv
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from edge.admission import admit
+from edge.approvals import _people, decisions, store
+from fl.errors import ConfigError, NotNowError
+from fl.policy.loader import Policy
+from fl.policy.templates import _PRESETS
+from fl.protocol.operations import CheckData
+from tests.support.approvals import a_home, a_request, task_bundle
+
+pytestmark = pytest.mark.guarantee
+
+EXAMPLE = Path(__file__).parents[3] / "examples/study"
+CHECK = CheckData(with_counts=False).request(round=0, attempt=1, seed=1)
+CURVE = {"name": "kaplan_meier", "time": "months", "event": "died", "step": 1, "until": 60}
+COX = {"name": "cox", "time": "months", "event": "died", "columns": ["drug"]}
+MODEL = {"id": "model", "name": "glm", "family": "gaussian", "formula": "months ~ drug"}
+
+
+def a_site(path, rows):
+    home = a_home(path / "site", _PRESETS["strict"])
+    with (path / "table.csv").open("w", newline="") as file:
+        writer = csv.DictWriter(file, rows[0])
+        writer.writeheader()
+        writer.writerows(rows)
+    home.datasets.write_text(f'[datasets.default]\npath = "{path / "table.csv"}"\n')
+    return home
+
+
+@pytest.fixture
+def home(tmp_path):
+    """Sixty people, each alone in their month. Two are ``rare``, and seven are ``old``."""
+    rows = [
+        {"months": i + 1, "died": i % 2, "drug": i // 2 % 2, "rare": int(i < 2), "old": int(i < 7)} for i in range(60)
+    ]
+    return a_site(tmp_path, rows)
+
+
+def submit(home, task, **options):
+    with pytest.raises(NotNowError) as caught:
+        admit(home, home.site(), Policy.from_file(home.policy), a_request(CHECK, task, **options))
+    return next(entry for entry in store.entries(home) if entry.id in caught.value.message)
+
+
+def count(home, entry):
+    return _people.count(home, Policy.from_file(home.policy), entry)
+
+
+def approve(home, entry):
+    decisions.approve(home, Policy.from_file(home.policy), entry, "2999-01-01")
+    assert store.find(home, entry.id).decision.verdict == "approved"
+
+
+def edit_policy(home, old, new):
+    home.policy.write_text(home.policy.read_text().replace(old, new))
+
+
+@pytest.mark.parametrize("hospital", ["berlin", "lyon", "oslo"])
+def test_the_tutorials_study_needs_no_accepted_risk(tmp_path, hospital):
+    patients = csv.DictReader((EXAMPLE / "patients.csv").read_text().splitlines())
+    home = a_site(tmp_path, [row for row in patients if row["hospital"] == hospital])
+    tables = tomllib.loads((EXAMPLE / "study.toml").read_text())
+    del tables["task"]["path"]
+    entry = submit(home, tables["task"], tables=tables)
+    people = count(home, entry)
+    assert [counted.describe() for counted in people.counts if counted.warning] == []
+    assert people.refusals == []
+    approve(home, entry)
+
+
+def test_the_intervals_of_all_curves_are_stated_once(home):
+    curves = [CURVE | {"id": "all", "times": [1, 2]}, CURVE | {"id": "arms", "by": "drug", "yes_no": ["drug"]}]
+    entry = submit(home, {"name": "study", "analyses": curves})
+    (sentence,) = count(home, entry).inherent
+    assert "interval often has only one person" in sentence
+    approve(home, entry)
+
+
+def test_a_cox_model_has_no_intervals(home):
+    people = count(home, submit(home, COX))
+    assert (people.inherent, people.risks) == ([], [])
+
+
+@pytest.mark.parametrize(
+    ("task", "expected"),
+    [
+        (CURVE | {"by": "rare", "yes_no": ["rare"]}, "level yes of rare: 2"),
+        (CURVE | {"by": "rare", "categories": {"rare": [0, 1]}}, "level 1: 2"),
+        (CURVE | {"event": "rare"}, "level yes of rare: 2"),
+        (CURVE | {"time": "rare"}, "interval 1: 2"),
+        (CURVE | {"until": 58}, "followed longer: 2"),
+        (CURVE | {"until": 2}, "others: 2"),
+        (CURVE | {"filter": "months > 2"}, "excluded: 2"),
+        (CURVE | {"missing_values": {"months": [7]}}, "dropped: 1"),
+        (COX | {"strata": ["rare"]}, "smallest stratum: 2"),
+        (COX | {"treatment": "drug", "subgroups": ["rare == 1"]}, "analysis second (rare == 1: yes): task.filter"),
+    ],
+)
+def test_a_curve_excuses_no_other_small_group(home, task, expected):
+    entry = submit(home, {"name": "study", "analyses": [CURVE | {"id": "first"}, task | {"id": "second"}]})
+    assert any(expected in counted.describe() for counted in count(home, entry).counts if counted.warning)
+    with pytest.raises(ConfigError, match="sets apart fewer than 5 rows"):
+        approve(home, entry)
+
+
+@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize(
+    ("task", "kinds", "words"),
+    [
+        (COX | {"filter": "rare == 0"}, ["small_group"], "sets apart fewer"),
+        ({"name": "mine:Task"}, ["custom_code"], "runs custom code"),
+        (COX | {"columns": ["absent"]}, ["not_counted"], "cannot read its data"),
+        (COX | {"weights": "old", "filter": "rare == 0"}, ["not_counted", "small_group"], "effect of a setting"),
+    ],
+)
+def test_each_risk_has_its_own_words_and_binds_only_version_3(home, version, task, kinds, words):
+    edit_policy(home, "version = 3", f"version = {version}")
+    code = {"bundle": task_bundle({"mine.py": b""})} if ":" in task["name"] else {}
+    entry = submit(home, task, **code)
+    if version == 2:
+        approve(home, entry)
+        return
+    assert sorted(risk.kind for risk in count(home, entry).risks) == kinds
+    with pytest.raises(ConfigError, match=words):
+        approve(home, entry)
+
+
+def test_data_that_only_task_pods_mount_is_not_called_missing(home, tmp_path):
+    entry = submit(home, CURVE)
+    home.site_file.write_text(home.site_file.read_text() + 'pods = "pods.toml"\n')
+    assert count(home, entry).risks == []
+    (tmp_path / "table.csv").unlink()
+    with pytest.raises(ConfigError, match="only task pods can read"):
+        approve(home, entry)
+
+
+@pytest.mark.parametrize(
+    ("task", "setting", "key"),
+    [
+        (COX | {"filter": "old == 1"}, "min_rows = 10", "data.min_rows = 10"),
+        (COX, "min_rows = 61", "data.min_rows = 61"),
+        (COX, "min_people = 10", "data.min_people = 10"),
+        (COX | {"filter": "rare == 1"}, "", "data.min_cell = 5"),
+        ({"name": "tabular", "target": "died", "columns": ["drug"], "filter": "old == 1"}, "min_rows = 10", "min_rows"),
+    ],
+)
+def test_the_review_names_the_minimum_that_refuses_the_study(home, task, setting, key):
+    edit_policy(home, "min_rows = 10", setting)
+    (refusal,) = count(home, submit(home, task)).refusals
+    assert refusal.is_fatal
+    assert key in refusal.describe()
+
+
+def test_a_small_subgroup_only_leaves_its_variable_out(home):
+    model = MODEL | {"treatment": "drug", "subgroups": ["old", "died"]}
+    entry = submit(home, {"name": "study", "yes_no": ["old", "died"], "analyses": [model]})
+    (refusal,) = count(home, entry).refusals
+    assert (refusal.analysis, refusal.subgroup, refusal.is_fatal) == ("model", "old", False)
+    assert "data.min_rows = 10" in refusal.describe()
+    assert "7" not in refusal.describe()
+    edit_policy(home, "min_rows = 10", "min_rows = 7")
+    assert count(home, entry).refusals == []
+
+
+def test_a_run_with_a_purpose_replaces_the_pending_study_of_its_data_check(home):
+    for run in ("first", "second"):
+        submit(home, COX, purpose="", run=f"check-{run}")
+        study = submit(home, COX, run=run)
+        assert [entry.id for entry in store.pending(home)] == [study.id]
+    approve(home, study)
+    assert submit(home, COX, purpose="").decision is None
+
+
+def test_a_purpose_replaces_no_other_study(home):
+    approve(home, submit(home, CURVE, purpose=""))
+    submit(home, COX, purpose="", submitter="ada")
+    submit(home, COX, purpose="Teaching")
+    submit(home, COX | {"columns": ["old"]}, purpose="")
+    submit(home, CURVE)
+    submit(home, COX)
+    assert len(store.entries(home)) == 6
