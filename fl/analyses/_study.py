@@ -9,12 +9,14 @@ import copy
 import dataclasses
 import functools
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, NoReturn
 
 from fl.analyses import _subgroups
 from fl.analyses._errors import _naming
+from fl.analyses._omission import Omission
+from fl.analyses._subgroups import Subgroup
 from fl.analyses.base import Analysis
 from fl.analyses.rows import Rows, TableSource, _Nullable, _WithoutTarget
 from fl.analyses.steps import FitOptions, Step
@@ -22,7 +24,7 @@ from fl.arrays import I64
 from fl.config import to_dict, unknown
 from fl.config._task_specs import ANALYSES
 from fl.data._formula import expanded
-from fl.data._grammar import parse
+from fl.data._grammar import parse, quote
 from fl.data.column_mapping import as_values
 from fl.errors import ConfigError, TaskError
 from fl.system.text import counted
@@ -73,17 +75,16 @@ class Study(Analysis):
         _latest[repr(self)] = {name: getattr(self, name) for name in ("_expanded", "_used", "_union")}
 
     @functools.cached_property
-    def _expanded(self) -> dict[str, tuple[dict[str, Any], Analysis, _subgroups.Subgroup | None]]:
+    def _expanded(self) -> dict[str, tuple[dict[str, Any], Analysis, Subgroup | None]]:
         """By name, each part's complete ``[task]`` table, its analysis, and its subgroup if it is one."""
         shared = {key: value for key, value in to_dict(self).items() if key != "analyses" and value}
-        found: dict[str, tuple[dict[str, Any], Analysis, _subgroups.Subgroup | None]] = {}
+        found: dict[str, tuple[dict[str, Any], Analysis, Subgroup | None]] = {}
 
-        def add(name: str, own: Mapping[str, Any], subgroup: _subgroups.Subgroup | None = None) -> Analysis:
+        def add(name: str, own: Mapping[str, Any], subgroup: Subgroup | None = None) -> Analysis:
             if len(found) == MAX_PARTS:
                 raise ConfigError(f"the study has more than {MAX_PARTS} analyses and subgroups", hint="divide it")
             table = copy.deepcopy(_inherit(shared, own))
-            part = registry.create(table["name"], {key: value for key, value in table.items() if key != "name"})
-            assert isinstance(part, Analysis)
+            part = _create(table)
             found[name] = table, part, subgroup
             return part
 
@@ -110,6 +111,43 @@ class Study(Analysis):
     def _is_subgroup(self, name: str) -> bool:
         return self._expanded[name][2] is not None
 
+    def _subgroups(self) -> dict[str, Subgroup]:
+        return {name: subgroup for name, (_, _, subgroup) in self._expanded.items() if subgroup}
+
+    def _subgroup_columns(self) -> set[str]:
+        return {column for subgroup in self._subgroups().values() for column in subgroup.columns}
+
+    def _variables_of(self, columns: Collection[str]) -> list[str]:
+        """Return the entries of ``subgroups`` that use any of these columns."""
+        return list(dict.fromkeys(it.by for it in self._subgroups().values() if it.columns.intersection(columns)))
+
+    def _reduced_tables(self, omission: Omission) -> dict[str, dict[str, Any]]:
+        """Return each Table 1 that an omission changes. It may have no column left."""
+        if not omission.includes_table_one:
+            return {}
+        return {
+            name: _table_one_without(table, omission.columns)
+            for name, table in self._tables().items()
+            if table["name"] == "table_one" and {*table["columns"], table.get("by")}.intersection(omission.columns)
+        }
+
+    def _parts_without(self, omission: Omission) -> Mapping[str, Analysis]:
+        """Return the parts that remain. Each has the rows that the owner has reviewed."""
+        parts = dict(self._parts())
+        if not omission.columns:
+            return parts
+        if not self._subgroup_columns().issuperset(omission.columns):
+            raise TaskError("the query leaves out a column that defines no subgroup of the study", public=True)
+        for name, subgroup in self._subgroups().items():
+            if subgroup.columns.intersection(omission.columns):
+                del parts[name]
+        for name, table in self._reduced_tables(omission).items():
+            if table["columns"]:
+                parts[name] = _create(table)
+            else:
+                del parts[name]
+        return parts
+
     def _nullable(self) -> _Nullable:
         """Only the columns count, because each part reads its own rows."""
         return {name: () for part in self._parts().values() for name in part._nullable()}
@@ -122,18 +160,28 @@ class Study(Analysis):
         return {name: table for name, (table, _, _) in self._expanded.items()}
 
     def _combine(
-        self, results: Mapping[str, dict[str, Any]], site_notes: Mapping[str, Sequence[str]]
+        self, results: Mapping[str, dict[str, Any]], site_notes: Mapping[str, Sequence[str]], omission: Omission
     ) -> list[dict[str, Any]]:
         """Return the results of ``task.analyses``, each with its subgroups' table and their notes on sites."""
         combined = []
+        reduced = self._reduced_tables(omission)
         for name, (table, part, subgroup) in self._expanded.items():
-            if subgroup is None:
-                own = [(it, results[it.name]) for _, _, it in self._expanded.values() if it and it.parent == name]
-                result = _subgroups.combine(results[name], own) if own else results[name]
-                notes = [f"Subgroup {it.by}, {it.level}: {note}" for it, _ in own for note in site_notes[it.name]]
-                result = result | {"notes": [*result["notes"], *notes]}
-                task = {key: value for key, value in table.items() if key != "path"}
-                combined.append({"name": name, "task": task, "analysis": part.kind, **result})
+            if subgroup or name not in results:
+                continue
+            result = results[name]
+            own = [(it, results.get(it.name)) for it in self._subgroups().values() if it.parent == name]
+            if own:
+                result = _subgroups.combine(result, own, self._variables_of(omission.columns))
+            notes = [f"Subgroup {it.by}, {it.level}: {note}" for it, _ in own for note in site_notes.get(it.name, ())]
+            if name in reduced:
+                columns = ", ".join(column for column in omission.columns if column in part.used_columns())
+                notes.append(
+                    f"The table leaves out {columns}, because a site withholds these subgroups, and its own sums "
+                    "would reveal them. With [secagg], the table is complete."
+                )
+            result = result | {"notes": [*result["notes"], *notes]}
+            task = {key: value for key, value in reduced.get(name, table).items() if key != "path"}
+            combined.append({"name": name, "task": task, "analysis": part.kind, **result})
         return combined
 
     def used_columns(self) -> tuple[str, ...]:
@@ -192,6 +240,27 @@ class Study(Analysis):
 
     def workflow(self, options: FitOptions) -> NoReturn:
         self.fields(Step(""))
+
+
+def _create(table: Mapping[str, Any]) -> Analysis:
+    part = registry.create(table["name"], {key: value for key, value in table.items() if key != "name"})
+    assert isinstance(part, Analysis)
+    return part
+
+
+def _table_one_without(table: Mapping[str, Any], columns: Collection[str]) -> dict[str, Any]:
+    """Return a Table 1 of the same rows whose sums and checksum do not depend on the values in ``columns``."""
+    by = table.get("by")
+    complete = table["columns"] if table.get("complete_cases") is True else table.get("complete_cases") or ()
+    reduced = dict(table)
+    reduced["columns"] = [name for name in table["columns"] if name not in columns and name != by]
+    if complete:
+        reduced["complete_cases"] = [name for name in complete if name not in columns]
+    if by in columns:
+        del reduced["by"]
+    if required := [f"!is.na({quote(name)})" for name in columns if name == by or name in complete]:
+        reduced["filter"] = [*table["filter"], " & ".join(required)]
+    return _inherit({key: reduced.pop(key) for key in _ONLY_SHARED & table.keys()}, reduced)
 
 
 def _check_used(table: Mapping[str, Any], parts: Iterable[Analysis]) -> None:

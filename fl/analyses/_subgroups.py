@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -13,11 +13,12 @@ from fl.analyses._formulas.task import FormulaAnalysis
 from fl.analyses.base import Analysis
 from fl.data import tables
 from fl.data._formula import Formula, name_of, respelled
-from fl.data._grammar import Node, quote
+from fl.data._grammar import Node, parse, quote
 from fl.data.column_mapping import as_values
 from fl.errors import ConfigError
 
 _ONLY_OVERALL = ("contrasts", "by_site", "ph_test")
+NOT_ESTIMABLE = "not estimable"
 _NOTE = (
     "The model is fitted separately in each subgroup. The p-value for interaction is that of a Wald test that a term "
     "is equal in these fits, which it treats as independent. It is not adjusted for multiple testing."
@@ -37,6 +38,14 @@ class Subgroup:
     @property
     def name(self) -> str:
         return f"{self.parent} ({self.by}: {self.level})"
+
+    @property
+    def columns(self) -> frozenset[str]:
+        return frozenset(parse(self.criterion, "subgroups").columns)
+
+    def reveals(self, other: Subgroup) -> bool:
+        """Whether its result could help to find another subgroup's by subtraction from their model's."""
+        return self.parent == other.parent and (self.by == other.by or bool(self.columns & other.columns))
 
     def restrict(self, table: Mapping[str, Any]) -> dict[str, Any]:
         """Return the parent's table for these rows."""
@@ -87,19 +96,24 @@ def _terms(model: FormulaAnalysis, treatment: str) -> list[str]:
     return names
 
 
-def combine(overall: dict[str, Any], fits: Sequence[tuple[Subgroup, Mapping[str, Any]]]) -> dict[str, Any]:
-    """Return a result with the table ``subgroups``."""
+def combine(
+    overall: dict[str, Any], fits: Sequence[tuple[Subgroup, Mapping[str, Any] | None]], withheld: Collection[str]
+) -> dict[str, Any]:
+    """Return a result with the table ``subgroups``. The variables without fits are ``withheld``, or have failed."""
 
     def terms_of(result: Mapping[str, Any]) -> dict[str, Any]:
         return {row["term"]: row for row in result["tables"]["coefficients"] if row["term"] in fits[0][0].terms}
 
     references = [term for term, row in terms_of(overall).items() if row["note"] == "reference"]
 
-    def row_of(result: Mapping[str, Any], term: str, by: str = "", level: str = "") -> dict[str, Any]:
+    def row_of(result: Mapping[str, Any] | None, term: str, by: str = "", level: str = "") -> dict[str, Any]:
+        blank = dict.fromkeys(terms_of(overall)[term]) | {"term": term, "note": NOT_ESTIMABLE}
+        if result is None:
+            return {"subgroup": by, "level": level, "rows": None, "events": None, **blank, "p_interaction": None}
         own = terms_of(result)
         # If a level is absent or aliased, the others may be compared with another level than in all rows.
         if any(row["note"] != terms_of(overall)[name]["note"] for name, row in own.items()):
-            own[term] = dict.fromkeys(own[term]) | {"term": term, "note": "not estimable"}
+            own[term] = blank
         counts = {"rows": result["rows"], "events": result["summary"].get("events")}
         return {"subgroup": by, "level": level, **counts, **own[term], "p_interaction": None}
 
@@ -109,7 +123,21 @@ def combine(overall: dict[str, Any], fits: Sequence[tuple[Subgroup, Mapping[str,
         for by in dict.fromkeys(it.by for it, _ in fits):
             rows = [row_of(result, term, by, it.level) for it, result in fits if it.by == by]
             table += [row | {"p_interaction": _interaction(rows)} for row in rows]
-    return overall | {"tables": overall["tables"] | {"subgroups": table}, "notes": [*overall["notes"], _NOTE]}
+    notes = list(overall["notes"])
+    if any(result for _, result in fits):
+        notes.append(_NOTE)
+    for by in dict.fromkeys(it.by for it, result in fits if result is None):
+        notes.append(_explain(by, is_withheld=by in withheld))
+    return overall | {"tables": overall["tables"] | {"subgroups": table}, "notes": notes}
+
+
+def _explain(by: str, *, is_withheld: bool) -> str:
+    """Name neither the level nor the fit's error, which can state that everyone in the level has the same outcome."""
+    cause = "for a site's policy" if is_withheld else "for analysis.min_cell or for a stable fit"
+    return (
+        f"The subgroups by {by} are {NOT_ESTIMABLE}: a subgroup of the same columns has too few data {cause}. "
+        "No level is shown, because the others would reveal it by subtraction."
+    )
 
 
 def _interaction(rows: Sequence[Mapping[str, Any]]) -> float | None:

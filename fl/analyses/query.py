@@ -14,14 +14,16 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from fl.analyses import _cells, _coverage, _exclusions, _incomplete
+from fl.analyses import _cells, _coverage, _exclusions, _incomplete, _omission
 from fl.analyses._errors import _naming
+from fl.analyses._omission import Omission
+from fl.analyses._study import Study
 from fl.analyses.base import Analysis
 from fl.analyses.codec import BITS, Field, Integers
 from fl.analyses.row_cache import RowCache
 from fl.analyses.steps import Step, Total
 from fl.arrays import I64, Arrays, vector_of
-from fl.config import load
+from fl.config import load, to_dict
 from fl.config._bounds import PositiveInt, check_bounds
 from fl.errors import ConfigError, TaskError
 from fl.protocol.operations import ANALYSIS
@@ -107,13 +109,17 @@ class AnalysisQuery(Query):
         )
 
     @staticmethod
-    def _join(parts: Mapping[str, tuple[AnalysisQuery, Arrays | None]]) -> tuple[AnalysisQuery, Arrays | None]:
+    def _join(
+        parts: Mapping[str, tuple[AnalysisQuery, Arrays | None]], omission: Omission
+    ) -> tuple[AnalysisQuery, Arrays | None]:
         """Return the query and the tensors that carry those of a study's parts."""
         queries, tensors = zip(*(parts[name] for name in sorted(parts)), strict=True)
         arrays = {f"{i:03}.{key}": own[key] for i, own in enumerate(tensors) for key in sorted(own or ())}
         arguments = {
             name: dataclasses.asdict(_PartQuery(it.step, it.arguments, it.length)) for name, (it, _) in parts.items()
         }
+        if omission.columns:
+            arguments[_omission.KEY] = to_dict(omission)
         length = HEAD + PREFIX.size + sum(it.length for it in queries)
         query = dataclasses.replace(
             queries[0], step="parts", arguments=arguments, arrays=_digest(arrays), length=length
@@ -122,13 +128,22 @@ class AnalysisQuery(Query):
 
     def _split(self, sum_P: I64) -> dict[str, I64]:
         """Return the sum of each part of a joined query."""
-        names = sorted(self.arguments)
+        names = sorted(self.arguments.keys() - {_omission.KEY})
         ends = np.cumsum([HEAD + PREFIX.size, *(self.arguments[name]["length"] for name in names)])
         return dict(zip(names, np.split(sum_P, ends)[1:-1], strict=True))
 
+    def _omitted(self) -> Omission:
+        """Return what a joined query leaves out of its study."""
+        return load(Omission, self.arguments.get(_omission.KEY, {}))
+
+    def _covered(self, task: Analysis) -> Mapping[str, Analysis]:
+        """Return the parts, finished or not, on whose rows the answer may depend."""
+        return task._parts_without(self._omitted()) if isinstance(task, Study) else task._parts()
+
     def _answer_parts(self, study: Analysis, site: Site, training: TrainingConfig, model: Arrays) -> I64:
         """The head is that of the largest part, and the checksum covers the finished parts too."""
-        parts, answers = study._parts(), []
+        parts = self._covered(study)
+        answers = []
         asked = {name: load(_PartQuery, self.arguments[name]) for name in sorted(self.arguments.keys() & parts.keys())}
         if HEAD + PREFIX.size + sum(it.length for it in asked.values()) != self.length:
             raise TaskError("the site's code of the study differs from the centre's", public=True)

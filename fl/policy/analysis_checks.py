@@ -14,8 +14,10 @@ import numpy as np
 
 from fl.analyses import Analysis, _cells, _coverage, _incomplete
 from fl.analyses._errors import _naming
+from fl.analyses._omission import Omission
+from fl.analyses._study import Study
 from fl.analyses.query import _ROWS, AnalysisQuery
-from fl.data import _people, _row_rule
+from fl.data import _people, _row_rule, data_warnings
 from fl.errors import TaskError
 from fl.policy._request import DecodedRequest, is_fit_request
 from fl.policy.analyses import _BY_SITE, CUSTOM
@@ -103,7 +105,7 @@ def check_rows(job: DecodedRequest, rows: int, people: int | None, *, is_subgrou
     """
     data, task = job.policy.data, _analysis(job)
     if "" not in task._parts():
-        _check_parts(job)
+        _check_omission(job, _check_parts(job))
         return
     if not rows and data.min_rows == 1:  # with a higher minimum, the refusal must not show that there are none
         if task._criteria():
@@ -140,14 +142,38 @@ def check_rows(job: DecodedRequest, rows: int, people: int | None, *, is_subgrou
         )
 
 
-def _check_parts(job: DecodedRequest) -> None:
-    """Read the rows of each part of the job's analysis, and check them as if it ran alone."""
+def _check_parts(job: DecodedRequest) -> set[str]:
+    """Check the rows of each part as if it ran alone. Return the columns of the subgroups that do not pass."""
+    task = _analysis(job)
     query = job.query if is_fit(job) else None
-    for name, part in _analysis(job)._parts().items():
+    subgroups = task._subgroups() if isinstance(task, Study) else {}
+    withheld: set[str] = set()
+    for name, part in task._parts().items():
         with _naming(name):
             rows = _ROWS.read(query.fit, part, job.site) if isinstance(query, AnalysisQuery) else part.read(job.site)
-            is_subgroup = _analysis(job)._is_subgroup(name)
-            check_rows(dataclasses.replace(job, task=part), len(rows), rows.people, is_subgroup=is_subgroup)
+            try:
+                check_rows(dataclasses.replace(job, task=part), len(rows), rows.people, is_subgroup=name in subgroups)
+            except PolicyError:
+                if not (name in subgroups and subgroups[name].columns):
+                    raise
+                withheld |= subgroups[name].columns
+    return withheld
+
+
+def _check_omission(job: DecodedRequest, withheld: set[str]) -> None:
+    """Refuse a study's sum unless it leaves out the withheld columns; see ``fl.analyses._omission``."""
+    if not withheld:
+        return
+    omission = job.query._omitted() if isinstance(job.query, AnalysisQuery) else Omission()
+    if not (withheld.issubset(omission.columns) and (job.is_masked or omission.includes_table_one)):
+        raise PolicyError(
+            f"{_describe_withheld(withheld)}; remove these subgroups, or fit again with a centre newer than "
+            "fedfleet 0.3.0, which leaves them out"
+        )
+
+
+def _describe_withheld(columns: set[str]) -> str:
+    return f"a subgroup by {', '.join(sorted(columns))} has too few data for the site's policy"
 
 
 def _unprotected_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
@@ -172,27 +198,35 @@ def _output_control(job: DecodedRequest) -> int | None:
 
 def obstacle(job: DecodedRequest, *, may_read: bool) -> str:
     """For a data check: return why the policy would refuse a fit, if it would. Only ``may_read`` lets it read data."""
+    return _preview(job, may_read=may_read)[0]
+
+
+def _preview(job: DecodedRequest, *, may_read: bool) -> tuple[str, dict[str, list[str]]]:
+    """Return the ``obstacle``, and the withheld columns by row rule, which the centre chooses after the data check."""
     if not isinstance(job.task, Analysis):
-        return ""
+        return "", {}
     try:
         check_options(job)
-        if may_read and not _passes_by_column(job):
-            _check_parts(job)
     except PolicyError as err:
-        return err.message
-    return ""
-
-
-def _passes_by_column(job: DecodedRequest) -> bool:
-    """Whether the old row rule differs and passes. The centre chooses the rule only after the data check."""
-    task = _analysis(job)
-    if not task._nullable():
-        return False
-    try:
-        _check_parts(dataclasses.replace(job, site=task._with_row_rule(job.site, by_term=False)))
-    except PolicyError:
-        return False
-    return True
+        return err.message, {}
+    if not may_read:
+        return "", {}
+    sites = {_row_rule.BY_COLUMN: job.task._with_row_rule(job.site, by_term=False)}
+    if _approved_row_rule(job) == _row_rule.BY_TERM:
+        sites[_row_rule.BY_TERM] = job.site
+    refusal = ""
+    withheld = {}
+    for rule, site in sites.items():
+        try:
+            withheld[rule] = _check_parts(dataclasses.replace(job, site=site))
+        except PolicyError as err:
+            refusal = err.message
+    if not withheld:
+        return refusal, {}
+    if always := set.intersection(*withheld.values()):
+        warning = f"{_describe_withheld(always)}, so the site withholds all levels"
+        data_warnings.warn(warning, public=warning)
+    return "", {rule: sorted(columns) for rule, columns in withheld.items() if columns}
 
 
 def _approved_row_rule(job: DecodedRequest) -> str | None:
@@ -206,7 +240,7 @@ def _warn_of_coverage(job: DecodedRequest) -> None:
     task, query = _analysis(job), job.query
     if job.is_masked or not isinstance(query, AnalysisQuery) or query.number > 1:
         return
-    for name, part in task._parts().items():
+    for name, part in query._covered(task).items():
         rows = _ROWS.read(query.fit, part, job.site)
         _coverage.warn_of_columns(part, rows)
         if not task._is_subgroup(name):

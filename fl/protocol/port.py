@@ -31,6 +31,8 @@ _VERBATIM_TEXTS = "verbatim-texts"
 """The task ``text`` reads strings unchanged from every format, and reports truncation."""
 _ROW_RULE = "row-rule"
 """A site can drop a formula's rows as R does, and count sites without data. In a data check: the rule it may apply."""
+_WITHHELD_SUBGROUPS = "withheld-subgroups"
+"""A site can compute a study without some subgroups. In a data check: the columns that it withholds, by row rule."""
 _TASK_METHODS = "task-methods"
 """A site calls a task's ``evaluate`` and ``site_weight``."""
 _PROJECTS = "projects"
@@ -47,6 +49,7 @@ CAPABILITIES = frozenset(
         _VALUE_CHECKS,
         _OUTPUT_CONTROL,
         _ROW_RULE,
+        _WITHHELD_SUBGROUPS,
         HOLDOUT,
         FROZEN_BASE,
         EXACT_QUERIES,

@@ -18,7 +18,7 @@ from fl.metrics import pooled
 from fl.policy import analysis_checks, minimums, request_checks
 from fl.protocol import operations
 from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT, Train, operation_of
-from fl.protocol.port import _OUTPUT_CONTROL, _ROW_RULE, EVALUATION, NOT_FINITE, Request
+from fl.protocol.port import _OUTPUT_CONTROL, _ROW_RULE, _WITHHELD_SUBGROUPS, EVALUATION, NOT_FINITE, Request
 from fl.queries import Readiness
 from fl.queries.suppression import _counting_people, _People, check_centre, suppress_evaluation, suppress_sums
 from fl.secagg._flags import MAX_CLIP
@@ -122,7 +122,10 @@ def _check_data(job: Job, with_counts: bool) -> Result:
         report[_OUTPUT_CONTROL] = min_cell
     if row_rule := analysis_checks._approved_row_rule(job):
         report[_ROW_RULE] = row_rule
-    refusal = analysis_checks.obstacle(job, may_read=not (report["refused"] or request_checks.hides_records(job)))
+    may_read = not (report["refused"] or request_checks.hides_records(job))
+    refusal, withheld_columns = analysis_checks._preview(job, may_read=may_read)
+    if withheld_columns:
+        report[_WITHHELD_SUBGROUPS] = withheld_columns
     if refusal:  # not among ``unreadable``, because statistics remain possible
         report["refused"] = [refusal, *report["refused"]]
     return Result(report=report, withheld=refusal)

@@ -26,10 +26,12 @@ from fl.aggregation.aggregator import Sum
 from fl.aggregation.exchange import Exchange
 from fl.analyses import _cells, _coverage, _exclusions, _incomplete
 from fl.analyses._errors import _naming
+from fl.analyses._omission import Omission
 from fl.analyses._study import Study
 from fl.analyses.base import check_run_file
 from fl.analyses.query import AnalysisQuery, _fields
 from fl.arrays import Arrays
+from fl.config import load, to_dict
 from fl.data import _logarithms, _row_rule
 from fl.data.holdout import holdout_of
 from fl.errors import FLError, RunError, TooFewSitesError
@@ -39,6 +41,7 @@ from fl.runfile import RunConfig, options
 from fl.system._formatting import join_names, one_line
 from fl.system.files import write_atomic
 from fl.tasks import registry
+from fl.workflows import _withheld
 from fl.workflows.analytics import Analytics, Participation
 from fl.workflows.fixed_cohort import FixedCohortRunner
 from fl.workflows.queries import SingleQuery
@@ -74,6 +77,7 @@ class FitAnalysis(Workflow[_Progress]):
     _tables: dict[str, Any] = dataclasses.field(default_factory=dict, init=False)
     _has_coverage: bool = dataclasses.field(default=False, init=False)
     _by_term: bool = dataclasses.field(default=False, init=False)
+    _omission: Omission = dataclasses.field(default=Omission(), init=False)
     _site_notes: tuple[str, ...] = dataclasses.field(default=(), init=False)
     _warn: Callable[[str], None] | None = dataclasses.field(default=None, init=False)
 
@@ -148,6 +152,7 @@ class FitAnalysis(Workflow[_Progress]):
 @dataclasses.dataclass(frozen=True)
 class _StudyProgress:
     parts: dict[str, tuple[FitAnalysis, _Progress]]
+    omission: Omission
     first: tuple[Sum, dict[str, Any]] | None = None
 
     def query(self) -> tuple[AnalysisQuery, Arrays | None] | None:
@@ -157,7 +162,7 @@ class _StudyProgress:
             for name, (fit, state) in self.parts.items()
             if isinstance(state.pending, analyses.Step)
         }
-        return AnalysisQuery._join(pending) if pending else None
+        return AnalysisQuery._join(pending, self.omission) if pending else None
 
 
 @dataclasses.dataclass
@@ -169,13 +174,14 @@ class _FitStudy(Workflow[_StudyProgress]):
 
     def start(self) -> _StudyProgress:
         parts = {}
-        for name, part in self.study._parts().items():
+        omission = self.settings._omission
+        for name, part in self.study._parts_without(omission).items():
             fit = copy.copy(self.settings)
             fit.analysis = part
             fit._tables = {}
             with _naming(name):
                 parts[name] = fit, fit.start()
-        return _StudyProgress(parts)
+        return _StudyProgress(parts, omission)
 
     def next(self, state: _StudyProgress) -> Step | Result:
         if asked := state.query():
@@ -188,7 +194,7 @@ class _FitStudy(Workflow[_StudyProgress]):
         assert state.first
         site_notes = {name: fit._site_notes for name, (fit, _) in state.parts.items()}
         found = analyses.Estimates(title="Study", tables={}).to_dict() | {
-            "parts": self.study._combine(results, site_notes)
+            "parts": self.study._combine(results, site_notes, state.omission)
         }
         counts = {key: max(result[key] for result in results.values()) for key in ("rows", "sums")}
         return Result(found | counts | {"rows_dropped": None}, state.first[0])
@@ -197,11 +203,24 @@ class _FitStudy(Workflow[_StudyProgress]):
         asked, parts = state.query(), dict(state.parts)
         assert asked
         first = _check_same_rows(asked[0], total, state.first)
+        subgroups = self.study._subgroups()
+        failed = []
         for name, sum_P in asked[0]._split(total.vector_P).items():
             fit, progress = parts[name]
+            own_total = dataclasses.replace(total, vector_P=sum_P)
             with _naming(name):
-                parts[name] = fit, fit.absorb(progress, dataclasses.replace(total, vector_P=sum_P))
-        return _StudyProgress(parts, first)
+                _check_same_rows(asked[0], own_total, progress.first)  # this ends the run in a subgroup too
+                try:
+                    parts[name] = fit, fit.absorb(progress, own_total)
+                except RunError as err:
+                    # An error with a cause reports a bug or an overflow, not a lack of data.
+                    if name not in subgroups or err.__cause__:
+                        raise
+                    failed.append(subgroups[name])
+        for name, subgroup in subgroups.items():
+            if any(subgroup.reveals(other) for other in failed):
+                parts.pop(name, None)
+        return _StudyProgress(parts, state.omission, first)
 
 
 def _check_same_rows(
@@ -281,7 +300,7 @@ def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials
         found = task.private_estimates(total.vector_P, total.noise, fit_options).to_dict()
         found |= {"rows": int(total.vector_P[0]), "rows_dropped": None, "sums": 1}
     else:
-        result = _fit_with_output_control(exchange, runner, workflow)
+        result = _fit_with_output_control(exchange, runner, workflow, is_masked=bool(analytics.aggregator.masking))
         found, total = result.value, result.basis
     answers = Participation(sites=total.survivors, without=total.excluded)
     if workflow.model is not None:
@@ -296,8 +315,10 @@ def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials
     return analytics.write("analysis", {"analysis": task.kind, "confidence": section.confidence, **found}, answers)
 
 
-def _fit_with_output_control(exchange: Exchange, runner: FixedCohortRunner, workflow: FitAnalysis) -> Result:
-    """Fit with the sites' output control and row rule. Both are stored with the sums, for a run that replays them."""
+def _fit_with_output_control(
+    exchange: Exchange, runner: FixedCohortRunner, workflow: FitAnalysis, *, is_masked: bool
+) -> Result:
+    """Fit with the sites' output control, row rule and omission, which are stored for a run that replays its sums."""
     # The name sorts before those of the sums, so that a backup has it whenever it has one of them.
     path, asked = exchange.journal.directory / spool.SUMS / "control.json", workflow.options
 
@@ -308,12 +329,14 @@ def _fit_with_output_control(exchange: Exchange, runner: FixedCohortRunner, work
         sites: Sequence[str] = (),
         coverage: bool = False,
         by_term: bool = False,
+        omission: dict[str, Any] | None = None,
     ) -> None:
         workflow.options = dataclasses.replace(asked, min_cell=min_cell, _sites=tuple(sites))
         workflow._counts_people = counts_people
         workflow._checks_recoded = checks_recoded
         workflow._has_coverage = coverage
         workflow._by_term = by_term
+        workflow._omission = load(Omission, omission or {})
 
     def prepare(checks: Sequence[Reply]) -> None:
         minimums = {it.site: value for it in checks if isinstance(value := it.report.get(_OUTPUT_CONTROL), int)}
@@ -337,6 +360,12 @@ def _fit_with_output_control(exchange: Exchange, runner: FixedCohortRunner, work
             "coverage": not outdated and all(_ROW_RULE in check.capabilities for check in checks),
             "by_term": _agree_on_row_rule(exchange, workflow.analysis, checks),
         }
+        if isinstance(workflow.analysis, Study):
+            omission = _withheld.agree(workflow.analysis, checks, by_term=stored["by_term"], is_masked=is_masked)
+            for warning in _withheld.warnings(workflow.analysis, omission):
+                exchange.warn(warning)
+            if omission.columns:
+                stored["omission"] = to_dict(omission)
         apply(**stored)
         if minimums or current or path.exists():
             path.parent.mkdir(mode=0o700, exist_ok=True)
@@ -344,9 +373,13 @@ def _fit_with_output_control(exchange: Exchange, runner: FixedCohortRunner, work
 
     if path.exists():
         apply(**json.loads(path.read_bytes()))
-    if isinstance(workflow.analysis, Study):
+    if not isinstance(workflow.analysis, Study):
+        return runner.fit(workflow, prepare=prepare)
+    try:
         return runner.fit(_FitStudy(workflow.analysis, workflow), prepare=prepare)
-    return runner.fit(workflow, prepare=prepare)
+    except TooFewSitesError as err:
+        err.hint = _withheld.upgrade_hint(workflow.analysis, runner._checks.values()) or err.hint
+        raise
 
 
 def _agree_on_row_rule(exchange: Exchange, analysis: analyses.Analysis, checks: Sequence[Reply]) -> bool:

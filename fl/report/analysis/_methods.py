@@ -18,6 +18,7 @@ _OPTIONS = {
     "firth": "Estimates were corrected for bias with Firth's method.",
     "ridge": "The standardised coefficients had a ridge penalty of {}.",
     "subgroups": "The model was also fitted in subgroups by {}, whose effects were compared with Wald tests.",
+    "not_estimable": "The effects in subgroups by {} were not estimable, because a subgroup had too few data.",
     "by_site": "The effect of {} was also estimated for each site, which revealed the sites' own aggregates.",
 }
 """The sentence for each key of ``[task]`` that is set."""
@@ -60,8 +61,14 @@ def methods(found: Row) -> str:
 
 def _analysis(found: Row) -> Iterator[str]:
     names, tables = Names(found), found["tables"]
-    subgroups = dict.fromkeys(row["subgroup"] for row in tables.get("subgroups", ()) if row.get("subgroup"))
-    task: Row = {**names.task, "subgroups": list(subgroups)}
+    is_fitted = {
+        row["subgroup"]: row.get("rows") is not None for row in tables.get("subgroups", ()) if row.get("subgroup")
+    }
+    task: Row = {
+        **names.task,
+        "subgroups": [name for name in is_fitted if is_fitted[name]],
+        "not_estimable": [name for name in is_fitted if not is_fitted[name]],
+    }
     size, by = f"(n = {found['rows']:,})", f" by {names.column(str(task['by']))}" if task.get("by") else ""
     if ":" in task["name"] or not tables.keys() & {"characteristics", "survival", "coefficients"}:
         yield f"{title(found)} {size} was computed with the task {task['name']}."
