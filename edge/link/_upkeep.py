@@ -21,9 +21,10 @@ from edge.home import Home
 from edge.reports._privacy_budget import dataset_budgets
 from fl.console import human_bytes
 from fl.errors import FLError
+from fl.policy.privacy import PrivacyPolicy
 from fl.policy.reloading import current
 from fl.privacy.cost import rho_of
-from fl.privacy.ledger import ledger_path
+from fl.privacy.ledger import LedgerState, ledger_path
 from fl.system import _partial_files, disk
 
 log = logging.getLogger(__name__)
@@ -47,6 +48,7 @@ STATE_DIRECTORIES = (
     "egress",
     "inbox/**",
     "keys",
+    "notify",
     "outbox",
     "secagg/**",
     "studies",
@@ -73,10 +75,10 @@ async def log_daily(home: Home) -> None:
 
 def approval_ends_s(home: Home, now_s: float) -> float:
     """Return the earliest expiry of which the owner is warned, for the centre; 0 without one."""
-    return min((until_s for _, until_s in _ending_approvals(home, now_s)), default=0.0)
+    return min((until_s for _, until_s in ending_approvals(home, now_s)), default=0.0)
 
 
-def _ending_approvals(home: Home, now_s: float) -> list[tuple[str, float]]:
+def ending_approvals(home: Home, now_s: float) -> list[tuple[str, float]]:
     """Return the id and expiry of each study that is in use and will soon need a new approval, the earliest first."""
     ending = []
     for entry in store.entries(home):
@@ -90,7 +92,7 @@ def _ending_approvals(home: Home, now_s: float) -> list[tuple[str, float]]:
 
 
 def _approvals(home: Home, now_s: float) -> Iterator[str]:
-    for study, until_s in _ending_approvals(home, now_s):
+    for study, until_s in ending_approvals(home, now_s):
         until = datetime.datetime.fromtimestamp(until_s, datetime.UTC)
         yield (
             f"the approval of study {study} expires on {until:%Y-%m-%d at %H:%M} UTC; "
@@ -98,17 +100,26 @@ def _approvals(home: Home, now_s: float) -> Iterator[str]:
         )
 
 
+def ledgers_in_use(home: Home) -> Iterator[tuple[str, Path]]:
+    """Yield each population that has a dataset and a ledger, with the ledger's path."""
+    for population in sorted(set(dataset_budgets(home).values()) or {""}):
+        path = ledger_path(home.secagg, population)
+        if path.exists():
+            yield population, path
+
+
+def spent_share(privacy: PrivacyPolicy, state: LedgerState) -> float:
+    """Return the spent share of a budget. It is of ρ, because equal runs add equally to ρ, but not to ε."""
+    assert privacy.epsilon
+    return state.rho_of(privacy.protects) / rho_of(privacy.epsilon, privacy.delta)
+
+
 def _budgets(home: Home) -> Iterator[str]:
     privacy = current(home.policy).privacy
     if not privacy.epsilon:
         return
-    for population in sorted(set(dataset_budgets(home).values()) or {""}):
-        path = ledger_path(home.secagg, population)
-        if not path.exists():
-            continue
-        # The share is of ρ, because equal runs add equally to ρ, but not to ε.
-        spent_rho = privacy.ledger(path).read().rho_of(privacy.protects)
-        share = spent_rho / rho_of(privacy.epsilon, privacy.delta)
+    for population, path in ledgers_in_use(home):
+        share = spent_share(privacy, privacy.ledger(path).read())
         if share >= BUDGET_WARNING_SHARE:
             owner = f"population {population}" if population else "this site"
             yield (

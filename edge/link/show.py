@@ -60,6 +60,10 @@ def status_now(home: Home, now_s: float | None = None) -> dict[str, Any]:
     warnings = policy_report.warnings(home) + _upkeep.warnings(home, now_s)
     if _isolation.is_unenforced(home, site):
         warnings.append(f"{_isolation.UNENFORCED}; {_isolation.FIX}")
+    if site.notify:
+        from edge.status import _deliveries
+
+        warnings += _deliveries.warnings(home, site, is_running=status["state"] != "stopped")
     return {**status, "gpus": gpus, "gpu_problem": problem, "warnings": warnings}
 
 

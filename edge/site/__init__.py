@@ -37,6 +37,8 @@ from fl.system.processes import Group, Restart, python
 LINK, RUNNER, SECRET_SYNC = "link", "runner", "keeper"
 # Sites run unattended, so allow many restarts. After that, exit and let the service manager restart the site.
 RESTART = Restart(most_deaths=20, within_s=120, first_delay_s=0.2, longest_delay_s=10)
+_RESTART_FOREVER = Restart(most_deaths=sys.maxsize, within_s=3600, first_delay_s=1, longest_delay_s=300)
+"""For a process whose failure must not stop the site."""
 GRACE_S = 5.0
 READY_WITHIN_S = 86_400.0
 """A new start would be no faster on a slow machine, and the group replaces a hung process much sooner."""
@@ -193,6 +195,9 @@ def _start(group: Group, home: Home, site: SiteFile, say: Callable[[str], None],
     if site.identity_secret:
         argv = python("edge.cluster", "--home", str(home.path), "--secret", site.identity_secret)
         start(SECRET_SYNC, argv, log=home.path / "keeper.log")
+    if site.notify:
+        argv = python("edge._notify", "--home", str(home.path))
+        start("notifier", argv, log=home.path / "notifier.log", restart=_RESTART_FOREVER)
     _wait(group, port, "the start of the link", say, tick)
     supernode.start(group, home, site, link_port=port, port=runtime_port)
     _wait(group, runtime_port, "the start of the SuperNode", say, tick)

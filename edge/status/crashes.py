@@ -23,7 +23,7 @@ FILE = "crashes.json"
 REPEATED_WITHIN_S = 600.0
 """A crash counts as a repetition if the same process has crashed within this time."""
 NAMES = {"supernode": "SuperNode", "keeper": "Secret synchronisation"}
-LOGS = {NAMES.get(name, name): f"{name}.log" for name in ("link", "runner", *NAMES)}
+LOGS = {NAMES.get(name, name): f"{name}.log" for name in ("link", "runner", "notifier", *NAMES)}
 """The log of each process, by the name in its crashes."""
 
 

@@ -6,11 +6,10 @@ import dataclasses
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Literal, get_args
+from typing import Literal, get_args
 
 from fl._notify.settings import EmailConfig, WebhookConfig
 from fl.config import load
-from fl.config._bounds import Range, check_bounds
 from fl.errors import ConfigError
 
 Kind = Literal["study.waits", "approval.ends", "budget.ends"]
@@ -26,12 +25,6 @@ class NotifySettings:
     about: tuple[Kind, ...] = KINDS
     """The kinds to send."""
 
-    approval_ends_days: Annotated[float, Range(above=0, at_most=365)] = 14.0
-    """Days before an approval expires at which `approval.ends` is sent, but not before half of its term has passed."""
-
-    budget_fraction: Annotated[float, Range(above=0, below=1)] = 0.8
-    """Fraction of the policy's `privacy.epsilon` at which `budget.ends` is sent."""
-
     email: EmailConfig | None = None
     """E-mail settings, with the same keys as in [`server.toml`](server-file.md)."""
 
@@ -46,7 +39,6 @@ class NotifySettings:
     """File (mode 0600) with `user:password` for that proxy's Basic authentication, not URL-encoded."""
 
     def __post_init__(self) -> None:
-        check_bounds(self, "notify.")
         if self.email is None and self.webhook is None:
             raise ConfigError("notify has no destination", hint="add [notify.email] or [notify.webhook], or remove it")
         if not self.about:

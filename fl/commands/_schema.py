@@ -110,7 +110,10 @@ KINDS: Mapping[str, tuple[str, Callable[[], Schema]]] = {
     "pipeline": ("pipeline file", _pipeline),
     "gate": ("gate file", _gate),
     "server": ("server.toml", _server),
-    "site": ("site.toml", lambda: _table("edge.home:SiteFile")),
+    "site": (
+        "site.toml",
+        lambda: _table("edge.home:SiteFile", {"notify": _table("fl._notify.site_settings:NotifySettings")}),
+    ),
     "policy": ("policy.toml", lambda: _table("fl.policy.loader:Policy", {"vote": mapping_schema(_table(_BOUND))})),
     "datasets": ("datasets.toml", _datasets),
     "pods": ("pods.toml", lambda: _table("edge.runner.pods.config:PodConfig")),
