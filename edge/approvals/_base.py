@@ -1,11 +1,9 @@
-"""The base model that a request sends: its place in admission, and in the owner's review."""
+"""The base model that a request sends, and its place in admission."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from fl.console import human_bytes
 from fl.errors import ConfigError, RefusedError
 from fl.tasks import _sent_base
 from fl.tasks._sent_base.description import Description
@@ -36,17 +34,3 @@ def gap(policy: Policy, request: SiteRequest) -> str:
     if description is None or policy.apps.sent_bases:
         return ""
     return f"the run sends the base model {description.digest}, which needs an approval or apps.sent_bases = true"
-
-
-def describe(base: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the lines of the review for ``Scope.base``. They are untrusted text."""
-    yield ""
-    yield f"base model from the centre, sha256 {base['digest']}"
-    for name, file in base["files"].items():
-        yield f"  {name}, {human_bytes(file['size_bytes'])}, sha256 {file['sha256']}"
-    if not base["templates"]:
-        yield "  no chat template"
-    for name, template in base["templates"].items():
-        yield f"chat template in {name}; it is code that runs on your records:"
-        for number, line in enumerate(template.split("\n"), 1):
-            yield f"{number:5} | {line}"

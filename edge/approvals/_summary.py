@@ -57,6 +57,18 @@ class StudySummary:
         return self.state in ("pending", "expired")
 
 
+def headline(summary: StudySummary) -> str:
+    """Return a study's id and state in one line."""
+    line = f"study {summary.id}: {summary.state}"
+    if summary.reason:
+        line += f": {summary.reason}"
+    if summary.state == "approved":
+        line += f" until {summary.until}"
+    elif summary.state == "expired":
+        line += f", until {summary.until}"
+    return line
+
+
 def reveals_site(entry: Entry) -> bool:
     """Whether an approval permits estimates by site. The gaps omit this if only a description was requested so far."""
     return entry.scope.kind != "Flower app" and any(table.get("by_site") for table in tables_of(entry.scope.settings))

@@ -1,63 +1,31 @@
 """Describes a study for its owner, with its source code and the changes since the last approved version.
 
 Nothing here imports or runs that code. Everything in a study is untrusted text; print it only through ``visible``.
+``describe`` and ``describe_code`` show those sections of ``fl site study show`` that need no access to the site.
 """
 
 from __future__ import annotations
 
-import dataclasses
-import difflib
-import hashlib
-import importlib.util
-import json
-import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-from edge.approvals import store
-from edge.approvals._summary import CLAIMS, StudySummary, study_summary
+from edge.approvals._code import MAX_DIFF_LINES, SourceFile, code, read_code, visible
+from edge.approvals._summary import CLAIMS, StudySummary, headline, study_summary
 from edge.approvals.store import Entry
-from edge.home import Home
 from fl.config._records import as_dict, as_record
-from fl.errors import ConfigError
-from fl.flower import signing
 from fl.policy.loader import Policy
-from fl.system._file_errors import reading
 
-MAX_DIFF_LINES = 5000
-"""A longer file is shown as replaced entirely, because comparing lines can take quadratic time."""
-
-_INVISIBLE = re.compile(
-    "[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]"
-)
-"""Characters that Python considers printable, but that terminals do not draw."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class SourceFile:
-    """One file of a bundle."""
-
-    path: str
-    size_bytes: int
-    sha256: str
-    is_hidden: bool
-    text: str | None
-    """``None`` for a binary file."""
-
-
-def visible(text: str) -> str:
-    r"""Replace control, bidirectional and invisible characters with their escape sequences.
-
-    Example:
-        >>> print(visible("a\x1b[2J\u202eb"))
-        a\x1b[2J\u202eb
-    """
-    if text.isascii() and text.isprintable():
-        return text
-    return "".join(
-        letter if letter == "\t" or (letter.isprintable() and not _INVISIBLE.match(letter)) else ascii(letter)[1:-1]
-        for letter in text
-    )
+__all__ = [
+    "CLAIMS",
+    "MAX_DIFF_LINES",
+    "SourceFile",
+    "code",
+    "describe",
+    "describe_code",
+    "read_code",
+    "summary",
+    "visible",
+]
 
 
 def summary(entry: Entry, policy: Policy, now_s: float) -> dict[str, Any]:
@@ -65,171 +33,19 @@ def summary(entry: Entry, policy: Policy, now_s: float) -> dict[str, Any]:
     return as_dict(study_summary(entry, policy, now_s))
 
 
-def code(home: Home, entry: Entry, policy: Policy) -> dict[str, Any]:
-    """Return a study's files, its signers, and the changes since the last approved version, as plain data.
-
-    Raises:
-        ConfigError: If the stored bundle is missing or was changed.
-    """
-    contents = read_code(home, entry.scope.app)
-    files, baseline = _sources(contents), _last_approved(home, entry, policy.apps.allow or ())
-    task = None if entry.scope.kind == "Flower app" else entry.name
-    return {
-        "files": [dataclasses.asdict(file) for file in files.values()],
-        "signed_by": signing.signers(contents, task),
-        "warnings": list(_warnings(files, task)),
-        "compared_with": baseline.id if baseline else None,
-        "changes": _changes(_sources(read_code(home, baseline.scope.app)), files) if baseline else {},
-    }
-
-
-def read_code(home: Home, digest: str) -> dict[str, bytes]:
-    """Return the files of a stored bundle.
-
-    Raises:
-        ConfigError: If it is missing or does not match its digest.
-    """
-    path = store.bundle_path(home, digest)
-    with reading(f"the study's code in {path}"):
-        bundle = path.read_bytes()
-    if hashlib.sha256(bundle).hexdigest() != digest:
-        raise ConfigError(f"{path} does not match its digest", hint="delete it; the study's next request restores it")
-    return signing.read_bundle(bundle)
-
-
 def describe(facts: StudySummary | Mapping[str, Any]) -> Iterator[str]:
     """Yield the lines that show the result of ``summary``."""
-    facts = as_record(StudySummary, facts)
-    is_builtin, columns = facts.kind == "built-in task", facts.columns
-    state = facts.state + (f": {facts.reason}" if facts.reason else "")
-    if facts.state in ("approved", "expired"):
-        state += f"{',' if facts.state == 'expired' else ''} until {facts.until}"
-    protection = facts.protection or "whatever the app's code applies; the site cannot enforce any"
-    if facts.kind == "custom task":
-        protection += "; custom code can bypass it"
-    yield f"study {facts.id}: {state}"
-    yield f"requested from {facts.first_requested} to {facts.last_requested}"
-    yield from (f"needs a decision because {gap}" for gap in facts.not_covered)
-    yield from ("", "Stated by the centre, which this site cannot verify:")
-    yield from (f"  {key:<11} {getattr(facts, key) or '(not stated)'}" for key in CLAIMS)
-    yield from ("", "Checked by this site for every request:")
-    yield f"  dataset     {facts.dataset or 'data_dir'}"
-    unnamed = "none named; the task reads files" if is_builtin else "any that the code reads"
-    yield f"  columns     {unnamed if columns is None else ', '.join(columns)}"
-    yield f"  protection  {protection}"
-    yield f"  code        {facts.kind} {facts.name}"
-    if facts.discloses and not any(facts.discloses in gap for gap in facts.not_covered):
-        yield f"  discloses   {facts.discloses}"
-    if facts.row_rule:
-        yield f"  row rule    {facts.row_rule}"
-    if facts.app:
-        yield f"  digest      {facts.app}"
-    if facts.min_cell and (facts.discloses or not is_builtin):
-        yield f"  output      analysis.min_cell = {facts.min_cell} or more"
-    elif facts.discloses:
-        yield "  output      any analysis.min_cell; only a version 3 policy binds it"
-    for name, table in (("holdout", facts.holdout), ("mapping", facts.mapping)):
-        if shown := {key: value for key, value in (table or {}).items() if value not in ({}, [])}:
-            yield f"  {name:<11} {json.dumps(shown, ensure_ascii=False)}"
-    for number, (key, value) in enumerate(facts.settings.items()):
-        yield f"  {'' if number else 'settings':<11} {key} = {json.dumps(value, ensure_ascii=False)}"
+    from edge.approvals._review import plan, study, terminal  # imports the tasks
+
+    record = as_record(StudySummary, facts)
+    yield headline(record)
+    yield from terminal.lines([study.overview(record), study.claims(record), study.data(record)])
+    yield from terminal.lines([plan.section(record), study.disclosure(record), study.details(record)])
 
 
 def describe_code(found: Mapping[str, Any], *, changes_only: bool) -> Iterator[str]:
     """Yield the lines that show the result of ``code``. File content is indented, so it cannot imitate a heading."""
-    yield from ("", "Files:")
-    for file in found["files"]:
-        notes = ", hidden" * file["is_hidden"] + ", binary" * (file["text"] is None)
-        yield f"  {file['path']} ({file['size_bytes']:,} bytes{notes})"
-    yield from (f"signed by the key {key}" for key in found["signed_by"])
-    yield from (f"warning: {warning}" for warning in found["warnings"])
-    yield ""
-    if found["compared_with"] is None:
-        yield "No earlier version of this code was approved."
-    else:
-        yield f"{'Changes' if found['changes'] else 'No changes'} since the approved study {found['compared_with']}"
-    for path, lines in found["changes"].items():
-        yield from ("", f"changes in {path}:", *(f"  | {line}" for line in lines))
-    if changes_only and found["compared_with"]:
-        return
-    for file in found["files"]:
-        if file["text"] is not None:
-            yield from ("", f"source of {file['path']}:")
-            yield from (f"{number:5} | {line}" for number, line in enumerate(_lines(file["text"]), 1))
+    from edge.approvals._review import terminal
+    from edge.approvals._review.code import section
 
-
-def _last_approved(home: Home, entry: Entry, allowed: Collection[str]) -> Entry | None:
-    """Return the latest other study of the same app or task that was approved, or whose code the policy lists."""
-
-    def is_earlier_version(other: Entry) -> bool:
-        is_approved = other.decision.verdict == "approved" if other.decision else other.scope.app in allowed
-        return (
-            is_approved
-            and other.scope.digest != entry.scope.digest
-            and (other.scope.kind, _package(other)) == (entry.scope.kind, _package(entry))
-            and store.bundle_path(home, other.scope.app).exists()
-        )
-
-    earlier = filter(is_earlier_version, store.entries(home))
-    return max(earlier, key=lambda other: other.decision.at_s if other.decision else other.first_s, default=None)
-
-
-def _package(entry: Entry) -> str:
-    return entry.name if entry.scope.kind == "Flower app" else signing.package_of(entry.name)
-
-
-def _sources(contents: Mapping[str, bytes]) -> dict[str, SourceFile]:
-    return {
-        path: SourceFile(
-            path=path,
-            size_bytes=len(content),
-            sha256=hashlib.sha256(content).hexdigest(),
-            is_hidden=any(part.startswith(".") or part == "__pycache__" for part in path.split("/")),
-            text=_decode(path, content),
-        )
-        for path, content in sorted(contents.items())
-    }
-
-
-def _decode(path: str, content: bytes) -> str | None:
-    """Decode a module as Python would, because a declared encoding or a carriage return can hide code in a comment."""
-    try:
-        text = importlib.util.decode_source(content) if path.endswith(".py") else content.decode("utf-8-sig")
-    except (SyntaxError, ValueError, LookupError):
-        return None
-    return None if "\0" in text else text.replace("\r\n", "\n")
-
-
-def _lines(text: str) -> list[str]:
-    return text.removesuffix("\n").split("\n") if text else []
-
-
-def _warnings(files: Mapping[str, SourceFile], task: str | None) -> Iterator[str]:
-    for file in files.values():
-        if file.text is None:
-            yield f"{file.path} is binary and is not shown; the code can load it (SHA-256 {file.sha256})"
-        elif any(visible(line) != line for line in _lines(file.text)):
-            yield f"{file.path} contains control or invisible characters, shown as escape sequences"
-    if task and ":" in task:
-        package = signing.package_of(task)
-        if not any(path == f"{package}.py" or path.startswith(f"{package}/") for path in files):
-            yield f"the module {package} is not in the bundle; the site would import an installed one"
-
-
-def _changes(old: Mapping[str, SourceFile], new: Mapping[str, SourceFile]) -> dict[str, list[str]]:
-    """Return a unified diff of each file that was added, removed or changed."""
-    changes = {}
-    for path in sorted({*old, *new}):
-        before, after = old.get(path), new.get(path)
-        if before and after and before.sha256 == after.sha256:
-            continue
-        note = [] if before and after else ["(new file)" if after else "(removed file)"]
-        if any(file and file.text is None for file in (before, after)):
-            note.append("(binary content)")
-        old_lines, new_lines = (_lines(file.text or "") if file else [] for file in (before, after))
-        if max(len(old_lines), len(new_lines)) > MAX_DIFF_LINES:
-            diff = [*(f"-{line}" for line in old_lines), *(f"+{line}" for line in new_lines)]
-        else:
-            diff = list(difflib.unified_diff(old_lines, new_lines, lineterm=""))[2:]
-        changes[path] = [*note, *diff] or ["(only the encoding or the line endings)"]
-    return changes
+    yield from terminal.lines([section(found)], changes_only=changes_only)

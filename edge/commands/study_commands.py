@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import shutil
 import sys
 import time
 from collections.abc import Iterable
@@ -70,35 +71,41 @@ def show(
     ] = False,
     home: HomeOption = None,
     as_json: AsJson = False,
+    *,
+    details: Annotated[bool, typer.Option("--details", help="Also print the exact settings and all counts.")] = False,
+    out: Annotated[
+        Path | None, typer.Option(help="Write a printable HTML page, without small counts, to this file.")
+    ] = None,
 ) -> None:
     """Show a study, with the people it sets apart and its custom code."""
-    from edge.approvals import _base, _people, review, store
-    from edge.approvals._summary import study_summary
+    from edge.approvals import _review, store
+    from edge.approvals._review import page, terminal
+    from edge.approvals._summary import headline
     from edge.runner import _requirements_review
+    from fl.system.files import write_atomic
 
     site, policy = _open(home)
+    if out and (out.suffix.lower() not in (".html", ".htm") or out.is_dir() or not out.parent.is_dir()):
+        raise ConfigError(f"--out is {out}, must be an .html file in an existing directory", hint="--out review.html")
     entry = _only_undecided(site, policy) if study is None else store.find(site, study)
-    facts = study_summary(entry, policy, time.time())
-    code = review.code(site, entry, policy) if entry.scope.app else None
-    requirements = _requirements_review.review(site, entry) if code else None
-    if code and requirements:
-        code["requirements"] = dataclasses.asdict(requirements)
-    people = _people.count(site, policy, entry)
+    review = _review.build(site, policy, entry, requirements=_requirements_review.review(site, entry))
+    facts = review.summary
+    if out:
+        write_atomic(out, page.printable(review, site.site().id), mode=0o600)
+        console.say(f"wrote {out}")
     if as_json:
-        base = {"base": entry.scope.base} if entry.scope.base else {}
-        _print_json({**dataclasses.asdict(facts), **base, "code": code, "people": people, "warning": people.warning})
+        _print_json(review.as_json())
+    if out or as_json:
         return
-    _print_lines(review.describe(facts))
-    if people.warning or people.counts[0].groups:
-        _print_lines(people.describe())
-    if entry.scope.base:
-        _print_lines(_base.describe(entry.scope.base))
-    if code:
-        _print_lines(review.describe_code(code, changes_only=diff))
-    if requirements:
-        _print_lines(requirements.describe())
+    sections = [section for section in review.sections if details or not section.is_detail]
+    width = shutil.get_terminal_size((terminal.MAX_WIDTH, 0)).columns
+    _print_lines([headline(facts)])
+    _print_lines(terminal.lines(sections, width=width, changes_only=diff))
+    sys.stdout.flush()  # so that the hints follow the review in a pipe
+    if len(sections) < len(review.sections):
+        console.say(f"for the exact settings and all counts: fl site study show {entry.id} --details")
     if facts.needs_decision:
-        option = " --accept-risk" if people.warning and policy.controls_selections else ""
+        option = " --accept-risk" if review.people.warning and policy.controls_selections else ""
         console.say(f"to approve: fl site study approve {entry.id} --until DATE{option}")
     elif facts.state == "refused" and entry.scope.app not in ("", *(policy.apps.allow or ())):
         console.say(f'to allow this code, add "{entry.scope.app}" to apps.allow in {site.policy}')
@@ -181,14 +188,14 @@ def _only_undecided(home: Home, policy: Policy) -> Entry:
 
 
 def _print_decision(home: Home, policy: Policy, entry: Entry, *, as_json: bool) -> None:
-    from edge.approvals import review, store
-    from edge.approvals._summary import study_summary
+    from edge.approvals import store
+    from edge.approvals._summary import headline, study_summary
 
     facts = study_summary(store.find(home, entry.scope.digest), policy, time.time())
     if as_json:
         _print_json(facts)
     else:
-        _print_lines([next(review.describe(facts))])
+        _print_lines([headline(facts)])
 
 
 def _print_lines(lines: Iterable[str]) -> None:

@@ -6,10 +6,10 @@ Task pods have their own image and mounts, so the runner answers from a new pod 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator
 from pathlib import Path
 
 from edge.approvals import store
+from edge.approvals._code import read_code
 from edge.approvals.store import Entry
 from edge.home import Home
 from edge.runner.clientapp import App
@@ -45,18 +45,6 @@ class Review:
     image_key: str
     """The study's key in ``app_images``; empty without task pods."""
 
-    def describe(self) -> Iterator[str]:
-        yield ""
-        yield f"Requirements, in {'the task image' if self.image_key else 'this environment'} and any wheelhouse:"
-        for finding in self.findings:
-            detail = f" ({finding.detail})" if finding.detail else ""
-            yield f"  {finding.requirement}: {finding.state}{detail}"
-        if self.unchecked:
-            yield f"warning: the requirements were not checked: {self.unchecked}"
-        if any(finding.state == "lacking" for finding in self.findings):
-            other = f'map "{self.image_key}" to an image in app_images' if self.image_key else "install the packages"
-            yield f"to supply them, add wheels to the wheelhouse, or {other}; neither needs a new approval"
-
 
 def stored_app(home: Home, entry: Entry) -> App:
     """Return a study's app, without unpacking it."""
@@ -69,6 +57,9 @@ def stored_app(home: Home, entry: Entry) -> App:
 
 def review(home: Home, entry: Entry) -> Review | None:
     """Check a study's requirements without running its code; ``None`` if it declares none."""
+    if not entry.scope.app:
+        return None
+    read_code(home, entry.scope.app)  # reports a missing or changed bundle
     app = stored_app(home, entry)
     declaration = Declaration.of(app.bundle)
     if not declaration.requirements:

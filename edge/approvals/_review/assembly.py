@@ -1,0 +1,126 @@
+"""Gathers what the site knows about a study, and orders the sections of its review."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from edge import datasets
+from edge.approvals import _code, _people
+from edge.approvals._people import People
+from edge.approvals._review import code, counts, plan, refusals, study
+from edge.approvals._review.model import Review, Section, Statement, quote, warning
+from edge.approvals._summary import StudySummary, study_summary
+from edge.approvals.store import Entry
+from edge.home import Home
+from fl.errors import FLError, RefusedError
+from fl.policy.loader import Policy
+from fl.protocol.protection import MinimumProtection
+from fl.secagg.errors import PolicyError
+from fl.system.text import counted
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
+
+_INVALID = (FLError, ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError)
+"""Stored settings are untrusted, and need not be valid."""
+_COVERAGE = "An approval covers any number of runs with the same project, purpose and settings, by any submitter."
+
+
+@dataclasses.dataclass
+class _Checks:
+    """The results of the checks that read no record."""
+
+    refusals: list[str] = dataclasses.field(default_factory=list)
+    warnings: list[Statement] = dataclasses.field(default_factory=list)
+    offer: list[Statement] = dataclasses.field(default_factory=list)
+
+
+def build(home: Home, policy: Policy, entry: Entry, *, requirements: DataclassInstance | None = None) -> Review:
+    """Review a study on today's data and policy. ``requirements`` is from ``edge.runner._requirements_review``.
+
+    Raises:
+        ConfigError: If the stored code is missing or was changed.
+    """
+    scope = entry.scope
+    summary = study_summary(entry, policy, time.time())
+    files = _code.code(home, entry, policy) if scope.app else None
+    people = _people.count(home, policy, entry)
+    checks = _check(home, policy, entry, summary)
+    request = [
+        study.claims(summary),
+        study.data(summary, checks.offer),
+        plan.section(summary),
+        study.disclosure(summary, people.inherent),
+        study.protection(summary, MinimumProtection.decode(scope.protection)),
+    ]
+    appendices = []
+    if scope.base:
+        appendices.append(code.base_model(scope.base))
+    if files and requirements:
+        files["requirements"] = dataclasses.asdict(requirements)
+        appendices.append(code.requirements(files["requirements"]))
+    if files:
+        appendices.append(code.section(files))
+    appendices.append(study.details(summary))
+
+    def sections(*, is_printable: bool) -> list[Section]:
+        body = [*request, *appendices]
+        if scope.kind == "built-in task":
+            body.insert(len(request), counts.section(people, is_printable=is_printable))
+            if not is_printable:
+                body.append(counts.details(people))
+        findings = [*checks.warnings, *counts.refusals(people, is_printable=is_printable)]
+        findings += [warning(risk.sentence) for risk in people.risks]
+        findings.append(_conclusion(findings, body, people))
+        return [study.overview(summary, findings), *body]
+
+    return Review(
+        summary=summary,
+        people=people,
+        code=files,
+        base=scope.base,
+        refusals=[*checks.refusals, *(refusal.describe() for refusal in people.refusals if refusal.is_fatal)],
+        fingerprint=_fingerprint(entry, people),
+        sections=sections(is_printable=False),
+        printable_sections=sections(is_printable=True),
+    )
+
+
+def _check(home: Home, policy: Policy, entry: Entry, summary: StudySummary) -> _Checks:
+    checks = _Checks()
+    scope = entry.scope
+    try:
+        dataset = datasets.resolve(home, home.site(), scope.dataset)
+        checks.offer += study.beyond_offer(summary, dataset, policy)
+        if scope.kind != "Flower app":  # an app declares no protection
+            refusals.check(policy, scope, dataset, refusals.task_of(scope))
+    except (PolicyError, RefusedError) as err:
+        checks.refusals.append(err.message)
+        text = f"Even with an approval, this site will refuse this study as requested: {quote(err.message)}."
+        checks.warnings.append(warning(text))
+    except _INVALID as err:
+        reason = err.message if isinstance(err, FLError) else "they are malformed"
+        checks.warnings.append(warning(f"The settings could not be checked against the policy: {quote(reason)}."))
+    return checks
+
+
+def _conclusion(findings: Sequence[Statement], body: Sequence[Section], people: People) -> Statement:
+    further = sum(statement.is_warning for section in body for statement in section.statements)
+    if further:
+        return Statement(f"The sections below have {counted(further, 'warning')}. {_COVERAGE}")
+    if findings:
+        return Statement(_COVERAGE)
+    if any(count.not_counted for count in people.counts):
+        return Statement(f"This site could not check everything that may set people apart. {_COVERAGE}")
+    return Statement(f"This site's checks gave no warning. {_COVERAGE}")
+
+
+def _fingerprint(entry: Entry, people: People) -> str:
+    risks = sorted(risk.kind for risk in people.risks)
+    flagged = sorted((count.analysis, count.subgroup, count.what) for count in people.counts if count.warning)
+    return hashlib.sha256(json.dumps([entry.scope.digest, entry.study.submitter, risks, flagged]).encode()).hexdigest()

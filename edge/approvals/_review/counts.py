@@ -1,0 +1,108 @@
+"""The parts of the review that are computed from the site's records. No other module of the review has any.
+
+Levels add up to totals, and analyses differ by a few rows, so almost any two counts can imply a third. The printable
+page therefore has a single count, rounded down. It also omits the names of small groups, the limit that a count missed,
+and the readers' errors, which can quote a row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from edge.approvals._people import Count, People
+from edge.approvals._review.model import Listing, Section, Statement, quote, warning
+
+MIN_ROUNDING = 10
+MAX_GROUPS = 6
+
+
+def section(people: People, *, is_printable: bool) -> Section:
+    """Return the size of each analysis, and every selection with a warning."""
+    statements = list(_rounded_size(people) if is_printable else _sizes(people))
+    for count in people.counts:
+        if count.not_counted:
+            reason = "" if is_printable else f": {quote(count.not_counted)}"
+            statements.append(Statement(f"{_subject(count)} could not be counted{reason}.", is_warning=count.warning))
+        elif count.warning:
+            groups = "" if is_printable else f": {_groups(count)}"
+            size = f"fewer than {people.min_cell} {people.unit}"
+            statements.append(warning(f"{_subject(count)} sets apart {size}{groups}."))
+    if people.min_cell == 1:
+        statements.append(Statement("No group counts as small, because the policy has data.min_cell = 1."))
+    elif not any(count.warning or count.not_counted for count in people.counts):
+        statements.append(Statement(f"No selection was found to set apart fewer than {people.min_cell} {people.unit}."))
+    return Section("people", "Who is included or set apart", statements, origin="site")
+
+
+def details(people: People) -> Section:
+    """Return every count."""
+    lines = []
+    for count in people.counts:
+        if not count.is_inherent:
+            place = "" if count.is_total else ", ".join(filter(None, (count.analysis, count.subgroup)))
+            groups = ", ".join(f"{name}: {size:,}" for name, size in count.groups.items())
+            line = f"{count.what} -> {count.not_counted or groups or 'nobody'}"
+            lines.append(f"{place}: {line}" if place else line)
+    listing = Listing(f"{people.unit.capitalize()} by selection and comparison", lines)
+    return Section("counts", "All counts", listings=[listing], is_detail=True)
+
+
+def refusals(people: People, *, is_printable: bool) -> Iterator[Statement]:
+    """Yield what the policy will refuse because of the site's data."""
+    for refusal in people.refusals:
+        outcome = "refuse this study" if refusal.is_fatal else f"leave out the subgroups by {quote(refusal.subgroup)}"
+        reason = "" if is_printable else f": {quote(refusal.reason)}"
+        yield warning(
+            f"Even with an approval, this site will {outcome}, because its policy requires more data{reason}."
+        )
+
+
+def _totals(people: People) -> list[Count]:
+    return [count for count in people.counts if count.is_total and not count.not_counted]
+
+
+def _sizes(people: People) -> Iterator[Statement]:
+    sizes: dict[str, list[str]] = {}
+    for count in _totals(people):
+        size = f"{count.groups.get('used', 0):,}"
+        parts = sizes.setdefault(count.analysis, [])
+        if count.subgroup:
+            parts.append(f"subgroup {quote(count.subgroup)}: {size}")
+        elif parts:
+            parts.append(f"{size} if all incomplete rows are dropped")
+        else:
+            parts.append(f"{size} used, {count.groups.get('dropped', 0):,} left out")
+    if sizes:
+        yield Statement(f"These numbers of {people.unit} are from today's data. Keep them at this site.")
+    for analysis, parts in sizes.items():
+        yield Statement("; ".join(dict.fromkeys(parts)), quote(analysis) if analysis else "The study")
+
+
+def _rounded_size(people: People) -> Iterator[Statement]:
+    if not (totals := _totals(people)):
+        return
+    step = max(MIN_ROUNDING, 2 * people.min_cell)
+    largest = max(count.groups.get("used", 0) for count in totals)
+    size = f"at least {largest // step * step:,}" if largest >= step else f"fewer than {step:,}"
+    yield Statement(
+        f"The largest analysis uses {size} {people.unit}. This page omits the exact counts, because small groups "
+        "would follow from their differences."
+    )
+
+
+def _place(analysis: str, subgroup: str) -> str:
+    if subgroup:
+        return f"The subgroup {quote(subgroup)} of the analysis {quote(analysis)}"
+    return f"The analysis {quote(analysis)}" if analysis else "The study"
+
+
+def _subject(count: Count) -> str:
+    place = _place(count.analysis, count.subgroup)
+    return place if count.is_total else f"{place}, checked for {quote(count.what)},"
+
+
+def _groups(count: Count) -> str:
+    groups = [f"{quote(name)}: {size:,}" for name, size in list(count.groups.items())[:MAX_GROUPS]]
+    if len(count.groups) > MAX_GROUPS:
+        groups.append("and others (see the details)")
+    return ", ".join(groups)

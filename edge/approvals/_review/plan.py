@@ -1,0 +1,93 @@
+"""Describes in sentences what a study computes. The settings need not be valid."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from edge.approvals._review.model import Section, Statement, origin_of, quote, quote_all, warning
+from edge.approvals._summary import StudySummary
+from fl.analyses._study import MAX_PARTS
+from fl.config._task_specs import spec_of, tables_of
+from fl.data._formula import expanded
+from fl.report.analysis._sentences import option_sentences
+
+Table = Mapping[str, Any]
+
+SENTENCES = {
+    "table_one": "A table describes {columns} with counts, averages and quartiles.",
+    "glm": "A {regression} estimates how {target} depends on {columns}.",
+    "cox": "A Cox regression estimates how the time ({time}) until {event} depends on {columns}.",
+    "kaplan_meier": "A survival curve (Kaplan-Meier) shows the time ({time}) until {event}, in steps of {step} up to "
+    "{until}.",
+    "gbdt": "Decision trees are trained to predict {target} from {columns}.",
+    "tabular": "A model is trained to predict {target} from {columns}.",
+    "images": "A neural network is trained to classify this site's images.",
+    "text": "A language model is trained further on this site's texts.",
+    "digits": "A demonstration model is trained to recognise handwritten digits.",
+}
+"""By built-in task. A field is a key of ``[task]``."""
+
+_KEYS = ("columns", "target", "time", "event", "step", "until")
+_REGRESSIONS = {"binomial": "logistic regression", "gaussian": "linear regression", "poisson": "Poisson regression"}
+_OPTIONS = {
+    "by": "It compares the groups of {}.",
+    "formula": "Its formula is {}.",
+    "classes": "The outcome's classes are {}.",
+    "base": "It starts from the model {}.",
+}
+_RECODINGS = {"value_map": "Values are merged or renamed", "missing_values": "Some values are treated as missing"}
+
+
+def section(summary: StudySummary) -> Section:
+    """Return a paragraph for each analysis, and the other requests that an approval permits."""
+    return Section("plan", "What is computed", list(_statements(summary)), origin=origin_of(summary))
+
+
+def selections(table: Table) -> Iterator[str]:
+    """Yield the sentences for the keys that choose or recode rows."""
+    if table.get("filter"):
+        yield f"Only rows with {quote_all(table['filter'])} are used."
+    for key, sentence in _RECODINGS.items():
+        if setting := table.get(key):
+            yield f"{sentence}: {quote(setting)}."
+
+
+def _statements(summary: StudySummary) -> Iterator[Statement]:
+    if summary.kind != "built-in task":
+        yield Statement(
+            f"The researcher's own program, the {summary.kind} {quote(summary.name)}, runs on the data. This site "
+            "cannot tell what it computes, so have a programmer read the code below."
+        )
+        return
+    tables = tables_of(summary.settings)
+    for table in tables[:MAX_PARTS]:
+        own = {key: value for key, value in table.items() if value is not summary.settings.get(key)}
+        sentences = [*_analysis(table), *selections(own)]
+        yield Statement(" ".join(sentences), quote(table["id"], 40) if "id" in table else "")
+    if len(tables) > MAX_PARTS:
+        yield warning(f"Only the first {MAX_PARTS} are described here; the details have all analyses.")
+    others = [
+        "The centre may also check whether the data suits the study, and query statistics of the same data, such as "
+        "counts, averages and histograms."
+    ]
+    if spec_of(summary.settings).has_model:
+        others.append("It may evaluate models, that is, measure how well they predict this site's records.")
+    yield Statement(" ".join(others))
+
+
+def _analysis(table: Table) -> Iterator[str]:
+    name = str(table.get("name"))
+    if name not in SENTENCES:
+        yield f"This site cannot describe the task {quote(name)}."
+        return
+    task = expanded(table)
+    fields = {key: quote_all(task.get(key)) for key in _KEYS}
+    if not task.get("columns"):
+        fields["columns"] = "no other column"
+    regression = _REGRESSIONS.get(str(task.get("family", "binomial")), "regression")
+    yield SENTENCES[name].format(regression=regression, **fields)
+    for key, sentence in _OPTIONS.items():
+        if task.get(key):
+            yield sentence.format(quote_all(task[key]))
+    yield from option_sentences(task, quote_all, is_planned=True)

@@ -1,0 +1,94 @@
+"""Asks the policy's own checks whether they would refuse an approved study's main request. No data is read."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from edge.approvals.scope import Scope
+from edge.datasets import Dataset
+from fl.analyses import Analysis
+from fl.config import load
+from fl.config._fields import field_values
+from fl.data.holdout import Holdout
+from fl.policy import analysis_checks, request_checks
+from fl.policy._request import DecodedRequest
+from fl.policy.data import check_access
+from fl.policy.loader import Policy
+from fl.policy.owner_policy import OwnerPolicy
+from fl.privacy.cost import Cost
+from fl.protocol.operations import ANALYSIS, RunQuery, Train
+from fl.protocol.protection import MinimumProtection
+from fl.queries.base import KIND
+from fl.tasks import registry
+from fl.tasks._unloaded import UnloadedTask
+from fl.tasks.base import Site, Task
+from fl.tasks.builtin.tabular_data import TableOptions
+from fl.tasks.training import TrainingConfig
+
+
+def task_of(scope: Scope) -> Task:
+    """Return a built-in task on a table, or else a placeholder. Other tasks check paths that only their pods may have.
+
+    Raises:
+        FLError: If the settings are invalid.
+    """
+    options = dict(scope.settings)
+    name = str(options.pop("name", ""))
+    if scope.kind != "built-in task" or name not in registry.BUILT_IN:
+        return UnloadedTask()
+    task = registry.create(name, options)
+    return task if isinstance(task, TableOptions) else UnloadedTask()
+
+
+def check(policy: Policy, scope: Scope, dataset: Dataset, task: Task) -> None:
+    """Raise the error with which the site would answer a request that has just the declared protection."""
+    declared = MinimumProtection.decode(scope.protection)
+    job = _main_request(policy, scope, dataset, task, declared)
+    if declared.epsilon is None:
+        request_checks.authorise(job)
+        return
+    # ``authorise`` needs a private request's terms, which are not stored. These are its checks that need none.
+    check_access(task, job.site)
+    if isinstance(task, Analysis):
+        analysis_checks.check_options(job)
+    if not declared.masked:
+        rule = request_checks.RULES[type(job.operation)]
+        job.policy.secagg.check_unmasked(rule.releases)
+        if rule.is_query:
+            job.policy.data.check_unmasked()
+    privacy = job.policy.privacy
+    mode = privacy.modes[0] if declared.masked and privacy.modes else "local"
+    cost = Cost.of(declared.epsilon, declared.delta, answers=1)
+    privacy.check(cost, mode, declared.protects, getattr(task, "group", privacy.group))
+
+
+def _main_request(
+    policy: Policy, scope: Scope, dataset: Dataset, task: Task, declared: MinimumProtection
+) -> DecodedRequest:
+    """Return a sum of a fit or a round of training, with the access that an approval gives."""
+    owner_policy = OwnerPolicy(**field_values(policy)).with_aliases()
+    access = dataset.access(policy)
+    access = dataclasses.replace(
+        access,
+        columns=None if access.columns is None else (*access.columns, *(scope.columns or ())),
+        approved_analysis=task.kind if isinstance(task, Analysis) else None,
+        approved_selections=True,
+        row_rule=scope.row_rule,
+    )
+    split = load(Holdout, scope.holdout or {}).as_split()
+    site = Site("review", dataset.path, task=dataset.task, split=split, access=access)
+    protects = None if declared.epsilon is None else declared.protects
+    operation = RunQuery(query={KIND: ANALYSIS}) if isinstance(task, Analysis) else Train()
+    stage = "mask" if declared.masked else ""
+    return DecodedRequest(
+        request=operation.request(round=1, attempt=1, seed=0, stage=stage, cohort=policy.secagg.min_cohort),
+        operation=operation,
+        arrays=None,
+        task=task,
+        training=TrainingConfig(),
+        site=owner_policy.restrict(site, protects, is_masked=declared.masked),
+        secure=object(),
+        private=None,
+        directory=None,
+        policy=owner_policy,
+    )

@@ -1,0 +1,192 @@
+"""The sections on a study's request: its state, who asks, which data is used, and what leaves the site."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from edge.approvals._review import plan
+from edge.approvals._review.model import Listing, Section, Statement, origin_of, quote, quote_all, warning
+from edge.approvals._summary import CLAIMS, StudySummary
+from edge.datasets import Dataset
+from fl.analyses.kaplan_meier import KaplanMeier
+from fl.config._task_specs import kinds_in, tables_of
+from fl.policy.loader import Policy
+from fl.protocol.protection import MinimumProtection
+from fl.protocol.study import MAX_PURPOSE_CHARS
+
+DISCLOSURES = {
+    "table_one": "A descriptive table sends counts, averages and histograms for each group. A count is often 1.",
+    "glm": "A regression sends sums over the rows. They contain a person's values if nobody else is in that person's "
+    "category.",
+    "cox": "A Cox regression sends sums over the people still under observation. They can single out a person in a "
+    "rare category.",
+    "kaplan_meier": "A survival curve sends, for each group and time interval, how many people had the event or left "
+    "observation.",
+    "gbdt": "Decision trees send detailed histograms. Many people are alone in a cell, which shows their outcome.",
+}
+"""``AnalysisSpec.discloses`` for a reader who is no statistician."""
+
+_TRAINING = (
+    "Training sends changes to the model in every round, with numbers of examples and measures of accuracy. Without "
+    "differential privacy, a model can reveal records that it was trained on."
+)
+_STATES = {
+    "pending": "This study waits for your decision.",
+    "allowed": "This site's policy allows this study without an approval.",
+    "refused": "This site refused this study, because its policy does not allow the code or the base model.",
+    "approved": "This study was approved on {decided}, until {until}.",
+    "expired": "This study's approval expired on {until}, so it needs a new decision.",
+    "rejected": "This study was rejected on {decided}.",
+    "revoked": "This study's approval was revoked on {decided}.",
+}
+
+
+def overview(summary: StudySummary, findings: Sequence[Statement] = ()) -> Section:
+    """Return the study's state, with the findings that matter most for the decision."""
+    first = _time(summary.first_requested)
+    last = _time(summary.last_requested)
+    sentences = [_STATES[summary.state].format(decided=_time(summary.decided), until=_time(summary.until))]
+    if first == last:
+        sentences.append(f"It was requested on {first}.")
+    else:
+        sentences.append(f"It was first requested on {first}, and last on {last}.")
+    statements = [Statement(" ".join(sentences))]
+    if summary.reason:
+        statements.append(Statement(summary.reason, "Reason"))
+    legend = Statement("Text in «these marks» or behind a vertical line contains the centre's words.")
+    return Section("summary", "Summary", [*statements, *findings, legend])
+
+
+def claims(summary: StudySummary) -> Section:
+    """Return what only the centre vouches for."""
+    statements = []
+    for key in CLAIMS:
+        claim = getattr(summary, key)
+        statements.append(Statement(quote(claim, MAX_PURPOSE_CHARS) if claim else "(not stated)", key.capitalize()))
+    return Section("claims", "Who asks, and why", statements, origin="centre")
+
+
+def data(summary: StudySummary, findings: Sequence[Statement] = ()) -> Section:
+    """Return the dataset, columns and rows."""
+    statements = [Statement(summary.dataset or "this site's data directory (data_dir)", "Dataset")]
+    if summary.kind != "built-in task":
+        statements.append(Statement("any that the code reads", "Columns"))
+    else:
+        columns = "none named; the task reads files" if summary.columns is None else quote_all(summary.columns)
+        statements.append(Statement(columns, "Columns"))
+        if sentences := list(plan.selections(summary.settings)):
+            statements.append(Statement(" ".join(sentences), "Rows"))
+    if summary.row_rule:
+        statements.append(Statement(quote(summary.row_rule), "Missing values"))
+    if summary.holdout:
+        statements.append(Statement(f"chosen by {quote_all(_assignments(summary.holdout))}", "Test set"))
+    return Section("data", "Which data is used", [*statements, *findings], origin=origin_of(summary))
+
+
+def beyond_offer(summary: StudySummary, dataset: Dataset, policy: Policy) -> Iterator[Statement]:
+    """Yield the dataset's description, and the access that an approval adds to the owner's declaration."""
+    if dataset.description:
+        yield Statement(dataset.description, "Description")
+    if not dataset.allows(summary.project):
+        yield warning(f"The dataset is not offered to the project {quote(summary.project)}. An approval gives access.")
+    if unlisted := dataset.access(policy).unlisted(summary.columns or (), dataset.task):
+        yield warning(f"The dataset's columns on offer do not include {quote_all(unlisted)}. An approval gives access.")
+
+
+def disclosure(summary: StudySummary, inherent: Sequence[str] = ()) -> Section:
+    """Return what the kinds of analysis disclose, whichever rows they select."""
+    if summary.kind == "built-in task":
+        kinds = kinds_in(summary.settings)
+        sentences = ["The data files stay here. Every study of this kind discloses the following."]
+        # For an exact curve, ``inherent`` says the same and more.
+        sentences += [DISCLOSURES[kind] for kind in kinds if not (inherent and kind == KaplanMeier.kind)]
+        if not kinds:
+            sentences.append(_TRAINING)
+    else:
+        sentences = ["Whatever the code sends, which could include whole records."]
+    statements = [Statement(sentence) for sentence in (*sentences, *inherent)]
+    return Section("disclosure", "What leaves this site", statements, origin=origin_of(summary))
+
+
+def protection(summary: StudySummary, declared: MinimumProtection) -> Section:
+    """Return the protection, which is only a claim if custom code computes the replies."""
+    statements = list(_protections(summary, declared))
+    if summary.kind == "custom task":
+        return Section("protection", "How it is protected", statements, origin="centre")
+    return Section("protection", "How it is protected", statements, origin=origin_of(summary))
+
+
+def _protections(summary: StudySummary, declared: MinimumProtection) -> Iterator[Statement]:
+    if summary.kind == "Flower app":
+        yield warning("The only protection is what the app's code applies. This site cannot enforce any.")
+        return
+    masking = "No. The centre reads this site's own results."
+    if declared.masked:
+        masking = "Yes. Results are masked, so that the centre reads only totals over several sites."
+    yield Statement(masking, "Secure aggregation")
+    noise = "No. Results are exact, and are not guaranteed to be anonymous."
+    if declared.epsilon is not None:
+        noise = (
+            f"Yes. Random noise limits what a run reveals about one {declared.protects}: ε ≤ {declared.epsilon:g} and "
+            f"δ ≤ {declared.delta:g}. Smaller values protect more."
+        )
+    yield Statement(noise, "Differential privacy")
+    if summary.discloses and declared.epsilon is None:
+        control = "The centre chooses which to hide in its report; only a version 3 policy binds analysis.min_cell."
+        if summary.min_cell == 1:
+            control = "The request does not promise to hide any in the report (analysis.min_cell)."
+        elif summary.min_cell:
+            control = (
+                f"The centre receives them, and states that its report hides groups below {summary.min_cell} "
+                "(analysis.min_cell). This site cannot verify that."
+            )
+        yield Statement(control, "Small counts")
+    if any(table.get("by_site") for table in tables_of(summary.settings)):
+        yield warning("The centre reads this site's own estimate and standard error, even with secure aggregation.")
+    if summary.kind == "custom task":
+        yield warning("Custom code can bypass every protection.")
+
+
+def details(summary: StudySummary) -> Section:
+    """Return the exact values that an approval binds."""
+    statements = [Statement(summary.digest, "Study digest"), Statement(f"{summary.kind} {quote(summary.name)}", "Code")]
+    for label, text in (("Code digest", summary.app), ("Protection", summary.protection), ("Sends", summary.discloses)):
+        if text:
+            statements.append(Statement(text, label))
+    if summary.min_cell:
+        statements.append(Statement(f"analysis.min_cell = {summary.min_cell} or more", "Output"))
+    mapping = {key: value for key, value in (summary.mapping or {}).items() if value not in ({}, [])}
+    listings = [
+        Listing("Settings", _assignments(summary.settings)),
+        Listing("Columns", [_json(summary.columns)] if summary.columns else []),
+        Listing("Test set (holdout)", _assignments(summary.holdout or {})),
+        Listing("This site's column mapping", _assignments(mapping)),
+        Listing("Why the policy does not cover the study", summary.not_covered),
+    ]
+    shown = [listing for listing in listings if listing.lines]
+    # No sentence describes the settings of custom code, so they are always shown.
+    return Section("details", "Technical details", statements, shown, is_detail=summary.kind == "built-in task")
+
+
+def _assignments(table: Mapping[str, Any]) -> list[str]:
+    """Return a line for each key, and for each table of a list."""
+    lines = []
+    for key, value in table.items():
+        if value and isinstance(value, list) and all(isinstance(part, dict) for part in value):
+            lines += [f"{key} = [", *(f"  {_json(part)}," for part in value), "]"]
+        else:
+            lines.append(f"{key} = {_json(value)}")
+    return lines
+
+
+def _json(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False)
+
+
+def _time(timestamp: str | None) -> str:
+    if timestamp is None:
+        return "an unknown date"
+    offset = timestamp[19:].removeprefix("+00:00")
+    return f"{timestamp[:10]} at {timestamp[11:16]} UTC{offset}"
