@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 
-def owner_command(command: str) -> str:
+def owner_command(command: str, *, has_stdin: bool = False) -> str:
     """Return an ``fl site`` command, within ``kubectl exec`` if this process runs in the site's pod."""
     namespace = os.environ.get("FEDFLEET_NAMESPACE")
     pod = os.environ.get("FEDFLEET_POD_NAME")
@@ -13,4 +13,5 @@ def owner_command(command: str) -> str:
         return command
     # A message can outlive the pod, whose name is its Deployment's with two suffixes.
     deployment = pod.rsplit("-", 2)[0]
-    return f"kubectl -n {namespace} exec deployment/{deployment} -- {command}"
+    verb = "exec -i" if has_stdin else "exec"
+    return f"kubectl -n {namespace} {verb} deployment/{deployment} -- {command}"

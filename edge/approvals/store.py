@@ -4,10 +4,11 @@
 
     studies/FAMILY/DIGEST.json    a study; written by the runner, with the last request as its modification time
     code/DIGEST.fab               the bundle of custom code; written by the runner
-    decisions/DIGEST.json         the owner's latest decision; written by fl site study
+    decisions/DIGEST.json         the owner's latest decision; written by fl site study and the console
     decisions/DIGEST.approved     marks a study that was approved before it was rejected
+    deciders/DIGEST.json          who decided; separate, because 0.3.0 takes a decision with a new key for damaged
 
-Every file is written atomically and has one writer, so nothing is locked. Undecided studies are limited in number and
+Every file is written atomically, so only decisions take a lock. Undecided studies are limited in number and
 size. When a limit is reached, new studies are turned away. Recent ones are never replaced, so that the centre cannot
 swap a study between the owner's review and approval.
 """
@@ -26,7 +27,7 @@ from typing import Literal
 
 from edge.approvals.scope import ID_LENGTH, Scope
 from edge.home import Home
-from fl.errors import ConfigError, RefusedError
+from fl.errors import ConfigError, RefusedError, StorageError
 from fl.policy.signatures import PINNED
 from fl.protocol.study import Study
 from fl.secagg.errors import SignatureError
@@ -64,6 +65,8 @@ class Decision:
     reason: str = ""
     signature: str = ""
     """An approval's signature by the policy key, in hexadecimal."""
+    by: str = ""
+    """Who decided; empty for a decision of an earlier release."""
 
     def signed(self, scope: Scope, key: Identity) -> Decision:
         """Return this approval with a signature of the study and the expiry."""
@@ -196,7 +199,11 @@ def write_decision(home: Home, scope: Scope, decision: Decision) -> None:
     """
     if decision.verdict == "rejected" and _was_approved(home, scope):
         _write(_decision_path(home, scope).with_suffix(".approved"), b"")
-    _write(_decision_path(home, scope), json.dumps(dataclasses.asdict(decision), indent=1).encode())
+    fields = dataclasses.asdict(decision)
+    decider = {"by": fields.pop("by"), "at_s": decision.at_s}
+    _write(_decision_path(home, scope), json.dumps(fields, indent=1).encode())
+    with contextlib.suppress(StorageError):  # the decision is in force, and the egress log has the name
+        _write(_decider_path(home, scope), json.dumps(decider).encode())
 
 
 def read_decision(home: Home, scope: Scope) -> Decision | None:
@@ -219,7 +226,7 @@ def read_decision(home: Home, scope: Scope) -> Decision | None:
             verify(key, bytes.fromhex(decision.signature), "the owner", _LABEL, scope.digest, repr(decision.until_s))
     except (SignatureError, ConfigError, ValueError, TypeError):
         return None
-    return decision
+    return dataclasses.replace(decision, by=_read_decider(home, scope, decision))
 
 
 def pinned_key(home: Home) -> bytes | None:
@@ -249,6 +256,18 @@ def _study_path(home: Home, scope: Scope) -> Path:
 
 def _decision_path(home: Home, scope: Scope) -> Path:
     return home.approvals / "decisions" / f"{scope.digest}.json"
+
+
+def _decider_path(home: Home, scope: Scope) -> Path:
+    return home.approvals / "deciders" / f"{scope.digest}.json"
+
+
+def _read_decider(home: Home, scope: Scope, decision: Decision) -> str:
+    with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
+        decider = json.loads(_decider_path(home, scope).read_bytes())
+        if decider["at_s"] == decision.at_s:  # an earlier release replaces only the decision
+            return str(decider["by"])
+    return ""
 
 
 def _write(path: Path, content: bytes) -> None:

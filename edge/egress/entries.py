@@ -146,6 +146,7 @@ def record_decision(
     protection: str = "",
     settings: Iterable[str] = (),
     accepted_risk: bool = False,
+    by: str = "",
 ) -> None:
     """Log the owner's decision on a study. Call this before the decision takes effect.
 
@@ -162,6 +163,7 @@ def record_decision(
         protection: The weakest protection that the decision covers, in words.
         settings: Everything else that it is bound to, each as ``key = value``.
         accepted_risk: Whether the owner approved with ``--accept-risk``.
+        by: Who decided; by default the operating system's user.
 
     Raises:
         StorageError: If the entry cannot be written.
@@ -179,6 +181,8 @@ def record_decision(
         **({"accepted_risk": True} if accepted_risk else {}),
         **describe_owner(reason),
     }
+    if by:
+        entry["user"] = _text(by)
     with open_log(home.egress) as log:
         log.append("decision", entry, refusals={})
 

@@ -2,7 +2,7 @@
 
 The SuperNode is Flower's, unmodified. It connects to the link on loopback as if that were SuperLink, and leaves task
 execution to the runner (``process`` isolation). No process listens on the network, except for the probes (``health`` in
-``site.toml``), the runner's endpoint for task pods, and the model server if ``serving.address`` is not on loopback.
+``site.toml``), the runner's endpoint for task pods, and a model server or console that is not on loopback.
 An idle site keeps only the link (``_standby``).
 """
 
@@ -195,6 +195,9 @@ def _start(group: Group, home: Home, site: SiteFile, say: Callable[[str], None],
     if site.identity_secret:
         argv = python("edge.cluster", "--home", str(home.path), "--secret", site.identity_secret)
         start(SECRET_SYNC, argv, log=home.path / "keeper.log")
+    if site.console.enabled:
+        argv = python("edge._console", str(home.path))
+        start("console", argv, log=home.path / "console.log", restart=_RESTART_FOREVER)
     if site.notify:
         argv = python("edge._notify", "--home", str(home.path))
         start("notifier", argv, log=home.path / "notifier.log", restart=_RESTART_FOREVER)

@@ -25,6 +25,7 @@ def follow(log: CombinedLog, home: Home) -> None:
     log.follow(supernode.SUPERNODE, home.path / "supernode.log", skip=_is_supernode_detail, skips_repeats=True)
     log.follow("model server", home.path / supervisor.LOG, skips_repeats=True)
     log.follow("notifier", home.path / "notifier.log", skips_repeats=True)
+    log.follow("console", home.path / "console.log", skips_repeats=True)
     log.follow("keeper", home.path / "keeper.log", skips_repeats=True)
 
 

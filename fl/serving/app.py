@@ -18,6 +18,7 @@ from fl.serving.inference import Engine, Job
 from fl.serving.metrics import Metrics
 from fl.serving.protocol import RequestError, Response
 from fl.serving.repository import Repository
+from fl.system._http import OVER_LIMIT
 
 Message = Mapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -26,8 +27,6 @@ Send = Callable[[Message], Awaitable[None]]
 BUFFERED_BODIES = 4
 """All request bodies in memory together may have this many times the size of the largest."""
 
-_OVER_LIMIT = "is_over_limit"
-"""The key in a scope's ``state`` that marks a connection over the limit."""
 _LINGER_S = 2.0
 """How long a refused ``Expect: 100-continue`` waits for more of a body that the client may be sending anyway."""
 
@@ -195,7 +194,7 @@ class _Exchange:
     def __init__(self, scope: Message, receive: Receive, send: Send) -> None:
         self._scope, self._receive, self._send = scope, receive, send
         self.headers: dict[bytes, bytes] = dict(scope["headers"])
-        self._must_close = bool(scope.get("state", {}).get(_OVER_LIMIT))
+        self._must_close = bool(scope.get("state", {}).get(OVER_LIMIT))
         self._awaits_continue = self.headers.get(b"expect", b"").lower() == b"100-continue"
         self._has_more_body = b"content-length" in self.headers or b"transfer-encoding" in self.headers
 

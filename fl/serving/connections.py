@@ -8,9 +8,8 @@ from collections.abc import Awaitable, Callable
 
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
-from fl.serving.app import _OVER_LIMIT
 from fl.serving.protocol import Response
-from fl.system._http import NoUpgradeProtocol
+from fl.system._http import OVER_LIMIT, NoUpgradeProtocol
 
 MAX_HEAD_BYTES = 64 * 1024
 
@@ -30,11 +29,11 @@ class BoundedProtocol(NoUpgradeProtocol):
         super().connection_made(transport)
         self._head_bytes, self._is_in_body = 0, False
         self._restart_deadline()
-        self.app_state = {_OVER_LIMIT: len(self.connections) > self.max_connections}
+        self.app_state = {OVER_LIMIT: len(self.connections) > self.max_connections}
         if len(self.connections) > 2 * self.max_connections:
             # The oldest connection over the limit makes room, so that idle ones cannot keep a probe out.
             others = (other for other in self.connections if isinstance(other, BoundedProtocol))
-            excess = (other for other in others if other.app_state[_OVER_LIMIT] and not other.transport.is_closing())
+            excess = (other for other in others if other.app_state[OVER_LIMIT] and not other.transport.is_closing())
             min(excess, key=lambda other: other._deadline_s, default=self).transport.abort()
 
     def eof_received(self) -> bool:  # type: ignore[override]

@@ -9,6 +9,9 @@ from __future__ import annotations
 import httptools
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
+OVER_LIMIT = "is_over_limit"
+"""The key in a scope's ``state`` that marks a connection over the limit."""
+
 
 class NoUpgradeProtocol(HttpToolsProtocol):
     """Answers every request over HTTP/1.1."""

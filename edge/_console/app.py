@@ -1,0 +1,44 @@
+"""Assembles the console's routes behind its guard."""
+
+from __future__ import annotations
+
+from fastapi import FastAPI, Response
+from fastapi.exceptions import RequestValidationError
+from starlette.exceptions import HTTPException
+
+from edge._console import guard, page, sign_in, studies
+from edge._console.sessions import Sessions
+from edge._console.worker import Workers
+from edge.home import Home, _ConsoleSettings
+from fl._web import layout
+from fl._web.security import Security
+
+ROUTERS = (sign_in.router, studies.router)
+STATIC_FILES = {
+    **layout.STYLES,
+    "review.css": ("edge.approvals", "_review/review.css", "text/css"),
+    "console.css": ("edge._console", "static/console.css", "text/css"),
+}
+
+
+def create(home: Home, settings: _ConsoleSettings) -> FastAPI:
+    """Return the console of a site."""
+    app = FastAPI(openapi_url=None, redirect_slashes=False)
+    app.state.home = home
+    app.state.site_id = home.site().id
+    app.state.settings = settings
+    app.state.sessions = Sessions(home)
+    app.state.workers = Workers()
+    for router in ROUTERS:
+        app.include_router(router)
+    app.get("/static/{name}")(_static_file)
+    for refusal in (HTTPException, RequestValidationError):
+        app.add_exception_handler(refusal, page.render_refusal)
+    app.middleware("http")(guard.guard)
+    # No HSTS: it would apply to every port of the name, such as a dashboard's on localhost.
+    app.add_middleware(Security, is_secure=False)
+    return app
+
+
+def _static_file(name: str) -> Response:
+    return layout.serve_static(name, STATIC_FILES)

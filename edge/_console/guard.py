@@ -1,0 +1,105 @@
+"""The checks that every request passes before it reaches a route: host, origin, size, session and CSRF token.
+
+A route finds the session in ``request.state.session``, and the fields of a form in ``request.state.form``.
+"""
+
+from __future__ import annotations
+
+import hmac
+import logging
+import urllib.parse
+from collections.abc import Awaitable, Callable
+
+from fastapi import HTTPException, Request, Response
+from fastapi.responses import PlainTextResponse, RedirectResponse
+from starlette.requests import ClientDisconnect
+
+from edge._console import page, users, worker
+from edge.home import _is_loopback, split_address
+from fl.errors import ConfigError
+
+log = logging.getLogger(__name__)
+
+SIGN_IN = "/sign-in"
+MAX_BODY_BYTES = 16 * 1024
+
+Route = Callable[[Request], Awaitable[Response]]
+
+
+async def guard(request: Request, route: Route) -> Response:
+    """Answer a request, or refuse it. No exception reaches uvicorn, which would log its text."""
+    request.state.session = None
+    try:
+        return await _answer(request, route)
+    except HTTPException as refusal:
+        return page.render_refusal(request, refusal)
+    except ClientDisconnect:
+        return Response(status_code=400)
+    except Exception as err:
+        error = worker.without_records(err)
+        if error is not err:
+            log.error("%s", error.message)
+        return page.render_error(request, error)
+
+
+def is_secure(request: Request) -> bool:
+    """Whether the browser uses TLS, with the console or with a proxy at ``console.url``."""
+    public_url: str = request.app.state.settings.base_url
+    return request.scope["scheme"] == "https" or public_url == f"https://{request.headers['host']}"
+
+
+def cookie_name(request: Request) -> str:
+    """Return a name that depends on the browser's port, because the ports of a host share their cookies."""
+    prefix = "__Host-" if is_secure(request) else ""
+    return f"{prefix}fedfleet_console_{users.sha256(request.headers['host'])[:12]}"
+
+
+async def _answer(request: Request, route: Route) -> Response:
+    if not _is_own_host(request):
+        # Not a page, because a rebound name could read the site's id from it.
+        return PlainTextResponse("This is not the console's address. Use console.url from site.toml.", 421)
+    is_reading = request.method in ("GET", "HEAD")
+    if not _is_own_origin(request, is_reading=is_reading):
+        raise HTTPException(403, "this request came from another website, so nothing was done")
+    if not is_reading:
+        request.state.form = await _read_form(request)
+    path = request.scope["path"]
+    session = request.app.state.sessions.resume(request.cookies.get(cookie_name(request), ""))
+    request.state.session = session
+    if path == SIGN_IN or path.startswith("/static/"):
+        return await route(request)
+    if session is None:
+        # A form is sent to an address directly below its page.
+        query = {"to": path} if is_reading else {"to": path.rpartition("/")[0], "ended": "1"}
+        return RedirectResponse(f"{SIGN_IN}?{urllib.parse.urlencode(query)}", 303)
+    if not is_reading and not hmac.compare_digest(request.state.form.get("csrf", "").encode(), session.csrf.encode()):
+        raise HTTPException(403, "this form is from an earlier sign-in, so nothing was done; open the page again")
+    return await route(request)
+
+
+def _is_own_host(request: Request) -> bool:
+    """Any port is accepted, because a tunnel changes it, and DNS rebinding depends on the name alone."""
+    try:
+        host, _ = split_address(request.headers.get("host", "").lower())
+    except (ConfigError, ValueError):
+        return False
+    return _is_loopback(host) or host == urllib.parse.urlsplit(request.app.state.settings.base_url).hostname
+
+
+def _is_own_origin(request: Request, *, is_reading: bool) -> bool:
+    """Another website may link to a page, but neither embed it nor send a form."""
+    headers = request.headers
+    if is_reading:
+        is_foreign = headers.get("sec-fetch-site") in ("cross-site", "same-site")
+        return not is_foreign or headers.get("sec-fetch-dest") == "document"
+    scheme = "https" if is_secure(request) else "http"
+    return headers.get("origin") == f"{scheme}://{headers['host']}"
+
+
+async def _read_form(request: Request) -> dict[str, str]:
+    body = b""
+    async for chunk in request.stream():
+        body += chunk
+        if len(body) > MAX_BODY_BYTES:
+            raise HTTPException(413, f"the form is larger than {MAX_BODY_BYTES // 1024} KiB")
+    return dict(urllib.parse.parse_qsl(body.decode(errors="replace")))

@@ -1,0 +1,60 @@
+"""What every route needs: the site, its policy, and the templates."""
+
+from __future__ import annotations
+
+import functools
+
+import jinja2
+from fastapi import Request, Response
+from fastapi.responses import HTMLResponse
+from starlette.exceptions import HTTPException
+
+from edge._shell import owner_command
+from edge.approvals.review import visible
+from edge.home import Home
+from fl._web import layout
+from fl.errors import FLError
+from fl.policy.loader import Policy
+from fl.report.render import templates
+
+
+def home_of(request: Request) -> Home:
+    """Return the site's state directory."""
+    home: Home = request.app.state.home
+    return home
+
+
+def policy_of(request: Request) -> Policy:
+    """Read the policy as it is now.
+
+    Raises:
+        ConfigError, RefusedError: If it is invalid.
+    """
+    return Policy.from_file(home_of(request).policy)
+
+
+def render(request: Request, template: str, /, *, status: int = 200, **values: object) -> Response:
+    """Render a page. Every value is escaped; text from the centre also needs the filter ``visible``."""
+    frame = {"site_id": request.app.state.site_id, "session": request.state.session, "here": request.scope["path"]}
+    html = _environment().get_template(f"templates/{template}").render(frame | values)
+    return HTMLResponse(html.encode(errors="backslashreplace"), status)
+
+
+def render_error(request: Request, error: FLError) -> Response:
+    """Render a failure of the site. The error must have passed ``worker.without_records``."""
+    return render(request, "error.html", status=503, heading="This page is not available", error=error)
+
+
+def render_refusal(request: Request, refusal: Exception) -> Response:
+    """Render the answer to an invalid request."""
+    if not isinstance(refusal, HTTPException):
+        refusal = HTTPException(400, "the address has an invalid parameter")
+    heading = "Not found" if refusal.status_code == 404 else "Request refused"
+    return render(request, "error.html", status=refusal.status_code, heading=heading, error=FLError(refusal.detail))
+
+
+@functools.cache
+def _environment() -> jinja2.Environment:
+    environment = layout.add_layout(templates.environment("edge._console"))
+    environment.filters |= {"visible": visible, "owner_command": owner_command}
+    return environment

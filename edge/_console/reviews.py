@@ -1,0 +1,98 @@
+"""Reviews and approves a study. Both count people, so they run in a worker, and return only text."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from edge.approvals import _binding, decisions, store
+from edge.home import Home
+from fl.errors import ConfigError
+from fl.policy.loader import Policy
+
+if TYPE_CHECKING:
+    from edge.approvals._review import Review
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class RenderedReview:
+    """A review for a study's page."""
+
+    html: str
+    fingerprint: str
+    risks: list[str]
+    """The sentences that the owner must accept."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Approval:
+    """What a person has sent with the approval form."""
+
+    by: str
+    until: str
+    shown: str
+    fingerprint: str
+    accepted_fields: Sequence[str]
+
+
+def render(home: Home, digest: str) -> RenderedReview:
+    """Review a study on today's data."""
+    from edge.approvals._review import page
+
+    policy = Policy.from_file(home.policy)
+    review = _build(home, policy, store.find(home, digest))
+    return RenderedReview(html=page.fragment(review), fingerprint=_fingerprint(review), risks=_risks(review, policy))
+
+
+def printable(home: Home, digest: str) -> str:
+    """Return the review as a page that can be handed on."""
+    from edge.approvals._review import page
+
+    review = _build(home, Policy.from_file(home.policy), store.find(home, digest))
+    return page.printable(review, home.site().id)
+
+
+def approve(home: Home, digest: str, approval: Approval) -> None:
+    """Approve a study, if it and its risks are as they were shown.
+
+    Raises:
+        ChangedError: If they are not.
+        FLError: If a risk was not accepted, or as ``decisions.approve``.
+    """
+    policy = Policy.from_file(home.policy)
+    entry = store.find(home, digest)
+    review = _build(home, policy, entry)
+    if _fingerprint(review) != approval.fingerprint:
+        raise _binding.ChangedError(
+            f"study {entry.id} or its risks have changed since it was shown", hint="read the review again"
+        )
+    risks = _risks(review, policy)
+    if any(f"risk-{index}" not in approval.accepted_fields for index in range(len(risks))):
+        raise ConfigError("a risk of this study was not accepted", hint="accept each risk, or reject the study")
+    decisions.approve(
+        home, policy, entry, approval.until, accept_risk=bool(risks), by=approval.by, shown=approval.shown
+    )
+
+
+def _build(home: Home, policy: Policy, entry: store.Entry) -> Review:
+    from edge.approvals import _review  # imports the tasks, which the console itself must not hold
+    from edge.runner import _requirements_review
+
+    return _review.build(home, policy, entry, requirements=_requirements_review.review(home, entry))
+
+
+def _risks(review: Review, policy: Policy) -> list[str]:
+    return [risk.sentence for risk in review.people.risks] if policy.controls_selections else []
+
+
+def _fingerprint(review: Review) -> str:
+    """Also covers which groups are small, because accepting one does not accept another of the same kind of risk."""
+    small_groups = [
+        (count.what, sorted(name for name, size in count.groups.items() if size < review.people.min_cell))
+        for count in review.people.counts
+        if count.warning
+    ]
+    return hashlib.sha256(json.dumps([review.fingerprint, sorted(small_groups)]).encode()).hexdigest()

@@ -1,0 +1,56 @@
+"""Signing in with an access token, and signing out."""
+
+from __future__ import annotations
+
+import logging
+import re
+
+from fastapi import APIRouter, Request, Response
+from fastapi.responses import RedirectResponse
+
+from edge._console import guard, page, users
+
+log = logging.getLogger(__name__)
+router = APIRouter()
+
+
+@router.get(guard.SIGN_IN)
+async def show_form(request: Request, to: str = "/", ended: str = "") -> Response:
+    """Ask for a token, unless the person is signed in."""
+    if request.state.session:
+        return RedirectResponse(_own_path(to), 303)
+    problem = "Your session had ended, so nothing was changed." if ended else ""
+    return page.render(request, "sign_in.html", to=_own_path(to), problem=problem)
+
+
+@router.post(guard.SIGN_IN)
+async def sign_in(request: Request) -> Response:
+    """Open a session, and continue to the page that was asked for."""
+    form = request.state.form
+    to = _own_path(form.get("to", ""))
+    user = users.with_token(page.home_of(request), form.get("token", ""))
+    if user is None:
+        problem = "This token is not valid at this site. A token for the centre's dashboard does not work here."
+        return page.render(request, "sign_in.html", status=403, to=to, problem=problem)
+    name = guard.cookie_name(request)
+    sessions = request.app.state.sessions
+    sessions.close(request.cookies.get(name, ""))
+    response = RedirectResponse(to, 303)
+    # With "strict", a link in a web mail client would always lead to the sign-in page.
+    response.set_cookie(name, sessions.open(user), httponly=True, samesite="lax", secure=guard.is_secure(request))
+    log.info("%s signed in", user.name)
+    return response
+
+
+@router.post("/sign-out")
+async def sign_out(request: Request) -> Response:
+    """End the session."""
+    name = guard.cookie_name(request)
+    request.app.state.sessions.close(request.cookies[name])
+    response = RedirectResponse(guard.SIGN_IN, 303)
+    response.delete_cookie(name, httponly=True, secure=guard.is_secure(request))
+    return response
+
+
+def _own_path(path: str) -> str:
+    return path if re.fullmatch(r"(/[a-z0-9][a-z0-9.-]*)+", path) else "/"

@@ -1,0 +1,121 @@
+"""The people who may sign in. Each has one file in ``console/users/``, so that a removal needs no disk space."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import datetime
+import hashlib
+import hmac
+import json
+import os
+import re
+import secrets
+import unicodedata
+from pathlib import Path
+
+from edge.home import Home
+from fl.config import load
+from fl.errors import ConfigError
+from fl.system._file_errors import writing
+from fl.system._handles import open_descriptor
+from fl.system.files import sync_directory, write_atomic
+
+TOKEN_PREFIX = "flsite_"  # noqa: S105
+MAX_NAME_CHARS = 64
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class User:
+    """A person with an access token."""
+
+    name: str
+    added: str
+    token_sha256: str
+    """A token has 256 random bits, so it needs neither a slow hash nor a limit on attempts."""
+
+
+def add(home: Home, name: str) -> str:
+    """Add a person, and return their token, which is not stored.
+
+    Raises:
+        ConfigError: If the name is invalid or taken.
+        StorageError: If the file cannot be written.
+    """
+    if not (name.isprintable() and len(name) <= MAX_NAME_CHARS and re.fullmatch(r"\w(.*\S)?", name)):
+        raise ConfigError(
+            f"the name {name[:80]!a} must start with a letter and have at most {MAX_NAME_CHARS} printable characters",
+            hint='such as "Kari Nordmann", without a space at the end',
+        )
+    token = TOKEN_PREFIX + secrets.token_hex(32)
+    now = datetime.datetime.now(datetime.UTC)
+    user = User(name=name, added=f"{now:%Y-%m-%dT%H:%M:%SZ}", token_sha256=sha256(token))
+    path = _path(home, name)
+    with writing(path):
+        if os.geteuid() == 0 and home.site_file.stat().st_uid != 0:
+            raise ConfigError(
+                f"{home.site_file} belongs to another account, whose console could not read a file of root",
+                hint="run this command as the site's account, for example with sudo -u",
+            )
+        for directory in (path.parent.parent, path.parent):
+            directory.mkdir(mode=0o700, exist_ok=True)
+        with open_descriptor(path.parent, os.O_RDONLY | os.O_DIRECTORY, lock=True):
+            if _read(path):
+                raise ConfigError(
+                    f"the console already has the user {name!r}",
+                    hint="to replace the token, first run fl site console user remove NAME",
+                )
+            write_atomic(path, json.dumps(dataclasses.asdict(user)), mode=0o600)
+    return token
+
+
+def remove(home: Home, name: str) -> None:
+    """Remove a person, which also ends their sessions.
+
+    Raises:
+        ConfigError: If there is no such user.
+        StorageError: If the file cannot be deleted.
+    """
+    path = _path(home, name)
+    with writing(path):
+        if not path.exists():
+            raise ConfigError(f"the console has no user {name[:80]!r}", hint="fl site console user list")
+        path.unlink()
+        sync_directory(path.parent)
+
+
+def read_all(home: Home) -> list[User]:
+    """Return the users in the order of their names. A damaged file lets nobody in."""
+    users = filter(None, map(_read, _directory(home).glob("*.json")))
+    return sorted(users, key=lambda user: user.name.casefold())
+
+
+def with_token(home: Home, token: str) -> User | None:
+    """Return the user who has this token."""
+    digest = sha256(token.strip()).encode()
+    return next((user for user in read_all(home) if hmac.compare_digest(user.token_sha256.encode(), digest)), None)
+
+
+def is_current(home: Home, user: User) -> bool:
+    """Whether a user still exists, with the same token."""
+    return _read(_path(home, user.name)) == user
+
+
+def sha256(text: str) -> str:
+    """Return the digest of any text, in hexadecimal."""
+    return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()
+
+
+def _directory(home: Home) -> Path:
+    return home.path / "console" / "users"
+
+
+def _path(home: Home, name: str) -> Path:
+    key = unicodedata.normalize("NFKC", name).casefold()
+    return _directory(home) / f"{sha256(key)[:32]}.json"
+
+
+def _read(path: Path) -> User | None:
+    with contextlib.suppress(OSError, ValueError, TypeError, ConfigError):
+        return load(User, dict(json.loads(path.read_bytes())))
+    return None

@@ -1,0 +1,75 @@
+"""``fl site console``: runs the owner's console, and manages who may sign in."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from edge.commands.options import HomeOption, home_of
+from fl import console
+from fl.commands._options import AsJson
+from fl.commands._output import print_rows
+
+if TYPE_CHECKING:
+    from edge.home import Home
+
+app = typer.Typer(help="Let the owner review and decide in a browser.", no_args_is_help=True)
+user_app = typer.Typer(help="Add, remove and list the people who may sign in.", no_args_is_help=True)
+app.add_typer(user_app, name="user")
+
+Name = Annotated[str, typer.Argument(help="The person's name, which the egress log records with each decision.")]
+
+
+@app.command()
+def run(home: HomeOption = None) -> None:
+    """Serve the owner's console until interrupted.
+
+    Listens on console.address of HOME/site.toml, by default 127.0.0.1:8600. With console.enabled = true, fl site run
+    does this itself.
+    """
+    site = _enrolled(home)
+    from edge._console import server
+
+    server.serve(site)
+
+
+@user_app.command()
+def add(name: Name, home: HomeOption = None, as_json: AsJson = False) -> None:
+    """Add a person, and print their access token once."""
+    from edge._console import users
+
+    site = home_of(home)
+    url = site.site().console.base_url
+    token = users.add(site, name)
+    if as_json:
+        console.print_json({"name": name, "token": token, "url": url})
+        return
+    typer.echo(token)
+    console.say(f"give this token only to {name}, who signs in with it at {url}; it is not shown again")
+
+
+@user_app.command()
+def remove(name: Name, home: HomeOption = None) -> None:
+    """Remove a person, and end their sessions."""
+    from edge._console import users
+
+    users.remove(_enrolled(home), name)
+    console.say(f"removed {name}; their decisions stay in force")
+
+
+@user_app.command("list")
+def list_users(home: HomeOption = None, as_json: AsJson = False) -> None:
+    """List the people who may sign in."""
+    from edge._console import users
+
+    rows = [(user.name, user.added) for user in users.read_all(_enrolled(home))]
+    facts = [{"name": name, "added": added} for name, added in rows]
+    print_rows(facts, ("name", "added"), rows, as_json=as_json, empty="no users; run fl site console user add NAME")
+
+
+def _enrolled(option: Path | None) -> Home:
+    home = home_of(option)
+    home.site()  # so that a mistyped --home is an error
+    return home
