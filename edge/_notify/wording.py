@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Sequence
 
 from edge._notify.events import Event, digest
+from edge._shell import owner_command
 from edge.home import SiteFile
 from fl._notify.messages import OwnerMessage
 from fl._notify.site_settings import Kind
@@ -24,15 +25,14 @@ def compose(site: SiteFile, kind: Kind, events: Sequence[Event], now_s: float) -
     else:
         page = "/"
         command = "fl site study list"
-    link = _link(site, page)
     return OwnerMessage(
         id=digest(site.id, kind, sorted(event.key for event in events)),
         kind=kind,
         subject=study_id,
         at_s=now_s,
         summary=_summary(kind, events),
-        action="" if link else command,
-        link=link,
+        action="" if site.console.url else owner_command(command),  # a loopback link works only on the host
+        link=_link(site, page),
     )
 
 
@@ -50,8 +50,7 @@ def compose_test(site: SiteFile, now_s: float) -> OwnerMessage:
 
 
 def _link(site: SiteFile, page: str) -> str:
-    """Only a configured URL is known to work on the reader's computer; the console's address may be loopback."""
-    return site.console.base_url + page if site.console.url else ""
+    return site.console.base_url + page if site.console.url or site.console.enabled else ""
 
 
 def _summary(kind: Kind, events: Sequence[Event]) -> str:

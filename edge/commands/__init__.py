@@ -7,6 +7,7 @@ import typer
 from edge.commands import (
     _conformance,
     _console,
+    _notify,
     dataset_commands,
     egress_commands,
     model_commands,
@@ -32,6 +33,7 @@ app.add_typer(policy_commands.policy, name="policy")
 app.add_typer(dataset_commands.app, name="dataset")
 app.add_typer(study_commands.app, name="study")
 app.add_typer(_console.app, name="console")
+app.add_typer(_notify.app, name="notify")
 app.add_typer(model_commands.app, name="model")
 app.add_typer(personal_commands.app, name="personal")
 app.add_typer(state_commands.app, name="state")

@@ -28,6 +28,8 @@ def as_slack(message: Message, centre: str) -> bytes:
     if action := one_line(message.action):
         elements.append({"type": "text", "text": action, "style": {"code": True}})
     if link := link_of(message):
+        if action:
+            elements.append({"type": "text", "text": "\n"})
         elements.append({"type": "link", "url": link})
     body = {
         "text": html.escape(summary, quote=False),

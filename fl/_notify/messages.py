@@ -45,7 +45,7 @@ class OwnerMessage(Message):
     """A site's notification to its owner. The renderers' argument ``centre`` is then the site's name."""
 
     link: str = ""
-    """A page of the owner's console, in place of ``action``."""
+    """A page of the owner's console."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -104,7 +104,7 @@ def as_email(messages: Sequence[Message], centre: str, config: EmailConfig) -> E
     parts = []
     for message in messages[:MAX_LISTED]:
         part = f"{message.time:%Y-%m-%d %H:%M} UTC  {message.summary}"
-        if action := link_of(message) or message.action:
+        for action in filter(None, (link_of(message), message.action)):
             part += f"\n    {action}"
         parts.append(part)
     if len(messages) > MAX_LISTED:
