@@ -28,3 +28,21 @@ def remaining_risks(policy: Policy) -> dict[str, str]:
     is_controlled = policy.controls_selections and policy.data.holdouts != "any"
     operator = _ALLOWED_SELECTIONS if is_controlled else _ANY_SELECTION
     return {MEMBER: _RESULTS, OPERATOR: operator, CENTRE: _CRAFTED, BOUND: _UNBOUNDED}
+
+
+def forged_approvals(*, has_task_pods: bool, is_signed: bool) -> str:
+    """Return whether custom code can forge an approval, which depends on the deployment and not on the policy."""
+    if has_task_pods:
+        return (
+            "Custom code outside task pods can forge unsigned approvals. This site runs it in task pods, "
+            "which cannot write to the site's approvals."
+        )
+    if is_signed:
+        return (
+            "Custom code outside task pods can forge unsigned approvals, but this site accepts only signed ones. "
+            "That holds only while the site's own account cannot replace or delete keys/policy.pub."
+        )
+    return (
+        "This site does not use task pods, and its approvals are not signed. Custom code that runs here can therefore "
+        "forge approvals for other studies. Allow custom code only after someone you trust has read it."
+    )

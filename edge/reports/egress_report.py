@@ -1,59 +1,16 @@
-"""Renders ``fl site log --report``: one HTML page on what left the site, for a data protection officer.
-
-Text from the centre, a task or the log is untrusted. The template escapes it, and the page allows no script at all.
-"""
+"""Writes ``fl site log --report``: one HTML page on what left the site, for a data protection officer."""
 
 from __future__ import annotations
 
-import contextlib
-import dataclasses
-import datetime
 from pathlib import Path
-from typing import Any
 
-from markupsafe import Markup
-
-from edge import datasets
-from edge.egress import ledger_guard, summary
-from edge.egress.export import Selection, describe
-from edge.egress.reader import Finding, Progress, Reader
+from edge.egress.export import Selection
+from edge.egress.reader import Finding, Progress
 from edge.home import Home
-from edge.reports import policy_report, privacy
-from edge.reports._privacy_budget import budget_summary
-from fl import __version__
-from fl.config.names import printable
-from fl.errors import ConfigError, FLError
-from fl.policy.loader import Policy
-from fl.report.render import page
+from edge.reports import _egress_page
+from edge.reports._egress_page import Budget as Budget
+from fl.errors import ConfigError
 from fl.system.files import write_atomic
-
-_PACKAGE = "edge.reports"
-_STYLE = """
-td, th, p, li, h3, summary { overflow-wrap: anywhere; unicode-bidi: isolate; }
-table.prose td.number, table.prose th.number { text-align: right; white-space: nowrap; min-width: 0; }
-td.time { white-space: nowrap !important; }
-section > .concerns { margin-bottom: 12px; }
-article { border-top: 1px solid var(--line); padding-bottom: 14px; break-inside: avoid-page; }
-article:last-child { padding-bottom: 0; }
-.facts { grid-template-columns: 11rem 1fr; }
-.facts ul { list-style: none; margin: 0; padding: 0; }
-@media (max-width: 640px) { .facts { grid-template-columns: 1fr; } }
-@media print { section { break-inside: auto; } h2 { break-after: avoid; } }
-"""
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Budget:
-    """The state of one privacy budget today."""
-
-    name: str
-    epsilon: float | None = None
-    """The bound that holds; ``None`` if none does."""
-    limit: float | None = None
-    delta: float = 0.0
-    unit: str = ""
-    no_bound: str = ""
-    """Why no bound holds."""
 
 
 def write(home: Home, out: Path, period: Selection, progress: Progress | None = None) -> list[Finding]:
@@ -68,70 +25,6 @@ def write(home: Home, out: Path, period: Selection, progress: Progress | None = 
             f"--out is {out}, must be a file in an existing directory other than {home.egress}",
             hint="--out site-report.html",
         )
-    reader, overview, began = Reader(home.egress), summary.Overview(), ""
-    for entry in reader.forward(progress):
-        began = began or entry["time"]
-        if period.matches(entry):
-            overview.add(entry)
-    style = page.asset("page.css") + _STYLE
-    environment = page.environment(_PACKAGE)
-    environment.filters |= {"time": _time, "describe": describe}
-    environment.finalize = lambda value: printable(value) if type(value) is str else value
-    html = environment.get_template("report.html").render(
-        site=_site_name(home),
-        period=period,
-        began=began,
-        generated=datetime.datetime.now(datetime.UTC),
-        version=__version__,
-        style=Markup(style),  # noqa: S704  # packaged text
-        content_policy=page.policy("", style),
-        reader=reader,
-        overview=overview,
-        rollback=ledger_guard.rollback(home),
-        budgets=[_budget(home, name, has_gap=bool(reader.open_findings)) for name in privacy.populations(home)],
-        policy=_policy(home),
-        explanations=summary.EXPLANATIONS,
-        max_events=summary.MAX_EVENTS,
-    )
-    write_atomic(out, html.lstrip().encode(errors="replace"), mode=0o600)
-    return reader.open_findings
-
-
-def _site_name(home: Home) -> str:
-    try:
-        return home.site().id
-    except FLError:  # a copy of the log alone
-        return home.path.resolve().name
-
-
-def _policy(home: Home) -> dict[str, Any]:
-    """Return the rows and the gaps of ``fl site policy check``, or why the policy cannot be read."""
-    try:
-        policy, offered = Policy.from_file(home.policy), policy_report.offered_data(home)
-    except FLError as err:
-        return {"rows": [], "gaps": [f"the site refuses all work: {err.message}"]}
-    gaps = [gap.message for gap in policy_report.gaps(policy, offered)]
-    return {"rows": policy_report.protection_rows(policy, offered), "gaps": gaps}
-
-
-def _budget(home: Home, population: str, *, has_gap: bool) -> Budget:
-    """Return a budget's bound only if both its ledger and the log show that every reply had noise."""
-    name = f"Population {population}" if population else "Common budget"
-    with contextlib.suppress(FLError):  # the section on the policy has the error
-        if names := [key for key, dataset in datasets.load(home).items() if dataset.population == population]:
-            name += f" ({', '.join(names)})"
-    try:
-        spent = budget_summary(home, population)
-    except FLError as err:
-        return Budget(name=name, no_bound=err.message)
-    if spent.why_unbounded:
-        return Budget(name=name, no_bound=spent.why_unbounded)
-    if has_gap:
-        return Budget(name=name, no_bound="the log has a gap, so replies without noise may be missing from it")
-    if spent.runs_with_smaller_unit:
-        return Budget(name=name, no_bound=f"some runs protected a smaller unit than a {spent.protects}")
-    return Budget(name=name, epsilon=spent.epsilon, limit=spent.budget, delta=spent.delta, unit=spent.protects)
-
-
-def _time(text: str) -> str:
-    return text[:16].replace("T", " ")
+    report = _egress_page.render(home, period, progress)
+    write_atomic(out, report.html.encode(errors="replace"), mode=0o600)
+    return report.open_findings
