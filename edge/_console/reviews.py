@@ -81,7 +81,7 @@ def _build(home: Home, policy: Policy, entry: store.Entry) -> Review:
     from edge.approvals import _review  # imports the tasks, which the console itself must not hold
     from edge.runner import _requirements_review
 
-    return _review.build(home, policy, entry, requirements=_requirements_review.review(home, entry))
+    return _review.build(home, policy, entry, requirements=_requirements_review.review(home, entry), hides_values=True)
 
 
 def _risks(review: Review, policy: Policy) -> list[str]:

@@ -59,6 +59,12 @@ class _Part:
     subgroup: str = ""
 
 
+def _public_reason(err: Exception) -> str:
+    if isinstance(err, FLError) and (err.public or err.is_public):
+        return err.public or err.message
+    return "the data cannot be read with these settings; fl site study show has the details"
+
+
 def _label(analysis: str, subgroup: str) -> str:
     if subgroup:
         return f"analysis {analysis} ({subgroup})"
@@ -80,6 +86,8 @@ class Count:
     """Whether it counts all people whom an analysis uses and drops."""
     is_inherent: bool = False
     """Whether the groups are a curve's intervals, which ``People.inherent`` covers."""
+    public_reason: str = dataclasses.field(default="", compare=False)
+    """``not_counted`` without the value or file name that a reader's error may quote."""
 
     def describe(self) -> str:
         groups = ", ".join(f"{name}: {size:,}" for name, size in list(self.groups.items())[:MAX_GROUPS])
@@ -123,7 +131,7 @@ class People:
                 groups.setdefault(name, size)
         except _FAILURES as err:
             reason = err.message if isinstance(err, FLError) else repr(err)
-            counted = Count(what, {}, is_required, reason, is_total=is_total)
+            counted = Count(what, {}, is_required, reason, is_total=is_total, public_reason=_public_reason(err))
         else:
             is_small = any(size < self.min_cell for size in groups.values())
             counted = Count(what, groups, is_small and not is_inherent, is_total=is_total, is_inherent=is_inherent)
@@ -179,10 +187,10 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
 
     def site_of(it: Scope, rule: _Rule) -> Site:
         if it.kind != "built-in task":
-            raise TaskError(_CUSTOM_CODE)
+            raise TaskError(_CUSTOM_CODE, public=True)
         dataset = dataset_of(it)
         if home.site().pods and not _is_mounted(dataset):
-            raise TaskError(_ONLY_IN_PODS)
+            raise TaskError(_ONLY_IN_PODS, public=True)
         access = dataset.access(policy)
         columns = None if access.columns is None else (*access.columns, *(it.columns or ()))
         return Site(
@@ -296,7 +304,7 @@ def _set_apart(
             rest = {other.column: other.value for other in selections if other.key == it.key and other != it}
             without = _rows.read({k: v for k, v in task.items() if k != key} | ({key: rest} if rest else {}), site)
             if (key in ("offset", "trials") and task.get("formula")) or own.values.keys() != without.values.keys():
-                raise TaskError("it adds a term that can give one person most of the weight")
+                raise TaskError("it adds a term that can give one person most of the weight", public=True)
             yield from ((f"change in {name}", n) for name, n in _rows.differences(own, without, with_split=False))
     yield from ((name, len(own.who(rows_N))) for name, rows_N in groups.items())
 

@@ -40,8 +40,17 @@ class _Checks:
     offer: list[Statement] = dataclasses.field(default_factory=list)
 
 
-def build(home: Home, policy: Policy, entry: Entry, *, requirements: DataclassInstance | None = None) -> Review:
+def build(
+    home: Home,
+    policy: Policy,
+    entry: Entry,
+    *,
+    requirements: DataclassInstance | None = None,
+    hides_values: bool = False,
+) -> Review:
     """Review a study on today's data and policy. ``requirements`` is from ``edge.runner._requirements_review``.
+
+    With ``hides_values``, the reason why a count failed quotes nothing from the data.
 
     Raises:
         ConfigError: If the stored code is missing or was changed.
@@ -50,6 +59,8 @@ def build(home: Home, policy: Policy, entry: Entry, *, requirements: DataclassIn
     summary = study_summary(entry, policy, time.time())
     files = _code.code(home, entry, policy) if scope.app else None
     people = _people.count(home, policy, entry)
+    if hides_values:
+        people.counts = [dataclasses.replace(count, not_counted=count.public_reason) for count in people.counts]
     checks = _check(home, policy, entry, summary)
     request = [
         study.claims(summary),
@@ -99,6 +110,8 @@ def _check(home: Home, policy: Policy, entry: Entry, summary: StudySummary) -> _
         checks.offer += study.beyond_offer(summary, dataset, policy)
         if scope.kind != "Flower app":  # an app declares no protection
             refusals.check(policy, scope, dataset, refusals.task_of(scope))
+        if summary.state == "pending":  # otherwise the study's own run may have spent the budget
+            refusals.check_budget(home, policy, scope, dataset)
     except (PolicyError, RefusedError) as err:
         checks.refusals.append(err.message)
         text = f"Even with an approval, this site will refuse this study as requested: {quote(err.message)}."
