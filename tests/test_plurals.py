@@ -16,7 +16,7 @@ EXEMPT_BEFORE = re.compile(r"\bof $")
 
 ALLOWED = {
     "edge/datasets/__init__.py: len(declared) datasets",
-    "edge/reports/report.html: overview.studies | length - 1 studies",
+    "edge/reports/report_sections.html: overview.studies | length - 1 studies",
     "edge/fleet/bundle.py: len(manifests) images",
     "edge/fleet/facts/release.py: ctr images",
     "edge/fleet/operations/images.py: ctr images",

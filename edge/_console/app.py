@@ -6,14 +6,14 @@ from fastapi import FastAPI, Response
 from fastapi.exceptions import RequestValidationError
 from starlette.exceptions import HTTPException
 
-from edge._console import guard, page, sign_in, studies
+from edge._console import egress, guard, page, pages, sign_in, studies
 from edge._console.sessions import Sessions
 from edge._console.worker import Workers
 from edge.home import Home, _ConsoleSettings
 from fl._web import layout
 from fl._web.security import Security
 
-ROUTERS = (sign_in.router, studies.router)
+ROUTERS = (sign_in.router, studies.router, pages.router, egress.router)
 STATIC_FILES = {
     **layout.STYLES,
     "review.css": ("edge.approvals", "_review/review.css", "text/css"),

@@ -7,6 +7,7 @@ import functools
 import jinja2
 from fastapi import Request, Response
 from fastapi.responses import HTMLResponse
+from markupsafe import Markup
 from starlette.exceptions import HTTPException
 
 from edge._shell import owner_command
@@ -34,7 +35,7 @@ def policy_of(request: Request) -> Policy:
 
 
 def render(request: Request, template: str, /, *, status: int = 200, **values: object) -> Response:
-    """Render a page. Every value is escaped; text from the centre also needs the filter ``visible``."""
+    """Render a page. Every value is escaped, and its invisible characters are shown."""
     frame = {"site_id": request.app.state.site_id, "session": request.state.session, "here": request.scope["path"]}
     html = _environment().get_template(f"templates/{template}").render(frame | values)
     return HTMLResponse(html.encode(errors="backslashreplace"), status)
@@ -57,4 +58,9 @@ def render_refusal(request: Request, refusal: Exception) -> Response:
 def _environment() -> jinja2.Environment:
     environment = layout.add_layout(templates.environment("edge._console"))
     environment.filters |= {"visible": visible, "owner_command": owner_command}
+    environment.finalize = _show_invisible
     return environment
+
+
+def _show_invisible(value: object) -> object:
+    return visible(value) if isinstance(value, str) and not isinstance(value, Markup) else value

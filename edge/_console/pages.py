@@ -1,0 +1,52 @@
+"""The read-only pages on the site's activity, datasets, policy and privacy budget."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from fastapi import APIRouter, Request
+from fastapi.responses import Response
+
+from edge._console import page, views, worker
+from edge.home import Home
+from fl.errors import FLError
+
+router = APIRouter()
+
+
+@router.get("/activity")
+async def activity(request: Request) -> Response:
+    """Show what runs now."""
+    return await _show(request, "activity.html", views.activity, "The site's activity")
+
+
+@router.get("/datasets")
+async def datasets(request: Request) -> Response:
+    """Show the datasets' declarations."""
+    return await _show(request, "datasets.html", views.datasets, "The datasets")
+
+
+@router.get("/policy")
+async def policy(request: Request) -> Response:
+    """Show the policy and its remaining risks."""
+    return await _show(request, "policy.html", views.policy, "The policy")
+
+
+@router.get("/privacy")
+async def privacy(request: Request) -> Response:
+    """Show the privacy budgets."""
+    return await _show(request, "privacy.html", views.budgets, "The privacy budget")
+
+
+async def _show(request: Request, template: str, view: Callable[[Home], dict[str, Any]], subject: str) -> Response:
+    try:
+        values = await worker.call(request, view, page.home_of(request))
+    except FLError as err:
+        return unavailable(request, subject, err)
+    return page.render(request, template, **values)
+
+
+def unavailable(request: Request, subject: str, error: FLError) -> Response:
+    """Render a fault of the site, which its administrator must fix."""
+    return page.render(request, "unavailable.html", status=503, subject=subject, error=error)

@@ -1,0 +1,147 @@
+"""Collects the template variables of the read-only pages, with the functions of the ``fl site`` commands.
+
+These run in a worker. They import lazily and return plain values, so that the console's own process stays small.
+None opens a dataset's files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import datetime
+import itertools
+import os
+import time
+from typing import TYPE_CHECKING, Any
+
+from fl.errors import FLError
+
+if TYPE_CHECKING:
+    from edge.egress.export import Selection
+    from edge.home import Home
+    from fl.policy.loader import Policy
+
+LATEST_REPLIES = 10
+MAX_ENTRIES_SEARCHED = 2000
+
+
+def activity(home: Home) -> dict[str, Any]:
+    """Return the facts of ``fl site status``, the current run's study and the latest replies."""
+    from edge.approvals import store
+    from edge.link._site_status import SiteStatus
+    from edge.link.show import rows, status_now
+    from edge.serving import owner
+    from edge.serving._summary import serving_summary
+    from fl.config._records import as_record
+
+    status = as_record(SiteStatus, status_now(home))
+    # The reason for a task's failure can quote a record.
+    shown = dataclasses.replace(status, failed=(), warnings=(), pending=(), run_id=None)
+    return {
+        "state": status.state,
+        "waits_for": str(status.waits_for),
+        "warnings": [str(warning) for warning in status.warnings],
+        "run": _current_run(home, status.run_id) if status.run_id and status.is_running else None,
+        "num_pending": len(store.pending(home)),
+        "failures_s": [failure.at_s for failure in status.failed],
+        "replies": _latest_replies(home),
+        "serving": owner.summary_rows(serving_summary(home, is_running=status.is_running)),
+        "details": rows(shown, time.time()),
+        "checked_s": time.time(),
+    }
+
+
+def _current_run(home: Home, run_id: int) -> dict[str, Any]:
+    from edge.approvals import store
+    from edge.spool import studies
+    from fl.protocol.study import Study
+
+    study = Study()
+    with contextlib.suppress(FLError):  # the run is worth showing without its description
+        study = studies.load(home, run_id)
+    states = {entry.id: entry.state(time.time()) for entry in store.entries(home) if entry.study == study}
+    return {**dataclasses.asdict(study), "id": run_id, "studies": states}
+
+
+def _latest_replies(home: Home) -> list[dict[str, Any]]:
+    from edge.egress.reader import Reader
+    from edge.egress.summary import _is_silent_step
+
+    entries = itertools.islice(Reader(home.egress).backward(), MAX_ENTRIES_SEARCHED)
+    replies = (entry for entry in entries if entry["event"] == "reply" and not _is_silent_step(entry))
+    return list(itertools.islice(replies, LATEST_REPLIES))
+
+
+def datasets(home: Home) -> dict[str, Any]:
+    """Return the facts of ``fl site dataset list``."""
+    from edge.reports import dataset_check, policy_report
+    from fl.policy import reloading
+
+    rules = reloading.current(home.policy)
+    offered = [dataset_check.describe(*entry, rules) for entry in policy_report.offered_data(home).items()]
+    has_task_pods = home.site().pods is not None  # only they mount the data
+    for dataset in offered:
+        dataset["is_missing"] = not has_task_pods and not os.path.exists(dataset["path"])
+    return {
+        "datasets": offered,
+        "is_strict": rules.is_strict,
+        "allows_any_code": rules.allows_any_code,
+        "has_approvals": rules.approvals.enabled,
+        "controls_selections": rules.controls_selections,
+    }
+
+
+def policy(home: Home) -> dict[str, Any]:
+    """Return the facts of ``fl site policy check``, and the policy in sentences."""
+    from edge.reports import _policy_words, _remaining_risks, policy_report
+    from edge.status.usage import Usage
+    from fl.config.time_windows import find_zone
+    from fl.policy import reloading, signatures
+
+    rules = reloading.current(home.policy)
+    now = datetime.datetime.now(find_zone(rules.hours.time_zone))
+    gaps = [gap.message for gap in policy_report.gaps(rules, policy_report.offered_data(home))]
+    is_signed = signatures.pinned_key(home.policy) is not None
+    return {
+        "answers": _policy_words.answers(rules),
+        "gaps": list(dict.fromkeys([*policy_report.warnings(home), *gaps])),
+        "risks": _remaining_risks.remaining_risks(rules),
+        "forgery": _remaining_risks.forged_approvals(has_task_pods=home.site().pods is not None, is_signed=is_signed),
+        "resources": policy_report.resource_rows(rules, Usage(home.usage, rules), now),
+        "details": policy_report.protection_rows(rules, None),
+        "time_zone": rules.hours.time_zone,
+    }
+
+
+def budgets(home: Home) -> dict[str, Any]:
+    """Return the facts of ``fl site privacy``."""
+    from edge.egress import ledger_guard
+    from edge.reports import privacy
+    from fl.policy import reloading
+
+    rules = reloading.current(home.policy)
+    return {
+        "budgets": [_budget(home, population, rules) for population in privacy.populations(home)],
+        "alerts": ledger_guard.alerts(home),
+    }
+
+
+def _budget(home: Home, population: str, rules: Policy) -> dict[str, Any]:
+    from edge.reports._privacy_budget import budget_summary, dataset_budgets
+
+    names = [name for name, budget in dataset_budgets(home).items() if budget == population]
+    try:
+        summary = budget_summary(home, population, rules)
+    except FLError as err:  # one damaged ledger must not hide the other budgets
+        return {"population": population, "datasets": names, "error": err.message_with_hint}
+    return {**dataclasses.asdict(summary), "datasets": names, "error": ""}
+
+
+def egress(home: Home, period: Selection, study_id: str, in_console: bool) -> dict[str, Any]:
+    """Return the report of ``fl site log --report``, and the studies to choose from."""
+    from edge.approvals import store
+    from edge.reports import _egress_page
+
+    report = _egress_page.render(home, period, study_id=study_id, in_console=in_console)
+    purposes = {entry.id: entry.scope.purpose or entry.study.run for entry in store.entries(home)}
+    return {"report": dataclasses.asdict(report), "purposes": purposes}
